@@ -177,8 +177,10 @@ fn a_dropped_task_closes_its_socket_while_the_executor_sleeps() {
 fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
     on_both(async || {
         let noticed = Rc::new(Cell::new(0));
-        let reader = |_| {
-            let socket = UdpSocket::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let reader = |index: u16| {
+            // With `SO_REUSEPORT`, the kernel may assign a port that another socket of this address has.
+            let [high, low] = index.to_be_bytes();
+            let socket = UdpSocket::bind(([127, 99, high, low], 0).into()).unwrap();
             let (addr, noticed) = (socket.local, Rc::clone(&noticed));
             let task = spawn(async move {
                 socket.recv_from(&mut [0]).await.unwrap();
@@ -190,11 +192,10 @@ fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
         let readers: Vec<_> = (0..300).map(reader).collect();
         Timer::new(Duration::from_millis(1)).await;
         let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let ports: std::collections::BTreeSet<_> = readers.iter().map(|(addr, _)| addr).collect();
-        ports.iter().for_each(|addr| assert_eq!(sender.send_to(b"x", addr).unwrap(), 1));
+        readers.iter().for_each(|(addr, _)| assert_eq!(sender.send_to(b"x", addr).unwrap(), 1));
         spawn(Timer::new(Duration::from_micros(1))).await;
         spawn(yield_now()).await;
-        assert_eq!(noticed.get(), ports.len());
+        assert_eq!(noticed.get(), readers.len());
     });
 }
 
