@@ -8,9 +8,8 @@ SHELL := /bin/bash
 
 CARGO ?= cargo
 TOOLS := target/tools
-# What `make test` builds: optimised, with all assertions. Every step selects the whole workspace, so
-# that cargo compiles the dependencies once.
-CHECKED := --locked --profile checked --workspace
+# The build for tests under load. Any other selection of packages would change the features of dependencies.
+CHECKED := --locked --workspace --config .cargo/checked.toml
 BUILT := target/checked
 # Tests that this machine cannot run add their reasons to this file (tests/support/skip.rs).
 export SKIPPED_TESTS := $(CURDIR)/target/skipped-tests
@@ -51,15 +50,17 @@ help-all: ## List all targets
 	$(call list,.*)
 
 # With an example, the dependencies get their features of `make test`, which reuses them. One of the client adds no crate.
-dev: ## Build target/checked/mokv, and run a three-node cluster on this machine
+dev: ## Build target/debug/mokv, unoptimised, and run a three-node cluster on this machine
 	$(need_compilers)
-	$(CARGO) build $(CHECKED) --bin mokv --example quickstart
-	$(BUILT)/mokv dev
+	$(CARGO) build --locked --bin mokv --example quickstart
+	target/debug/mokv dev
 
 build: ## Build target/release/mokv
 	$(need_compilers)
 	$(CARGO) build --release --locked --bin mokv
 
+# The tools of rustc's own LLVM; others may not read its profiles.
+LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin
 dist: ## Write a release to target/dist: static binary, completions, systemd unit, chart, checksums; PGO=off is quicker
 	rm -rf target/dist
 	$(with_tools) [[ $${PGO:-} == off || -x $(LLVM)/llvm-profdata ]] || \
@@ -73,12 +74,10 @@ clean: ## Remove everything that was built, the downloaded tools too
 
 ##@ Test
 
-check: format-check lint unit ## After an edit: format, clippy, unit and tidy tests, a few seeds
-	$(CARGO) build $(CHECKED) --bins --test tidy
-	$(BUILT)/sim --seeds 20 --minutes 1
+check: format-check lint unit ## After an edit: format, clippy, unit and tidy tests
 	$(call step,check passed)
 
-test: clear-skipped binaries unit doc-tests sim process process-epoll ## The Rust tests, with real processes; needs only Rust, git, make and cc
+test: clear-skipped unit doc-tests scenarios sim process ## The Rust tests, with real processes; needs only Rust, git, make and cc
 	$(call step,test passed)
 	@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
 	@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
@@ -89,8 +88,12 @@ clear-skipped:
 interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop package lower-bounds sim-more process-long process-matrix monitoring install-test upgrade porcupine x509 chart-units chart-both \
-	control-plane-slice kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories \
+interop-full: SEEDS = 500
+interop-full: OTHER_HELM = v4.3.1
+interop-full: SUITES = .|e2e
+interop-full: export E2E_TEST_MINIMAL = false
+interop-full: interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
+	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate undo-kubernetes mixin-alerts patroni traefik console archive
 interop-full: ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
@@ -108,21 +111,21 @@ format-check: ## Check the formatting
 
 lint: ## Run clippy over every target; a warning is an error
 	$(call step,$@)
-	$(CARGO) clippy $(CHECKED) --all-targets -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 
 # clippy links nothing, so CUSTOM_LIBFUZZER_PATH spares it the build of libFuzzer, which needs C++.
 lint-fuzz: ## Run clippy over the fuzz targets
 	$(call step,$@)
 	CUSTOM_LIBFUZZER_PATH=$(CURDIR)/fuzz/libunused.a \
-		$(CARGO) clippy --locked --profile checked --manifest-path fuzz/Cargo.toml --target-dir target -- -D warnings
+		$(CARGO) clippy --locked --manifest-path fuzz/Cargo.toml --target-dir target -- -D warnings
 
 doc: ## Build the documentation; a warning is an error
 	$(call step,$@)
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc $(CHECKED) --no-deps --document-private-items
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --document-private-items
 
 package: ## Package the crates, and build the client from its package
 	$(call step,$@)
-	$(CARGO) package --locked --workspace --allow-dirty --quiet --no-verify
+	$(CARGO) package --locked --package mokv --package mokv-client --allow-dirty --quiet --no-verify
 	$(CARGO) package --locked --package mokv-client --allow-dirty --quiet
 
 lower-bounds: ## Check that the client compiles with the oldest direct dependencies that its Cargo.toml allows
@@ -131,27 +134,35 @@ lower-bounds: ## Check that the client compiles with the oldest direct dependenc
 
 ##@ Parts of `make test`
 
-binaries: ## Build what the tests run, in target/checked
+# Cargo writes the programs of both builds to target/debug.
+binaries: ## Build the optimised server and simulator, in target/checked
 	$(call step,$@)
 	$(need_compilers)
-	$(CARGO) build $(CHECKED) --bins --tests --examples
+	$(CARGO) build $(CHECKED) --bin mokv --bin sim --example quickstart
+	@mkdir -p $(BUILT) && cp --link --force target/debug/{mokv,sim} $(BUILT)
 
-# Every test program but that of real processes.
-QUICK_TESTS := $(addprefix --test=,$(filter-out process,$(basename $(notdir $(subst /main.rs,,$(wildcard tests/*.rs tests/*/main.rs))))))
-unit: ## Run unit, golden, property and tidy tests
+unit: ## Run unit, golden, property and tidy tests, unoptimised; TESTS selects by name
 	$(call step,$@)
-	$(CARGO) test $(CHECKED) --lib --bins --examples $(QUICK_TESTS)
+	$(need_compilers)
+	$(CARGO) test --locked --tests -- $(TESTS)
 
 doc-tests: ## Run the examples in the documentation
 	$(call step,$@)
 	$(CARGO) test $(CHECKED) --doc
+
+scenarios: ## Run the simulator's scenarios and tests, and the searches of Raft and membership; TESTS selects by name
+	$(call step,$@)
+	$(CARGO) test $(CHECKED) --exclude mokv --exclude mokv-client --lib --bin sim --test searches -- $(TESTS)
 
 SEEDS ?= 200
 sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute of faults each
 	$(call step,$@)
 	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
 
-PROCESS := $(CARGO) test $(CHECKED) --test process --
+# Runs the process tests on a server, or on MOKV_BINARY: $(call process_on,server)
+process_on = env MOKV_BINARY=$(abspath $(or $(MOKV_BINARY),$(1))) $(CARGO) test $(CHECKED) --test process --
+PROCESS := $(call process_on,$(BUILT)/mokv)
+RELEASE_PROCESS := $(call process_on,target/release/mokv)
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := archive:: auth:: backup:: bad_input:: bad_start:: chaos:: check:: client_crate:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: migrate:: namespaces:: networks:: \
@@ -164,17 +175,19 @@ LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_t
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4
 ONE_BY_ONE := $(PROCESS) $(addprefix --skip ,$(CONCURRENT))
 
-process: ## Run the tests of real server processes: on io_uring where it is allowed, and chaos on epoll too
+process: binaries ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
+ifdef TESTS
+	$(PROCESS) $(TESTS)
+else
 	$(call step,$@: together)
 	$(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED))
 	$(call step,$@: two executors)
 	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
 	$(ONE_BY_ONE) $(addprefix --skip ,$(LONG))
-
-process-epoll: ## Run the crash tests on epoll
-	$(call step,$@)
+	$(call step,$@: epoll)
 	MOKV_IO=epoll $(PROCESS) crash::
+endif
 
 ##@ Parts of `make interop`
 
@@ -200,31 +213,27 @@ conformance: binaries ## Drive a cluster with stock gRPC clients: Python's grpci
 	$(call step,$@)
 	tests/python/run $(TOOLS) $(BUILT)/mokv
 
-etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts
+etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts; SUITES selects
 	$(call step,$@)
-	tests/etcd/run $(TOOLS) $(BUILT)/mokv
+	tests/etcd/run $(TOOLS) $(BUILT)/mokv '$(SUITES)'
 
-chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schemas
+chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.1 must render the same
 	$(call step,$@)
-	tests/chart/run $(TOOLS) $(BUILT)/mokv
+	tests/chart/run $(TOOLS) $(BUILT)/mokv $(OTHER_HELM)
 
 ##@ Further parts of `make interop-full`
 
-process-long: ## Run the long tests of memory and of large requests that `make test` leaves out
+process-long: binaries ## Run the long tests of memory and of large requests that `make test` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
 LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
-process-matrix: ## Run the process tests with the executors and the back end that `make test` does not give them
+process-matrix: binaries ## Run the process tests with the executors and the back end that `make test` does not give them
 	$(call step,$@)
 	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
 	MOKV_SHARDS=2 $(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
 	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
 	MOKV_IO=epoll $(PROCESS) snapshot::
-
-sim-more: binaries ## Run 500 seeds of the simulated cluster
-	$(call step,$@)
-	$(BUILT)/sim --seeds 500 --minutes 1
 
 monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a real cluster
 	$(call step,$@)
@@ -237,31 +246,18 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
 
-upgrade: ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
-	tests/releases/run $(TOOLS) $(CARGO) test $(CHECKED) --test process releases:: -- archive::released --ignored --skip record --nocapture
-
-HISTORIES := $(CURDIR)/target/porcupine
-porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has judged
-	rm -rf $(HISTORIES)
-	MOKV_HISTORIES=$(HISTORIES) $(CARGO) test $(CHECKED) --lib histories_for_porcupine -- --ignored
-	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(HISTORIES)/linearizable $(HISTORIES)/fault-across-keys
-	$(with_tools) install_go; cd tests/porcupine && go run . -expect invalid $(HISTORIES)/fault-of-a-key
+upgrade: binaries ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
+	tests/releases/run $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl
 x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's crypto/x509
 	mkdir -p $(dir $(CHAINS))
 	$(with_tools) install_go; go -C tests/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
-	MOKV_CHAINS=$(CHAINS) $(CARGO) test $(CHECKED) --lib verdicts_agree_with_go -- --ignored --nocapture
+	MOKV_CHAINS=$(CHAINS) $(CARGO) test --locked --lib verdicts_agree_with_go -- --ignored --nocapture
 	rm $(CHAINS)
 
 kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
 	tests/etcd/kubernetes/run $(TOOLS) $(BUILT)/mokv
-
-etcd-auto-tls: binaries ## Run etcd's tests also on clusters with self-signed certificates
-	E2E_TEST_MINIMAL=false tests/etcd/run $(TOOLS) $(BUILT)/mokv '^go-'
-
-etcd-e2e: binaries ## Run the member, snapshot, metrics and Unix socket tests of etcd's tests/e2e
-	tests/etcd/run $(TOOLS) $(BUILT)/mokv '^e2e-'
 
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
@@ -289,43 +285,18 @@ archive: binaries ## Kill archivers, leaders of mökv and etcd, and MinIO, and c
 console: binaries ## Use the console in headless Chromium against three members; screenshots in target/console
 	tests/console/run $(TOOLS) $(BUILT)/mokv
 
-OTHER_HELM_VERSION ?= v4.3.1
-chart-both: binaries ## Test the chart, and that another Helm renders the same; builds it the first time (some minutes)
-	tests/chart/run $(TOOLS) $(BUILT)/mokv $(OTHER_HELM_VERSION)
-
 ##@ Longer searches for bugs
 
-SIM := $(CARGO) run --profile checked --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60
-soak: ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 minutes of faults each
-	$(SIM) --soak $(SOAK_MINUTES)
+soak: binaries ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 minutes of faults each
+	$(BUILT)/sim --soak $(SOAK_MINUTES)
 
-MUTATIONS := $(CARGO) run --locked --quiet --package mokv-sim --bin mutations --
+MUTATIONS := $(CARGO) build --locked --bin mutations --example quickstart && target/debug/mutations
 mutations: ## Check that the simulator finds each mistake of sim/mutations.toml, and write target/mutations.md (many minutes)
 	$(MUTATIONS)
 
-COVERAGE := $(CURDIR)/target/coverage
-COVERAGE_SEEDS ?= 300
-# The tools of rustc's own LLVM; others may not read its profiles.
-LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin
-coverage: ## Write target/coverage/report.md: the lines of the sans-I/O core that the simulator runs (some minutes)
-	$(call need,$(LLVM)/llvm-cov,rustup component add llvm-tools)
-	$(call need,python3,Debian package python3)
-	RUSTFLAGS='-C instrument-coverage' CARGO_PROFILE_RELEASE_LTO=off $(CARGO) build --release --locked \
-		--target-dir $(COVERAGE) --package mokv-sim
-	rm -f $(COVERAGE)/*.profraw
-	LLVM_PROFILE_FILE=$(COVERAGE)/%p.profraw $(COVERAGE)/release/sim --seeds $(COVERAGE_SEEDS)
-	@echo 'Replaying some seeds, which also writes their messages out'
-	for seed in 1 2 3 4; do \
-		LLVM_PROFILE_FILE=$(COVERAGE)/%p.profraw $(COVERAGE)/release/sim --seed $$seed --minutes 2 >/dev/null; \
-	done
-	$(LLVM)/llvm-profdata merge -sparse $(COVERAGE)/*.profraw -o $(COVERAGE)/sim.profdata
-	$(LLVM)/llvm-cov export -format=lcov -instr-profile=$(COVERAGE)/sim.profdata \
-		$(COVERAGE)/release/sim src/raft src/gossip src/replica src/storage src/store src/service > $(COVERAGE)/sim.lcov
-	tests/coverage/report $(COVERAGE)/sim.lcov $(COVERAGE_SEEDS) > target/coverage/report.md
-
-model: ## Explore Raft exhaustively within larger bounds than `make unit` does (some minutes)
-	CARGO_PROFILE_TEST_OPT_LEVEL=3 $(CARGO) test --locked --lib raft::testing::model -- --include-ignored --nocapture
+model: ## Explore Raft exhaustively within larger bounds than `make scenarios` does (some minutes)
+	$(CARGO) test $(CHECKED) --test searches -- model:: --include-ignored --nocapture
 
 FUZZ_SECONDS ?= 600
 # Begins with the inputs of fuzz/corpus.tar.gz, which earlier runs found, and adds to them in
@@ -348,14 +319,13 @@ CHAOS_MINUTES ?= 60
 CHAOS_SEED ?= $(shell date +%s)
 chaos: setup build ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
 	rm -rf target/chaos
-	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) MOKV_BINARY=$(CURDIR)/target/release/mokv \
-		CONCURRENT_CLUSTERS=1 $(PROCESS) chaos::clusters --nocapture --test-threads 2
+	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) \
+		CONCURRENT_CLUSTERS=1 $(RELEASE_PROCESS) chaos::clusters --nocapture --test-threads 2
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
 
 chaos-mutations: setup ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
 	$(MUTATIONS) --build
-	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(CARGO) test $(CHECKED) --test process \
-		chaos::mutations:: -- --ignored --nocapture
+	$(call process_on,target/mutations/release/mokv) chaos::mutations:: --ignored --nocapture
 
 POWER_LOSS_ARGS ?=
 power-loss: build ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
@@ -378,16 +348,14 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 ##@ Measure
 
 # MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
-BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) bench $(CHECKED) --bench kv
+BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) run --release --locked --package mokv-bench
 VALKEY_VERSION := 9.1.0
 BENCH_ARGS ?=
 bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
-	@$(with_tools) install_programs nghttpd:nghttp2-server $(if $(filter instructions,$(PARTS)),valgrind:valgrind)
+	@$(with_tools) install_programs nghttpd:nghttp2-server
 	@$(if $(filter slow-%,$(PARTS)),$(with_tools) install_packages python3-fusepy e2fsprogs xfsprogs)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
-
-bench-keys: bench
 
 bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry
 	$(with_tools) install_etcd; $(BENCH) -- watch $(PARTS)
@@ -399,10 +367,10 @@ failover: build ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELIN
 	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
 
 idle: build ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
-	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process -- idle:: failover:: --ignored --nocapture --test-threads 1
+	$(RELEASE_PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
 
 large: build ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
-	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process large -- --ignored --nocapture --test-threads 1
+	$(RELEASE_PROCESS) large --ignored --nocapture --test-threads 1
 
 ##@ Containers and Kubernetes
 
@@ -428,13 +396,10 @@ NODES_ARGS ?=
 nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
 	tests/kubernetes/run $(TOOLS) target/release/mokv $(NODES_ARGS)
 
-kubeadm: setup build ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
-	tests/kubernetes/run $(TOOLS) target/release/mokv kubeadm
-
-migrate-kubeadm: setup build ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
-	tests/kubernetes/run $(TOOLS) target/release/mokv $@
-
-migrate-statefulset: setup build ## Migrate a StatefulSet of etcd on three real nodes, by the commands of the manual; needs root
+kubeadm: ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
+migrate-kubeadm: ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
+migrate-statefulset: ## Migrate a StatefulSet of etcd on three real nodes, by the commands of the manual; needs root
+kubeadm migrate-kubeadm migrate-statefulset: setup build
 	tests/kubernetes/run $(TOOLS) target/release/mokv $@
 
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait

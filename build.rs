@@ -1,9 +1,10 @@
 //! Compiles `proto/` without protoc: Rust types for the server, and the descriptors for gRPC
 //! reflection and JSON. Also makes the linker wrap a function of glibc, and finds the
-//! commit of a packaged crate.
+//! commit of the sources.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use prost_build::Config;
@@ -45,12 +46,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     if is_static && env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {
         println!("cargo:rustc-link-arg=-Wl,--wrap=getaddrinfo");
     }
-    // Sources without a repository may lie in that of another project.
-    if !fs::exists(".git")? {
-        let info = fs::read_to_string(".cargo_vcs_info.json").unwrap_or_default();
-        let commit = info.split('"').skip_while(|word| *word != "sha1").nth(2);
-        println!("cargo:rustc-env=PACKAGED_COMMIT={}", commit.unwrap_or("unknown"));
-    }
+    println!("cargo:rustc-env=COMMIT={}", commit().as_deref().unwrap_or("unknown"));
+    println!("cargo:rustc-env=OPT_LEVEL={}", env::var("OPT_LEVEL")?);
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
 
     let mut compiler = Compiler::new([PROTO_ROOT])?;
@@ -71,4 +68,29 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     Ok(())
+}
+
+/// Returns the commit of a packaged crate, or of a release build. Other builds have none, so that a
+/// commit compiles nothing.
+fn commit() -> Option<String> {
+    // Sources without a repository may lie in that of another project.
+    if !Path::new(".git").exists() {
+        let info = fs::read_to_string(".cargo_vcs_info.json").ok()?;
+        return info.split('"').skip_while(|word| *word != "sha1").nth(2).map(str::to_owned);
+    }
+    if env::var("PROFILE").ok()? != "release" {
+        return None;
+    }
+    for name in ["HEAD", "logs/HEAD", &rev_parse(&["--symbolic-full-name", "HEAD"])?] {
+        // Cargo would count a missing file as changed in each build.
+        if let Some(path) = rev_parse(&["--git-path", name]).filter(|it| Path::new(it).exists()) {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    rev_parse(&["HEAD"])
+}
+
+fn rev_parse(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").arg("rev-parse").args(arguments).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

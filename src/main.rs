@@ -7,7 +7,6 @@ use std::process::{self, ExitCode};
 use std::time::Duration;
 use std::{panic, thread};
 
-use git_version::git_version;
 use mokv::{backup, escape, server, text};
 use tikv_jemallocator::Jemalloc;
 
@@ -25,16 +24,10 @@ static ALLOCATOR_OPTIONS: &[u8; 63] =
 /// The longest time between a panic and the end of the process.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The commit of the sources. It is here so that a new commit does not compile the library again.
-const COMMIT: &str = match option_env!("PACKAGED_COMMIT") {
-    Some(commit) => commit,
-    None => git_version!(args = ["--always", "--abbrev=40", "--exclude=*"], fallback = "unknown"),
-};
-
 fn main() -> ExitCode {
     abort_on_panic();
     mokv::rpc::nss::use_built_in_services();
-    cli::main(COMMIT).into()
+    cli::main().into()
 }
 
 /// Aborts the process when any thread panics: a server must not run on with a broken invariant.

@@ -38,15 +38,16 @@ mod process;
 #[path = "../../tests/support/seccomp.rs"]
 mod seccomp;
 
-use std::env;
 use std::error::Error;
-use std::fs::File;
+use std::fs::{self, File};
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
+use std::{env, panic};
 
 use clap::Parser;
+use rustix::process::{Pid, Signal, kill_process};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -54,7 +55,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive, instructions, slow-disk, scale and migrate]
+    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive, slow-disk, scale and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -83,16 +84,10 @@ struct Options {
     /// Directory for the results [default: target/bench]
     #[arg(long)]
     output: Option<PathBuf>,
-    /// `cargo bench` passes this.
-    #[arg(long, hide = true)]
-    bench: bool,
 }
 
 fn main() -> ExitCode {
-    // `cargo test --benches` runs this program and asks for its tests. It has none.
-    if env::args().any(|argument| argument == "--list" || argument == "--test") {
-        return ExitCode::SUCCESS;
-    }
+    kill_children_on_panic();
     let result = if env::args().nth(1).is_some_and(|first| first == floor::MEMBER) {
         floor::member(&Vec::from_iter(env::args().skip(2)))
     } else {
@@ -102,8 +97,24 @@ fn main() -> ExitCode {
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// A release build aborts on a panic, so no destructor would end the servers.
+fn kill_children_on_panic() {
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        report(info);
+        for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+            let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+            for id in children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?)) {
+                let _has_ended = kill_process(id, Signal::KILL);
+            }
+        }
+    }));
+}
+
 fn run(options: &Options) -> Result<()> {
-    let temporary = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let temporary =
+        env::current_exe()?.ancestors().nth(2).ok_or("no target directory")?.join("tmp");
+    fs::create_dir_all(&temporary)?;
     let lock = File::create(temporary.join("bench.lock"))?;
     lock.try_lock().map_err(|_| "another bench uses this directory; wait for its end")?;
     let data = temporary.join("bench");

@@ -13,7 +13,7 @@ use crate::sweep::{Failure, Totals};
 
 /// The number of trace lines in the report of a failure; a replay prints all.
 const LAST_LINES: usize = 40;
-const REPLAY: &str = "cargo run --profile checked -p mokv-sim --";
+const REPLAY: &str = "make binaries && target/checked/sim";
 
 /// Prints a failed seed, and the smallest plan that fails in the same way.
 pub(crate) fn failure(outcome: &Outcome, failure: &Failure) {

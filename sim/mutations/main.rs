@@ -121,7 +121,7 @@ impl Hunt {
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args = Args::parse();
-    env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))?;
+    env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?;
     let mut mutations = read_mutations()?;
     let is_known = |name: &String| mutations.iter().any(|mutation| mutation.name == *name);
     if let Some(name) = args.names.iter().find(|name| !is_known(name)) {
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn every_mutation_has_its_own_name_and_applies() {
-        env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).expect("it is there");
+        env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).expect("it is there");
         let mutations = read_mutations().expect("the list can be read");
         let names: BTreeSet<_> = mutations.iter().map(|mutation| &mutation.name).collect();
         assert_eq!(names.len(), mutations.len(), "two mutations have the same name");

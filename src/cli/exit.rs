@@ -112,6 +112,16 @@ pub(crate) fn tell(text: &str) {
     let _unread = writeln!(io::stderr(), "{text}");
 }
 
+/// Warns if this build is too slow to be judged by.
+pub(crate) fn tell_if_unoptimised() {
+    if env!("OPT_LEVEL") == "0" {
+        tell(
+            "mokv: this build is unoptimised, and several times slower than a release; \
+             `make build` writes the fast one to target/release/mokv",
+        );
+    }
+}
+
 /// Returns the advice that the client library cannot give, because it does not know the commands.
 fn hint(error: &ClientError) -> &'static str {
     match error {

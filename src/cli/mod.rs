@@ -176,8 +176,8 @@ enum Command {
     },
 }
 
-/// Runs the program with the arguments of this process. It was built from `commit`.
-pub fn main(commit: &str) -> Exit {
+/// Runs the program with the arguments of this process.
+pub fn main() -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
     let syntax = syntax();
     match arguments::check_marks(&syntax, &words, &|name| std::env::var_os(name)) {
@@ -185,10 +185,10 @@ pub fn main(commit: &str) -> Exit {
         Err(problem) => return Exit::report(Err(exit::CliError::Usage(problem))),
     }
     if let Some(flags) = etcd::arguments(&words) {
-        return Exit::report(etcd::run(flags, commit));
+        return Exit::report(etcd::run(flags));
     }
     match parse(syntax, words) {
-        Ok(cli) => Exit::report(run(cli, commit)),
+        Ok(cli) => Exit::report(run(cli)),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
             match error.print() {
@@ -214,7 +214,7 @@ fn syntax() -> Syntax {
     }
 }
 
-fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
+fn run(cli: Cli) -> Result<(), exit::CliError> {
     use Command::{Etcd, SeccompProfile, Serve};
     // These commands have handlers of their own.
     if !matches!(cli.command, None | Some(Serve(_) | Etcd { .. } | SeccompProfile(_))) {
@@ -223,7 +223,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
     match cli.command {
         None => serve::run(cli.serve),
         Some(Command::Serve(args)) => serve::run(args),
-        Some(Command::Etcd { flags }) => etcd::run(&flags, commit),
+        Some(Command::Etcd { flags }) => etcd::run(&flags),
         Some(Command::Dev(args)) => dev::run(args),
         Some(Command::Doctor(args)) => doctor::run(args),
         Some(Command::Config(args)) => config::print(&args),
@@ -257,14 +257,14 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::TransferLeadership(args)) => members::transfer_leadership(args),
         Some(Command::Upgrade(command)) => upgrade::run(&command),
         Some(Command::Completion { shell }) => completion(shell),
-        Some(Command::Version { verbose }) => version(verbose, commit),
+        Some(Command::Version { verbose }) => version(verbose),
     }
 }
 
-fn version(is_verbose: bool, commit: &str) -> Result<(), exit::CliError> {
+fn version(is_verbose: bool) -> Result<(), exit::CliError> {
     let mut text = Cli::command().render_version();
     if is_verbose {
-        text += &format!("commit: {commit}\n");
+        text += concat!("commit: ", env!("COMMIT"), "\n");
         for (name, first, last) in crate::server::preflight::known_formats() {
             text += &format!("{name} formats: {first} to {last}\n");
         }

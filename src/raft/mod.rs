@@ -75,8 +75,8 @@ mod status;
 mod transfer;
 pub mod wire;
 
-#[cfg(test)]
-mod testing;
+#[cfg(any(test, feature = "searches"))]
+pub mod testing;
 
 use std::collections::BTreeMap;
 

@@ -67,6 +67,8 @@ pub use file_read::FileRead;
 pub use input::Input;
 pub use log::{Persist, Rejection};
 pub use membership::departure::LeaveError;
+#[cfg(feature = "searches")]
+pub use membership::random as random_foundings;
 pub use message::{Condition, PeerMessage, PeerMessageError, Proposal};
 pub use node::Replica;
 pub use peers::MAX_SKEW_MS;

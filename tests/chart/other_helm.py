@@ -1,5 +1,5 @@
 """Compares what the Helm at OTHER_HELM renders with what the Helm at HELM renders. Used by
-`make chart-both`."""
+`make chart OTHER_HELM=VERSION`."""
 
 import os
 import unittest

@@ -224,7 +224,7 @@ async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
 async fn the_fencing_recipe_of_the_manual_runs_as_the_user_of_the_lock() {
     let cluster = start(1).await;
     enable(&cluster).await;
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/locks.md"));
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/locks.md"));
     let page = page.expect("the page exists");
     let recipe = page.split("```").find_map(|it| it.strip_prefix("sh\n#!/bin/sh\n"));
     let recipe = recipe.expect("the page has the recipe").replace("put app/", "put ann/");

@@ -10,8 +10,8 @@ use crate::site::Site;
 const GUARD: &str = "ffffffffffffffff-0000000000000000.wal";
 
 /// Puts the directories of one recorded state over those of the site.
-fn unpack(site: &Site, state: &str) {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/frozen.tar.gz");
+pub(crate) fn unpack(site: &Site, state: &str) {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/frozen.tar.gz");
     let mut tar = Command::new("tar");
     tar.args(["--strip-components=1", "-xozf", archive, state]).current_dir(site.machine.path());
     assert!(tar.status().expect("tar is installed").success());

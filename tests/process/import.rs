@@ -45,7 +45,7 @@ async fn a_file_may_be_gzipped_or_piped_and_is_restored_for_the_owner_of_the_dir
     use std::os::unix::fs::{MetadataExt, chown};
 
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let gzipped = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/users-3.4.db.gz");
+    let gzipped = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/users-3.4.db.gz");
     let status = snapshot(dir.path(), &format!("status {gzipped}")).await.ok();
     let packed = fs::read(gzipped).expect("it exists");
     for (input, why) in
@@ -299,7 +299,7 @@ fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, Er
 }
 
 pub(crate) fn fixture(name: &str) -> Vec<u8> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/import/{name}.gz"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../import/{name}.gz"));
     let mut bytes = Vec::new();
     GzDecoder::new(File::open(path).expect(name)).read_to_end(&mut bytes).expect(name);
     bytes

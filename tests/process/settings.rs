@@ -149,8 +149,8 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
 #[tokio::test]
 async fn every_setting_is_given_by_a_test_of_real_servers() {
     let settings = cli::run(&mut cli::command("config -o plain"), b"").await.ok();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process");
-    let tests = [root.join("releases"), root].map(|dir| dir.read_dir().expect("the tests"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let tests = [root.join("releases"), root.into()].map(|dir| dir.read_dir().expect("the tests"));
     let sources = tests
         .into_iter()
         .flatten()

@@ -82,5 +82,5 @@ class ReleaseBuild(ScriptTest):
         self.assert_built_without_a_profile()
 
     def test_a_failed_training_leaves_no_binary(self) -> None:
-        self.assertEqual(self.build(fails="cargo bench").returncode, 1)
+        self.assertEqual(self.build(fails="cargo run").returncode, 1)
         self.assertFalse(self.binary.exists())

@@ -3,9 +3,8 @@
 use std::env;
 use std::ffi::OsString;
 
-/// Returns the executable in `MOKV_BINARY`, or else the one that was built with this program.
-/// The targets of `make` that measure set the variable to the release build, which is what users
-/// run.
+/// Returns the executable in `MOKV_BINARY`. Cargo does not build it with this program, so a default
+/// could be stale.
 pub(crate) fn mokv() -> OsString {
-    env::var_os("MOKV_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_mokv").into())
+    env::var_os("MOKV_BINARY").expect("MOKV_BINARY is unset; use `make process` or `make bench`")
 }

@@ -320,7 +320,7 @@ fn nothing_is_left_half_done() {
 
 #[test]
 fn no_file_names_a_path_of_one_machine() {
-    let checkout = concat!(env!("CARGO_MANIFEST_DIR"), "/");
+    let checkout = &*format!("{}/", root().display());
     let mut homes = vec![concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/")];
     // A checkout directly below `/` is not searched for, because its name is a part of other paths.
     homes.extend(Some(checkout).filter(|checkout| checkout.matches('/').count() > 2));

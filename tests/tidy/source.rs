@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns the root of the checkout.
 pub(crate) fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the package is in tests/")
 }
 
 /// A Rust file of the project.
@@ -82,7 +82,8 @@ impl Source {
         let is_root = ["mod", "lib", "main"].iter().any(|name| stem.ends_with(&format!("/{name}")));
         let directory = if is_root { stem.rsplit_once('/').map_or("", |(up, _)| up) } else { stem };
         let lines: Vec<&str> = self.text.lines().collect();
-        let declared = lines.windows(2).filter(|pair| pair[0].trim() == "#[cfg(test)]");
+        let is_gate = |it: &str| it == "#[cfg(test)]" || it.contains(r#"feature = "searches""#);
+        let declared = lines.windows(2).filter(|pair| is_gate(pair[0].trim()));
         let names = declared.filter_map(|pair| {
             pair[1].trim().strip_suffix(';')?.split_once("mod ").map(|(_, name)| name)
         });

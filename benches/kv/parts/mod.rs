@@ -3,7 +3,6 @@
 mod archive;
 pub(crate) mod auth;
 mod event;
-mod instructions;
 mod io;
 mod kubernetes;
 mod large;
@@ -63,21 +62,19 @@ const PARTS: &[Part] = &[
     large::RECOVERY,
     kubernetes::PART,
     archive::PART,
-    instructions::PART,
     sole::SLOW_DISK,
     sole::SCALE,
     migrate::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 10] = [
+const OPTIONAL: [&str; 9] = [
     "restart",
     "cores",
     "large",
     "recovery",
     "kubernetes",
     "archive",
-    "instructions",
     "slow-disk",
     "scale",
     "migrate",

@@ -25,7 +25,7 @@ pub(super) const SLOW_DISK: Part = Part {
 };
 pub(super) const SCALE: Part = Part { name: "scale", rows: || vec!["scale".into()], run: scale };
 
-const MOUNT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/power-loss/mount.py");
+const MOUNT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/power-loss/mount.py");
 const LONE_PUTS: usize = 200;
 const VALUE_BYTES: u64 = 4096;
 const CALLERS: usize = 128;

@@ -32,12 +32,12 @@ pub(crate) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
     }
 }
 
-pub(crate) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
+pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     let Some(flags) = Flags::from_words(words).map_err(CliError::Usage)? else {
         return print(help().as_bytes());
     };
     if flags.on("version").is_some() {
-        let own = env!("CARGO_PKG_VERSION");
+        let (own, commit) = (env!("CARGO_PKG_VERSION"), env!("COMMIT"));
         let text =
             format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {own}\n");
         return print(text.as_bytes());

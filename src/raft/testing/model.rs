@@ -37,7 +37,7 @@
 //! stalled disk equals one that has not finished yet.
 
 mod properties;
-mod scenarios;
+pub mod scenarios;
 mod server;
 mod state;
 

@@ -15,8 +15,7 @@ const ACTIONS: usize = 800;
 const RECOVERY_ROUNDS: usize = 4_000;
 const MAX_SERVERS: u64 = 5;
 
-#[test]
-fn random_histories_are_safe_and_recover() {
+pub fn random_histories_are_safe_and_recover() {
     let (first, last) = match std::env::var("RAFT_SEEDS") {
         Ok(range) => {
             let (first, last) = range.split_once("..").expect("RAFT_SEEDS is from..to");

@@ -10,8 +10,8 @@ pub(super) mod joining;
 pub(super) mod lifecycle;
 mod policy;
 mod poll;
-#[cfg(test)]
-mod random;
+#[cfg(feature = "searches")]
+pub mod random;
 pub(super) mod seating;
 pub(super) mod succession;
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Runs the ballots with random faults, and checks that they give one cluster.
 //!
 //! The servers have no gossip and no Raft: one that has found its cluster only answers as a member.
+#![allow(missing_docs, reason = "the name of a search says what it checks")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -329,18 +330,15 @@ fn expected(seed: u64) -> Run {
     Run::new(seed, Bootstrap::Together(3), count, 2 + seed as usize / 3 % (count - 1))
 }
 
-#[test]
-fn listed_servers_found_one_cluster() {
+pub fn listed_servers_found_one_cluster() {
     (0..SEEDS).for_each(|seed| listed(seed).assert_agrees(seed));
 }
 
-#[test]
-fn expected_and_spare_servers_found_one_cluster() {
+pub fn expected_and_spare_servers_found_one_cluster() {
     (0..SEEDS).for_each(|seed| expected(seed).assert_agrees(seed));
 }
 
-#[test]
-fn restored_and_empty_servers_found_one_cluster_with_one_state() {
+pub fn restored_and_empty_servers_found_one_cluster_with_one_state() {
     for seed in 0..SEEDS {
         // The first server is a seed of all. Empty ones that never hear it may found an empty cluster.
         let mut run = if seed % 2 == 0 { listed(seed / 2) } else { expected(seed / 2) }.restored();
@@ -354,8 +352,7 @@ fn restored_and_empty_servers_found_one_cluster_with_one_state() {
     }
 }
 
-#[test]
-fn founders_of_three_that_lose_their_disks_never_give_two_clusters_with_a_majority() {
+pub fn founders_of_three_that_lose_their_disks_never_give_two_clusters_with_a_majority() {
     for seed in 0..SEEDS {
         let bootstrap = if seed % 2 == 0 { Bootstrap::Majority(3) } else { Bootstrap::Together(3) };
         let mut run = Run { loses_disks: true, ..Run::new(seed, bootstrap, 3, 3) };

@@ -229,7 +229,7 @@ fn fixture(cluster: &Cluster, format: u32) -> Archive {
     let mut command = std::process::Command::new("cp");
     command
         .arg("-r")
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/archives/{format}")))
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../archives/{format}")))
         .arg(&copy);
     assert!(command.status().expect("cp exists").success());
     Archive::at(&copy, cluster.directory())

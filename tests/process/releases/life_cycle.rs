@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use strum::VariantArray;
 
 use super::states::doctor;
-use super::{LATEST, PREVIOUS, executable, fixtures, run};
+use super::{PREVIOUS, V0_4, V0_5, executable, fixtures, has_way_back, run};
 use crate::binary::mokv;
 use crate::cli;
 use crate::cluster::READY_LIMIT;
@@ -36,6 +36,8 @@ enum Origin {
     Ignored,
     /// Release 0.3.0 has adopted a restore, and the upgrade is unfinished.
     Upgraded,
+    /// It has replaced a frozen etcd in place.
+    Migrated,
 }
 
 /// The state of the server `a`.
@@ -63,7 +65,8 @@ enum State {
 /// Returns the states that a release can have after this origin.
 fn states(release: &str, origin: Origin) -> Vec<State> {
     let is_known = |state: &State| match (origin, state) {
-        _ if ![PREVIOUS, LATEST].contains(&release) => false,
+        _ if !has_way_back(release) => false,
+        (Origin::Migrated, _) if [PREVIOUS, V0_4].contains(&release) => false,
         (Origin::Upgraded, _) | (_, State::Superseded) if release == PREVIOUS => false,
         (_, State::Searching | State::Founding | State::Blank) => origin == Origin::Empty,
         // Without other data, each release adopts the restore.
@@ -80,16 +83,21 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
         (PREVIOUS, Origin::Empty) => vec![State::Founding, State::RestoredByEtcdutl],
         (PREVIOUS, Origin::Imported) => vec![State::UsedByEtcd],
         (PREVIOUS, Origin::Ignored) => vec![State::Member],
-        (PREVIOUS, _) | (_, Origin::Ignored) => Vec::new(),
+        (PREVIOUS, _) | (V0_4, Origin::Migrated) | (_, Origin::Ignored) => Vec::new(),
         (_, Origin::Empty) => states(release, origin),
-        (_, Origin::Adopted | Origin::Imported) => vec![State::Member],
+        (_, Origin::Adopted | Origin::Imported | Origin::Migrated) => vec![State::Member],
         (_, Origin::Upgraded) => vec![State::Forced],
     }
 }
 
 #[tokio::test]
 async fn recorded_states_of_the_latest_release_keep_their_data() {
-    upgrade_recorded(LATEST).await;
+    upgrade_recorded(V0_5).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_release_0_4_keep_their_data() {
+    upgrade_recorded(V0_4).await;
 }
 
 #[tokio::test]
@@ -99,7 +107,7 @@ async fn recorded_states_of_the_previous_release_keep_their_data() {
 
 #[tokio::test]
 async fn the_way_back_is_closed_in_a_directory_that_the_previous_release_refuses() {
-    let mut site = unpack(LATEST, Origin::Upgraded, State::Forced);
+    let mut site = unpack(V0_4, Origin::Upgraded, State::Forced);
     start(&mut site, "a", "").await;
     assert!(!can_go_back(&site).await, "0.4.0 has forced it");
     start(&mut site, "a", FORCE).await;

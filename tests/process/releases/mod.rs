@@ -32,8 +32,10 @@ const FIRST_IMPORT: &str = "576a86a";
 /// Release 0.3.0, to which an unfinished upgrade can be undone.
 const PREVIOUS: &str = "b2ae629";
 
-/// Release 0.4.0, which has the formats of this build.
-const LATEST: &str = "c201b82";
+/// The releases that have the formats of this build.
+const SAME_FORMATS: [&str; 2] = [V0_4, V0_5];
+const V0_4: &str = "c201b82";
+const V0_5: &str = "12db46f";
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
@@ -61,16 +63,19 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     let rest = long.strip_prefix(&format!("{short}commit: ")).and_then(|it| it.split_once('\n'));
     let (commit, formats) = rest.expect("the second line has the commit");
     assert!(formats.starts_with("WAL formats: 1 to 3\nsnapshot formats: 1 to "), "{long}");
-    let head = Command::new("git").args(["rev-parse", "HEAD"]).output();
-    if root().join(".git").exists() && head.is_ok_and(|head| head.status.success()) {
+    // Only a release build knows its commit. `make install-test` requires that.
+    if commit != "unknown" {
         assert_eq!(run(Command::new("git").args(["cat-file", "-t", commit])), "commit\n");
-    } else {
-        assert_eq!(commit, "unknown");
     }
 }
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the package is in tests/")
+}
+
+/// Returns whether an upgrade from this release can be undone in place.
+fn has_way_back(release: &str) -> bool {
+    release == PREVIOUS || SAME_FORMATS.contains(&release)
 }
 
 fn fixtures() -> PathBuf {

@@ -21,7 +21,7 @@ use mokv_client::{Client, Credentials, Error, KeepAlive, prefix_end};
 use rustix::process::Signal;
 
 use super::data::{count_snapshots, fill_log, write_leases};
-use super::{LATEST, client_of, executable, locks, run};
+use super::{SAME_FORMATS, client_of, executable, locks, run};
 use crate::auth;
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
@@ -100,7 +100,7 @@ async fn members_are_upgraded_one_at_a_time() {
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn a_server_that_is_too_old_joins_once_it_is_upgraded() {
-    if release() == LATEST {
+    if SAME_FORMATS.contains(&&*release()) {
         return println!("this release is not too old");
     }
     let mut cluster = Cluster::start(1).await;

@@ -152,36 +152,3 @@ fn a_search_that_takes_too_long_is_given_up() {
     let projections = Projection::of_all_keys(&history, &log);
     assert_eq!(search(&projections[0], 10), Verdict::GaveUp);
 }
-
-/// Writes histories for the Go checker porcupine (`make porcupine`), which checks one key at a time
-/// and ignores revisions. Histories with faults that it cannot find have their own directory.
-#[test]
-#[ignore = "writes files for make porcupine"]
-fn histories_for_porcupine_are_written() {
-    let root = std::env::var_os("MOKV_HISTORIES").expect("MOKV_HISTORIES names a directory");
-    let root = std::path::Path::new(&root);
-    let mut written: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut write = |sort: &'static str, history: &History| {
-        let number = written.entry(sort).or_default();
-        *number += 1;
-        let directory = root.join(sort);
-        std::fs::create_dir_all(&directory).expect("the directory can be made");
-        let file = directory.join(format!("{number:04}.jsonl"));
-        std::fs::write(file, history.to_json_lines()).expect("the history can be written");
-    };
-    let mut prng = Prng::new(3);
-    for _ in 0..HISTORIES {
-        let shape = small(&mut prng);
-        let history = valid(shape, &mut prng);
-        assert_eq!(check(&history), Ok(()));
-        write("linearizable", &history);
-    }
-    for (_, history) in corrupted(HISTORIES) {
-        assert!(check(&history).is_err());
-        let mut keys: Vec<_> = history.operations.iter().filter_map(|op| op.call.key()).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let is_fault_of_a_key = keys.iter().any(|key| !oracle::is_register(&history, *key));
-        write(if is_fault_of_a_key { "fault-of-a-key" } else { "fault-across-keys" }, &history);
-    }
-}

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use self::load::{Load, Stop, Tally, Workload};
 use crate::cli::client::{ClientArgs, Connector};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, tell, tell_if_unoptimised};
 use crate::cli::input::{confirm, values};
 use crate::cli::output::{Format, Printer};
 use crate::cli::process::signals::{Signals, killed_by};
@@ -122,6 +122,7 @@ fn value_size(text: &str) -> Result<usize, String> {
 }
 
 pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
+    tell_if_unoptimised();
     args.client.run_with_connector(|client, connector| async move {
         let prefix = format!("{}{:016x}/", args.prefix, RandomState::new().hash_one(()));
         let space = client.space().await?;

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until};
 use self::plan::NodePlan;
 use self::screen::Screen;
 use self::supervisor::{Event, News, Order, keep_running};
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, tell_if_unoptimised};
 use crate::cli::process::signals::Signals;
 use crate::server::{certificates, preflight};
 
@@ -80,6 +80,7 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
     plans.iter_mut().for_each(|plan| plan.settings.console = args.console);
     plans.iter_mut().try_for_each(NodePlan::derive_network).map_err(CliError::Usage)?;
     check(&plans)?;
+    tell_if_unoptimised();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -1,4 +1,4 @@
-//! The initial states and bounds of the explorations, and the tests that run them.
+//! The initial states and bounds of the explorations. `sim/tests/searches.rs` lists and runs them.
 //!
 //! The tests that are not ignored visit about 156,000 states, up to 37 steps from the initial
 //! state. Each test prints its numbers.
@@ -28,60 +28,49 @@ const STILL: Bound = Bound {
     writes: 1,
 };
 
-#[test]
-fn in_one_term_two_campaign_and_any_one_crashes() {
+pub fn in_one_term_two_campaign_and_any_one_crashes() {
     let bound = Bound { terms: 1, campaigns: 2, crashes: 1, ..STILL };
     explore(fresh(), bound, &[], vec![last_term_is_led()]);
 }
 
-#[test]
-fn in_two_terms_two_campaign() {
+pub fn in_two_terms_two_campaign() {
     let bound = Bound { terms: 2, campaigns: 2, ..STILL };
     explore(fresh(), bound, &[], vec![last_term_is_led()]);
 }
 
-#[test]
-fn a_leader_with_a_command_is_followed_by_another_leader() {
+pub fn a_leader_with_a_command_is_followed_by_another_leader() {
     let bound = Bound { terms: 2, campaigns: 1, commands: 1, ..STILL };
     let reaches = vec![last_term_is_led(), commands_are_committed(), earlier_term_is_committed()];
     explore(settled(), bound, &[], reaches);
 }
 
-#[test]
-fn commands_overtake_the_disk_of_their_leader() {
+pub fn commands_overtake_the_disk_of_their_leader() {
     let bound = Bound { terms: 1, commands: 2, writes: 2, ..STILL };
     explore(settled(), bound, &[], vec![commands_are_committed()]);
 }
 
-#[test]
-fn figure_8_an_entry_of_an_earlier_term_waits_for_one_of_this_term() {
+pub fn figure_8_an_entry_of_an_earlier_term_waits_for_one_of_this_term() {
     let bound = Bound { terms: 4, campaigns: 1, ..STILL };
     explore(figure_8(), bound, &[], vec![last_term_is_led(), earlier_term_is_committed()]);
 }
 
-#[test]
-fn a_follower_is_removed_while_another_campaigns() {
+pub fn a_follower_is_removed_while_another_campaigns() {
     let bound = Bound { terms: 2, campaigns: 1, changes: 1, ..STILL };
     explore(settled(), bound, &[1, 2], vec![last_term_is_led(), change_completes()]);
 }
 
-#[test]
-fn the_leader_is_removed() {
+pub fn the_leader_is_removed() {
     let bound = Bound { terms: 2, campaigns: 1, changes: 1, ..STILL };
     explore(settled(), bound, &[2, 3], vec![last_term_is_led(), change_completes()]);
 }
 
-#[test]
-#[ignore = "it takes minutes; `make model` runs it"]
-fn any_one_crashes_while_a_second_leader_follows_the_first() {
+pub fn any_one_crashes_while_a_second_leader_follows_the_first() {
     let bound = Bound { terms: 2, campaigns: 1, commands: 1, crashes: 1, writes: 2, ..STILL };
     let reaches = vec![last_term_is_led(), commands_are_committed(), earlier_term_is_committed()];
     explore(settled(), bound, &[], reaches);
 }
 
-#[test]
-#[ignore = "it takes minutes; `make model` runs it"]
-fn a_follower_is_removed_while_leaders_change_and_one_crashes() {
+pub fn a_follower_is_removed_while_leaders_change_and_one_crashes() {
     let bound = Bound {
         terms: 2,
         campaigns: 1,

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::{FORCE, Origin, State, VALUE, shell, start, write};
 use crate::cluster::READY_LIMIT;
 use crate::etcd_flags::until_logged;
+use crate::frozen;
 use crate::healing::flip;
 use crate::poll::{self, ensure};
 use crate::releases::{PREVIOUS, executable};
@@ -38,7 +39,15 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
             "for it in a b c; do ./mokv snapshot restore etcd.db --data-dir $it.etcd --node-name $it; done",
         );
     }
-    start(&mut site, "abc", "").await;
+    if origin == Origin::Migrated {
+        // `a` has missed the freeze, so it joins once the others serve.
+        frozen::unpack(&site, "frozen");
+        "bc".chars().for_each(|name| site.start(name, "abc", ""));
+        site.until_ready("bc").await;
+        site.start('a', "abc", "");
+    } else {
+        start(&mut site, "abc", "").await;
+    }
     site.until_voters("abc").await;
     site.servers.clear();
     if origin == Origin::Ignored {

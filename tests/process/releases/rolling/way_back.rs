@@ -19,13 +19,13 @@ use crate::healing::flip;
 use crate::poll::{self, ensure};
 use crate::releases::data::fill_log;
 use crate::releases::finishing::wait_for_way_back;
-use crate::releases::{LATEST, PREVIOUS};
+use crate::releases::{PREVIOUS, has_way_back};
 use crate::workload::{Writers, verify};
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn an_upgrade_is_undone_and_then_finished() {
-    if ![PREVIOUS, LATEST].contains(&&*release()) {
+    if !has_way_back(&release()) {
         return println!("there is no way back to this release");
     }
     for signal in [Signal::TERM, Signal::KILL] {
