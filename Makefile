@@ -11,6 +11,8 @@ TOOLS := target/tools
 # The build for tests under load. Any other selection of packages would change the features of dependencies.
 CHECKED := --locked --workspace --config .cargo/checked.toml
 BUILT := target/checked
+# MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
+ON_RELEASE := MOKV_BINARY=$(abspath $(or $(MOKV_BINARY),target/release/mokv))
 # Tests that this machine cannot run add their reasons to this file (tests/support/skip.rs).
 export SKIPPED_TESTS := $(CURDIR)/target/skipped-tests
 # nft and tc are in /usr/sbin, which only root has in its PATH on Debian.
@@ -77,7 +79,7 @@ clean: ## Remove everything that was built, the downloaded tools too
 check: format-check lint unit ## After an edit: format, clippy, unit and tidy tests
 	$(call step,check passed)
 
-test: clear-skipped unit doc-tests scenarios sim process ## The Rust tests, with real processes; needs only Rust, git, make and cc
+test: clear-skipped process sim unit scenarios doc-tests ## The Rust tests, with real processes; needs only Rust, git, make and cc
 	$(call step,test passed)
 	@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
 	@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
@@ -159,28 +161,31 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 	$(call step,$@)
 	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
 
-# Runs the process tests on a server, or on MOKV_BINARY: $(call process_on,server)
-process_on = env MOKV_BINARY=$(abspath $(or $(MOKV_BINARY),$(1))) $(CARGO) test $(CHECKED) --test process --
-PROCESS := $(call process_on,$(BUILT)/mokv)
-RELEASE_PROCESS := $(call process_on,target/release/mokv)
-# These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
-CONCURRENT := archive:: auth:: backup:: bad_input:: bad_start:: chaos:: check:: client_crate:: commands:: config_files:: dev:: logs:: \
-	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: migrate:: namespaces:: networks:: \
-	on_call::a_full on_call::slow on_call::the_audit pipelines:: recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
-# Of those, these give each server two executors. `make process-matrix` runs the other combinations.
+# The program runs without cargo, whose lock a build in the background may have.
+PROCESS := $(BUILT)/process
+process-tests: ## Build target/checked/process, the tests of real server processes
+	$(call step,$@)
+	@mkdir -p $(BUILT)
+	$(CARGO) test $(CHECKED) --test process --no-run --message-format json-render-diagnostics | \
+		sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | xargs -I {} cp --link --force {} $(PROCESS)
+
+# These measure time or need all cores. The others mostly wait, so they share the machine.
+ALONE := back_end:: clocks:: crash:: endpoints:: flood:: large:: machine:: memory:: on_call::top pause:: room::full room::overwrites \
+	serving:: shutdown::
+# Of the others, these give each server two executors. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
 # These need the machine for half a minute or more each, and have a quicker sibling. `make process-long` runs them.
 LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_that_is_full memory::the_gaps \
 	memory::the_limit_holds_through_large_reads
-TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4
-ONE_BY_ONE := $(PROCESS) $(addprefix --skip ,$(CONCURRENT))
+TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
+ONE_BY_ONE := $(PROCESS) $(ALONE)
 
-process: binaries ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
+process: binaries process-tests ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
 ifdef TESTS
 	$(PROCESS) $(TESTS)
 else
 	$(call step,$@: together)
-	$(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED))
+	$(TOGETHER) $(addprefix --skip ,$(SHARDED))
 	$(call step,$@: two executors)
 	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
@@ -223,15 +228,15 @@ chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schema
 
 ##@ Further parts of `make interop-full`
 
-process-long: binaries ## Run the long tests of memory and of large requests that `make test` leaves out
+process-long: binaries process-tests ## Run the long tests of memory and of large requests that `make test` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
 LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
-process-matrix: binaries ## Run the process tests with the executors and the back end that `make test` does not give them
+process-matrix: binaries process-tests ## Run the process tests with the executors and the back end that `make test` does not give them
 	$(call step,$@)
 	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
-	MOKV_SHARDS=2 $(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
+	MOKV_SHARDS=2 $(TOGETHER) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
 	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
 	MOKV_IO=epoll $(PROCESS) snapshot::
 
@@ -246,7 +251,7 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
 
-upgrade: binaries ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
+upgrade: binaries process-tests ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
 	tests/releases/run $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl
@@ -277,7 +282,7 @@ control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 MINIO_VERSION := 2025.01.20.14.49.07
-archive: binaries ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
+archive: binaries process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
 		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --ignored
@@ -317,15 +322,15 @@ $(CARGO_FUZZ):
 
 CHAOS_MINUTES ?= 60
 CHAOS_SEED ?= $(shell date +%s)
-chaos: setup build ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
+chaos: setup build process-tests ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
 	rm -rf target/chaos
 	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) \
-		CONCURRENT_CLUSTERS=1 $(RELEASE_PROCESS) chaos::clusters --nocapture --test-threads 2
+		CONCURRENT_CLUSTERS=1 $(ON_RELEASE) $(PROCESS) chaos::clusters --nocapture --test-threads 2
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
 
-chaos-mutations: setup ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
+chaos-mutations: setup process-tests ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
 	$(MUTATIONS) --build
-	$(call process_on,target/mutations/release/mokv) chaos::mutations:: --ignored --nocapture
+	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(PROCESS) chaos::mutations:: --ignored --nocapture
 
 POWER_LOSS_ARGS ?=
 power-loss: build ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
@@ -347,8 +352,7 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 
 ##@ Measure
 
-# MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
-BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) run --release --locked --package mokv-bench
+BENCH := $(ON_RELEASE) $(CARGO) run --release --locked --package mokv-bench
 VALKEY_VERSION := 9.1.0
 BENCH_ARGS ?=
 bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
@@ -366,11 +370,11 @@ ghz: build ## Load a cluster with ghz: each member of one that it starts, or HOS
 failover: build ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail (15 minutes)
 	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
 
-idle: build ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
-	$(RELEASE_PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
+idle: build process-tests ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
+	$(ON_RELEASE) $(PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
 
-large: build ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
-	$(RELEASE_PROCESS) large --ignored --nocapture --test-threads 1
+large: build process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
+	$(ON_RELEASE) $(PROCESS) large --ignored --nocapture --test-threads 1
 
 ##@ Containers and Kubernetes
 

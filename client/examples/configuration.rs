@@ -1,5 +1,5 @@
 //! Reads settings from memory, and follows their changes:
-//! `cargo run -p mokv-client --example configuration -- 127.0.0.1:8400`.
+//! `cargo run --example configuration -- 127.0.0.1:8400`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

@@ -1,5 +1,5 @@
 //! Registers the instances of a service, and finds those that live:
-//! `cargo run -p mokv-client --example discovery -- 127.0.0.1:8400`.
+//! `cargo run --example discovery -- 127.0.0.1:8400`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

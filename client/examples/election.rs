@@ -1,4 +1,4 @@
-//! Elects one leader at a time: `cargo run -p mokv-client --example election -- 127.0.0.1:8400`.
+//! Elects one leader at a time: `cargo run --example election -- 127.0.0.1:8400`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

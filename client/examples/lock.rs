@@ -1,4 +1,4 @@
-//! Writes a key under a lock: `cargo run -p mokv-client --example lock -- 127.0.0.1:8400`.
+//! Writes a key under a lock: `cargo run --example lock -- 127.0.0.1:8400`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

@@ -1,5 +1,5 @@
 //! Reads a key as a user:
-//! `MOKV_PASSWORD=PASSWORD cargo run -p mokv-client --example login -- 127.0.0.1:8400 USER KEY`.
+//! `MOKV_PASSWORD=PASSWORD cargo run --example login -- 127.0.0.1:8400 USER KEY`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

@@ -1,4 +1,4 @@
-//! Uses a key: `cargo run -p mokv-client --example quickstart -- 127.0.0.1:8400`.
+//! Uses a key: `cargo run --example quickstart -- 127.0.0.1:8400`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

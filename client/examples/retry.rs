@@ -1,4 +1,4 @@
-//! Writes while members fail: `cargo run -p mokv-client --example retry -- 127.0.0.1:8400`.
+//! Writes while members fail: `cargo run --example retry -- 127.0.0.1:8400`.
 //!
 //! The client never repeats a write whose outcome is unknown: another client may have written the
 //! key since. This program may repeat it, because no other client writes its keys.

@@ -1,4 +1,4 @@
-//! Prints the changes below `config/`: `cargo run -p mokv-client --example watch -- 127.0.0.1:8400`.
+//! Prints the changes below `config/`: `cargo run --example watch -- 127.0.0.1:8400`.
 
 #![allow(clippy::print_stdout, reason = "the examples show what they do")]
 

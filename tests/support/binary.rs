@@ -3,8 +3,8 @@
 use std::env;
 use std::ffi::OsString;
 
-/// Returns the executable in `MOKV_BINARY`. Cargo does not build it with this program, so a default
-/// could be stale.
+/// Returns the executable in `MOKV_BINARY`, or else that of `make binaries`.
 pub(crate) fn mokv() -> OsString {
-    env::var_os("MOKV_BINARY").expect("MOKV_BINARY is unset; use `make process` or `make bench`")
+    let checked = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/checked/mokv");
+    env::var_os("MOKV_BINARY").unwrap_or_else(|| checked.into())
 }
