@@ -45,6 +45,8 @@ pub(super) struct Host {
     pub(super) may_bootstrap: bool,
     /// The number of machines in its list under etcd's flags.
     pub(super) listed: usize,
+    /// The others of these, with their addresses at its start.
+    pub(super) list: Vec<Seat>,
     /// Its settings name only the machines before this number as seeds.
     pub(super) seeded: usize,
     /// The latest format that the release of its process knows.
@@ -59,8 +61,8 @@ pub(super) struct Host {
     pub(super) is_forced: bool,
     /// True once an unattended start with that flag was refused.
     pub(super) is_force_refused: bool,
-    /// True while it stands for a machine at another address, which has a copy of its directory and no seeds.
-    pub(super) is_rehearsal: bool,
+    /// The machine whose directory and name it has copied. Its seeds are the other such machines.
+    pub(super) copy_of: Option<usize>,
     /// The reason why its last start was refused, until its directory changes or a replica runs.
     pub(super) refusal: Option<Refusal>,
     /// Its answer to other servers from the decision on a force until its replica runs.
@@ -152,7 +154,8 @@ impl Host {
             max_memory_bytes: None,
             is_forced: false,
             is_force_refused: false,
-            is_rehearsal: false,
+            copy_of: None,
+            list: Vec::new(),
             refusal: None,
             announcement: None,
             seeds: Vec::new(),
@@ -179,23 +182,22 @@ impl Host {
 
     /// Returns its name, which survives the loss of its disk.
     pub(super) fn name(&self) -> String {
-        format!("n{}", self.number + 1)
+        format!("n{}", self.copy_of.unwrap_or(self.number) + 1)
     }
 
     /// Returns its current address. Every other machine has an IPv6 address.
     pub(super) fn addr(&self) -> SocketAddr {
-        let (net, at) = (u8::from(self.is_rehearsal), self.number as u8 + 1);
+        let at = self.number as u8 + 1;
         if self.number.is_multiple_of(2) {
-            ([10, net, self.moves, at], 8401).into()
+            ([10, 0, self.moves, at], 8401).into()
         } else {
-            ([0xfd00, net.into(), 0, 0, 0, 0, self.moves.into(), at.into()], 8401).into()
+            ([0xfd00, 0, 0, 0, 0, 0, self.moves.into(), at.into()], 8401).into()
         }
     }
 
     /// Returns the address that it announces to peers. Every other move changes the host name too.
     pub(super) fn peer_addr(&self) -> String {
-        let port = 8401 + u16::from(self.is_rehearsal);
-        format!("{}.v{}:{port}", self.name(), self.moves / 2)
+        format!("n{}.v{}:8401", self.number + 1, self.moves / 2)
     }
 
     pub(super) fn peer_url(&self) -> String {
@@ -269,7 +271,7 @@ impl Host {
             addr: self.own_addr(),
             has_others: has_others || plan.expected() > 1,
             is_forced: self.is_forced,
-            confirms_moves: plan.is_managed(),
+            confirms_moves: self.confirms_moves(plan),
             heal_timeout_ms: HEAL_TIMEOUT_MS,
             damage,
             segment_bytes: plan.segment_bytes,
@@ -320,6 +322,16 @@ impl Host {
         Ok(snapshot)
     }
 
+    /// Returns the setting. Under mökv's flags, a copy has it from the chart or the shipped file.
+    fn confirms_moves(&self, plan: &Plan) -> bool {
+        plan.is_managed() || self.copy_of.is_some()
+    }
+
+    /// Returns its entry in the list of other machines.
+    pub(super) fn seat(&self) -> Seat {
+        Seat { name: self.name(), peer_urls: vec![self.peer_url()], ..Seat::default() }
+    }
+
     /// Returns the address that its own name has for it.
     fn own_addr(&self) -> SocketAddr {
         if self.sees_own_address { self.addr() } else { ([127, 0, 1, 1], 8401).into() }
@@ -348,11 +360,6 @@ impl Host {
             Founding::Together => replica::Bootstrap::Together(plan.servers),
         };
         let member = self.member(identity, now_us);
-        let seat = |n| Seat {
-            name: format!("n{n}"),
-            peer_urls: vec![format!("http://n{n}.v0:8401")],
-            ..Seat::default()
-        };
         replica::Config {
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
@@ -361,10 +368,7 @@ impl Host {
             },
             gossip: gossip::Config::lan(member, self.prng.next_u64()),
             bootstrap,
-            listed: (1..=self.listed)
-                .filter(|n| plan.is_managed() && *n != self.number + 1)
-                .map(seat)
-                .collect(),
+            listed: self.list.clone(),
             profile: Profile {
                 peer_urls: vec![self.peer_url()],
                 client_urls: vec![format!("http://{}:8400", self.name())],
@@ -385,7 +389,8 @@ impl Host {
             membership: replica::MembershipPolicy {
                 dead_after_ms: plan.dead_after_ms,
                 min_voters: MIN_VOTERS,
-                confirms_moves: plan.is_managed(),
+                confirms_moves: self.confirms_moves(plan),
+                confirms_joins: plan.is_managed(),
             },
             max_memory_bytes: self.max_memory_bytes.unwrap_or(plan.max_memory_bytes),
             quota_bytes: self.quota_bytes,

@@ -142,7 +142,7 @@ pub enum Procedure {
     UnattendedForce,
     /// Restore or empty each machine, one at a time.
     UnattendedRestore,
-    /// Start a copy of a member's directory at another address.
+    /// Start copies of directories at other addresses, beside their originals.
     Rehearsal,
     /// Replace the cluster by an etcd, and move from that in place.
     Migration,

@@ -29,7 +29,7 @@ pub enum Property {
     Seats,
     /// One founding or restore gives one cluster that acknowledges writes.
     OneCluster,
-    /// A member of a cluster that was forced anew stops once it reaches its successor.
+    /// A member of a cluster that was forced anew stops once it reaches its successor. No other member does.
     Succession,
     /// Only the operator deletes the last copy of acknowledged data.
     LastCopy,

@@ -14,6 +14,7 @@
 //! The work of a turn takes time. Its actions take effect afterwards, and inputs and timers wait.
 
 mod clients;
+mod copies;
 mod damage;
 mod etcd;
 mod links;
@@ -188,6 +189,8 @@ pub(super) struct World {
     pub(super) workload: Workload,
     pub(super) sessions: Sessions,
     pub(super) watch: Watch,
+    /// The watch of the machines that run copies of directories.
+    watch_of_copies: Option<Box<Watch>>,
     pub(super) trace: Trace,
     pub(super) tally: Tally,
     pub(super) atlas: Atlas,
@@ -214,6 +217,7 @@ impl World {
             workload: Workload::new(&plan, BEGIN_US),
             sessions: Sessions::new(sessions, plan.users),
             watch: Watch::new(plan.spares()),
+            watch_of_copies: None,
             trace,
             tally: Tally::default(),
             atlas: Atlas::new(plan.spares()),
@@ -250,7 +254,11 @@ impl World {
             self.now_us = at_us;
             self.tally.events += 1;
             self.trace.note(at_us);
-            self.happen(event);
+            if self.is_of_copy(&event) {
+                self.happen_to_copy(event)
+            } else {
+                self.happen(event)
+            }
             if let Some(violation) = self.watch.violation() {
                 return Err(violation.clone());
             }
@@ -306,14 +314,7 @@ impl World {
 
     /// Delivers an input to a host.
     fn arrive(&mut self, host: usize, life: Option<u32>, input: Input) {
-        // A rehearsal has another port than the one to which earlier packets were sent.
-        let is_packet = matches!(
-            input,
-            Input::Replica(mokv::replica::Input::Packet(..)) | Input::PushPull { .. }
-        );
-        if life.is_none() && is_packet && self.hosts[host].is_rehearsal {
-            return self.refuse(host, input);
-        } else if life.is_some_and(|life| life != self.hosts[host].life) {
+        if life.is_some_and(|life| life != self.hosts[host].life) {
             return;
         }
         if let Input::Written(..) = input

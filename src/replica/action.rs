@@ -318,6 +318,15 @@ pub enum Event {
         /// The host from which it dials.
         host: String,
     },
+    /// A member of another cluster answers at the address of a seed or a member.
+    Neighbour {
+        /// Its name.
+        name: String,
+        /// The address that it advertises.
+        at: String,
+        /// Its cluster.
+        cluster: ClusterId,
+    },
     /// A client of this server asks for a change of the member with this id in etcd's API.
     ChangeAsked(ChangeKind, u64),
     /// The server with this name wants to join at the address of a member that a tool has removed.

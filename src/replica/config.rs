@@ -22,7 +22,7 @@ pub enum Bootstrap {
 /// The most members of a cluster, with learners and reservations.
 pub const MAX_MEMBERS: usize = 32;
 
-/// The rules for removing and moving members.
+/// The rules for adding, removing and moving members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MembershipPolicy {
     /// A member that is dead, and silent towards the leader, for this long is removed; 0: never.
@@ -31,6 +31,8 @@ pub struct MembershipPolicy {
     pub min_voters: usize,
     /// A member's directory at an unlisted address may be a copy, so it takes no step towards the members.
     pub confirms_moves: bool,
+    /// An empty server joins only a cluster that expects it, or whose voters it lists.
+    pub confirms_joins: bool,
 }
 
 /// The settings of a replica.

@@ -67,6 +67,7 @@ pub use file_read::FileRead;
 pub use input::Input;
 pub use log::{Persist, Rejection};
 pub use membership::departure::LeaveError;
+pub use membership::neighbours::Neighbour;
 #[cfg(feature = "searches")]
 pub use membership::random as random_foundings;
 pub use message::{Condition, PeerMessage, PeerMessageError, Proposal};

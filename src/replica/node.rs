@@ -43,6 +43,7 @@ use super::disk::Persistence;
 use super::log::Persist;
 use super::membership::departure::Departures;
 use super::membership::lifecycle::Membership;
+use super::membership::neighbours::Neighbours;
 use super::membership::seating::Seating;
 use super::membership::succession::Succession;
 use super::output::Output;
@@ -71,6 +72,7 @@ pub struct Replica<R> {
     is_displaced: bool,
     seating: Seating,
     succession: Succession,
+    neighbours: Neighbours,
     departures: Departures,
     leadership: Leadership,
     peers: Peers,
@@ -109,6 +111,7 @@ impl<R> Replica<R> {
             seating: Seating::new(config.raft.seed),
             requests,
             applier,
+            neighbours: Neighbours::default(),
             departures: Departures::default(),
             leadership: Leadership::new(id),
             peers: Peers::new(id, config.latest_format),
@@ -218,7 +221,9 @@ impl<R> Replica<R> {
 
     /// Handles a gossip datagram.
     fn packet(&mut self, from: String, bytes: &[u8], now_ms: u64) {
-        if let Err(error) = self.gossip.packet(&from, bytes, now_ms) {
+        if !self.membership.is_quiet()
+            && let Err(error) = self.gossip.packet(&from, bytes, now_ms)
+        {
             self.refuse_gossip(from, error);
         }
     }
@@ -229,6 +234,8 @@ impl<R> Replica<R> {
             return self.heal_requested(request, now_ms);
         } else if let Some(asker) = Standing::from_bytes(bytes) {
             return Some(self.standing_asked(&asker, now_ms));
+        } else if self.membership.is_quiet() {
+            return None;
         }
         match self.gossip.push_pull_request(bytes, now_ms) {
             Ok(reply) => Some(reply),
@@ -246,7 +253,7 @@ impl<R> Replica<R> {
             return self.membership.answered(&from, None, now_ms);
         };
         if let Some(answer) = Standing::from_bytes(&bytes) {
-            self.compare_clusters(&answer);
+            self.compare_clusters(&answer, now_ms);
             return self.membership.answered(&from, Some(answer), now_ms);
         }
         match self.gossip.push_pull_reply(&bytes, now_ms) {

@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 /// The result of resolving the seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seeds {
-    /// The names, as they were given.
-    pub names: Vec<String>,
     /// The addresses of each name that has some. This server may be among them.
     pub resolved: Vec<Vec<String>>,
     /// The number of names without an address at present.

@@ -7,6 +7,12 @@ pub enum Waiting {
     SeveralClusters,
     /// A cluster contacts it that none of its seeds belongs to. Correct the addresses, or stop that cluster.
     Uninvited,
+    /// The cluster of the seed with this name does not expect it. Add it there, or remove that seed.
+    Unlisted(String),
+    /// It has no seeds, and listens for a cluster that lists it. Wait.
+    Listening,
+    /// It has no seeds, and the member with this name lists it, but has no leader. Start the others, or stop that one.
+    Awaited(String),
     /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
     FormerMember,
     /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.

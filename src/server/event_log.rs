@@ -5,7 +5,7 @@ use tracing::{debug, error, info, warn};
 use super::settings::FlagNames;
 use crate::raft::StepDown;
 use crate::replica::{Alarms, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting};
-use crate::types::{Configuration, Corruption, Format, LogRoom, NodeId, Revision};
+use crate::types::{ClusterId, Configuration, Corruption, Format, LogRoom, NodeId, Revision};
 
 /// Logs `event` as one line.
 pub(super) fn record(event: &Event, flags: &FlagNames) {
@@ -46,6 +46,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
         ),
         Event::FormerMember { id, host } => record_former_member(*id, host),
+        Event::Neighbour { name, at, cluster } => record_neighbour(name, at, *cluster),
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
@@ -89,6 +90,16 @@ fn record_former_member(id: NodeId, host: &str) {
         %id,
         host,
         "a member of the cluster that this one has replaced still runs, and may serve clients; stop it"
+    );
+}
+
+fn record_neighbour(name: &str, at: &str, cluster: ClusterId) {
+    warn!(
+        name,
+        at,
+        %cluster,
+        "a second cluster answers at the address of a seed or a member, and both go on; correct the address, \
+         or save the data of both and stop one (docs/runbook.md#mokvsecondcluster)"
     );
 }
 
@@ -236,6 +247,15 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         Waiting::Uninvited => format!(
             "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
              belongs to another server: correct it, here or on those members, or stop them"
+        ),
+        Waiting::Unlisted(other) => format!(
+            "the cluster of {other:?} has no member at this server's address. To join it, run `etcdctl member add`, \
+             after `member remove` for a member of this name. Otherwise remove that server from {seeds}"
+        ),
+        Waiting::Listening => "a cluster dials this address; this server joins it if it is listed there".to_owned(),
+        Waiting::Awaited(other) => format!(
+            "the cluster of {other:?} lists this server, and has no leader; start its other members. To create a \
+             new cluster here, stop them all"
         ),
         Waiting::FormerMember => format!(
             "the data directory has belonged to a cluster, so this server creates no other. To join again, \

@@ -58,6 +58,7 @@ pub(super) fn unknown_format(format: Format) -> ! {
 /// Ends the process because a forced cluster has replaced its own.
 pub(super) fn superseded(text: &str) -> ! {
     tracing::error!("{text}");
+    logging::spare_data();
     logging::exit(EXIT_REFUSED);
 }
 

@@ -11,6 +11,7 @@ use super::audit;
 use super::error::ServeError;
 use super::settings::{LogFormat, Settings};
 use super::spool::{self, Spool};
+use crate::replica::startup::{Refusal, Remedy};
 
 /// The target of the event with which a server stops after an error.
 const FATAL: &str = "mokv::fatal";
@@ -45,6 +46,11 @@ pub fn flush() {
     LINES.flush();
 }
 
+/// Omits the line `fatal` from the exit, because only the operator may decide about this data.
+pub(super) fn spare_data() {
+    LOGS_FATAL.store(false, Ordering::Relaxed);
+}
+
 /// Flushes the log and ends the process. A code from 1 to 127 means that an error was logged.
 pub fn exit(code: i32) -> ! {
     if (1..128).contains(&code) {
@@ -55,7 +61,12 @@ pub fn exit(code: i32) -> ! {
 }
 
 /// Ends the process, with `error` in plain text as the last line of the log.
-pub fn fail(code: i32, error: &dyn Display) -> ! {
+pub fn fail(code: i32, error: &ServeError) -> ! {
+    if let Some(Refusal { remedy: Remedy::RejoinOrResume | Remedy::Unforce, .. }) =
+        error.downcast_ref()
+    {
+        spare_data();
+    }
     log_fatal(error);
     // Stderr may be stuck, so this line goes through the queue, too.
     LINES.push(format!("mokv: {error}\n").into_bytes());

@@ -107,8 +107,7 @@ pub(super) fn resolve_seeds(
     names: &[String],
     reported: &BTreeSet<String>,
 ) -> (Seeds, BTreeSet<String>) {
-    let (mut seeds, mut unresolved) =
-        (Seeds { names: names.to_vec(), ..Seeds::default() }, BTreeSet::new());
+    let (mut seeds, mut unresolved) = (Seeds::default(), BTreeSet::new());
     for name in names {
         match host_and_port(name).map(|name| name.to_socket_addrs()) {
             None => seeds.resolved.push(vec![name.clone()]),

@@ -164,6 +164,7 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
             dead_after_ms: settings.dead_server_timeout_ms,
             min_voters: settings.min_voters,
             confirms_moves: settings.confirm_moves,
+            confirms_joins: settings.confirm_joins,
         },
         max_memory_bytes,
         quota_bytes: Some(settings.quota_bytes).filter(|bytes| *bytes > 0),

@@ -125,6 +125,8 @@ pub struct Settings {
     pub force_new_cluster: bool,
     /// A data directory at a new address contacts only its seeds, until a member dials it.
     pub confirm_moves: bool,
+    /// An empty server joins only a cluster that expects it, or whose voters it lists.
+    pub confirm_joins: bool,
     /// The user's flags. Only etcd's flags change it.
     pub flag_names: FlagNames,
     /// The time after which a dead member is removed, in milliseconds; 0 disables removal.
@@ -220,6 +222,7 @@ impl Default for Settings {
             is_managed: false,
             force_new_cluster: false,
             confirm_moves: false,
+            confirm_joins: false,
             flag_names: FlagNames::default(),
             dead_server_timeout_ms: 600_000,
             min_voters: 3,

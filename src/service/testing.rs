@@ -56,6 +56,7 @@ impl Solo {
                 dead_after_ms: 0,
                 min_voters: 1,
                 confirms_moves: false,
+                confirms_joins: false,
             },
             max_memory_bytes,
             quota_bytes: None,

@@ -1,12 +1,12 @@
 //! Defines the messages and the durable state with which servers agree on a new cluster.
 //! `replica/membership/founding.rs` explains their use.
 
-use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Configuration, Member, Predecessor};
+use super::{Configuration, Member, Predecessor, Seat};
 
 /// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
 /// close the connection.
@@ -68,8 +68,8 @@ pub struct Acceptor {
     pub entry: Option<FirstEntry>,
 }
 
-/// The state of a server, as a question or as the answer to one. Release 0.3.0 also uses the fields 4, 8, 9
-/// and 11.
+/// The state of a server, as a question or as the answer to one. Earlier releases also use the fields 4, 8, 9,
+/// 11, 22, 23 and 25.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Standing {
     /// The server.
@@ -124,22 +124,48 @@ pub struct Standing {
     /// which its own was forced.
     #[prost(message, optional, tag = "21")]
     pub forces: Option<Predecessor>,
-    /// The number of voters in its cluster.
-    #[prost(uint32, tag = "22")]
-    pub voters: u32,
-    /// In an answer: its seeds or its members have the address that the asker advertises.
-    #[prost(bool, tag = "23")]
-    pub lists_asker: bool,
     /// The names of the members that it was restored for, if it has a list.
     #[prost(string, repeated, tag = "24")]
     pub list: Vec<String>,
-    /// Its cluster has changed a key since it began empty or was forced.
-    #[prost(bool, tag = "25")]
-    pub has_writes: bool,
     /// The member id of the etcd that it replaces in a move, or 0. A member with a leader answers with the asker's,
     /// if its cluster reserves that seat.
     #[prost(fixed64, tag = "26")]
     pub etcd_id: u64,
+    /// The members and reservations of its cluster. Release 0.5.0 and earlier ones state none.
+    #[prost(message, repeated, tag = "27")]
+    pub members: Vec<Listing>,
+}
+
+/// A member or a reservation, as servers outside its cluster see it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Listing {
+    /// Its name, which a reservation may lack.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Each of its `host:port` for peers.
+    #[prost(string, repeated, tag = "2")]
+    pub addrs: Vec<String>,
+    /// It counts for the quorum.
+    #[prost(bool, tag = "3")]
+    pub is_voter: bool,
+}
+
+impl Listing {
+    /// Returns the members and reservations of a configuration.
+    #[must_use]
+    pub fn all(Configuration { members, voters, roster, .. }: &Configuration) -> Vec<Listing> {
+        let listing = |name: &String, addr: Option<&String>, seat: Option<&Seat>, is_voter| {
+            let addrs =
+                BTreeSet::from_iter(seat.into_iter().flat_map(Seat::addrs).chain(addr.cloned()));
+            Listing { name: name.clone(), addrs: Vec::from_iter(addrs), is_voter }
+        };
+        let members = members.iter().map(|(id, it)| {
+            listing(&it.name, Some(&it.peer_addr), roster.seat_of(*id), voters.contains(id))
+        });
+        members
+            .chain(roster.reservations().map(|it| listing(&it.name, None, Some(it), false)))
+            .collect()
+    }
 }
 
 impl FirstEntry {
@@ -200,21 +226,6 @@ impl Standing {
     #[must_use]
     pub fn reserves(&self, etcd_id: u64) -> bool {
         self.cluster != 0 && etcd_id != 0 && self.etcd_id == etcd_id
-    }
-
-    /// Orders two clusters that serve side by side. The greater goes on.
-    #[must_use]
-    pub fn compare(&self, other: &Standing) -> Ordering {
-        let rank =
-            |it: &Standing, rival| (it.is_forced(rival), it.voters, it.has_writes, it.cluster);
-        rank(self, other).cmp(&rank(other, self))
-    }
-
-    /// Returns whether its cluster was forced, and so has the data that emptied members lack. That counts only
-    /// if neither it nor its `rival` comes from a backup.
-    #[must_use]
-    pub fn is_forced(&self, rival: &Standing) -> bool {
-        self.origin | rival.origin == 0 && !self.replaces.is_empty()
     }
 
     /// Returns whether it has more of `cluster` than the id, or is about to.

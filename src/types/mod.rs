@@ -28,7 +28,7 @@ pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
-pub use founding::{Acceptor, Ballot, CopyState, FirstEntry, Standing};
+pub use founding::{Acceptor, Ballot, CopyState, FirstEntry, Listing, Standing};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
 pub use roster::{

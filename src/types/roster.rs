@@ -267,7 +267,11 @@ impl Seat {
     /// Returns whether the member list or the node's settings have this address.
     #[must_use]
     pub fn is_at(&self, addr: &str) -> bool {
-        addresses(&self.peer_urls).chain(addresses(&self.advertised)).any(|it| it == addr)
+        self.addrs().any(|it| it == addr)
+    }
+
+    pub(super) fn addrs(&self) -> impl Iterator<Item = String> {
+        addresses(&self.peer_urls).chain(addresses(&self.advertised))
     }
 
     /// Returns the address of the seat if a tool has given it none of the node's own.

@@ -20,6 +20,17 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvNoLeader", alertstate="firing", severity="critical", namespace="a", job="kv"}', value: 1}
 
+  - name: a second cluster is one that outlasts a swap of addresses
+    interval: 15s
+    input_series:
+      - {series: 'mokv_foreign_servers{namespace="a", job="kv", instance="0"}', values: '1x4 0x6 2x20'}
+    promql_expr_test:
+      - {eval_time: 3m, expr: 'ALERTS{alertname="MokvSecondCluster", alertstate="firing"}', exp_samples: []}
+      - eval_time: 6m
+        expr: 'ALERTS{alertname="MokvSecondCluster", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvSecondCluster", alertstate="firing", severity="critical", namespace="a", job="kv"}', value: 1}
+
   - name: nothing is scraped when no server says what it is
     interval: 1m
     input_series:

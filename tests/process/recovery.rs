@@ -198,7 +198,7 @@ async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
     for (name, cause) in [('b', "was forced from this one"), ('c', "This member has later writes")]
     {
         let (code, log) = site.until_exit(name).await;
-        assert!(code != Some(0) && log.contains(cause), "{log}");
+        assert!(code != Some(0) && log.contains(cause) && !log.contains("fatal"), "{log}");
     }
     let log = site.servers.remove(&'a').expect("it runs").output();
     assert!(!log.contains("needs an empty"), "{log}");
@@ -212,6 +212,22 @@ async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
     }
     site.until_ready("bc").await;
     assert_eq!(site.get('c', "later", 0), "yes");
+}
+
+#[tokio::test]
+async fn servers_with_a_leftover_address_found_their_own_cluster_and_report_the_other() {
+    let mut site = Site::found("a", "").await;
+    site.put('a', "kept", "v");
+    let flags = format!("--initial-cluster b={},c={},x={}", url('b'), url('c'), url('a'));
+    "bc".chars().for_each(|name| site.start(name, "bc", &flags));
+    site.until_ready("bc").await;
+    assert_eq!((site.members('a').len(), &*site.get('b', "kept", 0)), (1, ""));
+    until_logged(&site.servers[&'b'], "a second cluster answers").await;
+    site.run(&format!("status --endpoints {}", site.addr('b'))).await.says(0, "a at unix://a:2");
+
+    let flags = format!("--initial-cluster d={},x={} MOKV_CONFIRM_JOINS=false", url('d'), url('a'));
+    site.start('d', "d", &flags);
+    site.until_voters("ad").await;
 }
 
 #[tokio::test]

@@ -20,6 +20,20 @@ groups:
             (docs/backup.md#recover-from-a-lost-majority).
           runbook: docs/runbook.md#mokvnoleader
 
+      - alert: MokvSecondCluster
+        expr: max by (namespace, job) (mokv_foreign_servers) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} finds a second cluster
+          description: >-
+            Means: another cluster answers at the address of a seed or a member. Both serve, so clients
+            may write to either.
+            Look at: `mokv status`, which names its servers.
+            Do: correct a wrong address. Otherwise save the data of both clusters, and stop one.
+          runbook: docs/runbook.md#mokvsecondcluster
+
       - alert: MokvNothingScraped
         expr: absent(mokv_build_info)
         for: 5m

@@ -104,7 +104,9 @@ spec:
                   key: restore-expect
                   # A rollback of the chart removes the key before it replaces the pods.
                   optional: true
-            {{- /* Older images ignore the variable, and would refuse the flag. */}}
+            {{- /* Older images ignore these variables, and would refuse the flags. */}}
+            - name: MOKV_CONFIRM_MOVES
+              value: "true"
             {{- if or .Values.finishUpgradeAfter (eq (toString .Values.finishUpgradeAfter) "0") }}
             - name: MOKV_FINISH_UPGRADE_AFTER
               value: {{ toString .Values.finishUpgradeAfter | quote }}

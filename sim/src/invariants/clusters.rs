@@ -37,7 +37,7 @@ pub(crate) fn of_copy(cluster: ClusterId) -> ClusterId {
 }
 
 /// A founding, a restore or a force.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Genesis {
     /// The first state, unless that is empty.
     pub(super) source: Option<Point>,

@@ -34,6 +34,16 @@ impl Watch {
         self.report(Property::LastCopy, detail);
     }
 
+    /// Checks a member that stops for another cluster. Only one that was forced from its own has its acknowledged
+    /// writes, up to those that the operator has given up.
+    pub(crate) fn is_fenced(&mut self, id: NodeId) {
+        self.counts.add(Seen::Superseded);
+        if !self.records(self.home_of(id)).id.is_some_and(|it| self.forced.contains(&it)) {
+            let detail = format!("{id} is fenced by a cluster that lacks its acknowledged writes");
+            self.report(Property::Succession, detail);
+        }
+    }
+
     /// Checks a server that starts in a directory with the restore `genesis`.
     pub(crate) fn uses_restore(&mut self, Identity { node, cluster }: Identity, genesis: usize) {
         let mut sources = std::iter::successors(self.source_of(self.home_of(node)), |point| {

@@ -63,7 +63,7 @@ pub(super) struct Stamp {
 }
 
 /// Checks all invariants. It keeps only the first violation.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
     violation: Option<Violation>,
     /// The name of the only property whose violation ends the run, if there is one.
@@ -73,6 +73,8 @@ pub(super) struct Watch {
     pub(super) counts: Counts,
     /// Emptied machines keep their flags. They found a cluster if they reach no member.
     pub(super) is_unattended: bool,
+    /// The clusters whose data the operator has started with `force-new-cluster`.
+    pub(super) forced: BTreeSet<ClusterId>,
     /// The number of snapshots that servers have installed.
     pub(super) installed: u64,
     /// Dead voters may be removed while more than this many are left.

@@ -8,12 +8,11 @@
 //! |---|---|
 //! | a flag that was refused never forces a cluster later (`world/start.rs`) | `Verdict` |
 //! | no server forgets a cluster whose data a machine still has (`world/start.rs`) | `OneCluster` |
+//! | only a cluster that was forced from its own fences a member (`invariants/copies.rs`) | `Succession` |
 //! | without faults, no cluster is founded or forced beside one that serves | `OneCluster` |
-//! | once all machines reach each other, at most one cluster serves | `OneCluster` |
-//! | a copy of a directory never takes the place of its member | `Membership` |
+//! | once all machines reach each other, one restore gives at most one cluster, and clusters that serve side by side report each other | `OneCluster` |
+//! | a copy of a directory has no link to an original member (`world/copies.rs`) | `Membership` |
 //! | after all steps, a cluster serves, and every server without other data is in it | `Completion` |
-//!
-//! A restored cluster may serve beside another: no server can know which of them is meant.
 
 use std::collections::BTreeMap;
 
@@ -216,11 +215,16 @@ impl Operator<'_> {
     }
 
     fn unsettled(&mut self, is_completed: bool) -> Result<Option<Violation>, Violation> {
-        let World { hosts, watch, .. } = &mut *self.world;
+        let World { hosts, watch, now_us, .. } = &mut *self.world;
         let clusters = BTreeMap::from_iter(hosts.iter().filter_map(served));
         let restored = clusters.values().filter(|id| watch.is_of_last_restore(**id)).count();
-        if restored.max(clusters.len() - restored) > 1 {
-            let detail = format!("{:?} serve, and reach each other", clusters.keys());
+        let reports = |host: &Host| {
+            let now_ms = host.clock.steady_ms(*now_us);
+            host.server().is_some_and(|it| it.service.replica().neighbours(now_ms).count() > 0)
+        };
+        let is_reported = hosts.iter().filter(|host| served(host).is_some()).all(reports);
+        if restored > 1 || clusters.len() > 1 && !is_reported {
+            let detail = format!("{:?} serve, of one restore or without a report", clusters.keys());
             return Ok(Some(Violation { property: Property::OneCluster, detail }));
         } else if !is_completed || clusters.len() > 1 {
             return Ok(None);
@@ -242,29 +246,24 @@ impl Operator<'_> {
         Ok(self.unserved(&due)?.and_then(blocked))
     }
 
-    /// Stops a member, and runs a copy of its directory at another address, with only itself in its list.
+    /// Runs copies of some or all directories at other addresses. Originals and copies restart meanwhile.
     fn rehearse(&mut self) -> Result<(), Violation> {
-        // Under mökv's flags, that is how a member moves.
-        if !self.world.plan.is_managed() {
-            return Ok(());
+        let mut originals = self.machines();
+        originals.truncate(1 + self.prng.below(originals.len() as u64) as usize);
+        let copies = self.world.clone_hosts(&originals);
+        for _ in 0..2 {
+            originals.retain(|_| self.one_in(2));
+            originals.iter().for_each(|at| self.stop(*at));
+            copies.iter().for_each(|at| self.start(*at));
+            self.pause(VERDICT_US)?;
+            originals.iter().for_each(|at| self.start(*at));
+            self.pause(VERDICT_US)?;
+            copies.iter().for_each(|at| self.stop(*at));
         }
-        let at = self.machines()[0];
-        self.stop(at);
-        self.world.hosts[at].is_rehearsal = true;
-        self.start(at);
-        let addr = self.world.hosts[at].peer_addr();
-        let is_listed = |world: &World| {
-            let in_play = world.watch.configurations_in_play();
-            in_play.iter().any(|it| it.members.values().any(|member| member.peer_addr == addr))
-        };
-        if self.wait(VERDICT_US, is_listed)? {
-            let detail = format!("the copy at {addr} takes the place of its member");
-            return Err(Violation { property: Property::Membership, detail });
-        }
-        self.stop(at);
-        self.world.hosts[at].is_rehearsal = false;
-        self.start(at);
-        self.judge(true)
+        copies.iter().for_each(|at| self.world.hosts[*at].is_retired = true);
+        self.await_all()?;
+        self.world.watch.counts.add(Seen::Unattended);
+        Ok(())
     }
 }
 

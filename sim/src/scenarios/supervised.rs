@@ -5,7 +5,7 @@ use super::recovery::{ALL, SAVED};
 use crate::invariants::Seen;
 use crate::plan::Founding;
 use mokv::replica::startup::Remedy;
-use mokv::replica::{DISPLACED_REMEDY, SPENT_FORCE_REMEDY};
+use mokv::replica::{DISPLACED_REMEDY, Neighbour, SPENT_FORCE_REMEDY, Waiting};
 
 /// Returns three members under etcd's flags, each with key 0.
 fn supervised() -> Cluster {
@@ -22,6 +22,13 @@ fn wipe_and_start(cluster: &mut Cluster, machines: &[usize]) {
 
 fn until_caveat(cluster: &mut Cluster, at: usize, caveat: &str) {
     cluster.run_until("it says why", |it| it.runs(at) && it.replica(at).caveat() == Some(caveat));
+}
+
+fn until_reports(cluster: &mut Cluster, at: usize) {
+    cluster.run_until("it reports a second cluster", |it| {
+        let now_ms = it.world.hosts[at].clock.steady_ms(it.world.now_us);
+        it.runs(at) && it.replica(at).neighbours(now_ms).any(Neighbour::is_lasting)
+    });
 }
 
 #[test]
@@ -55,7 +62,7 @@ fn emptied_members_join_a_survivor_that_is_being_forced_unless_they_serve_alread
 }
 
 #[test]
-fn a_cluster_that_began_empty_stops_once_it_meets_the_forced_one() {
+fn a_cluster_that_began_empty_and_the_forced_one_both_go_on_and_report_each_other() {
     let mut cluster = supervised();
     ALL.into_iter().for_each(|at| cluster.stop(at));
     cluster.force(0);
@@ -64,7 +71,8 @@ fn a_cluster_that_began_empty_stops_once_it_meets_the_forced_one() {
     wipe_and_start(&mut cluster, &[1, 2]);
     assert_eq!(cluster.served(1), None);
     cluster.switch_on(0);
-    assert_eq!([1, 2].map(|at| cluster.refused(at)), [const { Remedy::RejoinOrResume }; 2]);
+    ALL.into_iter().for_each(|at| until_reports(&mut cluster, at));
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED, None, None]);
 
     wipe_and_start(&mut cluster, &[1, 2]);
     assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
@@ -87,9 +95,104 @@ fn emptied_members_wait_for_a_silent_survivor_and_found_a_cluster_once_it_is_emp
 fn a_copy_at_another_address_dials_no_member() {
     let mut cluster = supervised();
     cluster.stop(0);
-    cluster.world.hosts[0].is_rehearsal = true;
-    cluster.switch_on(0);
-    until_caveat(&mut cluster, 0, DISPLACED_REMEDY);
+    let copy = cluster.world.clone_hosts(&[0])[0];
+    cluster.world.start_in(copy, 0);
+    until_caveat(&mut cluster, copy, DISPLACED_REMEDY);
     cluster.run_for(10_000);
-    assert!(cluster.world.peers_of(0).is_empty() && cluster.replica(0).gossip().is_alone());
+    assert!(cluster.world.peers_of(copy).is_empty() && cluster.replica(copy).gossip().is_alone());
+}
+
+#[test]
+fn copies_that_serve_dial_no_member_after_a_restart() {
+    for founding in [Founding::Majority, Founding::Together] {
+        let mut cluster = Cluster::with_key(3, founding, 0);
+        cluster.world.watch.is_unattended = true;
+        let copies = cluster.world.clone_hosts(&[0, 1]);
+        for _ in 0..2 {
+            copies.iter().for_each(|at| cluster.world.start_in(*at, 0));
+            cluster.run_for(12_000);
+            assert!(copies.iter().all(|at| cluster.replica(*at).is_serving()));
+            copies.iter().for_each(|at| cluster.world.kill(*at));
+        }
+        assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+    }
+}
+
+#[test]
+fn empty_servers_do_not_fence_the_member_that_they_were_to_join() {
+    let mut cluster = Cluster::with_key(1, Founding::Majority, 0);
+    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    cluster.stop(0);
+    (1..3).for_each(|_| _ = cluster.world.add_host());
+    cluster.world.hosts.iter_mut().for_each(|it| (it.listed, it.may_bootstrap) = (3, true));
+    assert_eq!(cluster.served(1), None);
+    cluster.switch_on(0);
+    ALL.into_iter().for_each(|at| until_reports(&mut cluster, at));
+    assert_eq!(cluster.served(0), SAVED);
+}
+
+#[test]
+fn a_removed_member_that_is_forced_stops_no_other() {
+    let mut cluster = supervised();
+    let id = cluster.id(0);
+    cluster.cut_off(0, true);
+    cluster.world.watch.may_go(id);
+    while (1..3).any(|at| cluster.replica(at).raft().configuration().contains(id)) {
+        cluster.world.expel(id);
+        cluster.run_for(500);
+    }
+    let later = Some(cluster.write(1, 0));
+    cluster.force(0);
+    assert_eq!(cluster.served(0), SAVED);
+    cluster.cut_off(0, false);
+    until_reports(&mut cluster, 1);
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED, later, later]);
+}
+
+#[test]
+fn a_newcomer_stays_unknown_until_its_list_has_every_voter() {
+    let mut cluster = supervised();
+    let added = cluster.add();
+    cluster.stop(added);
+    cluster.world.wipe(added);
+    for listed in [1, 2] {
+        cluster.world.hosts[added].listed = listed;
+        cluster.restart(added);
+        cluster.run_for(12_000);
+        assert!(matches!(cluster.replica(added).waiting(), Some(Waiting::Unlisted(_))));
+        assert!(cluster.replica(0).gossip().member(cluster.id(added)).is_none());
+    }
+    cluster.world.hosts[added].listed = 3;
+    cluster.restart(added);
+    assert_eq!(cluster.served(added), SAVED);
+}
+
+#[test]
+fn an_emptied_first_member_without_seeds_waits_for_its_cluster_while_that_runs() {
+    for returns in [true, false] {
+        let mut cluster = Cluster::with_key(3, Founding::One, 2);
+        (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+        cluster.world.hosts[0].seeded = 0;
+        cluster.stop(2);
+        cluster.stop(0);
+        cluster.run_for(3_000);
+        wipe_and_start(&mut cluster, &[0]);
+        cluster.run_for(20_000);
+        assert_eq!(cluster.replica(0).waiting(), Some(&Waiting::Awaited("n2".to_owned())));
+        if returns {
+            cluster.switch_on(2)
+        } else {
+            cluster.stop(1)
+        }
+        assert_eq!(cluster.served(0), SAVED.filter(|_| returns));
+    }
+}
+
+#[test]
+fn a_lone_founder_answers_the_calls_that_come_while_it_listens() {
+    let mut cluster = Cluster::new(1);
+    cluster.run_until("it listens", |it| {
+        it.runs(0) && it.replica(0).waiting() == Some(&Waiting::Listening)
+    });
+    assert_eq!(Some(cluster.write(0, 0)), SAVED);
 }

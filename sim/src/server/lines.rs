@@ -26,6 +26,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::ChangeAsked(..)
         | Event::Barred(_)
         | Event::FormerMember { .. }
+        | Event::Neighbour { .. }
         | Event::DamagedSnapshot(_)
         | Event::Integrity(_)
         | Event::LogRoom(_)

@@ -61,6 +61,7 @@ impl World {
     }
 
     pub(super) fn set_peer(&mut self, host: usize, peer: NodeId, target: String) {
+        self.host_named(&target).inspect(|to| self.check_link(host, *to));
         let dial = self.links.get(&(host, peer)).map_or(0, |link| link.dial) + 1;
         let link = Link { target, state: State::Dialing, dial };
         let was_up = self.links.insert((host, peer), link).is_some_and(|link| link.is_up());
@@ -145,13 +146,13 @@ impl World {
             return;
         }
         let (mut answer, mut foreign) = (replica::Input::DialFailed(peer), None);
-        if let (Some(cluster), Some(ours)) = (dialer.cluster(), acceptor.cluster())
-            && cluster != ours
-        {
+        if let Some(cluster) = dialer.cluster().filter(|it| Some(*it) != acceptor.cluster()) {
             let (latest, name) = (self.hosts[host].latest_format, self.hosts[host].addr().ip());
             let dial =
                 ForeignDial { cluster, from: dialer.id, to: peer, latest, host: name.to_string() };
-            if let Some(predecessor) = acceptor.service.replica().predecessor_for(&dial) {
+            if let Some((predecessor, ours)) =
+                acceptor.service.replica().predecessor_for(&dial).zip(acceptor.cluster())
+            {
                 answer = replica::Input::Superseded(peer, Successor { cluster: ours, predecessor });
             }
             foreign = Some((to, replica::Input::ForeignDial(dial)));
@@ -293,7 +294,7 @@ impl World {
             let from = self.hosts[host].addr().to_string();
             let input = Input::Replica(replica::Input::Packet(from, delivery.bytes));
             let after_us = delivery.after_us + self.network.distance_us((host, to));
-            self.plan_event(after_us, Event::Arrive { host: to, life: self.addressee(to), input });
+            self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
         }
     }
 
@@ -318,10 +319,7 @@ impl World {
                 // The connection and the handshake take two round trips.
                 let after_us = self.network.delay_us() + 5 * self.network.distance_us((host, to));
                 let input = Input::PushPull { from, origin, bytes };
-                self.plan_event(
-                    after_us,
-                    Event::Arrive { host: to, life: self.addressee(to), input },
-                );
+                self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
             }
             None => {
                 let input = Input::Replica(replica::Input::PushPullReply(addr, None));
@@ -352,13 +350,12 @@ impl World {
         let knows_few = self.plan.seed % 2 == 1 && is_first_life && !self.plan.is_managed();
         let seeds = if knows_few { FEW_SEEDS } else { self.hosts[host].seeded };
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
-        let is_listed = |it: &&Host| !it.is_rehearsal && !self.hosts[host].is_rehearsal;
+        let is_listed = |it: &&Host| it.copy_of.is_some() == self.hosts[host].copy_of.is_some();
         let machines = self.hosts.iter().filter(is_known).filter(is_listed);
-        let mut addrs: BTreeSet<_> = machines.clone().take(seeds).map(Host::addr).collect();
+        let mut addrs: BTreeSet<_> = machines.take(seeds).map(Host::addr).collect();
         let names = members.iter().chain(&self.hosts[host].seeds);
-        let named = names.clone().filter_map(|name| self.host_named(name));
+        let named = names.filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
-        let names = machines.take(seeds).map(Host::peer_addr).chain(names.cloned()).collect();
         // A server finds itself among its seeds only if they have another name for it.
         if self.hosts[host].sees_own_address {
             addrs.remove(&self.hosts[host].addr());
@@ -366,8 +363,8 @@ impl World {
         let resolved = addrs.iter().map(|addr| vec![addr.to_string()]).collect();
         let input = Input::Replica(replica::Input::Seeds(
             match self.now_us < self.hosts[host].unresolved_until_us {
-                true => Seeds { names, resolved: Vec::new(), unresolved: 1 },
-                false => Seeds { names, resolved, unresolved: 0 },
+                true => Seeds { resolved: Vec::new(), unresolved: 1 },
+                false => Seeds { resolved, unresolved: 0 },
             },
         ));
         let life = Some(self.hosts[host].life);
@@ -375,16 +372,10 @@ impl World {
         self.plan_event(after_us, Event::Arrive { host, life, input });
     }
 
-    /// Returns the process that alone gets what is sent to a machine now. Any other shares its port with the next.
-    fn addressee(&self, at: usize) -> Option<u32> {
-        Some(self.hosts[at].life).filter(|_| self.hosts[at].is_rehearsal)
-    }
-
     fn host_named(&self, target: &str) -> Option<usize> {
         let name = target.split('.').next()?;
         let number: usize = name.strip_prefix('n')?.parse().ok()?;
-        let host = self.hosts.get(number.checked_sub(1)?)?;
-        (!host.is_rehearsal || host.peer_addr() == target).then_some(host.number)
+        self.hosts.get(number.checked_sub(1)?).map(|host| host.number)
     }
 
     /// Returns the machine that has an address or a name now.

@@ -136,12 +136,7 @@ impl World {
 
     /// Returns the database of etcd on one machine.
     pub(super) fn listed_for(&self, at: usize, restore: &Restore) -> Saved {
-        let seat = |other: &usize| Seat {
-            id: *other as u64 + 1,
-            name: self.hosts[*other].name(),
-            peer_urls: vec![self.hosts[*other].peer_url()],
-            ..Seat::default()
-        };
+        let seat = |other: &usize| Seat { id: *other as u64 + 1, ..self.hosts[*other].seat() };
         let others = restore.listed.iter().filter(|other| **other != at).map(seat).collect();
         restore.saved(restore.listed.len(), others)
     }

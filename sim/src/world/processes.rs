@@ -19,19 +19,21 @@ const GRACE_US: u64 = 5_000_000;
 impl World {
     /// Adds a machine without data, and starts its process.
     pub(crate) fn add_host(&mut self) -> Option<usize> {
-        let number = self.hosts.len();
-        if number >= MAX_HOSTS {
-            return None;
-        }
-        let has = |fault| self.plan.has(fault);
-        let clock = Clock::draw(has(Fault::Drift), has(Fault::Skew), &mut self.prng);
-        let disk = SimDisk::new(self.prng.next_u64(), disk_plan(&self.plan, number));
-        self.hosts.push(Host::new(number, disk, clock, &self.plan));
+        let number = (self.hosts.len() < MAX_HOSTS).then(|| self.provide_host())?;
         let is_late =
             self.plan.is_managed() && !self.plan.faults.is_empty() && self.prng.below(2) == 0;
         let after_us = if is_late { self.prng.below(LATE_US) } else { 0 };
         self.plan_event(after_us, Event::Start { host: number });
         Some(number)
+    }
+
+    /// Adds a machine without data or a process.
+    pub(super) fn provide_host(&mut self) -> usize {
+        let (number, has) = (self.hosts.len(), |fault| self.plan.has(fault));
+        let clock = Clock::draw(has(Fault::Drift), has(Fault::Skew), &mut self.prng);
+        let disk = SimDisk::new(self.prng.next_u64(), disk_plan(&self.plan, number));
+        self.hosts.push(Host::new(number, disk, clock, &self.plan));
+        number
     }
 
     pub(super) fn start_later(&mut self, host: usize) {

@@ -31,6 +31,11 @@ impl World {
         self.kill(at);
         self.tally.starts += 1;
         let has_others = self.hosts.len() > 1 && self.hosts[at].seeded > 0;
+        let listed = self.hosts.iter().take(self.hosts[at].listed).filter(|it| it.number != at);
+        self.hosts[at].list = listed.filter(|_| self.plan.is_managed()).map(Host::seat).collect();
+        if self.hosts[at].is_forced {
+            self.watch.forced.extend(self.hosts[at].holding().map(|it| it.cluster));
+        }
         self.hosts[at].start(&self.plan, has_others, damage);
         self.advance(at, self.hosts[at].life);
     }
@@ -295,7 +300,7 @@ impl World {
         }
         match ending {
             Ending::Removed { .. } if is_wanted => return self.hosts[at].is_retired = true,
-            Ending::Superseded(_) => self.watch.counts.add(Seen::Superseded),
+            Ending::Superseded(_) => self.watch.is_fenced(id),
             Ending::Blank(_) => self.watch.counts.add(Seen::Blank),
             Ending::Removed { .. } | Ending::Founded(_) => {}
         }

@@ -127,6 +127,9 @@ fn tell_remarks(status: &Status) {
     if status.role == RESTORED {
         tell(&format!("mokv: {name} takes no write yet: {}", escape(status.unready.as_bytes())));
     }
+    if !status.foreign_servers.is_empty() && !status.has_lasting_foreign_server {
+        tell(&format!("mokv: {}", escape(second_cluster(status).as_bytes())));
+    }
     if *slow_disk_ms > 0 {
         tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
     }
@@ -307,7 +310,16 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         let (name, servers) = (&status.name, status.former_members.join(", "));
         format!("former members still run in the cluster from which {name} was forced: {servers}; stop them")
     });
-    answered(answers).filter_map(fault).chain(no_space).chain(former).chain(remedy).collect()
+    let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
+    let others = former.chain(second.map(|(_, status)| second_cluster(status)));
+    answered(answers).filter_map(fault).chain(no_space).chain(others).chain(remedy).collect()
+}
+
+fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {
+    format!(
+        "{name} finds a second cluster among its seeds or members: {}; see docs/runbook.md#mokvsecondcluster",
+        foreign_servers.join(", ")
+    )
 }
 
 /// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
@@ -467,6 +479,14 @@ mod tests {
             (
                 status(|it| it.former_members = vec!["0a at h".into()]),
                 "former members still run in the cluster from which n was forced: 0a at h; stop them",
+            ),
+            (status(|it| it.foreign_servers = vec!["s at h:1".into()]), ""),
+            (
+                status(|it| {
+                    (it.foreign_servers, it.has_lasting_foreign_server) =
+                        (vec!["s at h:1".into()], true)
+                }),
+                "n finds a second cluster among its seeds or members: s at h:1; see docs/runbook.md#mokvsecondcluster",
             ),
             (status(|it| it.cluster_id = "d".into()), "a:1 and b:1 belong to different clusters"),
         ] {

@@ -101,6 +101,7 @@ mod tests {
         ("restore-expect", "3"),
         ("force-new-cluster", "true"),
         ("confirm-moves", "true"),
+        ("confirm-joins", "true"),
         ("dead-server-timeout-ms", "1m30s"),
         ("min-voters", "2"),
         ("heal-timeout", "0"),
@@ -167,6 +168,7 @@ mod tests {
             is_managed: false,
             force_new_cluster: true,
             confirm_moves: true,
+            confirm_joins: true,
             max_txn_ops: 1000,
             max_request_bytes: 4 << 20,
             jwt: Some(crate::server::JwtConfig {

@@ -80,6 +80,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Create a cluster from this member's data, after the loss of a majority; acts once";
     "confirm-moves" => server.confirm_moves: SWITCH,
         "At a new address, contact only the seeds until a member dials this server; on by default under etcd's flags";
+    "confirm-joins" => server.confirm_joins: SWITCH,
+        "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";

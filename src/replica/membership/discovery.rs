@@ -56,6 +56,17 @@ impl Discovery {
         self.poll.answered(addr, answer, now_ms);
     }
 
+    /// Counts the server at `addr` as silent, and forgets its earlier answers.
+    pub(super) fn ignore(&mut self, addr: &str) {
+        self.reported.remove(addr);
+        self.poll.failed(addr);
+    }
+
+    /// Returns whether another server answers with the address that `node` has advertised.
+    pub(super) fn has_heir(&self, node: u64, addr: &str) -> bool {
+        self.poll.answers().any(|it| it.peer_addr == addr && it.node != node)
+    }
+
     fn record(&mut self, addr: &str, report: Report) {
         if self.seeds.resolved.iter().flatten().any(|it| it == addr) {
             self.reported.insert(addr.to_owned(), report);

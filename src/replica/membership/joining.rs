@@ -46,15 +46,19 @@ const WAITING_DELAY_MS: u64 = 5_000;
 /// The interval between two reports of the same reason.
 const WAITING_INTERVAL_MS: u64 = 60_000;
 
-/// The part of gossip's state that a server without a cluster needs.
+/// The findings of gossip and of `newcomer` that a server without a cluster needs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiscoveryView {
-    /// The clusters of the living servers that gossip knows.
+    /// The clusters of the living servers that contact this one.
     pub(super) clusters: BTreeSet<ClusterId>,
     /// The addresses of the living servers without a cluster, by id.
     pub(super) searching: BTreeMap<u64, String>,
     /// Whether every seed is resolved and alive.
     pub(super) seeds_answer: bool,
+    /// The reason why this server may found no cluster now.
+    pub(super) obstacle: Option<Waiting>,
+    /// The name of a seed whose cluster it may not join.
+    pub(super) refuser: Option<String>,
 }
 
 /// A step that the replica executes for its `Membership`.
@@ -98,7 +102,8 @@ impl Joining {
         view: &DiscoveryView,
         now_ms: u64,
     ) -> Option<Effect> {
-        let reason = match self.existing(founding, discovery, view, now_ms) {
+        let existing = self.existing(founding, discovery, view, now_ms);
+        let reason = match existing.or(view.obstacle.clone().map(Err)) {
             Some(Ok(found)) => return Some(Effect::Enter(found)),
             Some(Err(reason)) => {
                 founding.withdraw();
@@ -111,6 +116,11 @@ impl Joining {
                 match founding.step(discovery, view.seeds_answer || is_late, now_ms) {
                     Step::Store(acceptor) => return Some(Effect::Store(acceptor)),
                     Step::Chosen(entry) => return Some(Effect::Enter(chosen(founding, &entry))),
+                    Step::Wait(
+                        reason @ (Waiting::NoBootstrap
+                        | Waiting::FormerMember
+                        | Waiting::TooFew { .. }),
+                    ) => view.refuser.clone().map_or(reason, Waiting::Unlisted),
                     Step::Wait(reason) => reason,
                 }
             }
@@ -214,6 +224,16 @@ pub(super) fn is_lost(ClusterId(cluster): ClusterId, discovery: &Discovery) -> b
     discovery.has_tried_all()
         && !discovery.poll.answers().any(|it| it.has_data_of(cluster))
         && (are_all_heard && discovery.has_seeds() || discovery.poll.answers().any(is_successor))
+}
+
+/// Returns the serving clusters that a server may enter in place of the `lost` one: its successors, or else all.
+pub(super) fn heirs(ClusterId(lost): ClusterId, discovery: &Discovery) -> BTreeSet<ClusterId> {
+    let serving = discovery.poll.answers().filter(|it| it.has_leader);
+    let has_successor = serving.clone().any(|it| it.replaces.contains(&lost));
+    serving
+        .filter(|it| it.replaces.contains(&lost) == has_successor)
+        .map(|it| ClusterId(it.cluster))
+        .collect()
 }
 
 /// Returns the way into the cluster that begins with `entry`.

@@ -13,7 +13,8 @@ use super::copy::CopyHash;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Effect, Joining, is_lost};
+use super::joining::{DiscoveryView, Effect, Joining, heirs, is_lost};
+use super::newcomer::Newcomer;
 use crate::gossip::{self, Gossip, State};
 use crate::prng::Prng;
 use crate::raft::Raft;
@@ -23,7 +24,7 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{Acceptor, ClusterId, Configuration, Index, NodeId, Seat, Standing};
+use crate::types::{Acceptor, ClusterId, Index, Listing, NodeId, Seat, Standing};
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
 const ASK_INTERVAL_MS: u64 = 500;
@@ -41,6 +42,7 @@ pub(crate) struct Membership {
     own: Standing,
     lifecycle: Lifecycle,
     discovery: Discovery,
+    newcomer: Newcomer,
     /// The last time when the seeds were resolved.
     asked_ms: Option<u64>,
     /// The data is a restored copy. Such a process never becomes a member.
@@ -86,7 +88,8 @@ impl Membership {
                 )
             }
         };
-        Membership { own, lifecycle, discovery, asked_ms: None, is_restored }
+        let newcomer = Newcomer::new(config);
+        Membership { own, lifecycle, discovery, newcomer, asked_ms: None, is_restored }
     }
 
     /// Returns the cluster that this server has entered.
@@ -105,6 +108,11 @@ impl Membership {
     /// Returns whether this restored server has waited in vain for a majority.
     pub(crate) fn is_outnumbered(&self) -> bool {
         matches!(&self.lifecycle, Lifecycle::Searching(it) if it.joining.is_outnumbered)
+    }
+
+    /// Returns whether this server neither sends nor takes gossip.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.cluster().is_none() && self.newcomer.is_quiet(&self.discovery)
     }
 
     pub(crate) fn is_healing(&self) -> bool {
@@ -148,8 +156,10 @@ impl Membership {
         let others = Vec::from_iter(self.discovery.others().cloned());
         let mut unknown = others.clone();
         unknown.retain(|addr| self.cluster().is_none() || !self.discovery.is_alive(addr, gossip));
-        if !self.is_restored {
+        if !self.is_restored && !self.is_quiet() {
             gossip.join(&unknown, now_ms);
+            let caller = self.newcomer.caller().filter(|_| gossip.is_alone());
+            caller.inspect(|it| gossip.join(std::slice::from_ref(&it.peer_addr), now_ms));
         }
         let asked = if is_blank(raft) { &others } else { &unknown }.iter().collect();
         self.cluster().map(|_| self.discovery.poll.due(&asked, now_ms)).unwrap_or_default()
@@ -162,15 +172,28 @@ impl Membership {
         }
     }
 
+    /// Notes that a member of another cluster wants a link to this address.
+    pub(crate) fn dialed(&mut self) {
+        self.newcomer.dialed();
+    }
+
     /// Notes that the server `node` at `from` has gossiped as a member of `cluster`, or of none.
     pub(crate) fn gossiped(&mut self, from: &str, node: NodeId, cluster: Option<ClusterId>) {
         self.discovery.gossiped(from, node, cluster);
     }
 
     /// Handles the answer of the server at `from`, or `None` if an exchange with it has failed.
-    pub(crate) fn answered(&mut self, from: &str, answer: Option<Standing>, now_ms: u64) {
-        if let Lifecycle::Searching(search) = &mut self.lifecycle {
-            search.founding.answered(from, answer.as_ref(), &self.discovery);
+    pub(crate) fn answered(&mut self, from: &str, mut answer: Option<Standing>, now_ms: u64) {
+        let own = self.cluster();
+        let foreign = answer.as_mut().filter(|it| Some(ClusterId(it.cluster)) != own);
+        match (&mut self.lifecycle, foreign.filter(|it| !self.newcomer.accepts(from, it))) {
+            (Lifecycle::Searching(_), Some(_)) => return self.discovery.ignore(from),
+            (Lifecycle::Searching(search), None) => {
+                search.founding.answered(from, answer.as_ref(), &self.discovery)
+            }
+            // A blank member must not take that cluster for the heir of its own.
+            (_, Some(refuser)) => refuser.has_leader = false,
+            (_, None) => {}
         }
         self.discovery.answered(from, answer, now_ms);
     }
@@ -184,6 +207,7 @@ impl Membership {
     ) -> (Standing, Option<Acceptor>) {
         match &mut self.lifecycle {
             Lifecycle::Searching(search) => {
+                self.newcomer.asked(asker, &self.discovery, now_ms);
                 search.founding.answer(asker, &mut self.discovery, now_ms)
             }
             Lifecycle::Entering(last) => (Standing::clone(last), None),
@@ -191,20 +215,19 @@ impl Membership {
                 let mut members = raft.configuration().members.iter();
                 let has_namesake =
                     members.any(|(id, it)| it.name == asker.name && id.0 != asker.node);
-                let lists_asker = self.discovery.seeds.names.contains(&asker.peer_addr);
                 let mut predecessors = raft.configuration().roster.predecessors.iter().copied();
                 let forces = predecessors.find(|it| it.cluster == asker.cluster);
                 let (own, roster) = (self.standing(raft), &raft.configuration().roster);
                 let is_reserved = roster.reservations().any(|it| it.id == asker.etcd_id);
                 let etcd_id = if is_reserved && own.has_leader { asker.etcd_id } else { 0 };
-                (Standing { has_namesake, lists_asker, forces, etcd_id, ..own }, None)
+                (Standing { has_namesake, forces, etcd_id, ..own }, None)
             }
         }
     }
 
     /// Returns the state of this member for others.
     pub(crate) fn standing(&self, raft: &Raft) -> Standing {
-        let Configuration { voters, roster, .. } = raft.configuration();
+        let roster = &raft.configuration().roster;
         let cluster = self.cluster().map_or(0, |it| it.0);
         Standing {
             origin: roster.origin,
@@ -213,7 +236,7 @@ impl Membership {
             has_leader: raft.leadership().1.is_some(),
             is_blank: is_blank(raft),
             replaces: roster.predecessors.iter().map(|it| it.cluster).collect(),
-            voters: voters.len() as u32,
+            members: Listing::all(raft.configuration()),
             ..self.own.clone()
         }
     }
@@ -231,6 +254,7 @@ impl Membership {
             matches!(self.lifecycle, Lifecycle::Entering(_)),
             "a server enters only one cluster"
         );
+        self.asked_ms = self.asked_ms.filter(|_| !self.is_quiet());
         self.lifecycle = Lifecycle::Member { cluster, is_healing, doubted_ms: None };
     }
 
@@ -261,10 +285,11 @@ impl Membership {
     /// Returns the steps that are due.
     pub(crate) fn advance(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> Vec<Effect> {
         let discovery = &mut self.discovery;
+        self.newcomer.tick(discovery, now_ms);
         match &mut self.lifecycle {
             Lifecycle::Searching(search) => {
                 let Search { joining, founding, .. } = &mut **search;
-                let view = view(gossip, discovery);
+                let view = view(gossip, discovery, &self.newcomer, now_ms);
                 let effect = joining.advance(founding, discovery, &view, now_ms);
                 if let Some(Effect::Enter(found)) = effect {
                     let last = Standing { is_candidate: false, ..founding.standing(discovery) };
@@ -285,8 +310,11 @@ impl Membership {
                 if !doubted_ms.is_some_and(is_sure) {
                     return Vec::new();
                 }
-                let serving = discovery.poll.answers().filter(|it| it.has_leader);
-                let next = serving.max_by(|a, b| a.compare(b)).map(|it| ClusterId(it.cluster));
+                let mut heirs = heirs(*cluster, discovery);
+                let next = heirs.pop_first();
+                if !heirs.is_empty() {
+                    return Vec::new();
+                }
                 self.lifecycle = Lifecycle::Entering(self.standing(raft).into());
                 vec![Effect::End(Ending::Blank(next))]
             }
@@ -335,14 +363,17 @@ pub(super) fn is_blank(raft: &Raft) -> bool {
     outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
 }
 
-fn view(gossip: &Gossip, discovery: &Discovery) -> DiscoveryView {
+fn view(gossip: &Gossip, discovery: &Discovery, newcomer: &Newcomer, now_ms: u64) -> DiscoveryView {
     let searching = gossip.members().filter(|it| it.state == State::Alive && it.cluster.is_none());
-    let is_living = |old: &&gossip::Member| {
-        let is_heir = |it: &Standing| it.peer_addr == old.peer_addr && it.node != old.id.0;
-        old.state.is_live() && !discovery.poll.answers().any(is_heir)
-    };
+    let is_living =
+        |it: &&gossip::Member| it.state.is_live() && !discovery.has_heir(it.id.0, &it.peer_addr);
+    let gossiped = gossip.members().filter(is_living).filter_map(|it| it.cluster);
+    // Without seeds, a server could never give up a cluster that does not return.
+    let caller = newcomer.caller().filter(|it| it.has_leader || discovery.has_seeds());
     DiscoveryView {
-        clusters: gossip.members().filter(is_living).filter_map(|it| it.cluster).collect(),
+        clusters: gossiped.chain(caller.map(|it| ClusterId(it.cluster))).collect(),
+        obstacle: newcomer.obstacle(discovery, now_ms),
+        refuser: newcomer.refuser(),
         searching: searching.map(|member| (member.id.0, member.peer_addr.clone())).collect(),
         seeds_answer: discovery.seeds.are_all(|addr| discovery.is_alive(addr, gossip)),
     }

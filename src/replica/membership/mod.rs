@@ -8,6 +8,8 @@ mod electorate;
 mod founding;
 pub(super) mod joining;
 pub(super) mod lifecycle;
+pub(super) mod neighbours;
+mod newcomer;
 mod policy;
 mod poll;
 #[cfg(feature = "searches")]

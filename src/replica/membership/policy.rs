@@ -33,9 +33,9 @@ impl View<'_> {
         let mut joins = self.non_members().map(|it| Request::Join(it.id, to_member(it)));
         let admitted = |request| admit(self, &request).ok();
         (leaves.chain(promotions).chain(dead).chain(abandoned).find_map(admitted))
-            .or_else(|| self.address_change())
+            .or_else(|| self.address_change().filter(|_| !self.may_lead_copies()))
             .or_else(|| joins.find_map(admitted))
-            .or_else(|| self.publication())
+            .or_else(|| self.publication().filter(|_| !self.may_lead_copies()))
     }
 
     /// Returns an event for each server that cannot join, or change its name, until an operator acts.
@@ -55,6 +55,16 @@ impl View<'_> {
     fn is_abandoned(&self, id: NodeId) -> bool {
         self.silent_ms(id) >= HEALING_SILENCE_MS
             && self.namesakes(self.name(id), id).any(|old| self.keeps_up(old))
+    }
+
+    /// Returns whether this leader and its followers may be copies. With their new addresses in the log, they
+    /// would no longer count as displaced after a restart, and would dial the original members.
+    fn may_lead_copies(&self) -> bool {
+        let is_displaced =
+            |own: &&gossip::Member| self.configuration.has_elsewhere(own.id, &own.peer_addr);
+        self.policy.confirms_moves
+            && self.gossip.get(&self.local).is_some_and(is_displaced)
+            && !self.configuration.voters.iter().all(|voter| self.keeps_up(*voter))
     }
 
     fn address_change(&self) -> Option<Change> {
@@ -160,6 +170,7 @@ mod tests {
                     dead_after_ms: 5_000,
                     min_voters: 3,
                     confirms_moves: false,
+                    confirms_joins: false,
                 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),

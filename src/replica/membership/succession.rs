@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Only a dial to that address gets the answer, so a forced copy elsewhere stops no member. A restore
-//! has no predecessor. Members also ask their seeds, and stop for a cluster there that [`outranks`] theirs.
+//! has no predecessor. Members also ask their seeds, and stop for a successor there that [`fences`] them.
+//! No other cluster stops a member.
 //!
 //! Former members often return together. So after its start, a server takes no part in elections until
 //! it has dialed each member once, or for an election timeout.
@@ -19,7 +20,7 @@ use super::lifecycle::is_blank;
 use crate::raft::{Position, Raft};
 use crate::replica::action::Event;
 use crate::types::{
-    ForeignDial, Format, Index, NodeId, Predecessor, Roster, Standing, Successor, Term,
+    ClusterId, ForeignDial, Format, Index, NodeId, Predecessor, Roster, Standing, Successor, Term,
 };
 
 /// A former member that dials for this long has not stopped.
@@ -128,24 +129,11 @@ pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Pre
     roster.predecessors.iter().copied().find(is_wanted).filter(|_| dial.latest >= Format::SUCCEEDED)
 }
 
-/// Returns whether the member `own` must stop for the cluster of its seed `other`.
+/// Returns whether a member of `cluster` must stop for the server `other`.
 ///
-/// Clusters that began while they could not reach each other meet here. A stranger may get the IP address of a
-/// seed, so `other` must name `own` too, or share a predecessor. A restore may be meant to replace the other, so it goes on.
-pub(crate) fn outranks(other: &Standing, own: &Standing, raft: &Raft) -> bool {
-    if other.replaces.contains(&own.cluster) {
-        // The forced member may have been removed as dead meanwhile.
-        return other.lists_asker || raft.configuration().lists(&other.peer_addr);
-    }
-    let is_restore = own.origin != 0 && (other.origin != own.origin || other.has_namesake);
-    let is_rival = other.cluster != own.cluster && !own.replaces.contains(&other.cluster);
-    let both_serve = own.has_leader && other.has_leader;
-    let is_related = other.lists_asker || other.replaces.iter().any(|it| own.replaces.contains(it));
-    // The survivor of a forced cluster may list only itself.
-    let mut awaited = raft.configuration().roster.reservations().filter(|_| other.is_forced(own));
-    let is_awaited = awaited.any(|it| it.name == other.name && it.is_at(&other.peer_addr));
-    let is_greater = other.compare(own).is_gt();
-    is_rival && both_serve && (is_related || is_awaited) && !is_restore && is_greater
+/// A removed member may be forced to read its data, so the address must be in this member's configuration.
+pub(crate) fn fences(other: &Standing, ClusterId(cluster): ClusterId, raft: &Raft) -> bool {
+    other.replaces.contains(&cluster) && raft.configuration().lists(&other.peer_addr)
 }
 
 /// Returns the reason for the stop at a successor.
@@ -176,7 +164,7 @@ mod tests {
     use super::*;
     use crate::raft::{self, Message, RoleName};
     use crate::types::{
-        ClusterId, Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, Member,
+        Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, Member,
     };
 
     const A: NodeId = NodeId(1);
@@ -285,34 +273,18 @@ mod tests {
     }
 
     #[test]
-    fn a_member_stops_for_a_successor_and_for_a_larger_cluster_that_names_it() {
-        type Change = fn(&mut Standing, &mut Standing);
-        let cases: [(Change, bool); 17] = [
-            (|own, _| own.replaces = vec![6], false),
-            (|_, other| (other.replaces, other.voters) = (vec![6], 1), true),
-            (|own, other| (own.replaces, other.origin) = (vec![6], 1), true),
-            (|own, _| (own.voters, own.has_writes) = (3, true), false),
-            (|_, _| {}, true),
-            (|_, other| other.lists_asker = false, false),
-            (|_, other| other.has_leader = false, false),
-            (|_, other| other.voters = 1, false),
-            (|_, other| other.cluster = 7, false),
-            (|own, _| own.has_leader = false, false),
-            (|own, _| own.replaces = vec![8], false),
-            (|own, _| own.origin = 1, false),
-            (|own, other| (own.origin, other.origin) = (1, 1), true),
-            (|_, other| (other.replaces, other.voters) = (vec![7], 1), true),
-            (|_, other| (other.replaces, other.peer_addr) = (vec![7], "removed:1".into()), true),
-            (|_, other| (other.replaces, other.lists_asker) = (vec![7], false), true),
-            (|_, other| *other = Standing { replaces: vec![7], ..Standing::default() }, false),
-        ];
-        for (number, (change, stops)) in cases.into_iter().enumerate() {
-            let mut own = Standing { cluster: 7, voters: 2, has_leader: true, ..<_>::default() };
-            let peer_addr = "n2:1".to_owned();
-            let mut other =
-                Standing { cluster: 8, voters: 3, lists_asker: true, peer_addr, ..own.clone() };
-            change(&mut own, &mut other);
-            assert_eq!(outranks(&other, &own, &start(&[]).1), stops, "case {number}");
+    fn a_member_stops_only_for_a_successor_at_the_address_of_a_member() {
+        for (replaces, addr, stops) in [
+            (vec![7], "n2:1", true),
+            (vec![7, 6], "n2:1", true),
+            (vec![7], "removed:1", false),
+            (vec![6], "n2:1", false),
+            (vec![], "n2:1", false),
+        ] {
+            let peer_addr = addr.to_owned();
+            let other =
+                Standing { cluster: 8, has_leader: true, replaces, peer_addr, ..<_>::default() };
+            assert_eq!(fences(&other, ClusterId(7), &start(&[]).1), stops, "{other:?}");
         }
     }
 

@@ -271,9 +271,18 @@ fn a_standing_has_its_released_bytes() {
         (Standing { is_blank: true, ..least() }, "900101"),
         (Standing { replaces: vec![2], has_namesake: true, ..least() }, "9a0108 #2 a00101"),
         (Standing { forces: Some(PREDECESSOR), ..least() }, "aa0118 09 #1 11 #2 1803 2004 2805"),
-        (Standing { voters: 3, lists_asker: true, ..least() }, "b00103 b80101"),
         (Standing { list: vec!["n".to_owned()], ..least() }, "c20101 'n"),
-        (Standing { has_writes: true, ..least() }, "c80101"),
+        (
+            Standing {
+                members: vec![crate::types::Listing {
+                    name: "n".into(),
+                    addrs: vec!["a".into()],
+                    is_voter: true,
+                }],
+                ..least()
+            },
+            "da0108 0a01 'n 1201 'a 1801",
+        ),
     ] {
         let pin = format!("'mokv-found 09 #1 {pin}");
         check(standing, &pin, Standing::to_bytes, Standing::from_bytes);

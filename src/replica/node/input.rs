@@ -25,7 +25,7 @@ impl<R> Replica<R> {
                 self.notice_pause(now_ms);
                 self.raft.dial_refused(peer, now_ms);
             }
-            Input::DialFailed(peer) => self.succession.dialed(peer, &mut self.raft),
+            Input::DialFailed(peer) => self.dial_failed(peer),
             Input::Superseded(peer, successor) => self.superseded(peer, successor),
             Input::ForeignDial(dial) => self.foreign_dial(dial, now_ms),
             Input::LinkUp(peer) => {

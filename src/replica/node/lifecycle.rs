@@ -60,6 +60,10 @@ impl<R> Replica<R> {
                 Effect::Report(waiting) => self.event(Event::NoCluster(waiting)),
             }
         }
+        if self.waiting() == Some(&Waiting::Listening) {
+            // Clients may call as soon as the port is open.
+            self.requests.await_first_entry(self.raft.timing(), now_ms);
+        }
         // A learner's copy counts for no quorum, so the cluster may still need the data that was set aside.
         let is_whole =
             self.has_caught_up() && self.applier.applied().configuration.voters.contains(&self.id);
@@ -71,9 +75,13 @@ impl<R> Replica<R> {
     /// Takes the addresses of the seeds. A member asks those that may belong to another cluster.
     pub(crate) fn seeds_resolved(&mut self, seeds: Seeds, now_ms: u64) {
         for to in self.membership.resolved(seeds, &mut self.gossip, &self.raft, now_ms) {
-            let bytes = self.membership.standing(&self.raft).to_bytes();
-            self.output.push(Action::PushPull { to, bytes });
+            self.ask_standing(to);
         }
+    }
+
+    pub(super) fn ask_standing(&mut self, to: String) {
+        let bytes = self.membership.standing(&self.raft).to_bytes();
+        self.output.push(Action::PushPull { to, bytes });
     }
 
     /// Returns whether this restored server has waited in vain for a majority that only its settings name.
@@ -88,7 +96,7 @@ impl<R> Replica<R> {
         if let Some(acceptor) = acceptor {
             self.store_ballot(acceptor);
         }
-        Standing { has_writes: self.has_writes(), ..answer }.to_bytes()
+        answer.to_bytes()
     }
 
     /// Stores a state of the ballots. Others may choose the entry that this server accepts without its knowing.

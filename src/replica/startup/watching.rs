@@ -13,7 +13,7 @@ use super::refusal::{Refusal, Remedy};
 use super::table::Intent;
 use crate::replica::seeds::Seeds;
 use crate::storage::{Recovered, Storage, remains};
-use crate::types::{Configuration, Index, NodeId, Predecessor, Standing, StoredLog, Term};
+use crate::types::{Configuration, Index, Listing, NodeId, Predecessor, Standing, StoredLog, Term};
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
 pub(super) const WATCH_MS: u64 = 3_000;
@@ -56,6 +56,7 @@ impl Watching {
         let forces = Some(Predecessor { cluster, node, index, term, revision: 0 });
         let replaces = configuration.roster.predecessors.iter().map(|it| it.cluster).collect();
         let own = Standing { node, cluster, name, peer_addr, forces, replaces, ..<_>::default() };
+        let own = Standing { members: Listing::all(&configuration), ..own };
         let (running, refusal, end_ms) = Default::default();
         Ok(Some(Watching { home, log, configuration, own, members, running, refusal, end_ms }))
     }

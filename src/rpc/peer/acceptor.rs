@@ -183,8 +183,8 @@ impl Acceptor {
             Some(tls) => connection.is_peer(tls, None).await,
             None => true,
         };
-        let ours = self.local.cluster.get().filter(|_| is_peer);
-        let foreign = ours.and_then(|ours| hello.foreign_dial(ours, connection.host()));
+        let foreign =
+            hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
         let refusal = match (is_peer, predecessor) {
             (true, None) => self.assign_role(id, &hello).err(),

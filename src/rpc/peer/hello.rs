@@ -178,8 +178,13 @@ impl Hello {
     }
 
     /// Returns the dial, if a member of a cluster other than `ours` wants a link.
-    pub(super) fn foreign_dial(&self, ours: ClusterId, host: String) -> Option<ForeignDial> {
-        let cluster = self.cluster.filter(|it| *it != ours && self.purpose == Purpose::Link)?;
+    pub(super) fn foreign_dial(
+        &self,
+        ours: Option<ClusterId>,
+        host: String,
+    ) -> Option<ForeignDial> {
+        let cluster =
+            self.cluster.filter(|it| Some(*it) != ours && self.purpose == Purpose::Link)?;
         Some(ForeignDial { cluster, from: self.from, to: self.to?, latest: self.latest, host })
     }
 }
@@ -309,7 +314,7 @@ mod tests {
     #[test]
     fn only_a_link_from_another_cluster_is_a_foreign_dial() {
         let is_foreign = |purpose, cluster, to| {
-            hello(purpose, cluster, to).foreign_dial(ClusterId(7), String::new()).is_some()
+            hello(purpose, cluster, to).foreign_dial(Some(ClusterId(7)), String::new()).is_some()
         };
         assert!(is_foreign(Purpose::Link, FOREIGN, Some(NodeId(9))));
         assert!(!is_foreign(Purpose::Link, OURS, Some(NodeId(9))));

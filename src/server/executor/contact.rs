@@ -5,7 +5,8 @@
 //! links until the leader has notified it.
 //!
 //! A mismatch costs the data, so only this server's own dials of its members count for it. A stranger
-//! that dials, or a seed in another cluster, says nothing about this server's cluster.
+//! that dials, or a seed in another cluster, says nothing about this server's cluster. Only a restored
+//! cluster counts: one that began empty may be an accident, and this server may have the last data.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +36,7 @@ impl Contact {
         self.peer.get_or_insert((peer, now_ms));
     }
 
-    /// Notes a failed dial of `peer`, and the other cluster that has refused it, if any.
+    /// Notes a failed dial of `peer`, and the restored cluster that has refused it, if any.
     pub(super) fn dial_failed(&mut self, peer: NodeId, by: Option<ClusterId>, now_ms: u64) {
         match by.filter(|_| !self.is_reported) {
             Some(cluster) => _ = self.foreign.entry(peer).or_insert((cluster, now_ms)),

@@ -483,7 +483,12 @@ impl PeerEvents for Driver {
     }
 
     fn dial_failed(&self, peer: NodeId, by: Option<ClusterId>) {
-        self.contact.borrow_mut().dial_failed(peer, by, self.now_ms());
+        let is_restored = |cluster: &ClusterId| {
+            self.replica()
+                .neighbours(self.now_ms())
+                .any(|it| it.cluster == *cluster && it.is_restored)
+        };
+        self.contact.borrow_mut().dial_failed(peer, by.filter(is_restored), self.now_ms());
         self.tell(Input::DialFailed(peer));
     }
 

@@ -104,6 +104,7 @@ impl Metrics {
         show(&self.mokv_raft_snapshot_index, status.snapshot_index.0);
         self.observe_members(&replica.raft().status(), status.role == Role::Leader, now_ms);
 
+        show(&self.mokv_foreign_servers, replica.neighbours(now_ms).count() as u64);
         self.observe_pace(replica.timing(), status.slowness);
         self.mokv_peer_clock_skew_seconds.reset();
         for (id, name, skew_ms) in replica.clock_skews() {

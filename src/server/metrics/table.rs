@@ -83,6 +83,8 @@ metrics! {
     mokv_peer_round_trip_seconds: GaugeVec[],
     /// The least time by which a member's clock is ahead of this server's; negative if it is behind
     mokv_peer_clock_skew_seconds: GaugeVec["peer", "node_id"],
+    /// The members of other clusters that answer at the address of a seed or a member
+    mokv_foreign_servers: IntGaugeVec[],
     /// 1 if this part of the server, the disk or a link, was slow in the last 30 seconds
     mokv_slow: IntGaugeVec["part"],
     /// The current term: it grows with each election

@@ -51,6 +51,12 @@ pub(crate) fn status(
         unready_caveat: caveat.unwrap_or_default().to_owned(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
         former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
+        foreign_servers: cx
+            .replica
+            .neighbours(cx.now_ms)
+            .map(|it| format!("{} at {}", it.name, it.addr))
+            .collect(),
+        has_lasting_foreign_server: cx.replica.neighbours(cx.now_ms).any(|it| it.is_lasting()),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
         oldest_release: cx.replica.oldest_release().to_owned(),

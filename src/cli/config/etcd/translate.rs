@@ -112,6 +112,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         listed,
         is_managed: true,
         confirm_moves: true,
+        confirm_joins: true,
         retention: retention(flags)?,
         quota_bytes: given_quota(flags).unwrap_or(0),
         etcd_monitoring: true,
