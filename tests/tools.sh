@@ -15,6 +15,8 @@ NODE_NEEDED=20
 NODE_VERSION=22
 GHZ_VERSION=v0.120.0
 ETCD_VERSION=v3.7.4
+ETCD_3_5_VERSION=v3.5.37
+ETCD_3_6_VERSION=v3.6.18
 PYTHON_ETCD_VERSION=0.12.0
 HELM_VERSION=v3.22.0
 PACKAGED_HELM_VERSION=3.19.0
@@ -163,6 +165,12 @@ install_etcd() {
         echo 'module etcd' >"$directory/go.mod" &&
         quietly go -C "$directory" get "go.etcd.io/etcd/server/v3@$ETCD_VERSION" &&
         quietly go -C "$directory" build -o etcd go.etcd.io/etcd/server/v3
+}
+
+# Sets ETCD_3_5 and ETCD_3_6, which it builds as install_etcd does.
+install_etcd_3_5_and_3_6() {
+    export ETCD_3_5=$tools/etcd-$ETCD_3_5_VERSION/etcd ETCD_3_6=$tools/etcd-$ETCD_3_6_VERSION/etcd
+    (ETCD_VERSION=$ETCD_3_5_VERSION install_etcd && ETCD_VERSION=$ETCD_3_6_VERSION install_etcd)
 }
 
 # Builds etcdctl or etcdutl, as install_etcd builds etcd: build_etcd_tool NAME ABSOLUTE_PATH

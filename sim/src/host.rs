@@ -22,12 +22,12 @@ use super::workload::RequestId;
 use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
-use mokv::replica::startup::{Home, Intent, Launch, Refusal, Startup};
+use mokv::replica::startup::{Home, Intent, Launch, PeerSettings, Refusal, Startup};
 use mokv::replica::{self, Action, Replica};
 use mokv::service::Limits;
-use mokv::storage::{Disk, DiskOp, Identity, RecoveryError};
+use mokv::storage::{Disk, DiskOp, RecoveryError};
 use mokv::store::Table;
-use mokv::types::{ClusterId, Format, Member, NodeId, Profile, Seat, SnapshotMeta};
+use mokv::types::{ClusterId, Format, NodeId, Profile, Seat, SnapshotMeta};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
 const HEAL_TIMEOUT_MS: u64 = 10_000;
@@ -96,6 +96,8 @@ pub(super) struct Host {
     pub(super) lied: Option<Answer>,
     /// False if its own name resolves to a loopback address, as on Debian.
     pub(super) sees_own_address: bool,
+    /// The peer URL in its settings.
+    pub(super) peer_flags: PeerFlags,
     /// Requests that were sent to its process and are not answered.
     pub(super) asked: BTreeSet<RequestId>,
     /// The identity on its disk.
@@ -134,6 +136,15 @@ pub(super) struct Start {
     /// The op in flight, and the following ones.
     pub(super) ops: VecDeque<DiskOp>,
     pub(super) launch: Launch,
+}
+
+/// The peer URL in the settings of a machine. etcd needs it only at the first start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(test), allow(dead_code, reason = "only scenarios change it"))]
+pub(super) enum PeerFlags {
+    Current,
+    Outdated,
+    Missing,
 }
 
 impl Host {
@@ -175,6 +186,7 @@ impl Host {
             asked: BTreeSet::new(),
             identity: None,
             moves: 0,
+            peer_flags: PeerFlags::Current,
             sees_own_address: plan.seed % 7 > 1,
             prng: Prng::new(plan.seed ^ (0x686f_7374 + ((number as u64) << 40))),
         }
@@ -263,11 +275,23 @@ impl Host {
     /// keeps a member in `member`.
     pub(super) fn intent(&self, plan: &Plan, has_others: bool, damage: Option<String>) -> Intent {
         let is_in_member = plan.is_managed() && self.latest_format == Format::LATEST;
-        let (name, peer_addr) = (self.name(), self.peer_addr());
+        let addr = match self.peer_flags {
+            PeerFlags::Current => self.peer_addr(),
+            PeerFlags::Outdated => format!("{}.old:8401", self.name()),
+            PeerFlags::Missing => "127.0.0.1:8401".to_owned(),
+        };
         Intent {
             dir: "DATA".to_owned(),
             home: if is_in_member { Home::Member } else { Home::Top },
-            server: Member { rpc_addr: format!("{name}:8400"), name, peer_addr },
+            name: self.name(),
+            rpc_addr: format!("{}:8400", self.name()),
+            peers: PeerSettings {
+                urls: vec![format!("http://{addr}")],
+                addr,
+                is_implied: self.peer_flags == PeerFlags::Missing,
+                socket_files: Vec::new(),
+                listeners: vec![([0; 4], 8401 + u16::from(self.is_rehearsal)).into()],
+            },
             addr: self.own_addr(),
             has_others: has_others || plan.expected() > 1,
             is_forced: self.is_forced,
@@ -338,13 +362,13 @@ impl Host {
     }
 
     /// Returns the entry in gossip of a process that starts now.
-    fn member(&self, identity: Identity, now_us: u64) -> gossip::Identity {
-        let name = self.name();
+    fn member(&self, launch: &Launch, now_us: u64) -> gossip::Identity {
+        let (name, identity) = (self.name(), launch.storage.identity());
         gossip::Identity {
             id: identity.node,
             cluster: identity.cluster,
             addr: self.own_addr(),
-            peer_addr: self.peer_addr(),
+            peer_addr: launch.advertised.addr.clone(),
             rpc_addr: format!("{name}:8400"),
             incarnation: self.clock.wall_ms(now_us),
             name,
@@ -359,7 +383,7 @@ impl Host {
             Founding::One | Founding::Majority => replica::Bootstrap::Never,
             Founding::Together => replica::Bootstrap::Together(plan.servers),
         };
-        let member = self.member(identity, now_us);
+        let member = self.member(launch, now_us);
         replica::Config {
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
@@ -370,10 +394,11 @@ impl Host {
             bootstrap,
             listed: self.list.clone(),
             profile: Profile {
-                peer_urls: vec![self.peer_url()],
+                peer_urls: launch.advertised.urls.clone(),
                 client_urls: vec![format!("http://{}:8400", self.name())],
                 is_managed: plan.is_managed(),
             },
+            presence: launch.advertised.presence,
             is_former_member: launch.is_former_member,
             is_force_spent: self.is_forced,
             is_healing: launch.is_healing,

@@ -31,7 +31,7 @@ mod writer;
 pub use error::Error;
 pub use etcd::{ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use limits::{MAX_BUMPED_REVISION, Oversized};
-pub use plan::{Plan, Target};
+pub use plan::{Plan, Target, recommended_memory_bytes};
 pub use replay::Changes;
 pub use select::{Parts, load};
 pub use source::{Contents, Inspected, Kind, Progress, Summary};

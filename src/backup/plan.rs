@@ -132,6 +132,12 @@ pub(super) fn min_memory_bytes(survey: &Survey) -> usize {
     survey.sizes.live_bytes.div_ceil(7) * 8
 }
 
+/// Returns a memory limit with room for requests, history and as many keys again, if the keys need `min_bytes`.
+#[must_use]
+pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
+    (2 * min_bytes + (64 << 20)).next_multiple_of(96 << 20)
+}
+
 /// Returns the store format. A restore never finishes an upgrade, which would prevent a downgrade.
 fn format(survey: &Survey) -> Format {
     let Some(base) = survey.format else { return Format::LATEST };

@@ -35,6 +35,17 @@ pub struct MembershipPolicy {
     pub confirms_joins: bool,
 }
 
+/// The relation of a server's advertised address to its machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Presence {
+    /// The address belongs to the machine, or does not resolve.
+    Local,
+    /// The operator has given an address of another machine. It is translated, or outdated.
+    Foreign,
+    /// Only the data directory has the address, which is another machine's. The directory may be a copy.
+    Displaced,
+}
+
 /// The settings of a replica.
 #[derive(Debug)]
 pub struct Config {
@@ -48,6 +59,8 @@ pub struct Config {
     pub listed: Vec<Seat>,
     /// The URLs of this server, and whether a tool manages it.
     pub profile: Profile,
+    /// The relation of its address to its machine.
+    pub presence: Presence,
     /// An earlier server with this data directory has left a cluster, or was removed from one.
     pub is_former_member: bool,
     /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).

@@ -16,7 +16,13 @@ pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored
 
 /// The advice for a server that may be a copy.
 pub const DISPLACED_REMEDY: &str = "it has a new address, and contacts only its seeds until a \
-    member dials it; if it has moved, run `etcdctl member update`, or set MOKV_CONFIRM_MOVES=false";
+    member dials it; if it has moved, list all members with their present addresses as its seeds \
+    (--initial-cluster), or run `etcdctl member update` if the others have a majority";
+
+/// The advice for a server whose settings may be from before a move.
+pub const FOREIGN_ADDRESS_REMEDY: &str = "it advertises an address that its machine does not have; \
+    if it has moved, give its new address (--initial-advertise-peer-urls), and list all members \
+    with their present addresses as its seeds (--initial-cluster)";
 
 /// The advice for a member whose cluster was replaced.
 pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, move this member's data \

@@ -61,8 +61,11 @@ mod waiting;
 pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
 pub use apply::Finishing;
 pub(crate) use capacity::BASE_BYTES;
-pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, SnapshotPolicy};
-pub use failure::{DISPLACED_REMEDY, Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
+pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, Presence, SnapshotPolicy};
+pub use failure::{
+    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY,
+    Unready,
+};
 pub use file_read::FileRead;
 pub use input::Input;
 pub use log::{Persist, Rejection};

@@ -37,7 +37,7 @@ use bytes::Bytes;
 use super::action::{Action, Answer, Event};
 use super::apply::Applier;
 use super::capacity::Capacity;
-use super::config::Config;
+use super::config::{Config, Presence};
 use super::context::Leadership;
 use super::disk::Persistence;
 use super::log::Persist;
@@ -104,7 +104,8 @@ impl<R> Replica<R> {
             id,
             membership: Membership::new(&config, &storage, &raft, now_ms),
             is_displaced: config.membership.confirms_moves
-                && raft.configuration().has_elsewhere(id, &config.gossip.identity.peer_addr),
+                && (config.presence == Presence::Displaced
+                    || raft.configuration().has_elsewhere(id, &config.gossip.identity.peer_addr)),
             succession: Succession::new(id, &mut raft),
             raft,
             gossip: Gossip::new(config.to_gossip(), now_ms),

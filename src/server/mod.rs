@@ -44,15 +44,13 @@ pub use crate::rpc::tls::{
 };
 pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
-pub use crate::types::MAX_KEY_BYTES;
+pub use crate::types::{MAX_KEY_BYTES, host_and_port};
 pub use error::ServeError;
 pub use host::machine::memory_limit_bytes;
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
-pub use settings::{
-    FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError, host_and_port,
-};
+pub use settings::{FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError};
 // `cli::manual` generates the tables of docs/errors.md from these.
 pub use {
     crate::service::Code,
@@ -106,8 +104,9 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
-    let peer_addr = names::gossip_hint(&settings, own);
-    let plan = match plan::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared) {
+    let start = plan::Start::decide(&settings).map_err(cannot_open)?;
+    report(&preflight::check_decision(&settings, &start.decision))?;
+    let plan = match plan::prepare(&settings, start, own, listeners.peers, tls.peers, &shared) {
         Err(error) if error.is::<data_dir::Stopped>() => return Ok(()),
         Err(error) if plan::is_left_to_etcd(&error) => {
             lock.remove();
@@ -117,7 +116,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     };
     let (mut files, home, node) = (plan.files.clone(), plan.home, plan.config.raft.id);
     lock.add(&settings.data_dir, &files.path(home.dir()))?;
-    let rpc_addr = listeners.clients[0].0.clone();
+    let (peer_addr, rpc_addr) = (plan.config.gossip.identity.addr, listeners.clients[0].0.clone());
     let limits = limits(&settings, plan.config.max_memory_bytes);
     let common = Common {
         hashers: auth::Hashers::start(limits.password_jobs).map_err(runtime_failed)?,

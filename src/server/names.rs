@@ -1,17 +1,19 @@
 //! Looks up the names in the settings: the server's own, and those of its seeds.
 //!
-//! A server needs its own name only to choose an address to listen on. Others resolve it for themselves.
+//! A server waits for its own name only to choose an address to listen on. Others resolve it for themselves.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::settings::{Settings, host_and_port};
+use super::settings::Settings;
 use super::shared::{Phase, Shared};
 use crate::replica::Seeds;
 use crate::rpc::nss;
+use crate::types::host_and_port;
 
 /// The address that Debian gives the name of a machine without a permanent one.
 const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
@@ -88,15 +90,33 @@ pub(super) fn wait_for_own_address(
     None
 }
 
-/// Returns the address to which members of release 0.2 send their gossip. They take no name.
-pub(super) fn gossip_hint(settings: &Settings, own: Option<IpAddr>) -> SocketAddr {
-    let (host, port) = host_and_port(&settings.bind_addr).unwrap_or(("127.0.0.1", 0));
-    let look_up = || {
-        let (name, (sender, found)) = ((host.to_owned(), port), mpsc::channel());
-        thread::Builder::new().spawn(move || sender.send(name.to_socket_addrs())).ok()?;
-        Some(found.recv_timeout(HINT_TIMEOUT).ok()?.ok()?.next()?.ip())
-    };
-    let known = own.or_else(|| host.parse().ok()).or_else(look_up);
+/// The hosts that one start has looked up. Each is looked up once, so all its decisions agree.
+#[derive(Default)]
+pub(super) struct Hosts(RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>);
+
+impl Hosts {
+    /// Returns those addresses of `host` that belong to this machine, or `None` if that is unknown.
+    pub(super) fn local(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let all =
+            self.resolve(host).filter(|all| !all.iter().all(|ip| is_placeholder(host, *ip)))?;
+        Some(all.into_iter().filter(|ip| TcpListener::bind((*ip, 0)).is_ok()).collect())
+    }
+
+    fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let look_up = || {
+            let (name, (sender, found)) = ((host.to_owned(), 0), mpsc::channel());
+            thread::Builder::new().spawn(move || sender.send(name.to_socket_addrs())).ok()?;
+            Some(found.recv_timeout(HINT_TIMEOUT).ok()?.ok()?.map(|it| it.ip()).collect())
+        };
+        let named = || self.0.borrow_mut().entry(host.to_owned()).or_insert_with(look_up).clone();
+        host.parse().ok().map(|ip| vec![ip]).or_else(named)
+    }
+}
+
+/// Returns the form of `addr` to which members of release 0.2 send their gossip. They take no name.
+pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> SocketAddr {
+    let (host, port) = host_and_port(addr).unwrap_or(("127.0.0.1", 0));
+    let known = own.or_else(|| hosts.resolve(host)?.first().copied());
     let ip = known.filter(|ip| !ip.is_unspecified() && !is_placeholder(host, *ip));
     let ip = ip.or_else(|| nss::interface_addresses().first().copied());
     SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)

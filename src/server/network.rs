@@ -1,10 +1,11 @@
 //! The listeners of a server and the TLS of its two sides. Both command lines produce this description.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use socket2::Type;
 
+use crate::replica::startup::PeerSettings;
 use crate::rpc::Scheme;
 use crate::rpc::client::{ALPN, Services};
 use crate::rpc::tls::{Tls, TlsConfig, certificates, keep_current};
@@ -30,6 +31,8 @@ pub struct Network {
     pub client_urls: Vec<String>,
     /// The URLs for peers in the member list. The first has the address `bind_addr`.
     pub peer_urls: Vec<String>,
+    /// These URLs only follow from the listeners, so a member prefers its stored ones.
+    pub has_implied_peer_urls: bool,
 }
 
 /// The address of a listener.
@@ -74,6 +77,20 @@ impl Network {
             peers: self.peers.iter().map(|(addr, scheme)| (at(addr), *scheme)).collect(),
             metrics: self.metrics.as_ref().and_then(|addr| at(addr).as_ip()),
         }
+    }
+
+    /// Returns the settings for peers of a server that is given the address `addr`.
+    pub(super) fn peer_settings(&self, addr: String) -> PeerSettings {
+        let (mut listeners, mut socket_files) = (Vec::new(), Vec::new());
+        // A listener at the server's own host counts as one on all addresses.
+        for (listener, _) in self.listeners(Some(Ipv4Addr::UNSPECIFIED.into())).peers {
+            match listener {
+                Address::Ip(addr) => listeners.push(addr),
+                Address::Unix(path) => socket_files.push(format!("unix://{}", path.display())),
+            }
+        }
+        let (urls, is_implied) = (listable(&self.peer_urls), self.has_implied_peer_urls);
+        PeerSettings { addr, urls, is_implied, listeners, socket_files }
     }
 
     /// Returns whether all listeners for peers refuse plaintext.

@@ -1,6 +1,11 @@
 //! Prepares a server before any executor runs: its identity, configuration and recovered data.
+//!
+//! ```text
+//!   lock ──> observe and decide (`Start::decide`) ──> checks ──> act (`prepare`) ──> Plan
+//! ```
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,17 +13,20 @@ use super::data_dir::{self, Announcer, Damage, Lock, StdFiles};
 use super::disk::StdDisk;
 use super::error::{ServeError, cannot_open};
 use super::host::machine::{self, random_u64};
+use super::names::{Hosts, gossip_hint};
 use super::network::listable;
 use super::settings::Settings;
 use super::shared::{Phase, Shared};
 use crate::replica::Bootstrap;
-use crate::replica::startup::{DirState, Home, Intent, Launch, Refusal, Remedy, Startup};
+use crate::replica::startup::{
+    Advertised, Decision, Home, Intent, Launch, PeerSettings, Refusal, Remedy, Startup, find_home,
+};
 use crate::rpc::Scheme;
 use crate::rpc::peer::PeerConfig;
 use crate::rpc::tls::Tls;
 use crate::runtime::Address;
-use crate::storage::{DiskOp, Identity, Storage};
-use crate::types::{ClusterId, Configuration, Format, NodeId, Profile, Seat, Timing};
+use crate::storage::{DiskOp, Storage};
+use crate::types::{ClusterId, Format, Profile, Seat, Timing};
 use crate::{gossip, raft, replica};
 
 /// The least number of versions that the store frees at once. That takes a fraction of a
@@ -38,49 +46,72 @@ pub(super) struct Plan {
     pub(super) recovered: raft::Recovered,
     pub(super) seeds: Vec<String>,
     pub(super) peers: PeerConfig,
+    /// The advertised address, and the settings from which it was chosen.
+    pub(super) address: (Advertised, PeerSettings),
     /// Has the peer port of a forced server, until its data is loaded.
     pub(super) announcer: Option<Announcer>,
+}
+
+/// A start that has changed nothing yet.
+pub(super) struct Start {
+    pub(super) decision: Decision,
+    intent: Intent,
+    hosts: Rc<Hosts>,
+}
+
+impl Start {
+    /// Observes the directory and the machine, and decides on the first step and the address.
+    pub(super) fn decide(settings: &Settings) -> std::io::Result<Start> {
+        let (intent, hosts) = (data_dir::intent(settings), Rc::new(Hosts::default()));
+        let decision = Decision::read(&StdFiles::new(settings), &intent, &|it| hosts.local(it))?;
+        Ok(Start { decision, intent, hosts })
+    }
 }
 
 /// Locks the data directory, and waits for the writes of a process that was just killed there. Returns `None`
 /// if a signal ends the wait.
 pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>, ServeError> {
     let files = StdFiles::new(settings);
-    let state = DirState::read(&files, data_dir::intent(settings).home).map_err(cannot_open)?;
-    let home = files.path(state.home.dir());
+    let home = find_home(&files, data_dir::intent(settings).home).map_err(cannot_open)?;
+    let home = files.path(home.dir());
     let lock = data_dir::lock(&settings.data_dir, &home)?;
     let settled = StdDisk::new(&home).settle(|| shared.has_reached(Phase::Draining));
     Ok(settled.map_err(cannot_open)?.then_some(lock))
 }
 
-/// Runs the start in a locked directory, and returns its result. `addr` is the hint for gossip.
+/// Runs the start in a locked directory, and returns its result. `own` is the address of its host, if it listens there.
 pub(super) fn prepare(
     settings: &Settings,
-    addr: SocketAddr,
+    Start { decision, intent, hosts }: Start,
+    own: Option<IpAddr>,
     listeners: Vec<(Address, Scheme)>,
     tls: Option<Arc<Tls>>,
     shared: &Shared,
 ) -> Result<Plan, ServeError> {
-    let (mut settings, damage) = (settings.clone(), Damage::inherited());
+    let (damage, given) = (Damage::inherited(), intent.peers.clone());
     let finding = damage.as_ref().map(|damage| damage.text.clone());
-    let intent = Intent { addr, damage: finding, ..data_dir::intent(&settings) };
-    let startup = Startup::new(intent, random_u64());
-    let tunnel_from = settings.network.tunnels_gossip.then(|| (settings.bind_addr.clone(), addr));
+    let sender = |it: &Advertised| (it.addr.clone(), gossip_hint(&it.addr, own, &hosts));
+    let (name, addr) = sender(&decision.advertised);
+    let startup =
+        Startup::new(Intent { addr, damage: finding, ..intent }, random_u64()).after(decision);
+    let tunnel_from = settings.network.tunnels_gossip.then_some((name, addr));
     let mut peers =
         PeerConfig { listeners, node: startup.asker(), seed: random_u64(), tls, tunnel_from };
-    let (launch, announcer) =
-        data_dir::start(startup, &settings, &peers, shared).inspect_err(|error| {
+    let (launch, announcer) = data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)
+        .inspect_err(|error| {
             if let Some(Refusal { remedy: Remedy::Salvage(_), .. }) = error.downcast_ref() {
                 damage.inspect(|damage| damage.stop());
             }
         })?;
     peers.node = launch.storage.identity().node;
-    if let Some(moved) = moved_to(&launch.recovered, peers.node, &profile(&settings)) {
-        tracing::info!(addr = moved, "advertising the address that `member update` has set");
-        peers.tunnel_from.iter_mut().for_each(|(from, _)| from.clone_from(&moved));
-        settings.bind_addr = moved;
+    let (name, addr) = sender(&launch.advertised);
+    if name != given.addr && given.is_implied {
+        tracing::info!(addr = name, "advertising the stored address");
+    } else if name != given.addr {
+        tracing::info!(addr = name, "advertising the address that `member update` has set");
     }
-    let (files, config) = (StdFiles::new(&settings), config(&settings, &launch, addr));
+    peers.tunnel_from = peers.tunnel_from.and(Some((name, addr)));
+    let (files, config) = (StdFiles::new(settings), config(settings, &launch, addr));
     if let Err(error) = files.keep_downgrade_open() {
         tracing::warn!(%error, "cannot touch `identity`; do that before a downgrade to 0.3.0");
     }
@@ -89,9 +120,21 @@ pub(super) fn prepare(
     {
         tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
     }
-    let Launch { home, storage, first_ops, recovered, seeds, .. } = launch;
-    let seeds = [settings.start_join_addrs, seeds].concat();
-    Ok(Plan { files, home, storage, first_ops, config, recovered, seeds, peers, announcer })
+    let Launch { home, storage, first_ops, recovered, seeds, advertised, .. } = launch;
+    let (seeds, address) =
+        ([settings.start_join_addrs.clone(), seeds].concat(), (advertised, given));
+    Ok(Plan {
+        files,
+        home,
+        storage,
+        first_ops,
+        config,
+        recovered,
+        seeds,
+        peers,
+        address,
+        announcer,
+    })
 }
 
 /// Returns whether a start was refused because the directory still belongs to etcd.
@@ -99,27 +142,20 @@ pub(super) fn is_left_to_etcd(error: &ServeError) -> bool {
     matches!(error.downcast_ref(), Some(Refusal { remedy: Remedy::Import, .. }))
 }
 
-/// Returns the address that a tool has given this member, unless its settings have changed since.
-fn moved_to(recovered: &raft::Recovered, node: NodeId, profile: &Profile) -> Option<String> {
-    let entry = recovered.stored.configurations().last();
-    let logged = entry.and_then(|entry| Configuration::decode(entry.body()).ok());
-    let seat = logged.as_ref().unwrap_or(&recovered.snapshot.configuration).roster.seat_of(node)?;
-    seat.moved_to().filter(|_| seat.advertised == profile.peer_urls)
-}
-
-fn profile(settings: &Settings) -> Profile {
+fn profile(settings: &Settings, launch: &Launch) -> Profile {
     let (peer_urls, client_urls) =
-        (listable(&settings.network.peer_urls), listable(&settings.network.client_urls));
+        (launch.advertised.urls.clone(), listable(&settings.network.client_urls));
     Profile { peer_urls, client_urls, is_managed: settings.is_managed }
 }
 
-fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::Identity {
+fn member(settings: &Settings, launch: &Launch, addr: SocketAddr) -> gossip::Identity {
+    let identity = launch.storage.identity();
     gossip::Identity {
         id: identity.node,
         name: settings.node_name.clone(),
         cluster: identity.cluster,
         addr,
-        peer_addr: settings.bind_addr.clone(),
+        peer_addr: launch.advertised.addr.clone(),
         rpc_addr: settings.advertise_rpc_addr.clone(),
         incarnation: unix_ms(),
     }
@@ -127,7 +163,7 @@ fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::
 
 fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Config {
     let identity = launch.storage.identity();
-    let member = member(settings, identity, addr);
+    let member = member(settings, launch, addr);
     let max_memory_bytes = machine::memory_limit_bytes(settings.max_memory_bytes);
     let seat = |(name, urls): &(String, Vec<String>)| Seat {
         name: name.clone(),
@@ -151,7 +187,8 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
             listed => Bootstrap::Majority(listed),
         },
         listed: settings.listed.iter().map(seat).collect(),
-        profile: profile(settings),
+        profile: profile(settings, launch),
+        presence: launch.advertised.presence,
         is_former_member: launch.is_former_member,
         is_force_spent: settings.force_new_cluster
             && !launch.restored.as_ref().is_some_and(|it| it.is_forced),

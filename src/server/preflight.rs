@@ -15,6 +15,7 @@
 mod data_dir;
 mod data_format;
 mod disk_io;
+mod import;
 mod io_uring;
 mod life_cycle;
 mod memlock;
@@ -26,12 +27,15 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 pub use data_format::known_formats;
-pub use life_cycle::check_data;
 
+use super::data_dir::{intent, lock_to_read};
 use super::names;
+use super::plan::Start;
 use super::settings::Settings;
+use crate::replica::startup::Decision;
 use crate::rpc::tls::{Tls, TlsConfig};
 use crate::runtime::Io;
+use crate::types::host_and_port;
 
 /// One check and its result.
 #[derive(Clone, Debug, Serialize)]
@@ -78,11 +82,43 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -
     checks
 }
 
-/// Runs all checks, and then writes and reads files as a server would.
-pub fn run_with_disk_io(settings: &Settings) -> Vec<Check> {
+/// Runs all checks, writes and reads files as a server would, and reports the decision of the next start.
+/// The `warnings` about the settings precede that report.
+pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     let mut checks = run(settings);
     checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
+    checks.extend(warnings);
+    // The log of a running server changes while it is read.
+    let start =
+        lock_to_read(&settings.data_dir).ok().and_then(|_lock| Start::decide(settings).ok());
+    let decision = start.map(|start| start.decision);
+    if let Some(decision) = &decision {
+        let mut decided = check_decision(settings, decision);
+        if decision.state.awaits_import() {
+            decided.extend(import::check(settings, &intent(settings)));
+        }
+        for check in decided {
+            match checks.iter_mut().find(|it| it.name == check.name && it.outcome == Outcome::Ok) {
+                Some(general) => *general = check,
+                None => checks.push(check),
+            }
+        }
+    }
+    checks.extend(life_cycle::check_data(settings, decision.map(|it| it.state)));
     checks
+}
+
+/// Checks the address that a start has chosen, and the certificate for it.
+pub(super) fn check_decision(settings: &Settings, decision: &Decision) -> Vec<Check> {
+    if decision.step.is_preliminary() {
+        return Vec::new();
+    }
+    // `check_tls` reports the faults that no address causes.
+    let tls = load(settings.network.peer_tls.as_ref()).and_then(Result::ok);
+    let tls = tls.filter(|tls| tls.refusal_by_peers(None).is_none());
+    let host = host_and_port(&decision.advertised.addr).map(|(host, _)| host);
+    let refusal = tls.and_then(|tls| check_acceptance(settings, &tls, host));
+    network::check_advertised(settings, decision).into_iter().chain(refusal).collect()
 }
 
 /// Returns `wanted`, or epoll if the checks rule io_uring out.
@@ -122,24 +158,28 @@ pub fn failures(checks: &[Check]) -> Vec<String> {
 
 fn check_tls(settings: &Settings) -> Vec<Check> {
     let network = &settings.network;
-    // A self-signed certificate is made later.
-    let load = |config: &Option<TlsConfig>| {
-        config.clone().filter(|it| it.self_signed_years.is_none()).map(|it| Tls::load(it, &[]))
-    };
-    let (clients, peers) = (load(&network.client_tls), load(&network.peer_tls));
-    let refusal = peers.iter().flatten().find_map(|tls| tls.refusal_by_peers(settings.bind_host()));
+    let (clients, peers) = (load(network.client_tls.as_ref()), load(network.peer_tls.as_ref()));
+    let refusal = peers.iter().flatten().find_map(|tls| check_acceptance(settings, tls, None));
     let mut results = Vec::from_iter(clients.into_iter().chain(peers).map(|it| it.map(drop)));
     results.dedup();
-    let with = |outcome, detail: String| Check { outcome, ..Check::ok("tls", detail) };
     let checks = results.into_iter().map(|result| match result {
         Ok(()) => Check::ok("tls", "the certificates and keys can be used"),
-        Err(problem) => with(Outcome::Fail, problem),
+        Err(problem) => Check { outcome: Outcome::Fail, ..Check::ok("tls", problem) },
     });
+    checks.chain(refusal).collect()
+}
+
+/// Reads the files of one side, unless it has a self-signed certificate. That is made later.
+fn load(config: Option<&TlsConfig>) -> Option<Result<Tls, String>> {
+    config.filter(|it| it.self_signed_years.is_none()).map(|it| Tls::load(it.clone(), &[]))
+}
+
+/// Reports a certificate that peers would refuse when they dial `host`.
+fn check_acceptance(settings: &Settings, tls: &Tls, host: Option<&str>) -> Option<Check> {
     // A member that is alone, or that falls back to plaintext, works with any certificate.
-    let is_needed = !settings.start_join_addrs.is_empty() && network.encrypts_peers();
-    checks
-        .chain(refusal.map(|it| with(if is_needed { Outcome::Fail } else { Outcome::Warn }, it)))
-        .collect()
+    let is_needed = !settings.start_join_addrs.is_empty() && settings.network.encrypts_peers();
+    let outcome = if is_needed { Outcome::Fail } else { Outcome::Warn };
+    Some(Check { outcome, ..Check::ok("tls", tls.refusal_by_peers(host)?) })
 }
 
 impl Check {

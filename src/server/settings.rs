@@ -13,6 +13,7 @@ use crate::replica::MAX_MEMBERS;
 use crate::rpc::client;
 use crate::runtime::Io;
 use crate::store::TxnLimits;
+use crate::types::host_and_port;
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
@@ -358,13 +359,6 @@ impl Settings {
         let libraries = "glommio::sys=error,rustls=error";
         format!("{},{CHANGES_TARGET}=info,{libraries},{}", self.log_level, client::LOG_FILTER)
     }
-}
-
-/// Splits `host:port`, and removes the brackets of an IPv6 address. A Unix socket has neither.
-#[must_use]
-pub fn host_and_port(addr: &str) -> Option<(&str, u16)> {
-    let (host, port) = addr.rsplit_once(':').filter(|_| !addr.starts_with("unix://"))?;
-    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
 /// Returns whether `addr` is `host:port` or `unix://path`.

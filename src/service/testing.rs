@@ -60,6 +60,7 @@ impl Solo {
             },
             max_memory_bytes,
             quota_bytes: None,
+            presence: crate::replica::Presence::Local,
             is_force_spent: false,
             was_quota_enforced: false,
             is_in_member_dir: false,

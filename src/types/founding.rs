@@ -133,12 +133,15 @@ pub struct Standing {
     pub etcd_id: u64,
     /// The members and reservations of its cluster. Release 0.5.0 and earlier ones state none.
     #[prost(message, repeated, tag = "27")]
-    pub members: Vec<Listing>,
+    pub members: Vec<ListedMember>,
+    /// The seat of a restored founder whose listed URLs differ from those of its settings.
+    #[prost(message, optional, boxed, tag = "28")]
+    pub seat: Option<Box<Seat>>,
 }
 
 /// A member or a reservation, as servers outside its cluster see it.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Listing {
+pub struct ListedMember {
     /// Its name, which a reservation may lack.
     #[prost(string, tag = "1")]
     pub name: String,
@@ -150,14 +153,14 @@ pub struct Listing {
     pub is_voter: bool,
 }
 
-impl Listing {
+impl ListedMember {
     /// Returns the members and reservations of a configuration.
     #[must_use]
-    pub fn all(Configuration { members, voters, roster, .. }: &Configuration) -> Vec<Listing> {
+    pub fn all(Configuration { members, voters, roster, .. }: &Configuration) -> Vec<ListedMember> {
         let listing = |name: &String, addr: Option<&String>, seat: Option<&Seat>, is_voter| {
             let addrs =
                 BTreeSet::from_iter(seat.into_iter().flat_map(Seat::addrs).chain(addr.cloned()));
-            Listing { name: name.clone(), addrs: Vec::from_iter(addrs), is_voter }
+            ListedMember { name: name.clone(), addrs: Vec::from_iter(addrs), is_voter }
         };
         let members = members.iter().map(|(id, it)| {
             listing(&it.name, Some(&it.peer_addr), roster.seat_of(*id), voters.contains(id))
@@ -244,6 +247,7 @@ impl Standing {
             it.node != 0
                 && it.name.len().max(it.peer_addr.len()) <= 255
                 && it.acceptor.as_ref().is_none_or(may_found)
+                && it.seat.as_ref().is_none_or(|seat| seat.is_of_founder(it.node))
         };
         Standing::decode(bytes.strip_prefix(PREFIX)?).ok().filter(is_valid)
     }

@@ -28,12 +28,12 @@ pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
-pub use founding::{Acceptor, Ballot, CopyState, FirstEntry, Listing, Standing};
+pub use founding::{Acceptor, Ballot, CopyState, FirstEntry, ListedMember, Standing};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
 pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
-    addresses, are_urls, overlap,
+    addresses, are_urls, host_and_port, overlap,
 };
 pub use stored_log::StoredLog;
 pub use succession::{ForeignDial, Successor};

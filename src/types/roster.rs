@@ -224,10 +224,11 @@ impl Roster {
         &mut self.seats[at]
     }
 
-    /// Gives a node the reservation that has one of its URLs, if there is one.
-    pub fn take(&mut self, node: NodeId, profile: &Profile) {
-        let is_its =
-            |seat: &&mut Seat| seat.node == 0 && overlap(&seat.peer_urls, &profile.peer_urls);
+    /// Gives a node the reservation that has its address or one of its URLs, if there is one.
+    pub fn take(&mut self, node: NodeId, addr: &str, profile: &Profile) {
+        let is_its = |seat: &&mut Seat| {
+            seat.node == 0 && (seat.is_at(addr) || overlap(&seat.peer_urls, &profile.peer_urls))
+        };
         if let Some(seat) = self.seats.iter_mut().find(is_its) {
             let Profile { peer_urls, client_urls, .. } = profile.clone();
             (seat.node, seat.advertised, seat.client_urls) = (node.0, peer_urls, client_urls);
@@ -264,6 +265,20 @@ impl Roster {
 }
 
 impl Seat {
+    /// Returns the seat of a founder: its URLs in the member list, and those in its settings.
+    #[must_use]
+    pub fn of_founder(node: u64, peer_urls: Vec<String>, advertised: Vec<String>) -> Seat {
+        Seat { id: node, node, peer_urls, advertised, ..Seat::default() }
+    }
+
+    /// Returns whether this is such a seat, with valid URLs.
+    #[must_use]
+    pub fn is_of_founder(&self, node: u64) -> bool {
+        are_urls(&self.peer_urls)
+            && (self.advertised.is_empty() || are_urls(&self.advertised))
+            && *self == Seat::of_founder(node, self.peer_urls.clone(), self.advertised.clone())
+    }
+
     /// Returns whether the member list or the node's settings have this address.
     #[must_use]
     pub fn is_at(&self, addr: &str) -> bool {
@@ -305,6 +320,13 @@ pub fn overlap(one: &[String], other: &[String]) -> bool {
 /// Returns the addresses that the valid URLs lead to, as `host:port` or `unix://path`.
 pub fn addresses(urls: &[String]) -> impl Iterator<Item = String> {
     urls.iter().filter_map(|url| address_of(url))
+}
+
+/// Splits `host:port`, and removes the brackets of an IPv6 address. A Unix socket has neither.
+#[must_use]
+pub fn host_and_port(addr: &str) -> Option<(&str, u16)> {
+    let (host, port) = addr.rsplit_once(':').filter(|_| !addr.starts_with("unix://"))?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
 }
 
 fn address_of(url: &str) -> Option<String> {
@@ -361,7 +383,7 @@ mod tests {
         let seat = Seat { id: 9, peer_urls: urls("http://a:1"), ..Seat::default() };
         let mut roster = Roster { seats: vec![seat], ..Roster::default() };
         for (node, url) in [(1, "http://b:1"), (2, "https://a:1"), (3, "http://a:1")] {
-            roster.take(NodeId(node), &profile(url));
+            roster.take(NodeId(node), "z:1", &profile(url));
         }
         assert_eq!([1, 2, 3].map(|node| roster.member_id(NodeId(node))), [1, 9, 3]);
         assert_eq!(roster.seats[0].moved_to(), None);

@@ -12,6 +12,7 @@ use mokv::rpc::tls::certificates::Authority;
 use mokv_client::{Client, ClientTlsConfig, Identity, Options};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustix::process::Signal;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::bad_input::http_get;
@@ -21,6 +22,7 @@ use crate::cluster::{READY_LIMIT, STOP_LIMIT};
 use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::process::Process;
+use crate::site::Site;
 use crate::tls::trusting;
 use crate::version_1;
 
@@ -180,6 +182,33 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
     until_ready(&servers[0]).await;
     assert!(servers[0].output().contains("set the damaged data aside"));
     assert_eq!(client(clients[0], None).get("key").await.expect("a read").value, "value");
+}
+
+#[tokio::test]
+async fn a_member_keeps_its_peer_url_without_the_initial_flags_and_through_a_force() {
+    let (mut site, port) = (Site::new(), free_ports(1)[0]);
+    let (clients, url) = (site.addr('a'), format!("http://127.0.0.2:{port}"));
+    let listen = format!(
+        "--listen-client-urls http://{clients} --listen-peer-urls http://127.0.0.1:{port},{url}"
+    );
+    for flags in [&format!("--initial-advertise-peer-urls {url}"), "", "--force-new-cluster"] {
+        site.servers.clear();
+        site.servers.insert('a', site.machine.start("a", &format!("{listen} {flags}")));
+        site.until_ready("a").await;
+        assert_eq!(site.members('a')[0]["peerURLs"], json!([url]), "{flags}");
+    }
+}
+
+#[tokio::test]
+async fn a_running_member_with_outdated_flags_follows_member_update() {
+    let mut site = Site::found("a", "--listen-peer-urls unix://moved").await;
+    site.ok('a', "cluster/member/add", &json!({ "peerURLs": ["unix://b:2"] }));
+    let id = site.member('a', 'a')["ID"].take();
+    site.ok('a', "cluster/member/update", &json!({ "ID": id, "peerURLs": ["unix://moved"] }));
+    until_logged(&site.servers[&'a'], "the address that `member update` has set").await;
+    let flags = "--initial-cluster a=unix://moved,b=unix://b:2 --initial-cluster-state existing";
+    site.start('b', "b", flags);
+    site.until_voters("ab").await;
 }
 
 #[tokio::test]

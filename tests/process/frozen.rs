@@ -55,6 +55,22 @@ async fn frozen_members_found_one_cluster_whatever_their_flags_list() {
 }
 
 #[tokio::test]
+async fn doctor_reports_the_address_and_the_needs_of_a_migration() {
+    let site = Site::new();
+    unpack(&site, "frozen");
+    let line = format!(
+        "doctor etcd --name b --listen-client-urls http://{} --listen-peer-urls unix://b:2 \
+         --initial-advertise-peer-urls unix://old --enable-v2",
+        site.addr('b')
+    );
+    let said = site.run(&line).await.stdout;
+    for text in ["unix://b:2 replaces unix://old", "import needs 65 MiB", "keys need", "no v2 keys"]
+    {
+        assert!(said.contains(text), "{text}: {said}");
+    }
+}
+
+#[tokio::test]
 async fn a_database_is_not_frozen_if_the_log_lifts_its_alarm() {
     let site = Site::new();
     for (state, expected) in [("frozen", "used by etcd, frozen"), ("thawed", "is refused, unless")]

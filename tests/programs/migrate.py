@@ -1,13 +1,15 @@
 """Migrates clusters of etcd in place, with mutual TLS, and rolls back in each way of docs/migrate.md."""
 
 import contextlib
+import http.client
 import itertools
 import json
 import os
 import pty
+import ssl
 import subprocess
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import manual
@@ -40,8 +42,8 @@ def run(command: list[str], status: int = 0, text: str = "", stdin: int = subpro
 class Cluster(Store):
     """Three members that keep their flags and directories, whichever program they run."""
 
-    def __init__(self, box: Sandbox, etcd: str) -> None:
-        self.etcd = [etcd]
+    def __init__(self, box: Sandbox, *etcd: str) -> None:
+        self.etcd = list(etcd)
         self.flags: dict[str, list[str]] = {}
         self._keys = (b"/app/%d" % number for number in itertools.count())
         super().__init__(box, etcd=True)
@@ -125,6 +127,21 @@ class Cluster(Store):
         run(self.mokv("status"))
         return frozen
 
+    def move_with_flags(self, change: Callable[[list[str]], list[str]]) -> None:
+        """Migrates without the --initial-* flags and with a change of the others, restarts all, and rolls back."""
+
+        def peer_urls() -> dict[str, list[str]]:
+            return {it.name: list(it.peerURLs) for it in self.call("Cluster", "MemberList").members}
+
+        listed, first = peer_urls(), self.flags
+        self.flags = {name: change([it for it in first[name] if not it.startswith("--initial-")]) for name in MEMBERS}
+        frozen = self.move()
+        with self.under_load():
+            self.switch(MOKV)
+        expect("the peer URLs", peer_urls(), listed)
+        self.flags = first
+        self.discard_writes(frozen)
+
     def discard_writes(self, frozen: Any) -> None:
         self.stop()
         (script,) = manual.scripts("migrate.md", "To the time of the freeze")
@@ -200,6 +217,32 @@ def check_users(box: Sandbox) -> None:
     print("etcd 3.4 migrates with its users, passwords and rights, and returns to the moment of the freeze")
 
 
+def check_missing_flags(box: Sandbox) -> None:
+    cluster = Cluster(box, os.environ["ETCD_3_5"], "--enable-v2")
+    check = cluster.mokv("migrate", "check")
+    expect("a warning without v2 keys", "v2" in subprocess.run(check, capture_output=True, text=True, check=True).stderr, False)
+    tls = ssl.create_default_context(cafile=box.ca)
+    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    tls.load_cert_chain(cluster.certificate, cluster.key)
+    with contextlib.closing(http.client.HTTPSConnection(cluster.endpoints[FIRST], context=tls, timeout=WAIT_LIMIT_S)) as link:
+        link.request("PUT", "/v2/keys/old?value=1")
+        expect("the status of a v2 write", link.getresponse().status, 201)
+    run(check, text="has keys of the v2 API")
+
+    def with_unlisted_listener(kept: list[str]) -> list[str]:
+        flag, url = "--listen-peer-urls=", f"https://{HOST}:{next(box.ports)}"
+        return [it.replace(flag, f"{flag}{url},") for it in kept]
+
+    cluster.move_with_flags(with_unlisted_listener)
+    print("etcd 3.5 migrates without --initial-* flags, after a warning of its v2 keys")
+
+
+def check_outdated_flags(box: Sandbox) -> None:
+    cluster = Cluster(box, os.environ["ETCD_3_6"])
+    cluster.move_with_flags(lambda kept: [*kept, f"--initial-advertise-peer-urls=https://{HOST}:{next(box.ports)}"])
+    print("etcd 3.6 migrates with outdated --initial-* flags")
+
+
 def check_rollbacks(box: Sandbox) -> None:
     cluster = Cluster(box, os.environ["ETCD"])
     with cluster.under_load():
@@ -229,7 +272,7 @@ def check_rollbacks(box: Sandbox) -> None:
 
 
 def main() -> None:
-    for check in [check_refusals, check_users, check_rollbacks]:
+    for check in [check_refusals, check_users, check_missing_flags, check_outdated_flags, check_rollbacks]:
         with sandbox("migrate") as box:
             check(box)
 

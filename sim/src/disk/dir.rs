@@ -74,11 +74,13 @@ pub(crate) struct Saved {
     pub(crate) others: Vec<Seat>,
     /// The id of the member of etcd that has run with this data, or 0.
     pub(crate) etcd_id: u64,
+    /// The peer URLs of that member.
+    pub(crate) urls: Vec<String>,
 }
 
 impl Saved {
     pub(crate) fn open(&self) -> Backup {
-        let Saved { parts, origin, listed, others, etcd_id } = self.clone();
+        let Saved { parts, origin, listed, others, etcd_id, .. } = self.clone();
         let bytes = 4_096 * parts.len() as u64;
         let parts = Box::new(parts.into_iter().map(Ok));
         Backup { parts, origin, bytes, listed, others, etcd_id }
@@ -107,6 +109,7 @@ impl SimDisk {
         let saved = self.imports.get(&origin_in(database)).filter(|it| it.etcd_id != 0)?;
         Some(EtcdMember {
             id: saved.etcd_id,
+            urls: saved.urls.clone(),
             others: saved.others.iter().filter_map(Seat::moved_to).collect(),
             is_frozen: current.is_some() && database.last() == Some(logged) && logged % 2 == 1,
         })

@@ -46,6 +46,20 @@ fn a_member_that_missed_the_freeze_changes_nothing_until_the_others_serve() {
 }
 
 #[test]
+fn a_member_without_room_for_a_second_copy_leaves_its_directory_to_etcd() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    let (mut etcd, _) = cluster.freeze(&ALL);
+    let disk = &mut cluster.world.hosts[0].disk;
+    let capacity_bytes = Some(disk.used_bytes() + (96 << 10));
+    disk.set_plan(DiskPlan { capacity_bytes, ..DiskPlan::default() });
+    (0..2).for_each(|at| cluster.switch_on(at));
+    cluster.stays_alone(1);
+    let refusal = cluster.world.hosts[0].refusal.as_ref().expect("it is refused");
+    assert!(refusal.cause.contains("more free space"), "{refusal}");
+    assert!(!cluster.has_file(0, "snapshot-") && etcd.start(&mut cluster.world, 0));
+}
+
+#[test]
 fn a_removed_member_that_missed_the_freeze_stays_out() {
     let mut cluster = Cluster::with_key(3, Founding::One, 0);
     cluster.freeze(&[1, 2]);

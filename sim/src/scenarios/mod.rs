@@ -1,5 +1,6 @@
 //! Scenarios with whole clusters: requests, leadership, membership, full disks, snapshots.
 
+mod addresses;
 mod archive;
 mod cluster;
 mod crashes;

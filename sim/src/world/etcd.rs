@@ -72,7 +72,8 @@ impl Etcd {
         let saved = world.listed_for(at, &self.states[self.states.len() - 1]);
         let (origin, etcd_id) = (saved.origin ^ u64::from(self.committed), at as u64 + 1);
         let host = &mut world.hosts[at];
-        host.disk.store_as_etcd(self.committed, Saved { origin, etcd_id, ..saved });
+        let urls = vec![host.peer_url()];
+        host.disk.store_as_etcd(self.committed, Saved { origin, etcd_id, urls, ..saved });
         host.restore = Some(self.genesis());
     }
 

@@ -64,7 +64,7 @@ impl Restore {
         let origin = backup.origin(&self.target);
         let parts = backup.restore(&self.target, quiet).and_then(|(_, parts)| parts.collect());
         let parts = parts.expect("a backup of mökv is never refused");
-        Saved { parts, origin, listed, others, etcd_id: 0 }
+        Saved { parts, origin, listed, others, etcd_id: 0, urls: Vec::new() }
     }
 }
 

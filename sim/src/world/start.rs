@@ -10,7 +10,7 @@ use crate::violation::Property;
 use mokv::replica::startup::{self, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup};
 use mokv::replica::{self, DiskQueue};
 use mokv::storage::Storage;
-use mokv::types::{ClusterId, Index};
+use mokv::types::{ClusterId, Index, host_and_port};
 
 /// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
 /// server that bootstraps waits less for them.
@@ -53,7 +53,10 @@ impl World {
             panic!("only a start advances");
         };
         let now_ms = host.clock.steady_ms(self.now_us);
-        let result = self.in_dir(at, |dir| asking.startup.advance(dir, now_ms));
+        let (own, ip) = (host.peer_addr(), host.addr().ip());
+        let is_own = |name: &str| host_and_port(&own).is_some_and(|it| it.0 == name);
+        let lookup = |name: &str| Some(Vec::from_iter(is_own(name).then_some(ip)));
+        let result = self.in_dir(at, |dir| asking.startup.advance(dir, &lookup, now_ms));
         while let Some(note) = asking.startup.poll() {
             self.check_note(at, &note, &mut asking);
         }

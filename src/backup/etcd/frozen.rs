@@ -75,6 +75,12 @@ impl StoredCluster {
         Ok(StoredCluster { members, alarms, consistent_index })
     }
 
+    /// Returns the number of voters.
+    #[must_use]
+    pub fn voters(&self) -> usize {
+        self.members.iter().filter(|member| !member.is_learner).count()
+    }
+
     /// Returns true if the database has the alarm of a freeze.
     #[must_use]
     pub fn is_frozen(&self) -> bool {

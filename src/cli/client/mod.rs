@@ -1,6 +1,7 @@
 //! The options that all commands of a client share, and their runtime.
 
 mod etcd;
+mod http;
 mod user;
 
 use std::ffi::OsString;

@@ -82,9 +82,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
     let Examined { settings, source, warnings } = examined(&args, &env)?;
     let mut checks = Vec::from_iter(source);
-    checks.extend(preflight::run_with_disk_io(&settings));
-    checks.extend(warnings);
-    checks.extend(preflight::check_data(&settings));
+    checks.extend(preflight::examine(&settings, warnings));
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {
         Format::Plain => {

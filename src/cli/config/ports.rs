@@ -101,6 +101,7 @@ impl Options {
             tunnels_gossip: false,
             client_urls: vec![format!("{prefix}://{}", server.advertise_rpc_addr)],
             peer_urls: vec![format!("{prefix}://{}", server.bind_addr)],
+            has_implied_peer_urls: false,
         };
         Ok(())
     }

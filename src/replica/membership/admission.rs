@@ -217,9 +217,15 @@ fn with_learner(
         view.namesakes(&member.name, id).filter(|id| target.learners.contains(id)).collect();
     let held =
         old_learners.iter().filter_map(|old| target.roster.seat_of(*old)).find(|it| it.is_learner);
-    let inherited = held.map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
+    // The settings of a member that heals may be from before a `member update`.
+    let mut seats = view.namesakes(&member.name, id).filter_map(|old| target.roster.seat_of(old));
+    let moved = seats.find(|it| it.moved_to().as_ref() == Some(&member.peer_addr));
+    let inherited = held.or(moved).map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
     old_learners.into_iter().for_each(|old| target.remove(old));
-    view.profiles.get(&id).into_iter().for_each(|profile| target.roster.take(id, profile));
+    view.profiles
+        .get(&id)
+        .into_iter()
+        .for_each(|profile| target.roster.take(id, &member.peer_addr, profile));
     if target.roster.seat_of(id).is_none() {
         target.roster.seats.extend(inherited);
     }

@@ -427,7 +427,8 @@ impl Founding {
         let others = founders.values().copied().filter(|it| it.node != own.node);
         let founders = Vec::from_iter([own].into_iter().chain(others).take(MAX_MEMBERS));
         let is_absent = |seat: &&Seat| !founders.iter().any(|it| is_seat_of(seat, it));
-        let seats = seats.iter().filter(is_absent).cloned().collect();
+        let taken = founders.iter().filter_map(|it| it.seat.as_deref());
+        let seats = seats.iter().filter(is_absent).chain(taken).cloned().collect();
         let configuration = Configuration {
             voters: founders.iter().map(|it| NodeId(it.node)).collect(),
             members: founders.iter().map(|it| (NodeId(it.node), it.member())).collect(),

@@ -24,7 +24,7 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{Acceptor, ClusterId, Index, Listing, NodeId, Seat, Standing};
+use crate::types::{Acceptor, ClusterId, Index, ListedMember, NodeId, Seat, Standing};
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
 const ASK_INTERVAL_MS: u64 = 500;
@@ -236,7 +236,7 @@ impl Membership {
             has_leader: raft.leadership().1.is_some(),
             is_blank: is_blank(raft),
             replaces: roster.predecessors.iter().map(|it| it.cluster).collect(),
-            members: Listing::all(raft.configuration()),
+            members: ListedMember::all(raft.configuration()),
             ..self.own.clone()
         }
     }
@@ -344,8 +344,15 @@ fn founder(own: &Standing, config: &Config, raft: &Raft) -> Founder {
     let restores = config.restored.is_some().then_some(restores);
     let names = seats.iter().map(|seat| &seat.name).chain([&own.name]).cloned();
     let list = names.filter(|_| matches!(restores, Some(Electorate::Listed(_)))).collect();
+    let seat = raft.configuration().roster.seat_of(NodeId(own.node)).cloned().map(Box::new);
     Founder {
-        own: Standing { origin: restored.origin, list, etcd_id: restored.etcd_id, ..own.clone() },
+        own: Standing {
+            origin: restored.origin,
+            list,
+            etcd_id: restored.etcd_id,
+            seat,
+            ..own.clone()
+        },
         bootstrap: config.bootstrap,
         is_former_member: config.is_former_member,
         restores,

@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use super::discovery::Discovery;
 use crate::replica::config::{Bootstrap, Config};
 use crate::replica::waiting::Waiting;
-use crate::types::{Listing, Seat, Standing, addresses};
+use crate::types::{ListedMember, Seat, Standing, addresses};
 
 /// The time for which a lone founder listens. Members dial every second.
 const LISTEN_MS: u64 = 2_000;
@@ -31,7 +31,7 @@ const CALL_MS: u64 = 15_000;
 /// The settings of a server without data, and the clusters that it has met.
 #[derive(Debug)]
 pub(super) struct Newcomer {
-    own: Listing,
+    own: ListedMember,
     /// The other servers of its list.
     listed: Vec<Seat>,
     confirms_joins: bool,
@@ -62,7 +62,7 @@ impl Newcomer {
             addresses(&config.profile.peer_urls).filter(|it| !is_reachable || !is_local(it));
         let addrs = further.chain([identity.peer_addr.clone()]).collect();
         Newcomer {
-            own: Listing { name: identity.name.clone(), addrs, is_voter: false },
+            own: ListedMember { name: identity.name.clone(), addrs, is_voter: false },
             listed: config.listed.clone(),
             confirms_joins: config.membership.confirms_joins && is_empty,
             bootstraps_alone: config.bootstrap == Bootstrap::Alone
@@ -102,7 +102,7 @@ impl Newcomer {
 
     /// Notes the question of another server.
     pub(super) fn asked(&mut self, asker: &Standing, discovery: &Discovery, now_ms: u64) {
-        let is_own = |it: &Listing| it.name == self.own.name && self.is_at(it);
+        let is_own = |it: &ListedMember| it.name == self.own.name && self.is_at(it);
         let is_meant = asker.members.is_empty() || asker.members.iter().any(is_own);
         // A member that is cut off must not hide one that has a leader.
         let is_news = asker.has_leader || !self.caller().is_some_and(|it| it.has_leader);
@@ -145,8 +145,8 @@ impl Newcomer {
         Some(Waiting::Unlisted(name.clone()))
     }
 
-    fn judge(&self, members: &[Listing]) -> Verdict {
-        let is_listed = |voter: &&Listing| {
+    fn judge(&self, members: &[ListedMember]) -> Verdict {
+        let is_listed = |voter: &&ListedMember| {
             let mut namesakes = self.listed.iter().filter(|seat| seat.name == voter.name);
             namesakes.any(|seat| voter.addrs.iter().any(|addr| seat.is_at(addr)))
         };
@@ -162,7 +162,7 @@ impl Newcomer {
         }
     }
 
-    fn is_at(&self, member: &Listing) -> bool {
+    fn is_at(&self, member: &ListedMember) -> bool {
         member.addrs.iter().any(|addr| self.own.addrs.contains(addr))
     }
 }
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
 
     /// Parses `NAME=HOST` pairs. A name in capitals does not vote.
-    fn listings(text: &str) -> Vec<Listing> {
-        let listing = |(name, host): (&str, &str)| Listing {
+    fn listings(text: &str) -> Vec<ListedMember> {
+        let listing = |(name, host): (&str, &str)| ListedMember {
             name: name.to_lowercase(),
             addrs: vec![format!("{host}:1")],
             is_voter: name.contains(char::is_lowercase),
@@ -203,7 +203,7 @@ mod tests {
             ("that of a sole member", "s=v t=w u=x", "a=x", Stranger),
         ] {
             let mut list = listings(list);
-            let seat = |it: Listing| Seat {
+            let seat = |it: ListedMember| Seat {
                 peer_urls: vec![format!("https://{}", it.addrs[0])],
                 name: it.name,
                 ..Seat::default()

@@ -274,7 +274,7 @@ fn a_standing_has_its_released_bytes() {
         (Standing { list: vec!["n".to_owned()], ..least() }, "c20101 'n"),
         (
             Standing {
-                members: vec![crate::types::Listing {
+                members: vec![crate::types::ListedMember {
                     name: "n".into(),
                     addrs: vec!["a".into()],
                     is_voter: true,

@@ -5,7 +5,10 @@ use bytes::Bytes;
 use super::Replica;
 use crate::raft::{self, Raft};
 use crate::replica::action::{Action, Event, Founded, Step};
-use crate::replica::failure::{DISPLACED_REMEDY, SPENT_FORCE_REMEDY, Unready};
+use crate::replica::config::Presence;
+use crate::replica::failure::{
+    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, SPENT_FORCE_REMEDY, Unready,
+};
 use crate::replica::log::LogRequest;
 use crate::replica::membership::joining::Effect;
 use crate::replica::seeds::Seeds;
@@ -30,6 +33,9 @@ impl<R> Replica<R> {
                 if self.is_displaced && self.peers.links().next().is_none() =>
             {
                 Some(DISPLACED_REMEDY)
+            }
+            Unready::NoMajority if self.config.presence != Presence::Local => {
+                Some(FOREIGN_ADDRESS_REMEDY)
             }
             _ => None,
         }

@@ -89,6 +89,8 @@ pub struct EtcdFiles {
 pub struct EtcdMember {
     /// Its member id.
     pub id: u64,
+    /// Its peer URLs in its database.
+    pub urls: Vec<String>,
     /// The peer addresses of the other members in its database.
     pub others: Vec<String>,
     /// It votes, its database has the alarm of `mokv migrate freeze`, and its log does not lift that.

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::address::Advertised;
 use super::table::Intent;
-use crate::replica::config::MAX_MEMBERS;
+use crate::replica::config::{MAX_MEMBERS, Presence};
 use crate::replica::seeds::Seeds;
 use crate::storage::{Identity, Remains};
 use crate::types::{ClusterId, Format, HealAnswer, HealReply, HealRequest, NodeId};
@@ -42,8 +43,16 @@ pub(super) struct HealRequester {
 
 impl HealRequester {
     /// Begins to ask for the return as `node`, whose disk has `free_bytes` beside the `remains`.
-    pub(super) fn new(node: NodeId, intent: &Intent, remains: Remains, free_bytes: u64) -> Self {
-        let server = &intent.server;
+    pub(super) fn new(
+        node: NodeId,
+        intent: &Intent,
+        advertised: &Advertised,
+        remains: Remains,
+        free_bytes: u64,
+    ) -> Self {
+        // The leader would take a copy with the stored address for its original.
+        let is_apart = intent.confirms_moves && advertised.presence == Presence::Displaced;
+        let server = intent.server(if is_apart { &intent.peers.addr } else { &advertised.addr });
         let members = remains.configuration.members.into_iter();
         let others = members.filter(|(id, _)| Some(*id) != remains.node);
         HealRequester {

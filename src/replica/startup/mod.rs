@@ -17,11 +17,14 @@
 //! |---|---|
 //! | `layout`, `state` | name the files, and read their state |
 //! | `table`, `refusal` | choose the next step |
+//! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence` | executes the steps |
 //! | `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
 //! | `watching`, `healing` | ask other servers before a force, and before damaged data is set aside |
 //! | `ending` | records how a replica has ended |
 
+mod address;
+mod decision;
 mod ending;
 mod files;
 mod healing;
@@ -37,6 +40,8 @@ mod watching;
 
 pub use super::action::{Ending, Founded};
 pub use super::config::Restored;
+pub use address::{Advertised, Listing, Lookup, PeerSettings};
+pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE};

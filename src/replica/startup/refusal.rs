@@ -94,6 +94,15 @@ impl Refusal {
         )
     }
 
+    pub(super) fn no_room(dir: &str, missing_bytes: u64) -> Refusal {
+        let mib = missing_bytes.div_ceil(1 << 20);
+        Refusal::new(
+            format!("the migration needs {mib} MiB more free space in {dir}"),
+            "make room and start again; etcd can still start on this directory",
+            Remedy::Retry,
+        )
+    }
+
     pub(super) fn expelled(dir: &str) -> Refusal {
         Refusal::new(
             "the member has been permanently removed from the cluster",

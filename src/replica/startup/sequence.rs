@@ -5,8 +5,10 @@ use std::io;
 
 use bytes::Bytes;
 
+use super::address::{Advertised, Lookup};
+use super::decision::{Decision, check_room};
 use super::ending::supersede;
-use super::files::{Backup, BoxedError, Durable, EtcdMember, FileOp, Files, Folder};
+use super::files::{Backup, BoxedError, Durable, EtcdMember, FileOp, Files, Folder, join};
 use super::healing::HealRequester;
 use super::layout::{self, Archive, Home};
 use super::rebuilt::Rebuilt;
@@ -14,7 +16,7 @@ use super::refusal::{Refusal, Remedy};
 use super::stage::{Source, Successor, guard};
 use super::state::{DirState, Staged, find_home};
 use super::switch::{self, free_archive};
-use super::table::{Intent, Step, next};
+use super::table::{Intent, Step};
 use super::watching::{WATCH_MS, Watching};
 use crate::prng::Prng;
 use crate::raft;
@@ -34,6 +36,8 @@ pub struct Startup {
     prng: Prng,
     /// The id of the server, if the directory turns out to have none.
     new: Identity,
+    /// The decision that the driver has seen, until it is executed.
+    first: Option<Box<Decision>>,
     inquiry: Option<Inquiry>,
     /// `force-new-cluster` has acted in this start, or has found nothing to act on.
     has_forced: bool,
@@ -46,8 +50,8 @@ enum Inquiry {
     Leader(Box<Watching>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
-    /// A member of etcd that has missed the freeze, the end of its wait, and the refusal after that.
-    Seat(EtcdMember, Option<u64>, Refusal),
+    /// A member of etcd that has missed the freeze, its address, the end of its wait, and the refusal after that.
+    Seat(EtcdMember, String, Option<u64>, Refusal),
 }
 
 /// All that the replica of a start needs.
@@ -55,6 +59,8 @@ enum Inquiry {
 pub struct Launch {
     /// The folder of its files.
     pub home: Home,
+    /// Its address for peers.
+    pub advertised: Advertised,
     /// Its storage.
     pub storage: Storage,
     /// Must be durable before the server sends any message.
@@ -116,7 +122,13 @@ impl Startup {
         let mut prng = Prng::new(seed);
         let new = Identity { cluster: None, ..draw(&mut prng) };
         let (seeds, notes) = Default::default();
-        Startup { intent, prng, new, inquiry: None, has_forced: false, seeds, notes }
+        Startup { intent, prng, new, first: None, inquiry: None, has_forced: false, seeds, notes }
+    }
+
+    /// Begins with a decision for the same intent. The directory must not have changed since.
+    #[must_use]
+    pub fn after(self, decision: Decision) -> Startup {
+        Startup { first: Some(decision.into()), ..self }
     }
 
     /// Executes steps until the replica can run, or `None` while it waits for other servers.
@@ -126,9 +138,10 @@ impl Startup {
     pub fn advance(
         &mut self,
         files: &mut impl Files,
+        lookup: Lookup<'_>,
         now_ms: u64,
     ) -> Result<Option<Launch>, Refusal> {
-        self.run(files, now_ms).or_else(|refusal| Err(self.spend_force(files, refusal)?))
+        self.run(files, lookup, now_ms).or_else(|refusal| Err(self.spend_force(files, refusal)?))
     }
 
     /// Records a refusal as the verdict on `force-new-cluster`. A supervisor restarts with the same flags, and
@@ -147,7 +160,12 @@ impl Startup {
         Ok(Refusal { fix: Some(fixes.join(". ")), ..refusal })
     }
 
-    fn run(&mut self, files: &mut impl Files, now_ms: u64) -> Result<Option<Launch>, Refusal> {
+    fn run(
+        &mut self,
+        files: &mut impl Files,
+        lookup: Lookup<'_>,
+        now_ms: u64,
+    ) -> Result<Option<Launch>, Refusal> {
         match self.inquiry.take() {
             None => switch::settle(files)?,
             Some(Inquiry::Leader(it)) if it.is_decided() => self.force(files, *it)?,
@@ -164,24 +182,31 @@ impl Startup {
                 }
             },
             Some(Inquiry::Seat(..)) if self.new.cluster.is_some() => self.take_seat(files)?,
-            Some(Inquiry::Seat(_, Some(end_ms), refusal)) if now_ms >= end_ms => {
+            Some(Inquiry::Seat(.., Some(end_ms), refusal)) if now_ms >= end_ms => {
                 return Err(refusal);
             }
             inquiry @ Some(Inquiry::Seat(..)) => self.inquiry = inquiry,
         }
         while self.inquiry.is_none() {
-            let state = DirState::read(files, self.intent.home)?;
             let is_forced = self.intent.is_forced && !self.has_forced;
-            match next(&state, &Intent { is_forced, ..self.intent.clone() }) {
+            let decision = match self.first.take() {
+                Some(first) => *first,
+                None => {
+                    Decision::read(files, &Intent { is_forced, ..self.intent.clone() }, lookup)?
+                }
+            };
+            let Decision { state, advertised, .. } = &decision;
+            match decision.step.clone() {
                 Step::FinishArchive(home, path) => switch::finish_archive(files, home, &path)?,
                 Step::DropStaged(home) => files.clear(&home.path(layout::STAGED))?,
                 Step::Switch(home) => {
                     self.notes.extend(switch::switch(files, home)?.map(Note::SetAside));
                 }
-                Step::Import => self.import(files, &state)?,
+                Step::Import => self.import(files, state, advertised)?,
                 Step::AskForSeat(refusal) => {
-                    let member = state.etcd_member.expect("it has other members");
-                    self.inquiry = Some(Inquiry::Seat(member, None, refusal));
+                    let member = state.etcd_member.clone().expect("etcd has run here");
+                    self.inquiry =
+                        Some(Inquiry::Seat(member, advertised.addr.clone(), None, refusal));
                 }
                 Step::IgnoreRestore => {
                     files.set(layout::TAKEN_OVER_EARLIER)?;
@@ -189,14 +214,14 @@ impl Startup {
                 }
                 Step::FinishForce => {
                     let backup = Source::stored(state.home.path(layout::FORCED_BACKUP));
-                    self.stage_forced(files, state.home, backup, Roster::default())?;
+                    self.stage_forced(files, state.home, advertised, backup, Roster::default())?;
                 }
-                Step::Force => match Watching::new(files, state.home, &self.intent)? {
+                Step::Force => match Watching::new(files, decision, &self.intent)? {
                     Some(watching) => self.inquiry = Some(Inquiry::Leader(watching.into())),
                     None => self.has_forced = true,
                 },
-                Step::Adopt => self.adopt(files, state)?,
-                Step::Open => return self.open(files, state),
+                Step::Adopt => self.adopt(files, decision.state)?,
+                Step::Open => return self.open(files, decision),
                 Step::Refuse(refusal) => return Err(refusal),
             }
         }
@@ -230,9 +255,9 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
-            Some(Inquiry::Seat(member, end_ms, _)) => {
+            Some(Inquiry::Seat(member, addr, end_ms, _)) => {
                 end_ms.get_or_insert(now_ms + 3 * WATCH_MS);
-                let (node, peer_addr) = (self.new.node.0, self.intent.server.peer_addr.clone());
+                let (node, peer_addr) = (self.new.node.0, addr.clone());
                 let own = Standing { node, peer_addr, etcd_id: member.id, ..Standing::default() };
                 found.addrs().into_iter().map(|addr| (addr.clone(), own.to_bytes())).collect()
             }
@@ -245,7 +270,7 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => drop(reply.map(|it| watching.meet(&it))),
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
-            Some(Inquiry::Seat(member, end_ms, _)) => {
+            Some(Inquiry::Seat(member, _, end_ms, _)) => {
                 // Until an exchange has ended, the network may only be slow.
                 *end_ms = (*end_ms).min(Some(now_ms + WATCH_MS));
                 let answer = reply.and_then(|it| Standing::from_bytes(&it));
@@ -277,7 +302,12 @@ impl Startup {
         }
     }
 
-    fn import(&mut self, files: &mut impl Files, state: &DirState) -> Result<(), Refusal> {
+    fn import(
+        &mut self,
+        files: &mut impl Files,
+        state: &DirState,
+        advertised: &Advertised,
+    ) -> Result<(), Refusal> {
         let unreadable = |cause| Refusal::unreadable_restore(&self.intent.dir, cause);
         let backup = files.import().map_err(unreadable)?;
         if state.frozen_copy().is_some_and(|copy| copy.origin == backup.origin) {
@@ -290,12 +320,22 @@ impl Startup {
         if !is_move {
             guard(files, home)?;
         }
-        let mut copy = Successor::restored(draw(&mut self.prng), &self.intent.server, backup);
+        let mut copy = Successor::restored(draw(&mut self.prng), &self.intent, advertised, backup);
         copy.marks.push((layout::IMPORTED, import_record(state)));
         copy.archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
         let revision = copy.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
             if cause.is::<io::Error>() { Refusal::failed(cause) } else { unreadable(cause) }
         })?;
+        let staged = home.path(layout::STAGED);
+        if is_move
+            && !self.intent.founds_alone(listed)
+            && let Err(refusal) = check_room(files, &staged, &self.intent)
+        {
+            // etcd may need the space. Without the mark, no start uses what a crash leaves of the copy.
+            files.clear(&join(&staged, layout::READY))?;
+            files.clear(&staged)?;
+            return Err(refusal);
+        }
         self.intent.damage = None;
         self.notes.push_back(Note::Imported(revision, listed));
         Ok(())
@@ -317,7 +357,7 @@ impl Startup {
     /// Stages all that the member has in its log as the first state of a new cluster. That gets new ids,
     /// so the former members cannot join it with their logs.
     fn force(&mut self, files: &mut impl Files, survivor: Watching) -> Result<(), Refusal> {
-        let Watching { home, log, own, configuration, .. } = survivor;
+        let Watching { home, log, own, configuration, advertised, .. } = survivor;
         let (own, earlier) = (own.forces.expect("it is forced"), configuration.roster.predecessors);
         let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, home);
         let state = Rebuilt::of(&Folder(&*files, home.dir()), &log, self.prng.next_u64());
@@ -325,13 +365,14 @@ impl Startup {
             .map_err(|it| it.downcast().map_or_else(Refusal::failed, |it| unrecovered(*it)))?;
         let mut roster = Roster { predecessors: earlier, ..Roster::default() };
         roster.succeed(Predecessor { revision: state.store.revision().0, ..own });
-        self.stage_forced(files, home, Source::Parts(state.into_parts()), roster)
+        self.stage_forced(files, home, &advertised, Source::Parts(state.into_parts()), roster)
     }
 
     fn stage_forced(
         &mut self,
         files: &mut impl Files,
         home: Home,
+        advertised: &Advertised,
         state: Source,
         roster: Roster,
     ) -> Result<(), Refusal> {
@@ -339,7 +380,7 @@ impl Startup {
         let forced = Successor {
             marks: vec![(layout::FORCED, Vec::new())],
             archive: Some(free_archive(files, old.node)?),
-            ..Successor::alone(draw(&mut self.prng), &self.intent.server, state, roster)
+            ..Successor::alone(draw(&mut self.prng), &self.intent, advertised, state, roster)
         };
         let revision = forced.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
             Refusal::failed(format!("force-new-cluster: {cause}; nothing was changed"))
@@ -387,12 +428,17 @@ impl Startup {
     }
 
     /// Recovers the data, or begins to ask for permission to heal.
-    fn open(&mut self, files: &mut impl Files, state: DirState) -> Result<Option<Launch>, Refusal> {
+    fn open(
+        &mut self,
+        files: &mut impl Files,
+        decision: Decision,
+    ) -> Result<Option<Launch>, Refusal> {
+        let Decision { state, advertised, log, .. } = decision;
         let (disk, dir) = (Folder(&*files, state.home.dir()), state.home.dir());
         let refusal = match self.intent.damage.take() {
             Some(cause) => Refusal { cause, fix: None, remedy: Remedy::Salvage(dir.to_owned()) },
-            None => match Storage::open(&disk, self.intent.segment_bytes) {
-                Ok(found) => return self.launch(files, state, found).map(Some),
+            None => match log {
+                Ok(found) => return self.launch(files, state, advertised, found).map(Some),
                 Err(error) if error.is_damage() => Refusal::unrecovered(&error, state.home),
                 Err(error) => return Err(Refusal::unrecovered(&error, state.home)),
             },
@@ -404,8 +450,13 @@ impl Startup {
         let finding = refusal.cause.split(". ").next().unwrap_or_default();
         self.notes.push_back(Note::Damaged(finding.to_owned()));
         let remains = remains(&disk).map_err(|it| Refusal::unrecovered(&it, state.home))?;
-        let requester =
-            HealRequester::new(self.new.node, &self.intent, remains, files.free_bytes());
+        let requester = HealRequester::new(
+            self.new.node,
+            &self.intent,
+            &advertised,
+            remains,
+            files.free_bytes(),
+        );
         self.inquiry = Some(Inquiry::Heal(requester.into(), refusal));
         Ok(None)
     }
@@ -435,8 +486,12 @@ impl Startup {
         &mut self,
         files: &mut impl Files,
         state: DirState,
+        advertised: Advertised,
         found: Option<Recovered<StoredLog>>,
     ) -> Result<Launch, Refusal> {
+        if state.frozen_copy().is_some() && !files.has(layout::GUARD)? {
+            check_room(files, state.home.dir(), &self.intent)?;
+        }
         if self.intent.is_forced && state.is_forced && !self.has_forced {
             self.notes.push_back(Note::ForceIgnored);
         }
@@ -460,6 +515,7 @@ impl Startup {
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         Ok(Launch {
             home: state.home,
+            advertised,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
             is_healing: !state.awaited.is_empty(),
             was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
@@ -530,7 +586,8 @@ pub fn restore(
         switch::finish_archive(files, *home, path)?;
     }
     let identity = draw(&mut Prng::new(seed));
-    let mut copy = Successor::restored(identity, &intent.server, backup);
+    let advertised = intent.peers.advertise(None, &|_| None);
+    let mut copy = Successor::restored(identity, intent, &advertised, backup);
     copy.marks.extend(state.etcd.map(|_| (layout::IMPORTED, import_record(&state))));
     guard(files, state.home)?;
     copy.stage(files, state.home, intent.segment_bytes)?;

@@ -2,14 +2,16 @@
 
 use std::io;
 
+use super::address::Advertised;
 use super::files::{Backup, BoxedError, Durable, FileOp, Files, Parts, join};
 use super::layout::{self, Archive, Home};
+use super::table::Intent;
 use crate::replica::config::Restored;
 use crate::storage::{
     BLOCK_BYTES, DiskOp, Identity, SnapshotDecoder, SnapshotEncoder, SnapshotPart, SnapshotSource,
     Storage,
 };
-use crate::types::{Configuration, Index, Member, Revision, Roster, Seat, SnapshotMeta, Term};
+use crate::types::{Configuration, Index, Revision, Roster, Seat, SnapshotMeta, Term};
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -71,13 +73,15 @@ impl Successor {
     /// Returns the only member of a cluster with this state.
     pub(super) fn alone(
         identity: Identity,
-        server: &Member,
+        intent: &Intent,
+        advertised: &Advertised,
         state: Source,
-        roster: Roster,
+        mut roster: Roster,
     ) -> Self {
+        roster.seats.extend(advertised.seat(identity.node));
         let configuration = Configuration {
             voters: [identity.node].into(),
-            members: [(identity.node, server.clone())].into(),
+            members: [(identity.node, intent.server(&advertised.addr))].into(),
             roster,
             ..Configuration::default()
         };
@@ -85,14 +89,19 @@ impl Successor {
     }
 
     /// Returns a restored copy, which has yet to found its cluster.
-    pub(super) fn restored(identity: Identity, server: &Member, backup: Backup) -> Successor {
+    pub(super) fn restored(
+        identity: Identity,
+        intent: &Intent,
+        advertised: &Advertised,
+        backup: Backup,
+    ) -> Successor {
         let Backup { parts, origin, bytes, listed, others: seats, etcd_id } = backup;
         let others = seats.iter().filter_map(Seat::moved_to).collect();
         let node = identity.node.0;
         let mark = Restored { node, origin, bytes, listed, others, etcd_id, is_forced: false };
         let mark = serde_json::to_vec(&mark).expect("these are plain values");
         let roster = Roster { seats, origin, ..Roster::default() };
-        let alone = Successor::alone(identity, server, Source::Parts(parts), roster);
+        let alone = Successor::alone(identity, intent, advertised, Source::Parts(parts), roster);
         Successor { marks: vec![(layout::RESTORED, mark)], ..alone }
     }
 

@@ -129,8 +129,13 @@ impl DirState {
     #[must_use]
     pub fn knows_members(&self) -> bool {
         let is_listed = |it: &Result<Restored, _>| it.as_ref().is_ok_and(|it| it.listed > 0);
-        self.has_data && self.restored.as_ref().is_none_or(is_listed)
-            || self.etcd.is_some() && !self.is_imported
+        self.has_data && self.restored.as_ref().is_none_or(is_listed) || self.awaits_import()
+    }
+
+    /// Returns whether the directory has files of etcd whose data no member has.
+    #[must_use]
+    pub fn awaits_import(&self) -> bool {
+        self.etcd.is_some() && !self.is_imported
     }
 
     /// Returns the restored copy, if it has the data of a frozen etcd. That etcd can still start.

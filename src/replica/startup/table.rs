@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use super::address::PeerSettings;
 use super::layout::{self, Home};
 use super::refusal::Refusal;
 use super::state::{DirState, Staged};
@@ -15,8 +16,12 @@ pub struct Intent {
     pub dir: String,
     /// The home of a new or newly restored member.
     pub home: Home,
-    /// The name and the addresses of this server.
-    pub server: Member,
+    /// The name of this server.
+    pub name: String,
+    /// Its address for clients.
+    pub rpc_addr: String,
+    /// Its settings for peers.
+    pub peers: PeerSettings,
     /// The address at which it may find itself among its seeds.
     pub addr: SocketAddr,
     /// It has seeds other than itself, or expects other servers.
@@ -31,6 +36,19 @@ pub struct Intent {
     pub damage: Option<String>,
     /// The size of a segment of the log.
     pub segment_bytes: u64,
+}
+
+impl Intent {
+    /// Returns the entry of this server in a configuration, with this address for peers.
+    pub(super) fn server(&self, peer_addr: &str) -> Member {
+        let (name, rpc_addr) = (self.name.clone(), self.rpc_addr.clone());
+        Member { name, peer_addr: peer_addr.to_owned(), rpc_addr }
+    }
+
+    /// Returns whether a copy that was restored for so many members needs no ballot.
+    pub(super) fn founds_alone(&self, listed: usize) -> bool {
+        listed <= 1 && !self.has_others
+    }
 }
 
 /// One step of a start. All but the last two are followed by another.
@@ -85,7 +103,8 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
         },
         (Some(_), ..) => match &state.etcd_member {
             Some(member) if member.is_frozen => return Step::Import,
-            Some(member) if !member.others.is_empty() => {
+            // The database of an emptied member may list no members.
+            Some(member) if !member.others.is_empty() || intent.has_others && !state.has_data => {
                 return Step::AskForSeat(Refusal::used_by_etcd(&intent.dir));
             }
             _ if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
@@ -100,7 +119,7 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
         }
         // The other founders rely on this server's id.
         (.., Some(Ok(_))) if state.founded.is_some() => return Step::Adopt,
-        (.., Some(Ok(copy))) if copy.listed <= 1 && !intent.has_others => return Step::Adopt,
+        (.., Some(Ok(copy))) if intent.founds_alone(copy.listed) => return Step::Adopt,
         // A forced copy takes part in the ballots too, or other copies would found a second cluster.
         (.., Some(Ok(_))) => return Step::Open,
         _ if forces && !state.awaited.is_empty() => {
@@ -110,6 +129,15 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
         _ => return Step::Open,
     };
     Step::Refuse(refusal)
+}
+
+impl Step {
+    /// Returns whether the step only finishes earlier work, and reads no stored address.
+    #[must_use]
+    pub fn is_preliminary(&self) -> bool {
+        use Step::{Adopt, DropStaged, FinishArchive, IgnoreRestore, Switch};
+        matches!(self, FinishArchive(..) | DropStaged(_) | Switch(_) | IgnoreRestore | Adopt)
+    }
 }
 
 impl DirState {

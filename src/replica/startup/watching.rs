@@ -7,13 +7,18 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::address::Advertised;
+use super::decision::Decision;
 use super::files::{Files, Folder};
 use super::layout::Home;
 use super::refusal::{Refusal, Remedy};
 use super::table::Intent;
+use crate::replica::config::Presence;
 use crate::replica::seeds::Seeds;
-use crate::storage::{Recovered, Storage, remains};
-use crate::types::{Configuration, Index, Listing, NodeId, Predecessor, Standing, StoredLog, Term};
+use crate::storage::{Recovered, remains};
+use crate::types::{
+    Configuration, Index, ListedMember, NodeId, Predecessor, Standing, StoredLog, Term,
+};
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
 pub(super) const WATCH_MS: u64 = 3_000;
@@ -25,6 +30,9 @@ pub(super) struct Watching {
     pub(super) log: Recovered<StoredLog>,
     pub(super) configuration: Configuration,
     pub(super) own: Standing,
+    pub(super) advertised: Advertised,
+    /// The directory is not at its stored address, so it may be a copy.
+    is_displaced: bool,
     /// The addresses to ask beside the seeds.
     pub(super) members: Vec<String>,
     /// The members that have answered, and are not being forced.
@@ -34,31 +42,44 @@ pub(super) struct Watching {
 }
 
 impl Watching {
-    /// Reads the member in `home`. Returns `None` if the server has no cluster.
+    /// Begins to watch for the member of a decision. Returns `None` if the server has no cluster.
     pub(super) fn new(
         files: &impl Files,
-        home: Home,
+        Decision { state, advertised, log, .. }: Decision,
         intent: &Intent,
     ) -> Result<Option<Self>, Refusal> {
+        let home = state.home;
         let (disk, unrecovered) = (Folder(files, home.dir()), |it| Refusal::unrecovered(&it, home));
         let found = remains(&disk).map_err(unrecovered)?;
         let (Some(id), Some(Some(cluster))) = (found.node, found.cluster) else { return Ok(None) };
-        let log = Storage::open(&disk, intent.segment_bytes).map_err(unrecovered)?;
-        let log = log.ok_or_else(Refusal::nothing_to_force)?;
+        let log = log.map_err(unrecovered)?.ok_or_else(Refusal::nothing_to_force)?;
         let last = log.entries.last().or(log.snapshot.as_ref().map(|it| (it.index, it.term)));
         let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
         let (node, cluster, configuration) = (id.0, cluster.0, found.configuration);
-        let (name, peer_addr) = (intent.server.name.clone(), intent.server.peer_addr.clone());
-        let is_apart = intent.confirms_moves && configuration.has_elsewhere(id, &peer_addr);
+        let (name, peer_addr) = (intent.name.clone(), advertised.addr.clone());
+        let is_displaced = advertised.presence == Presence::Displaced
+            || configuration.has_elsewhere(id, &peer_addr);
+        let is_apart = intent.confirms_moves && is_displaced;
         let others = configuration.members.iter().filter(|it| *it.0 != id && !is_apart);
         let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
         // The revision is known only once the log is applied.
         let forces = Some(Predecessor { cluster, node, index, term, revision: 0 });
         let replaces = configuration.roster.predecessors.iter().map(|it| it.cluster).collect();
         let own = Standing { node, cluster, name, peer_addr, forces, replaces, ..<_>::default() };
-        let own = Standing { members: Listing::all(&configuration), ..own };
+        let own = Standing { members: ListedMember::all(&configuration), ..own };
         let (running, refusal, end_ms) = Default::default();
-        Ok(Some(Watching { home, log, configuration, own, members, running, refusal, end_ms }))
+        Ok(Some(Watching {
+            home,
+            log,
+            configuration,
+            own,
+            advertised,
+            is_displaced,
+            members,
+            running,
+            refusal,
+            end_ms,
+        }))
     }
 
     pub(super) fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
@@ -99,9 +120,7 @@ impl Watching {
     pub(super) fn judge(&mut self, now_ms: u64) -> Result<(), Refusal> {
         let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
         if let Some(refusal) = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce) {
-            let is_copy =
-                self.configuration.has_elsewhere(NodeId(self.own.node), &self.own.peer_addr);
-            return Err(if is_copy { refusal.of_copy() } else { refusal });
+            return Err(if self.is_displaced { refusal.of_copy() } else { refusal });
         }
         self.own.replaces.extend(is_over.then_some(self.own.cluster));
         Ok(())

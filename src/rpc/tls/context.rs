@@ -1,5 +1,6 @@
 //! Holds what the files of one side contain, and reads them again when they change.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
@@ -26,6 +27,7 @@ use super::provider::crypto_provider;
 use super::verifier::Verifier;
 use super::x509::{Certificate, KeyUsage};
 use crate::rpc::lookup;
+use crate::types::host_and_port;
 
 /// The interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,6 +44,8 @@ pub struct Tls {
     /// The protocols that a handshake may choose, by their ALPN names.
     protocols: &'static [&'static [u8]],
     current: Mutex<Arc<Material>>,
+    /// The hosts of the stored members. A wildcard may stand for them, as for those of `config`.
+    members: Mutex<BTreeSet<String>>,
 }
 
 /// The contents of the files, and what follows from them.
@@ -66,7 +70,13 @@ impl Tls {
     /// When a file cannot be read or does not fit the others: the problem, and what to do.
     pub fn load(config: TlsConfig, protocols: &'static [&'static [u8]]) -> Result<Tls, String> {
         let current = Mutex::new(Arc::new(Material::new(&config, protocols, read(&config)?)?));
-        Ok(Tls { config, protocols, current })
+        Ok(Tls { config, protocols, current, members: Mutex::default() })
+    }
+
+    /// Replaces the addresses of the stored members.
+    pub(crate) fn set_members(&self, addrs: impl IntoIterator<Item = String>) {
+        let hosts = addrs.into_iter().filter_map(|it| Some(host_and_port(&it)?.0.to_owned()));
+        *self.members.lock().expect("no code panics while it holds this lock") = hosts.collect();
     }
 
     /// Returns why no peer would accept this server, which they dial at `host`. A certificate of an
@@ -125,7 +135,7 @@ impl Tls {
         ip: Option<IpAddr>,
         dialed_host: Option<&str>,
     ) -> bool {
-        let TlsConfig { trusted_ca, peer_rule, hosts, .. } = &self.config;
+        let TlsConfig { trusted_ca, peer_rule, .. } = &self.config;
         let Some(shown) = shown.as_ref().and_then(|it| Certificate::parse(it).ok()) else {
             return !trusted_ca.is_given();
         };
@@ -143,13 +153,21 @@ impl Tls {
         if is_named || shown.is_valid_for(&ip.to_string()) {
             return true;
         }
-        let known = hosts.iter().filter(|host| shown.is_valid_for(host)).cloned();
-        let own = shown.dns_names().filter(|name| !name.starts_with('*')).map(str::to_owned);
-        let names: Vec<String> = known.chain(own).take(MAX_RESOLVED_NAMES).collect();
+        let names = self.names_of(&shown);
         let resolves = move |name: String| {
             (name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|addr| addr.ip() == ip))
         };
         lookup::on_a_thread(move || names.into_iter().any(resolves)).await.unwrap_or(false)
+    }
+
+    /// Returns the names that a certificate stands for.
+    fn names_of(&self, shown: &Certificate<'_>) -> Vec<String> {
+        let members = self.members.lock().expect("no code panics while it holds this lock");
+        let known =
+            members.iter().chain(self.config.hosts.iter().filter(|host| !members.contains(*host)));
+        let known = known.filter(|host| shown.is_valid_for(host)).cloned();
+        let own = shown.dns_names().filter(|name| !name.starts_with('*')).map(str::to_owned);
+        known.chain(own).take(MAX_RESOLVED_NAMES).collect()
     }
 
     /// Returns whether a client with this verified certificate may change the members and the leader.
@@ -386,6 +404,19 @@ fn provider(allowed: &[String]) -> Result<CryptoProvider, String> {
 mod tests {
     use super::super::certificates;
     use super::*;
+
+    #[test]
+    fn a_wildcard_stands_for_the_present_members_that_it_covers() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = certificates::local(dir.path()).expect("the directory is writable");
+        let tls = Tls::load(config, &[]).expect("sound files");
+        let issued = rcgen::generate_simple_self_signed(["*.etcd.test".to_owned()]).expect("a key");
+        let shown = Certificate::parse(issued.cert.der()).expect("a certificate");
+        for host in ["a.etcd.test", "b.etcd.test"] {
+            tls.set_members([format!("{host}:2380"), "c.other.test:2380".to_owned()]);
+            assert_eq!(tls.names_of(&shown), [host]);
+        }
+    }
 
     #[test]
     fn a_certificate_expires_soon_in_the_last_tenth_of_its_lifetime() {

@@ -120,9 +120,11 @@ pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<Et
         let file = File::open(path).map(|file| BufReader::new(file).take(max_bytes));
         file.and_then(|file| log.read(file)).map_err(failed("read", path))?;
     }
-    let is_voter = cluster.members.iter().any(|it| it.id == log.member && !it.is_learner);
+    let own = cluster.members.iter().find(|it| it.id == log.member);
+    let is_voter = own.is_some_and(|it| !it.is_learner);
     Ok((log.member != 0).then(|| EtcdMember {
         id: log.member,
+        urls: own.map(|it| listable(&it.peer_urls)).unwrap_or_default(),
         others: reservations(&cluster, log.member).iter().filter_map(Seat::moved_to).collect(),
         is_frozen: is_voter && first.is_some() && log.keeps_freeze(),
     }))

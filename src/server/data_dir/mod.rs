@@ -23,7 +23,6 @@ use super::error::{ServeError, cannot_open};
 use super::settings::Settings;
 use crate::replica::startup::{self, DATABASE, DirState, Home, Intent, OUTDATED_DATABASE};
 use crate::storage::SEGMENT_BYTES;
-use crate::types::Member;
 
 /// Returns what the settings ask of a start.
 pub(super) fn intent(settings: &Settings) -> Intent {
@@ -31,11 +30,9 @@ pub(super) fn intent(settings: &Settings) -> Intent {
     Intent {
         dir: settings.data_dir.display().to_string(),
         home: if settings.has_data_in_member { Home::Member } else { Home::Top },
-        server: Member {
-            name: settings.node_name.clone(),
-            peer_addr: settings.bind_addr.clone(),
-            rpc_addr: settings.advertise_rpc_addr.clone(),
-        },
+        name: settings.node_name.clone(),
+        rpc_addr: settings.advertise_rpc_addr.clone(),
+        peers: settings.network.peer_settings(settings.bind_addr.clone()),
         addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         has_others: has_seeds || settings.bootstrap_expect.max(settings.restore_expect) > 1,
         is_forced: settings.force_new_cluster,

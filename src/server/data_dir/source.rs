@@ -56,7 +56,7 @@ pub(super) fn import(
         let own = frozen.ok_or(backup::Error::Changed)?.id;
         (own, own, verified.frozen_origin(&cluster))
     };
-    let listed = cluster.members.iter().filter(|member| !member.is_learner).count();
+    let listed = cluster.voters();
     let others = etcd::reservations(&cluster, own);
     Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, |_, _, _| {})? })
 }

@@ -15,7 +15,7 @@ use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::{self, Io, Timer, wait};
 use crate::server::error::ServeError;
-use crate::server::names;
+use crate::server::names::{self, Hosts};
 use crate::server::settings::Settings;
 use crate::server::shared::{Phase, Shared};
 
@@ -33,10 +33,12 @@ pub(in crate::server) fn start(
     startup: Startup,
     settings: &Settings,
     peers: &PeerConfig,
+    hosts: Rc<Hosts>,
     shared: &Shared,
 ) -> Result<(Launch, Option<Announcer>), ServeError> {
     let peers = PeerConfig { node: startup.asker(), ..peers.clone() };
-    let starting = Rc::new(Starting { startup: RefCell::new(startup), began: Instant::now() });
+    let starting =
+        Rc::new(Starting { startup: RefCell::new(startup), hosts, began: Instant::now() });
     let mut files = StdFiles::new(settings);
     loop {
         let announcement = starting.startup.borrow().announcement();
@@ -45,6 +47,7 @@ pub(in crate::server) fn start(
             return Ok((launch, announcer));
         }
         drop(announcer);
+        peers.tls.iter().for_each(|tls| tls.set_members(starting.startup.borrow().names()));
         let launch = runtime::block_on(Io::Epoll, async {
             let transport = PeerTransport::start(peers.clone(), Rc::clone(&starting) as _)?;
             let launch = starting.ask(&mut files, &transport, settings, shared).await;
@@ -60,13 +63,14 @@ pub(in crate::server) fn start(
 /// Passes the events of the transport to a start.
 struct Starting {
     startup: RefCell<Startup>,
+    hosts: Rc<Hosts>,
     began: Instant,
 }
 
 impl Starting {
     fn advance(&self, files: &mut StdFiles) -> Result<Option<Launch>, Refusal> {
         let mut startup = self.startup.borrow_mut();
-        let launch = startup.advance(files, self.now_ms());
+        let launch = startup.advance(files, &|host| self.hosts.local(host), self.now_ms());
         std::iter::from_fn(|| startup.poll()).for_each(|note| log(note, files));
         launch
     }

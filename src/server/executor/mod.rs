@@ -1,5 +1,6 @@
 //! Runs the executors. Each serves client connections, and the first one runs the replica.
 
+mod addresses;
 mod calls;
 mod common;
 mod contact;
@@ -74,10 +75,19 @@ async fn run_one(
 ) -> Result<(), ServeError> {
     if let Some(mut plan) = plan {
         let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
+        let (tls, seeds, (advertised, given)) =
+            (peers.tls.clone(), plan.seeds.clone(), plan.address.clone());
         let driver = Driver::open(plan, &common, &mesh).await?;
         let receiver = Rc::clone(&driver);
         mesh.connect(channels, move |batch| receiver.receive(batch));
         driver.recover(peers, announcer).await?;
+        if let Some(tls) = tls {
+            let driver = Rc::clone(&driver);
+            let trust = move || addresses::trust_members(&driver, &tls, &seeds);
+            trust();
+            runtime::spawn(every(addresses::INTERVAL, trust)).detach();
+        }
+        runtime::spawn(addresses::follow_move(Rc::clone(&driver), given, advertised)).detach();
         return run_replica(driver).await;
     }
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);

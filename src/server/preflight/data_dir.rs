@@ -9,6 +9,7 @@ use crate::server::data_dir::{LOCK_FILE, LockError, home_of, lock};
 use crate::server::disk;
 
 const NAME: &str = "data directory";
+pub(super) const DISK_SPACE: &str = "disk space";
 /// The free space below which the check warns: some log segments and a small snapshot.
 const COMFORTABLE_BYTES: u64 = 256 << 20;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
@@ -45,33 +46,32 @@ fn check_usable(dir: &Path, existing: &Path) -> Check {
 }
 
 fn check_room(dir: &Path) -> Check {
-    const NAME: &str = "disk space";
     let space = match statfs(dir) {
         Ok(space) => space,
         Err(error) => {
             let cause = format!("the free space of {} is unknown: {error}", dir.display());
-            return Check::warn(NAME, cause, "see whether the disk is healthy");
+            return Check::warn(DISK_SPACE, cause, "see whether the disk is healthy");
         }
     };
     if VOLATILE_FILE_SYSTEMS.contains(&space.f_type) {
         return Check::warn(
-            NAME,
+            DISK_SPACE,
             format!("{} is in memory: this node forgets everything at a reboot", dir.display()),
             "choose a --data-dir on a disk",
         );
     }
     let Some(free_bytes) = disk::free_bytes(dir) else {
-        return Check::ok(NAME, "the filesystem reports no size");
+        return Check::ok(DISK_SPACE, "the filesystem reports no size");
     };
     let free_mib = free_bytes >> 20;
     if free_bytes < COMFORTABLE_BYTES {
         return Check::warn(
-            NAME,
+            DISK_SPACE,
             format!("only {free_mib} MiB are free at {}", dir.display()),
             "make room; a node whose disk is full stops acknowledging writes",
         );
     }
-    Check::ok(NAME, format!("{free_mib} MiB free"))
+    Check::ok(DISK_SPACE, format!("{free_mib} MiB free"))
 }
 
 #[cfg(test)]

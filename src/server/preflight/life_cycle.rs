@@ -20,12 +20,13 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     }
 }
 
-/// Verifies the files of a member, and names its state. Changes nothing.
-#[must_use]
-pub fn check_data(settings: &Settings) -> Vec<Check> {
+/// Verifies the files of a member, and names its state, which is read unless it is `known`. Changes nothing.
+pub(super) fn check_data(settings: &Settings, known: Option<DirState>) -> Vec<Check> {
     let formats = check_formats(&settings.data_dir);
     let intent = data_dir::intent(settings);
-    let state = match DirState::read(&StdFiles::new(settings), intent.home) {
+    let state = match known
+        .map_or_else(|| DirState::read(&StdFiles::new(settings), intent.home), Ok)
+    {
         Ok(state) => state,
         Err(error) => return vec![formats, Check::fail(NAME, error.to_string(), "check the disk")],
     };

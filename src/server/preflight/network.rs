@@ -6,21 +6,27 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use super::{Check, Settings};
+use crate::replica::Presence;
+use crate::replica::startup::{Advertised, Decision, Listing};
 use crate::rpc::peer;
 use crate::runtime::Address;
 use crate::server::names::is_placeholder;
 use crate::server::network::Listeners;
 use crate::server::retry::retry;
+use crate::types::{addresses, host_and_port};
 
+const NAME: &str = "address";
 /// The longest wait for a port. The kernel closes the sockets of a killed server some milliseconds
 /// after its process is gone.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Reports the address of the server's own host, if it listens there.
 pub(super) fn check_address(settings: &Settings, own: Option<&Result<IpAddr, String>>) -> Check {
-    const NAME: &str = "address";
     let host = settings.bind_host().unwrap_or(&settings.bind_addr);
     match own {
+        None if settings.network.has_implied_peer_urls => {
+            Check::ok(NAME, format!("{host} is advertised, unless the member has a stored address"))
+        }
         None => Check::ok(NAME, format!("{host} is advertised")),
         Some(Ok(ip)) if is_placeholder(host, *ip) => Check::warn(
             NAME,
@@ -35,6 +41,35 @@ pub(super) fn check_address(settings: &Settings, own: Option<&Result<IpAddr, Str
             Check::fail(NAME, cause, "give --bind-addr with a name or address of this machine")
         }
     }
+}
+
+/// Reports the chosen address, unless the settings give it and nothing contradicts them.
+pub(super) fn check_advertised(settings: &Settings, decision: &Decision) -> Option<Check> {
+    let (Advertised { addr, presence, .. }, given) = (&decision.advertised, &settings.bind_addr);
+    let host = host_and_port(addr).map_or(&**addr, |(host, _)| host);
+    let is_unlisted = |urls: &[String]| {
+        !urls.is_empty() && addresses(urls).all(|it| !it.eq_ignore_ascii_case(addr))
+    };
+    Some(match &decision.listing {
+        _ if *presence == Presence::Displaced => Check::warn(
+            NAME,
+            format!("the stored address {addr} is not of this machine, so this may be a copy"),
+            "if the member has moved or is behind NAT, list all members in --initial-cluster",
+        ),
+        Some(Listing::Dialed(urls)) if is_unlisted(urls) => Check::warn(
+            NAME,
+            format!("{addr} is advertised, but etcd lists this member at {}", urls.join(",")),
+            "correct the flags, or run `etcdctl member update` before the freeze",
+        ),
+        _ if addr != given => Check::ok(
+            NAME,
+            format!("{host} is advertised: the stored address {addr} replaces {given}"),
+        ),
+        _ if settings.network.has_implied_peer_urls => {
+            Check::ok(NAME, format!("{host} is advertised"))
+        }
+        _ => return None,
+    })
 }
 
 /// Checks each of the server's ports. The server's own sockets share their ports (SO_REUSEPORT), so

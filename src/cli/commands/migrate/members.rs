@@ -124,7 +124,10 @@ impl Cluster {
         let others = Vec::from_iter(voters.filter_map(Member::problem)).join("; ");
         let remedy = match self.moved() {
             Some(_) => "to finish the migration, switch the other members to mokv",
-            None => "start the others, or give their addresses in --endpoints",
+            None => {
+                "start the others, or give their addresses in --endpoints; for a member that serves \
+                 clients only on 127.0.0.1, use port forwarding (ssh -L, kubectl port-forward)"
+            }
         };
         Err(CliError::Unreachable(format!(
             "{serving} of {all} members serve as etcd, which is no quorum ({others}); {remedy}"
@@ -156,7 +159,7 @@ impl Cluster {
 }
 
 impl Member {
-    fn client(&self) -> Option<&Client> {
+    pub(super) fn client(&self) -> Option<&Client> {
         if let State::Etcd(client) = &self.state { Some(client) } else { None }
     }
 

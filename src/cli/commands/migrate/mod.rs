@@ -75,6 +75,8 @@ struct Data {
     contents: Contents,
     /// A member with a lower memory limit refuses the import.
     min_memory_bytes: usize,
+    /// This limit leaves room for new keys and history.
+    recommended_memory_bytes: usize,
 }
 
 pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
@@ -83,17 +85,18 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
     args.run_with_connector(async |_, connector| {
         let mut cluster = Cluster::find(&connector, args.endpoints()).await?;
         let report = match command {
-            Check(_) => check(&cluster).await?,
-            Freeze { yes, .. } => freeze(&mut cluster, *yes).await?,
+            Check(_) => check(&cluster, args).await?,
+            Freeze { yes, .. } => freeze(&mut cluster, args, *yes).await?,
             Thaw(_) => thaw(&mut cluster).await?,
         };
         print(&cluster, &report, args.output)
     })
 }
 
-async fn check(cluster: &Cluster) -> Result<Report, CliError> {
+async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError> {
     let file = download(&cluster.quorum()?).await?;
     cluster.members.iter().filter_map(Member::problem).for_each(warn);
+    v2_warning(cluster, args.clone()).await.into_iter().for_each(warn);
     // The connections must answer pings meanwhile.
     let scan = spawn_blocking(move || -> Result<_, backup::Error> {
         let stored = StoredCluster::read(&file)?;
@@ -110,8 +113,21 @@ async fn check(cluster: &Cluster) -> Result<Report, CliError> {
         return Err(CliError::Failed("etcd cannot be migrated yet; nothing was changed".into()));
     }
     let min_memory_bytes = backup.min_memory_bytes();
-    let data = backup.summary.etcd.map(|contents| Data { contents, min_memory_bytes });
+    let recommended_memory_bytes = backup::recommended_memory_bytes(min_memory_bytes);
+    let data = backup.summary.etcd.map(|contents| Data {
+        contents,
+        min_memory_bytes,
+        recommended_memory_bytes,
+    });
     Ok(Report { frozen: stored.is_frozen(), revision: backup.summary.revision, data })
+}
+
+/// Asks the members for keys of the v2 API, which no snapshot has. Each has its own `--enable-v2`.
+async fn v2_warning(cluster: &Cluster, args: ClientArgs) -> Option<String> {
+    let serving = cluster.members.iter().filter(|it| it.client().is_some());
+    let endpoints = Vec::from_iter(serving.map(|it| it.endpoint.clone()));
+    let ask = move |at: &String| obstacles::v2_keys(&args.http_get(at, "/v2/keys/")?);
+    spawn_blocking(move || endpoints.iter().find_map(ask)).await.expect("a request does not panic")
 }
 
 /// Saves a snapshot in a file without a name, so that a killed process leaves no secrets behind.
@@ -127,8 +143,8 @@ async fn download(client: &Client) -> Result<File, CliError> {
     Ok(out.file)
 }
 
-async fn freeze(cluster: &mut Cluster, yes: bool) -> Result<Report, CliError> {
-    let checked = check(cluster).await?;
+async fn freeze(cluster: &mut Cluster, args: &ClientArgs, yes: bool) -> Result<Report, CliError> {
+    let checked = check(cluster, args).await?;
     tell(EFFECT);
     if !yes && !checked.frozen && io::stdin().is_terminal() {
         confirm("Stop all writes to this cluster?").await?;
@@ -202,9 +218,14 @@ fn print(cluster: &Cluster, report: &Report, format: Option<Format>) -> Result<(
     printer.rows(format.unwrap_or(Format::Table), &header, rows, &json)?;
     printer.finish()?;
     let Report { frozen, revision, data } = report;
-    if let Some(Data { contents, min_memory_bytes }) = data {
+    if let Some(Data { contents, min_memory_bytes, recommended_memory_bytes }) = data {
         let mib = min_memory_bytes.div_ceil(1 << 20);
         tell(&format!("Data {contents}. The keys need {mib} MiB of each member's memory limit."));
+        let (limit, container) =
+            (recommended_memory_bytes >> 20, (recommended_memory_bytes / 3 * 4) >> 20);
+        tell(&format!(
+            "For new keys and history, allow {limit} MiB, the default in a container of {container} MiB."
+        ));
     }
     tell(&match (frozen, data) {
         (true, _) => format!("etcd is frozen at revision {revision}.\n{AFTER_FREEZE}"),

@@ -19,6 +19,11 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster) -> Vec<String> {
             found.push(format!("{name} is a learner; promote it, {remove}"));
         }
     }
+    let mut names = BTreeSet::new();
+    let shared = listed.iter().map(|it| &it.name).filter(|it| !it.is_empty() && !names.insert(*it));
+    found.extend(BTreeSet::from_iter(shared).iter().map(|name| {
+        format!("several members have the name {name:?}; restart each with a --name of its own")
+    }));
     // Up to 3.5, etcd lists the members of its v2 store, and the database may have others.
     let seat = |id, urls: &[String], learns| (id, BTreeSet::from_iter(urls.to_vec()), learns);
     let listed = listed.iter().map(|it| seat(it.id, &it.peer_urls, it.is_learner));
@@ -26,11 +31,25 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster) -> Vec<String> {
     let differing = &BTreeSet::from_iter(listed) ^ &BTreeSet::from_iter(stored);
     found.extend(BTreeSet::from_iter(differing.iter().map(|it| it.0)).iter().map(|id| {
         format!(
-            "etcd's database and its member list disagree on member {id:x}; if that lasts, migrate \
-             from a snapshot (docs/migrate.md)"
+            "etcd's database and its member list disagree on member {id:x}; if that lasts, upgrade \
+             an older etcd to the newest 3.5, one member at a time, which repairs its database, or \
+             migrate from a snapshot (docs/migrate.md)"
         )
     }));
     found
+}
+
+/// Returns a warning if this response to `GET /v2/keys/` shows keys, or hides them behind a login.
+pub(super) fn v2_keys(response: &str) -> Option<String> {
+    let finding = match response.split(' ').nth(1)? {
+        "200" if response.contains(r#""nodes":[{"#) => "has",
+        "401" => "may have",
+        _ => return None,
+    };
+    Some(format!(
+        "etcd {finding} keys of the v2 API, which are neither frozen nor migrated; move them and \
+         their clients to the v3 API first"
+    ))
 }
 
 /// Describes an alarm, unless it is that of a freeze.
@@ -88,6 +107,12 @@ mod tests {
             "member b was added and has not started",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn members_need_different_names() {
+        let found = causes(|listed, _| listed.iter_mut().for_each(|it| it.name = "a".to_owned()));
+        assert_eq!(found, [r#"several members have the name "a""#]);
     }
 
     #[test]

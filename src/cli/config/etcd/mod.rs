@@ -62,6 +62,14 @@ pub(crate) fn plan(
     let unenforced = std::mem::take(&mut plan.unenforced);
     waive(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
     waive(&mut plan, of_first_start, knows_members, "ignored after the first start")?;
+    if let Some(given) = flags.on("enable-v2").filter(|_| is_from_etcd(&plan.settings)) {
+        plan.warnings.push(Check {
+            name: "flags",
+            outcome: Outcome::Warn,
+            detail: format!("{}: mokv has no v2 API, and imports no v2 keys", given.origin),
+            fix: Some("move their clients to the v3 API, and remove the flag".to_owned()),
+        });
+    }
     Ok(plan)
 }
 

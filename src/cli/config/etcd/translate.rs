@@ -227,6 +227,7 @@ impl Translation<'_> {
             (_, Some(url)) => (ADVERTISE, url.clone()),
             (None, None) => ("listen-peer-urls", Url::best(&listening).unwrap_or(&all[0]).clone()),
         };
+        self.network.has_implied_peer_urls = advertised.is_empty() && listed.is_empty();
         // No other member dials a member that is alone.
         let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
         self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());

@@ -1,0 +1,69 @@
+//! Scenarios in which the peer URLs in etcd's flags are missing or outdated.
+
+use super::cluster::Cluster;
+use super::recovery::{ALL, SAVED};
+use crate::host::PeerFlags;
+use crate::plan::Founding;
+use mokv::replica::{DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY};
+
+/// Returns three members, whose next starts get these flags and no seeds.
+fn with_flags(founding: Founding, flags: PeerFlags) -> Cluster {
+    let mut cluster = Cluster::with_key(3, founding, 0);
+    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    cluster.world.hosts.iter_mut().for_each(|host| (host.peer_flags, host.seeded) = (flags, 0));
+    cluster
+}
+
+/// Checks that these members serve at their real addresses, also after a restart of all.
+fn keep_addresses(cluster: &mut Cluster, machines: &[usize]) {
+    machines.iter().for_each(|at| assert_eq!(cluster.served(*at), SAVED));
+    cluster.run_for(3_000);
+    machines.iter().for_each(|at| cluster.stop(*at));
+    machines.iter().for_each(|at| cluster.switch_on(*at));
+    machines.iter().for_each(|at| assert_eq!(cluster.served(*at), SAVED));
+    cluster.run_for(1_000);
+    for &at in machines {
+        let (host, replica, id) = (&cluster.world.hosts[at], cluster.replica(at), cluster.id(at));
+        assert_eq!(replica.raft().configuration().members[&id].peer_addr, host.peer_addr());
+        let seat = replica.seats().into_iter().find(|it| it.node == id.0).expect("it is listed");
+        assert_eq!(seat.peer_urls[0], host.peer_url());
+    }
+}
+
+#[test]
+fn members_without_flags_keep_their_addresses() {
+    keep_addresses(&mut with_flags(Founding::Majority, PeerFlags::Missing), &ALL);
+}
+
+#[test]
+fn a_migration_and_a_force_keep_the_urls_of_etcd_also_for_a_member_that_missed_the_freeze() {
+    for flags in [PeerFlags::Missing, PeerFlags::Outdated] {
+        let mut cluster = with_flags(Founding::One, flags);
+        cluster.freeze(&[1, 2]);
+        ALL.into_iter().for_each(|at| cluster.switch_on(at));
+        keep_addresses(&mut cluster, &ALL);
+        assert_eq!(cluster.replica(0).seats().len(), 3, "{flags:?}");
+        ALL.into_iter().for_each(|at| cluster.stop(at));
+        cluster.force(1);
+        keep_addresses(&mut cluster, &[1]);
+    }
+}
+
+#[test]
+fn a_directory_without_flags_dials_no_member_from_another_machine() {
+    let mut cluster = with_flags(Founding::Majority, PeerFlags::Missing);
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+    // Every other move changes the host name.
+    (0..2).for_each(|_| cluster.world.hosts[0].move_away());
+    cluster.start(0);
+    cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(DISPLACED_REMEDY));
+    assert!(cluster.world.peers_of(0).is_empty());
+}
+
+#[test]
+fn a_member_without_a_majority_names_its_outdated_flag() {
+    let mut cluster = with_flags(Founding::One, PeerFlags::Outdated);
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+    cluster.start(0);
+    cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(FOREIGN_ADDRESS_REMEDY));
+}

@@ -1,0 +1,310 @@
+//! Chooses the peer address that a server advertises, from its settings and its stored URLs.
+//!
+//! | the settings | the stored URLs | the server advertises |
+//! |---|---|---|
+//! | have only listeners | are covered by a listener | those stored URLs |
+//! | are as at the last `member update` | were set by it | the stored address |
+//! | differ from the member list of etcd | lead here no worse | the stored address, as after `member update` |
+//! | any other | | the address of its settings |
+//!
+//! etcd ignores its `--initial-*` flags after the first start, so they may be missing or outdated.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::replica::config::Presence;
+use crate::types::{Configuration, NodeId, Seat, addresses, host_and_port, overlap};
+
+/// Returns those addresses of a host that belong to this machine, or `None` if the host does not resolve.
+pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<Vec<IpAddr>>;
+
+/// The settings for peers.
+#[derive(Clone, Debug)]
+pub struct PeerSettings {
+    /// The address to advertise.
+    pub addr: String,
+    /// The URLs for the member list.
+    pub urls: Vec<String>,
+    /// The address and the URLs only follow from the listeners.
+    pub is_implied: bool,
+    /// The TCP listeners.
+    pub listeners: Vec<SocketAddr>,
+    /// The other listeners, as `unix://path`.
+    pub socket_files: Vec<String>,
+}
+
+/// The entry of a server in a stored member list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Listing {
+    /// Its address and its seat in a configuration.
+    Logged(String, Option<Box<Seat>>),
+    /// The URLs at which other members of etcd have dialed it.
+    Dialed(Vec<String>),
+    /// The URLs of a restore, or of a sole member of etcd. They may be an unused default.
+    Unproven(Vec<String>),
+}
+
+/// The chosen address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advertised {
+    /// The address that other members dial.
+    pub addr: String,
+    /// The URLs of the server's profile. They replace the listed ones when they change.
+    pub urls: Vec<String>,
+    /// The relation of `addr` to this machine.
+    pub presence: Presence,
+    /// The URLs for the member list, unless they follow from `addr` or from the settings.
+    listed: Option<Vec<String>>,
+    reach: Reach,
+}
+
+/// The evidence that an address leads to this server, weakest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    /// No listener covers it.
+    Uncovered,
+    /// A listener has its port on all addresses, but its host is another machine, or is translated.
+    Elsewhere,
+    /// A listener has its port, and its host does not resolve.
+    Unknown,
+    Here,
+}
+
+impl Listing {
+    /// Returns the entry of `node`, if it is a member.
+    #[must_use]
+    pub fn of(configuration: &Configuration, node: NodeId) -> Option<Listing> {
+        let addr = configuration.members.get(&node)?.peer_addr.clone();
+        Some(Listing::Logged(addr, configuration.roster.seat_of(node).cloned().map(Box::new)))
+    }
+}
+
+impl PeerSettings {
+    /// Chooses the address of a server with this entry.
+    #[must_use]
+    pub fn advertise(&self, listing: Option<&Listing>, lookup: Lookup<'_>) -> Advertised {
+        let stored = listing.filter(|_| self.is_implied).and_then(|it| self.covered(it, lookup));
+        stored.unwrap_or_else(|| {
+            let listed = listing.and_then(|it| self.overriding(it, lookup));
+            let moved = listed.as_ref().and_then(|peer_urls| {
+                let (peer_urls, advertised) = (peer_urls.clone(), self.urls.clone());
+                Seat { peer_urls, advertised, ..Seat::default() }.moved_to()
+            });
+            let addr = moved.unwrap_or_else(|| self.addr.clone());
+            let local = host_and_port(&addr).and_then(|(host, _)| lookup(host));
+            let is_foreign = local.is_some_and(|it| it.is_empty());
+            let presence = if is_foreign { Presence::Foreign } else { Presence::Local };
+            let (urls, reach) = (self.urls.clone(), self.reach(&addr, lookup));
+            Advertised { addr, urls, presence, listed, reach }
+        })
+    }
+
+    /// Returns the choice among the stored URLs that a listener covers, if there are any.
+    fn covered(&self, listing: &Listing, lookup: Lookup<'_>) -> Option<Advertised> {
+        let (last, mut urls) = match listing {
+            Listing::Logged(addr, Some(seat)) => (Some(addr), seat.peer_urls.clone()),
+            Listing::Logged(addr, None) => (Some(addr), vec![self.url_of(addr)]),
+            Listing::Dialed(urls) | Listing::Unproven(urls) => (None, urls.clone()),
+        };
+        urls.retain(|url| {
+            address(url).is_some_and(|it| self.reach(&it, lookup) > Reach::Uncovered)
+        });
+        // A listener may have changed to TLS.
+        for url in
+            urls.iter_mut().filter(|url| self.urls.iter().all(|it| scheme(it) != scheme(url)))
+        {
+            *url = self.url_of(&address(url)?);
+        }
+        let as_last = |addr: &str| last.filter(|it| it.eq_ignore_ascii_case(addr));
+        let rank = |it: &String| {
+            (is_local_only(it), std::cmp::Reverse(self.reach(it, lookup)), as_last(it).is_none())
+        };
+        let best = addresses(&urls).min_by_key(rank).filter(|it| !self.is_wider_than(it))?;
+        let (reach, addr) = (self.reach(&best, lookup), as_last(&best).cloned().unwrap_or(best));
+        let presence =
+            if reach == Reach::Elsewhere { Presence::Displaced } else { Presence::Local };
+        let listed = (urls.len() > 1).then(|| urls.clone());
+        Some(Advertised { addr, urls, presence, listed, reach })
+    }
+
+    /// Returns the stored URLs if they differ from those of the settings, and take precedence.
+    fn overriding(&self, listing: &Listing, lookup: Lookup<'_>) -> Option<Vec<String>> {
+        let own = self.reach(&self.addr, lookup);
+        let reach = |urls: &[String]| {
+            addresses(urls)
+                .filter(|it| !self.is_wider_than(it))
+                .map(|it| self.reach(&it, lookup))
+                .max()
+        };
+        let (urls, overrides) = match listing {
+            Listing::Logged(_, None) => return None,
+            Listing::Logged(_, Some(seat)) => (&seat.peer_urls, seat.advertised == self.urls),
+            Listing::Dialed(urls) => {
+                let has_no_address = self.is_implied && is_local_only(&self.addr);
+                (urls, has_no_address || overlap(urls, &self.urls) || reach(urls) >= Some(own))
+            }
+            Listing::Unproven(urls) => {
+                (urls, reach(urls) == Some(Reach::Here) && own < Reach::Here)
+            }
+        };
+        (overrides && !urls.is_empty() && *urls != self.urls).then(|| urls.clone())
+    }
+
+    fn reach(&self, addr: &str, lookup: Lookup<'_>) -> Reach {
+        let Some((host, port)) = host_and_port(addr) else {
+            let is_own = self.socket_files.iter().any(|it| it == addr);
+            return if is_own { Reach::Here } else { Reach::Uncovered };
+        };
+        let through = |ip: IpAddr| match lookup(host) {
+            Some(local) if ip.is_unspecified() && local.is_empty() => Reach::Elsewhere,
+            Some(local) if ip.is_unspecified() || local.contains(&ip) => Reach::Here,
+            None if !ip.is_loopback() => Reach::Unknown,
+            _ => Reach::Uncovered,
+        };
+        let listeners = self.listeners.iter().filter(|it| it.port() == port && port != 0);
+        listeners.map(|it| through(it.ip())).max().unwrap_or(Reach::Uncovered)
+    }
+
+    /// Returns whether other machines can dial the address of the settings, but not `addr`.
+    fn is_wider_than(&self, addr: &str) -> bool {
+        is_local_only(addr) && !is_local_only(&self.addr)
+    }
+
+    /// Returns the URL of the settings with this address, or else one with their scheme.
+    fn url_of(&self, addr: &str) -> String {
+        let own = self.urls.iter().find(|url| address(url).is_some_and(|it| it == addr));
+        let is_tls = self.urls.first().is_some_and(|url| scheme(url).ends_with('s'));
+        let (kind, rest) = addr.split_once("://").unwrap_or(("http", addr));
+        own.cloned().unwrap_or_else(|| format!("{kind}{}://{rest}", if is_tls { "s" } else { "" }))
+    }
+}
+
+impl Advertised {
+    /// Returns whether the address is known to lead to a listener of this server.
+    #[must_use]
+    pub fn leads_here(&self) -> bool {
+        self.reach == Reach::Here
+    }
+
+    /// Returns whether a running server must start again to advertise `next`. That happens when
+    /// `member update` or DNS follows a move.
+    #[must_use]
+    pub fn yields_to(&self, next: &Advertised) -> bool {
+        let differs = self.addr != next.addr || self.presence == Presence::Displaced;
+        differs && !self.leads_here() && next.leads_here()
+    }
+
+    /// Returns the seat with which a new cluster repeats this choice, if it needs one.
+    pub(super) fn seat(&self, NodeId(node): NodeId) -> Option<Seat> {
+        Some(Seat::of_founder(node, self.listed.clone()?, self.urls.clone()))
+    }
+}
+
+fn address(url: &str) -> Option<String> {
+    addresses(&[url.to_owned()]).next()
+}
+
+fn scheme(url: &str) -> &str {
+    url.split_once("://").map_or("", |it| it.0)
+}
+
+/// Returns whether only this machine can dial `addr`.
+fn is_local_only(addr: &str) -> bool {
+    host_and_port(addr)
+        .is_none_or(|(host, _)| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Listing::{Dialed, Logged, Unproven};
+    use Presence::{Displaced, Foreign, Local};
+
+    /// The machine has loopback and 10.0.0.1, whose name is `here`.
+    fn lookup(host: &str) -> Option<Vec<IpAddr>> {
+        match host {
+            "here" | "10.0.0.1" => Some(vec![[10, 0, 0, 1].into()]),
+            "127.0.0.1" => Some(vec![[127, 0, 0, 1].into()]),
+            "unknown" => None,
+            _ => Some(Vec::new()),
+        }
+    }
+
+    fn urls(addrs: &str) -> Vec<String> {
+        addrs.split(' ').map(|addr| format!("http://{addr}")).collect()
+    }
+
+    fn settings(listeners: &str, given: Option<&str>) -> PeerSettings {
+        let urls = urls(given.unwrap_or(listeners));
+        let listeners = listeners.split(' ').map(|it| it.parse().expect("an address")).collect();
+        let addr = address(&urls[0]).expect("a URL");
+        PeerSettings {
+            addr,
+            urls,
+            is_implied: given.is_none(),
+            listeners,
+            socket_files: Vec::new(),
+        }
+    }
+
+    fn logged(addr: &str) -> Listing {
+        Logged(addr.to_owned(), None)
+    }
+
+    fn updated(from: &str, to: &str) -> Listing {
+        let seat = Seat { peer_urls: urls(to), advertised: urls(from), ..Seat::default() };
+        Logged(from.to_owned(), Some(seat.into()))
+    }
+
+    #[test]
+    fn each_listing_gives_an_address_that_a_new_cluster_keeps() {
+        const ALL: &str = "0.0.0.0:1";
+        for (listeners, given, listing, addr, presence) in [
+            (ALL, None, logged("10.0.0.1:1"), "10.0.0.1:1", Local),
+            (ALL, None, logged("10.0.0.2:1"), "10.0.0.2:1", Displaced),
+            (ALL, None, logged("there:1"), "there:1", Displaced),
+            (ALL, None, logged("unknown:1"), "unknown:1", Local),
+            (ALL, None, logged("here:2"), "127.0.0.1:1", Local),
+            (ALL, None, updated("there:1", "here:1"), "here:1", Local),
+            (ALL, None, Dialed(urls("127.0.0.1:1 there:1")), "there:1", Displaced),
+            (ALL, None, Dialed(urls("there:2")), "there:2", Foreign),
+            (ALL, None, Unproven(urls("here:1")), "here:1", Local),
+            ("10.0.0.1:1", None, logged("here:1"), "here:1", Local),
+            ("10.0.0.1:1", None, logged("there:1"), "10.0.0.1:1", Local),
+            ("10.0.0.1:1 127.0.0.1:1", None, logged("127.0.0.1:1"), "10.0.0.1:1", Local),
+            (ALL, Some("there:1"), logged("here:1"), "there:1", Foreign),
+            (ALL, Some("there:1"), updated("there:1", "here:1"), "here:1", Local),
+            (ALL, Some("here:1"), updated("old:1", "there:1"), "here:1", Local),
+            (ALL, Some("old:1"), Dialed(urls("here:1")), "here:1", Local),
+            (ALL, Some("old:1"), Dialed(urls("there:1")), "there:1", Foreign),
+            (ALL, Some("here:1"), Dialed(urls("old:1")), "here:1", Local),
+            (ALL, Some("old:1"), Unproven(urls("here:1")), "here:1", Local),
+            (ALL, Some("there:1"), Unproven(urls("localhost:1")), "there:1", Foreign),
+        ] {
+            let settings = settings(listeners, given);
+            let chosen = settings.advertise(Some(&listing), &lookup);
+            assert_eq!((&*chosen.addr, chosen.presence), (addr, presence), "{given:?} {listing:?}");
+            let kept = Logged(chosen.addr.clone(), chosen.seat(NodeId(1)).map(Box::new));
+            let again = settings.advertise(Some(&kept), &lookup);
+            assert_eq!((again.addr, again.listed), (chosen.addr, chosen.listed), "{listing:?}");
+        }
+    }
+
+    #[test]
+    fn a_listener_changes_the_scheme_of_stored_urls_and_adds_none() {
+        let mut settings = settings("10.0.0.1:1 127.0.0.1:1", None);
+        assert_eq!(
+            settings.advertise(Some(&logged("10.0.0.1:1")), &lookup).urls,
+            urls("10.0.0.1:1")
+        );
+        settings.urls = vec!["https://10.0.0.1:1".to_owned()];
+        let chosen = settings.advertise(Some(&updated("here:1", "here:1")), &lookup);
+        assert_eq!(chosen.urls, ["https://here:1"]);
+    }
+
+    #[test]
+    fn only_an_address_that_leads_elsewhere_yields_to_one_that_leads_here() {
+        let at = |addr| settings("0.0.0.0:1", None).advertise(Some(&logged(addr)), &lookup);
+        let moves = [("old:1", "here:1"), ("old:1", "there:1"), ("10.0.0.1:1", "here:1")];
+        assert_eq!(moves.map(|(from, to)| at(from).yields_to(&at(to))), [true, false, false]);
+    }
+}

@@ -1,0 +1,104 @@
+//! Observes a data directory, and decides on the next step and the address. A start executes that
+//! decision, and `mokv doctor` prints it.
+
+use std::io;
+
+use super::address::{Advertised, Listing, Lookup};
+use super::files::{Durable, EtcdMember, Files, Folder, join};
+use super::layout::{Home, is_data};
+use super::refusal::Refusal;
+use super::state::DirState;
+use super::table::{Intent, Step, next};
+use crate::storage::{BLOCK_BYTES, Recovered, RecoveryError, Storage, remains};
+use crate::types::{Configuration, StoredLog};
+
+/// The room for the marks, the ballots and the longer header of a founder.
+const FOUNDER_BYTES: u64 = 16 * BLOCK_BYTES as u64;
+
+/// The result of a recovery.
+pub(super) type Log = Result<Option<Recovered<StoredLog>>, RecoveryError>;
+
+/// The next step of a start, with all that was read for it.
+#[derive(Debug)]
+pub struct Decision {
+    /// The state of the directory.
+    pub state: DirState,
+    /// The next step.
+    pub step: Step,
+    /// The stored entry of this server.
+    pub listing: Option<Listing>,
+    /// The address. It is final unless the step only [finishes earlier work](Step::is_preliminary).
+    pub advertised: Advertised,
+    /// The recovered files, if the step opens or forces them.
+    pub(super) log: Log,
+}
+
+impl Decision {
+    /// Reads the directory, and changes nothing.
+    ///
+    /// # Errors
+    /// When a folder, a mark or a file of etcd cannot be read.
+    pub fn read(files: &impl Files, intent: &Intent, lookup: Lookup<'_>) -> io::Result<Decision> {
+        let state = DirState::read(files, intent.home)?;
+        let (step, mut log) = (next(&state, intent), Ok(None));
+        let listing = match step {
+            Step::Open | Step::Force => {
+                log = Storage::open(&Folder(files, state.home.dir()), intent.segment_bytes);
+                stored_listing(files, &state, &log)?
+            }
+            Step::Import if state.etcd_member.is_none() => {
+                files.etcd_member()?.map(|it| Listing::Unproven(it.urls))
+            }
+            _ => state.etcd_member.clone().map(listing_in_etcd),
+        };
+        let advertised = intent.peers.advertise(listing.as_ref(), lookup);
+        Ok(Decision { state, step, listing, advertised, log })
+    }
+}
+
+/// Returns the entry of a server in its own files, or else in those that it replaces.
+fn stored_listing(files: &impl Files, state: &DirState, log: &Log) -> io::Result<Option<Listing>> {
+    let salvaged = |dir: &str| {
+        let found = remains(&Folder(files, dir)).ok()?;
+        Listing::of(&found.configuration, found.node?)
+    };
+    let own = match log {
+        Ok(Some(log)) => {
+            let entry = log.entries.configurations().last();
+            let logged = entry.and_then(|entry| Configuration::decode(entry.body()).ok());
+            let latest = logged.as_ref().or(log.snapshot.as_ref().map(|it| &it.configuration));
+            latest.and_then(|it| Listing::of(it, log.identity.node))
+        }
+        Err(error) if error.is_damage() => salvaged(state.home.dir()),
+        Ok(None) | Err(_) => None,
+    };
+    let listing = own.or_else(|| state.awaited.iter().find_map(|dir| salvaged(dir)));
+    let has_cluster = state.identity.is_some_and(|it| it.cluster.is_some());
+    if listing.is_none() && has_cluster && state.home == Home::Member {
+        // The server has missed the freeze of etcd, and has yet to take its seat.
+        return Ok(files.etcd_member()?.map(listing_in_etcd));
+    }
+    Ok(listing)
+}
+
+fn listing_in_etcd(EtcdMember { urls, others, .. }: EtcdMember) -> Listing {
+    if others.is_empty() { Listing::Unproven(urls) } else { Listing::Dialed(urls) }
+}
+
+/// Returns the free space that an import needs, if its snapshot has this size and etcd lists so many voters.
+#[must_use]
+pub fn import_bytes(snapshot_bytes: u64, listed: usize, intent: &Intent) -> u64 {
+    let copies = if intent.founds_alone(listed) { 1 } else { 2 };
+    copies * (snapshot_bytes + intent.segment_bytes + FOUNDER_BYTES)
+}
+
+/// Refuses a founder that could not write its copy in `dir` again, as it must after its vote locks etcd out.
+pub(super) fn check_room(files: &impl Files, dir: &str, intent: &Intent) -> Result<(), Refusal> {
+    let names = files.names(dir)?.into_iter().filter(|name| is_data(name));
+    let copy_bytes: u64 =
+        names.map(|it| files.len_bytes(&join(dir, &it))).sum::<io::Result<_>>()?;
+    match (copy_bytes + FOUNDER_BYTES).saturating_sub(files.free_bytes()) {
+        0 => Ok(()),
+        missing_bytes => Err(Refusal::no_room(&intent.dir, missing_bytes)),
+    }
+}

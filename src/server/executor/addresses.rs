@@ -1,0 +1,53 @@
+//! Follows the addresses in the configuration while a server runs.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::driver::Driver;
+use crate::replica::Presence;
+use crate::replica::startup::{Advertised, Listing, PeerSettings};
+use crate::rpc::lookup;
+use crate::rpc::tls::Tls;
+use crate::runtime::Timer;
+use crate::server::data_dir;
+use crate::server::names::Hosts;
+use crate::server::shared::Phase;
+use crate::types::addresses;
+
+/// The interval at which the configuration is read.
+pub(super) const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Lets wildcard certificates stand for the hosts of the seeds, the members and the reservations.
+pub(super) fn trust_members(driver: &Driver, tls: &Tls, seeds: &[String]) {
+    let replica = driver.replica();
+    let configuration = replica.raft().configuration();
+    let members = configuration.members.values().map(|it| it.peer_addr.clone());
+    let seats = configuration.roster.seats.iter().flat_map(|it| addresses(&it.peer_urls));
+    tls.set_members(members.chain(seats).chain(seeds.iter().cloned()));
+}
+
+/// Starts a server again once its stored address leads to it, if the advertised one does not.
+pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, current: Advertised) {
+    let (node, mut judged) = (driver.replica().storage().identity().node, None);
+    while !current.leads_here() {
+        let listing = Listing::of(driver.replica().raft().configuration(), node);
+        // Meanwhile the entry becomes durable, and `member update` gets its response.
+        Timer::new(INTERVAL).await;
+        // DNS may follow the move of a displaced server.
+        if listing.is_none() || listing == judged && current.presence != Presence::Displaced {
+            continue;
+        }
+        judged.clone_from(&listing);
+        let settings = settings.clone();
+        let next = lookup::on_a_thread(move || {
+            let hosts = Hosts::default();
+            settings.advertise(listing.as_ref(), &|host| hosts.local(host))
+        });
+        if let Some(next) = next.await.filter(|next| current.yields_to(next))
+            && !driver.common.shared.has_reached(Phase::Draining)
+        {
+            tracing::info!(addr = next.addr, "this member has moved; restarting to advertise that");
+            return data_dir::restart(None);
+        }
+    }
+}
