@@ -3,19 +3,28 @@
 use std::io::{Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use super::ClientArgs;
 use crate::cli::input::values;
 use crate::server::{crypto_provider, host_and_port, pem, server_verifier};
 
 /// The most bytes of a response that are read.
 const MAX_RESPONSE_BYTES: u64 = 4 << 10;
 
-impl ClientArgs {
+/// The options of a command that apply to such a request.
+pub(crate) struct HttpClient {
+    pub(super) timeout: Duration,
+    pub(super) cacert: Option<PathBuf>,
+    pub(super) cert: Option<PathBuf>,
+    pub(super) key_file: Option<PathBuf>,
+    pub(super) tls_server_name: Option<String>,
+}
+
+impl HttpClient {
     /// Returns the start of the response to a GET, with its head, or `None` after any failure. Blocks.
-    pub(crate) fn http_get(&self, endpoint: &str, path: &str) -> Option<String> {
+    pub(crate) fn get(&self, endpoint: &str, path: &str) -> Option<String> {
         let addr = endpoint.rsplit("://").next()?.trim_end_matches('/');
         let (host, port) = host_and_port(addr)?;
         let connect = |addr| TcpStream::connect_timeout(&addr, self.timeout).ok();

@@ -97,6 +97,12 @@ impl ClientArgs {
         values::list(&self.endpoints_text())
     }
 
+    /// Returns a client for the paths of a client port that are not gRPC.
+    pub(crate) fn http(&self) -> http::HttpClient {
+        let ClientArgs { timeout, cacert, cert, key_file, tls_server_name, .. } = self.clone();
+        http::HttpClient { timeout, cacert, cert, key_file, tls_server_name }
+    }
+
     fn endpoints_text(&self) -> String {
         if self.endpoints.is_empty() {
             DEFAULT_ENDPOINT.to_string()

@@ -34,7 +34,7 @@ impl<R> Replica<R> {
             {
                 Some(DISPLACED_REMEDY)
             }
-            Unready::NoMajority if self.config.presence != Presence::Local => {
+            Unready::NoMajority | Unready::NoLeader if self.config.presence != Presence::Local => {
                 Some(FOREIGN_ADDRESS_REMEDY)
             }
             _ => None,

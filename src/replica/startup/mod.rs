@@ -18,7 +18,7 @@
 //! | `layout`, `state` | name the files, and read their state |
 //! | `table`, `refusal` | choose the next step |
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
-//! | `sequence` | executes the steps |
+//! | `sequence`, `launch` | execute the steps, and define their results |
 //! | `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
 //! | `watching`, `healing` | ask other servers before a force, and before damaged data is set aside |
 //! | `ending` | records how a replica has ended |
@@ -28,6 +28,7 @@ mod decision;
 mod ending;
 mod files;
 mod healing;
+mod launch;
 mod layout;
 mod rebuilt;
 mod refusal;
@@ -44,10 +45,11 @@ pub use address::{Advertised, Listing, Lookup, PeerSettings};
 pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
+pub use launch::{Launch, Note};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
-pub use sequence::{Launch, Note, Startup, restore};
-pub use stage::guard;
+pub use sequence::{Startup, restore};
+pub use stage::{guard, snapshot_bytes};
 pub use state::{DirState, awaited_archives, find_home};
 pub use table::{Intent, Step, next};

@@ -10,6 +10,7 @@ use super::decision::{Decision, check_room};
 use super::ending::supersede;
 use super::files::{Backup, BoxedError, Durable, EtcdMember, FileOp, Files, Folder, join};
 use super::healing::HealRequester;
+use super::launch::{Launch, Note};
 use super::layout::{self, Archive, Home};
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
@@ -25,7 +26,7 @@ use crate::replica::config::Restored;
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
-use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, Standing, StoredLog};
+use crate::types::{ClusterId, Index, NodeId, Predecessor, Roster, Standing, StoredLog};
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
 /// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
@@ -52,64 +53,6 @@ enum Inquiry {
     Heal(Box<HealRequester>, Refusal),
     /// A member of etcd that has missed the freeze, its address, the end of its wait, and the refusal after that.
     Seat(EtcdMember, String, Option<u64>, Refusal),
-}
-
-/// All that the replica of a start needs.
-#[derive(Debug)]
-pub struct Launch {
-    /// The folder of its files.
-    pub home: Home,
-    /// Its address for peers.
-    pub advertised: Advertised,
-    /// Its storage.
-    pub storage: Storage,
-    /// Must be durable before the server sends any message.
-    pub first_ops: Vec<DiskOp>,
-    /// Its log.
-    pub recovered: raft::Recovered,
-    /// Addresses of other servers, beside the configured seeds.
-    pub seeds: Vec<String>,
-    /// It has no cluster, and founds none.
-    pub is_former_member: bool,
-    /// An archive stands for its data until it has caught up.
-    pub is_healing: bool,
-    /// An earlier process has enforced a quota.
-    pub was_quota_enforced: bool,
-    /// Its data is a restored copy, which belongs to no cluster yet.
-    pub restored: Option<Restored>,
-}
-
-/// An event of a start, for the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
-    /// It has staged the data of etcd, at this revision and for this many members.
-    Imported(Revision, usize),
-    /// It has missed the freeze of etcd, and this cluster reserves its seat.
-    Seated(ClusterId),
-    /// It keeps the data of release 0.3.0 beside an older restore.
-    RestoreIgnored,
-    /// It has staged a forced cluster at this revision.
-    Forced(Revision),
-    /// `force-new-cluster` has had its verdict at an earlier start.
-    ForceIgnored,
-    /// A restored server belongs to this cluster. With `true`, its copy is the cluster's first state.
-    Adopted(ClusterId, bool),
-    /// It has moved the files of the former server into this archive.
-    SetAside(String),
-    /// It has found this damage, and asks to heal.
-    Damaged(String),
-    /// It may not heal, for this reason.
-    CannotHeal(String),
-    /// It has moved the damaged files into this archive.
-    Healing(String),
-    /// The directory has no data, and the server gets this id.
-    New(NodeId),
-    /// A crash had cut the write at this offset short.
-    Torn(FileName, u64),
-    /// It has recovered this server, with so many entries after the snapshot at this index.
-    Recovered(NodeId, u64, Index),
-    /// It cannot write a mark that only later starts need.
-    Unmarked(String),
 }
 
 impl Startup {

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use bytes::Bytes;
+
 use super::address::Advertised;
 use super::files::{Backup, BoxedError, Durable, FileOp, Files, Parts, join};
 use super::layout::{self, Archive, Home};
@@ -171,16 +173,8 @@ fn write_snapshot(
     execute(files, dir, storage.snapshot_begin(SOURCE, meta.index))?;
     let (mut encoder, mut offset) =
         (Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys)), 0);
-    while let Some(open) = &mut encoder {
-        let pieces = match state.next(files)? {
-            SnapshotPart::Header { .. } => unreachable!("a snapshot has one header"),
-            SnapshotPart::Items(items) => items.iter().filter_map(|it| open.push(it)).collect(),
-            SnapshotPart::Leases(leases) => Vec::from_iter(open.push_leases(&leases)),
-            SnapshotPart::Auth(part) => vec![open.push_auth(&part)],
-            SnapshotPart::Claims(part) => vec![open.push_claims(&part)],
-            SnapshotPart::Footer => Vec::from_iter(encoder.take().map(SnapshotEncoder::finish)),
-        };
-        for piece in pieces {
+    while encoder.is_some() {
+        for piece in encode(&mut encoder, state.next(files)?) {
             let len_bytes = piece.len() as u64;
             execute(files, dir, storage.snapshot_write(SOURCE, offset, piece)?)?;
             offset += len_bytes;
@@ -189,6 +183,36 @@ fn write_snapshot(
     state.finish()?;
     execute(files, dir, storage.snapshot_finish(SOURCE))?;
     Ok(meta.revision)
+}
+
+/// Returns the size of the snapshot that has these parts.
+///
+/// # Errors
+/// When a part cannot be read.
+pub fn snapshot_bytes<E>(parts: impl Iterator<Item = Result<SnapshotPart, E>>) -> Result<u64, E> {
+    let (mut encoder, mut bytes) = (None, 0);
+    for part in parts {
+        match part? {
+            SnapshotPart::Header { cluster, meta, compacted, keys } => {
+                encoder = Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys));
+            }
+            part => bytes += encode(&mut encoder, part).iter().map(Bytes::len).sum::<usize>(),
+        }
+    }
+    Ok(bytes as u64)
+}
+
+/// Encodes a part between the header and the end. The footer takes the encoder.
+fn encode(encoder: &mut Option<SnapshotEncoder>, part: SnapshotPart) -> Vec<Bytes> {
+    let open = encoder.as_mut().expect("the snapshot has begun, and has not ended");
+    match part {
+        SnapshotPart::Header { .. } => unreachable!("a snapshot has one header"),
+        SnapshotPart::Items(items) => items.iter().filter_map(|it| open.push(it)).collect(),
+        SnapshotPart::Leases(leases) => Vec::from_iter(open.push_leases(&leases)),
+        SnapshotPart::Auth(part) => vec![open.push_auth(&part)],
+        SnapshotPart::Claims(part) => vec![open.push_claims(&part)],
+        SnapshotPart::Footer => Vec::from_iter(encoder.take().map(SnapshotEncoder::finish)),
+    }
 }
 
 fn execute(files: &mut impl Files, dir: &str, ops: Vec<DiskOp>) -> io::Result<()> {

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::driver::Driver;
-use crate::replica::Presence;
 use crate::replica::startup::{Advertised, Listing, PeerSettings};
+use crate::replica::{Presence, Unready};
 use crate::rpc::lookup;
 use crate::rpc::tls::Tls;
 use crate::runtime::Timer;
@@ -16,6 +16,18 @@ use crate::types::addresses;
 
 /// The interval at which the configuration is read.
 pub(super) const INTERVAL: Duration = Duration::from_millis(500);
+/// The time after a start at which a server without a leader names its address as a cause.
+const ADVICE_DELAY: Duration = Duration::from_secs(5);
+
+/// Logs the advice for a server that finds no leader. One with an outdated address reaches a majority,
+/// so the replica reports no loss of it.
+pub(super) async fn advise(driver: Rc<Driver>) {
+    Timer::new(ADVICE_DELAY).await;
+    let replica = driver.replica();
+    if let (Some(Unready::NoLeader), Some(text)) = (replica.unready(), replica.caveat()) {
+        tracing::warn!("on this server: {text}");
+    }
+}
 
 /// Lets wildcard certificates stand for the hosts of the seeds, the members and the reservations.
 pub(super) fn trust_members(driver: &Driver, tls: &Tls, seeds: &[String]) {

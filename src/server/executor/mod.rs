@@ -88,6 +88,7 @@ async fn run_one(
             runtime::spawn(every(addresses::INTERVAL, trust)).detach();
         }
         runtime::spawn(addresses::follow_move(Rc::clone(&driver), given, advertised)).detach();
+        runtime::spawn(addresses::advise(Rc::clone(&driver))).detach();
         return run_replica(driver).await;
     }
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);

@@ -2,20 +2,14 @@
 
 use std::fs::File;
 
-use prost::Message;
-
 use super::data_dir::DISK_SPACE;
 use super::{Check, Outcome, Settings};
 use crate::backup::{Backup, Error, Kind, StoredCluster, Target, recommended_memory_bytes};
-use crate::replica::startup::{DATABASE, Files, Intent, import_bytes};
+use crate::replica::startup::{DATABASE, Files, Intent, import_bytes, snapshot_bytes};
 use crate::server::data_dir::StdFiles;
 use crate::server::host::machine::memory_limit_bytes;
-use crate::storage::SnapshotPart;
 
 const NAME: &str = "import";
-/// The bytes of a version in a snapshot beside its message, and those of a lease.
-const ITEM_BYTES: usize = 5;
-const LEASE_BYTES: usize = 32;
 /// A running etcd may overwrite a page during a scan.
 const ATTEMPTS: usize = 3;
 
@@ -49,18 +43,10 @@ fn scan(files: &StdFiles, intent: &Intent, limit: usize) -> Result<Needs, Error>
     let (file, quiet) = (File::open(files.path(DATABASE))?, |_, _, _| {});
     let listed = StoredCluster::read(&file)?.voters();
     let backup = Backup::open(file, true, memory_limit_bytes(0), &quiet)?;
-    let (memory_bytes, mut bytes) = (backup.min_memory_bytes(), 0);
+    let memory_bytes = backup.min_memory_bytes();
     let target = Target { memory_bytes: limit, ..Target::unlimited(Kind::Mokv) };
-    for part in backup.restore(&target, quiet)?.1 {
-        bytes += match part? {
-            SnapshotPart::Items(items) => {
-                items.iter().map(|it| it.encoded_len() + ITEM_BYTES).sum()
-            }
-            SnapshotPart::Leases(leases) => leases.len() * LEASE_BYTES,
-            _ => 0,
-        };
-    }
-    Ok(Needs { disk_bytes: import_bytes(bytes as u64, listed, intent), memory_bytes })
+    let bytes = snapshot_bytes(backup.restore(&target, quiet)?.1)?;
+    Ok(Needs { disk_bytes: import_bytes(bytes, listed, intent), memory_bytes })
 }
 
 fn judge(needs: &Needs, free_bytes: u64, limit: usize) -> [Check; 2] {

@@ -96,7 +96,7 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
 async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError> {
     let file = download(&cluster.quorum()?).await?;
     cluster.members.iter().filter_map(Member::problem).for_each(warn);
-    v2_warning(cluster, args.clone()).await.into_iter().for_each(warn);
+    v2_warning(cluster, args).await.into_iter().for_each(warn);
     // The connections must answer pings meanwhile.
     let scan = spawn_blocking(move || -> Result<_, backup::Error> {
         let stored = StoredCluster::read(&file)?;
@@ -123,10 +123,11 @@ async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError>
 }
 
 /// Asks the members for keys of the v2 API, which no snapshot has. Each has its own `--enable-v2`.
-async fn v2_warning(cluster: &Cluster, args: ClientArgs) -> Option<String> {
+async fn v2_warning(cluster: &Cluster, args: &ClientArgs) -> Option<String> {
+    let http = args.http();
     let serving = cluster.members.iter().filter(|it| it.client().is_some());
     let endpoints = Vec::from_iter(serving.map(|it| it.endpoint.clone()));
-    let ask = move |at: &String| obstacles::v2_keys(&args.http_get(at, "/v2/keys/")?);
+    let ask = move |at: &String| obstacles::v2_keys(&http.get(at, "/v2/keys/")?);
     spawn_blocking(move || endpoints.iter().find_map(ask)).await.expect("a request does not panic")
 }
 
