@@ -9,30 +9,34 @@ use mokv_sim::plan::Fault;
 use mokv_sim::{Outcome, Seen, Tally};
 
 use crate::args::options_for;
-use crate::sweep::{Failure, Totals};
+use crate::sweep::{Analysis, Totals};
 
 /// The number of trace lines in the report of a failure; a replay prints all.
 const LAST_LINES: usize = 40;
 const REPLAY: &str = "make binaries && target/checked/sim";
 
-/// Prints a failed seed, and the smallest plan that fails in the same way.
-pub(crate) fn failure(outcome: &Outcome, failure: &Failure) {
-    let Failure { last_lines, is_repeatable, shrunk } = failure;
+/// Prints a failed seed.
+pub(crate) fn failure(outcome: &Outcome) {
     let Outcome { plan, simulated_ms, trace_hash, .. } = outcome;
     println!("\n=== seed {} failed, commit {}", plan.seed, commit());
-    println!("last events:");
-    for line in &last_lines[last_lines.len().saturating_sub(LAST_LINES)..] {
-        println!("  {line}");
-    }
     if let Some(violation) = &outcome.violation {
         println!("violated after {}: {violation}", simulated(*simulated_ms));
     }
     println!("plan: {plan}");
     println!("trace hash: {trace_hash:016x}");
+    println!("replay: {REPLAY} {}", options_for(plan));
+    println!("shrinking the plan; this can take minutes");
+}
+
+/// Prints the last events of a failed seed, and the smallest plan that fails in the same way.
+pub(crate) fn analysis(Analysis { last_lines, is_repeatable, shrunk }: &Analysis) {
+    println!("\n=== last events of seed {}", shrunk.plan.seed);
+    for line in &last_lines[last_lines.len().saturating_sub(LAST_LINES)..] {
+        println!("  {line}");
+    }
     if !is_repeatable {
         println!("NOT REPEATABLE: the same plan gave another trace");
     }
-    println!("replay: {REPLAY} {}", options_for(plan));
     println!("shrunk in {} runs: {}", shrunk.tries, shrunk.plan);
     println!("replay: {REPLAY} {}\n", options_for(&shrunk.plan));
 }

@@ -1,12 +1,12 @@
 //! Runs many seeds on all cores.
 //!
 //! ```text
-//!   counter ──seed──> worker: run ── fails? run again with a trace, shrink ──> channel ──> totals
+//!   counter ──seed──> worker: run ─────────────────────────────────────> channel ──> totals, report
+//!                              └─ fails? run again with a trace, shrink ──┘
 //! ```
 //!
 //! Seeds share no state, so the results do not depend on which worker runs which seed.
 
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
@@ -28,17 +28,21 @@ pub(crate) const WORKER: &str = "worker";
 /// The most results that wait to be counted.
 const MAX_WAITING: usize = 64;
 
+/// A message of a worker. A failed run comes before its analysis, which can take minutes.
+enum Finding {
+    Run(Box<Done>),
+    Analysis(Box<Analysis>),
+}
+
 /// The result of one run, and its cost.
 pub(crate) struct Done {
     pub(crate) outcome: Outcome,
     /// The CPU time of the worker's thread.
     pub(crate) cpu: Duration,
-    /// The analysis of the failure, if the run failed.
-    pub(crate) failure: Option<Failure>,
 }
 
 /// The analysis of a failed seed.
-pub(crate) struct Failure {
+pub(crate) struct Analysis {
     pub(crate) last_lines: Vec<String>,
     /// True if the second run had the same trace hash as the first.
     pub(crate) is_repeatable: bool,
@@ -77,18 +81,16 @@ pub(crate) fn sweep(args: &Args) -> bool {
     if args.soak.is_some() {
         println!("from seed {} on", seeds.next.load(Ordering::Relaxed));
     }
-    run_all(args, &seeds, |done| {
-        totals.add(&done);
-        progress.show(&totals);
-        let Done { outcome, failure, .. } = done;
-        if let Some(failure) = failure {
-            progress.aside(|| report::failure(&outcome, &failure));
+    run_all(args, &seeds, |finding| match finding {
+        Finding::Run(done) => {
+            totals.add(&done);
+            progress.show(&totals);
+            if done.outcome.violation.is_some() {
+                progress.aside(|| report::failure(&done.outcome));
+            }
+            seeds.is_stopped.store(totals.failures >= args.max_failures, Ordering::Relaxed);
         }
-        if totals.failures < args.max_failures {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        Finding::Analysis(analysis) => progress.aside(|| report::analysis(&analysis)),
     });
     progress.end();
     report::summary(&totals, began.elapsed());
@@ -112,8 +114,8 @@ pub(crate) fn first_failure(args: &Args, property: &str) -> bool {
     detail.is_none() && others.is_empty()
 }
 
-/// Passes every result to `take`, until that breaks or no seed is left.
-fn run_all(args: &Args, seeds: &Seeds, mut take: impl FnMut(Done) -> ControlFlow<()>) {
+/// Passes every finding to `take`, until no seed is left.
+fn run_all(args: &Args, seeds: &Seeds, take: impl FnMut(Finding)) {
     let (sender, results) = sync_channel(MAX_WAITING);
     thread::scope(|scope| {
         for _ in 0..args.jobs() {
@@ -124,37 +126,32 @@ fn run_all(args: &Args, seeds: &Seeds, mut take: impl FnMut(Done) -> ControlFlow
                 .expect("a thread starts");
         }
         drop(sender);
-        for done in results {
-            if take(done).is_break() {
-                seeds.is_stopped.store(true, Ordering::Relaxed);
-                // Dropping the receiver here ends the workers at their next result.
-                break;
-            }
-        }
+        results.into_iter().for_each(take);
     });
 }
 
-fn work(args: &Args, seeds: &Seeds, results: &SyncSender<Done>) {
+fn work(args: &Args, seeds: &Seeds, results: &SyncSender<Finding>) {
     while let Some(seed) = seeds.take() {
-        let began = thread_cpu();
-        let outcome = run(args.plan(seed), Trace::silent());
-        let cpu = thread_cpu() - began;
-        let failure = outcome.violation.is_some().then(|| look_again(&outcome));
-        if results.send(Done { outcome, cpu, failure }).is_err() {
-            return;
-        }
+        let send = |finding| results.send(finding).expect("the receiver outlasts the workers");
+        examine(args.plan(seed), run, send);
     }
 }
 
-/// Runs a failed plan again with a trace, and shrinks it.
-fn look_again(outcome: &Outcome) -> Failure {
+/// Runs a plan. If it fails, runs it again with a trace, and shrinks it.
+fn examine(plan: Plan, run: impl Fn(Plan, Trace) -> Outcome, mut send: impl FnMut(Finding)) {
     let property = |outcome: &Outcome| outcome.violation.as_ref().map(|found| found.property);
-    let again = run(outcome.plan.clone(), Trace::readable(None));
-    let fails_so = |plan: &Plan| property(&run(plan.clone(), Trace::silent())) == property(outcome);
-    Failure {
-        is_repeatable: again.trace_hash == outcome.trace_hash,
-        last_lines: again.last_lines,
-        shrunk: shrink(outcome.plan.clone(), fails_so),
+    let began = thread_cpu();
+    let outcome = run(plan.clone(), Trace::silent());
+    let (violated, trace_hash) = (property(&outcome), outcome.trace_hash);
+    send(Finding::Run(Box::new(Done { outcome, cpu: thread_cpu() - began })));
+    if violated.is_some() {
+        let again = run(plan.clone(), Trace::readable(None));
+        let fails_so = |plan: &Plan| property(&run(plan.clone(), Trace::silent())) == violated;
+        send(Finding::Analysis(Box::new(Analysis {
+            is_repeatable: again.trace_hash == trace_hash,
+            last_lines: again.last_lines,
+            shrunk: shrink(plan, fails_so),
+        })));
     }
 }
 
@@ -201,9 +198,9 @@ fn unused_seed() -> u64 {
 
 impl Totals {
     fn add(&mut self, done: &Done) {
-        let Done { outcome, cpu, failure } = done;
+        let Done { outcome, cpu } = done;
         self.seeds += 1;
-        self.failures += u64::from(failure.is_some());
+        self.failures += u64::from(outcome.violation.is_some());
         self.simulated_ms += outcome.simulated_ms;
         self.cpu += *cpu;
         self.tally += outcome.tally;
@@ -217,5 +214,40 @@ impl Totals {
     /// Returns how much faster than real time the simulation runs on one core.
     pub(crate) fn rate(&self) -> f64 {
         self.simulated_ms as f64 / 1e3 / self.cpu.as_secs_f64().max(f64::EPSILON)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use mokv_sim::history::History;
+    use mokv_sim::{Property, Violation};
+
+    use super::*;
+
+    #[test]
+    fn a_failure_is_counted_before_its_plan_runs_again() {
+        let (runs, mut totals, mut is_shrunk) = (Cell::new(0), Totals::default(), false);
+        let fail = |plan, _| {
+            runs.set(runs.get() + 1);
+            Outcome {
+                plan,
+                violation: Some(Violation { property: Property::Liveness, detail: String::new() }),
+                trace_hash: 0,
+                last_lines: Vec::new(),
+                tally: Tally::default(),
+                history: History::default(),
+                simulated_ms: 0,
+            }
+        };
+        examine(Plan::draw(1, 60_000), fail, |finding| match finding {
+            Finding::Run(done) => {
+                totals.add(&done);
+                assert_eq!(runs.get(), 1);
+            }
+            Finding::Analysis(_) => is_shrunk = true,
+        });
+        assert!(totals.failures == 1 && is_shrunk);
     }
 }
