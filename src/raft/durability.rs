@@ -31,6 +31,8 @@ struct Pending {
     since_ms: u64,
     /// The time that a majority needed to store its entries without this server.
     majority_ms: Option<u64>,
+    /// The time since which a majority has waited only for this disk.
+    awaited_since_ms: Option<u64>,
 }
 
 impl Durability {
@@ -62,6 +64,13 @@ impl Durability {
         })
     }
 
+    /// Records whether a majority waits only for this disk. Returns how long it has done so during the oldest write.
+    pub(super) fn track_wait(&mut self, is_awaited: bool, now_ms: u64) -> Option<u64> {
+        let since_ms = &mut self.queue.front_mut()?.awaited_since_ms;
+        *since_ms = is_awaited.then(|| since_ms.unwrap_or(now_ms));
+        since_ms.map(|ms| now_ms.saturating_sub(ms))
+    }
+
     /// Records that the leader has committed the entries up to `index`, with followers that have been linked
     /// since `linked_ms`. Their absence before that is no measure of their disks.
     pub(super) fn committed(&mut self, index: Index, linked_ms: u64, now_ms: u64) {
@@ -76,6 +85,7 @@ impl Durability {
         for pending in &mut self.queue {
             pending.handed_ms += by_ms;
             pending.since_ms += by_ms;
+            pending.awaited_since_ms = pending.awaited_since_ms.map(|ms| ms + by_ms);
         }
     }
 
@@ -95,6 +105,7 @@ impl Durability {
             handed_ms,
             since_ms,
             majority_ms,
+            awaited_since_ms: None,
         });
     }
 

@@ -8,14 +8,19 @@
 //! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact
 //!   with a majority. Otherwise stickiness could preserve a leader that cannot commit.
 //! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader gives way to a
-//!   majority with much faster disks. If all disks are slow, it stays. Once its disk hangs, it gives way to
-//!   any majority that can commit.
+//!   majority with much faster disks. If all disks are slow, it stays. It also gives way to any majority
+//!   that can commit without it: after some seconds, or at once if its disk hangs.
 //!
 //! Three rules let an election succeed however long it takes, and whatever the timeouts are:
 //! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
 //!   grants none for the time that the disks add to an election.
 //! - A candidate counts late votes, until it wins the pre-vote for the next term.
 //! - Of two simultaneous pre-votes, the one with the shorter log or the greater id ends at once.
+//!
+//! A learner campaigns only if it blocks an election. A voter may hold a promotion that a later leader
+//! has overwritten in the learner's log. That voter needs the learner's vote, and its log is too old to get it.
+//! Like a removed server (thesis §4.2.2), the learner counts only voters, and hands over after its first
+//! commit. Safety depends on the majorities and on the comparison of logs, not on the candidate's own vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +36,8 @@ use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 /// The number of election timeouts without a confirmed write after which a disk counts as stalled.
 /// Shared disks sometimes pause for one; waiting that long is faster than an election.
 const STALLED_DISK_TIMEOUTS: u64 = 4;
+/// The time for which a majority waits for one write of the leader: twice the slowest supported fsync.
+const AWAITED_DISK_MS: u64 = 4_000;
 /// The least interval between two pre-votes after the leader's death. Others may notice it a little later.
 const MIN_RETRY_MS: u64 = 10;
 
@@ -93,6 +100,7 @@ impl Raft {
         );
         self.role = Role::Follower;
         self.leader = Some(leader);
+        self.blocks_election = false;
         if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
             self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
         }
@@ -152,6 +160,7 @@ impl Raft {
         if self.may_campaign() {
             self.pre_campaign();
         }
+        self.blocks_election = false;
     }
 
     pub(super) fn tick_leader(&mut self) {
@@ -162,8 +171,10 @@ impl Raft {
             self.step_down();
             return;
         }
+        let awaited_ms = self.durability.track_wait(self.is_replaceable(), self.now_ms);
         if self.durability.is_outpaced(self.now_ms, self.stall_ms())
-            || self.is_hung_and_replaceable()
+            || awaited_ms
+                .is_some_and(|ms| self.is_hung() || ms >= AWAITED_DISK_MS.max(self.stall_ms()))
         {
             self.outbox.step_down = Some(StepDown::StalledDisk);
             self.hand_over_and_step_down();
@@ -201,7 +212,7 @@ impl Raft {
     /// do so until that configuration is committed: voters without the entry may need its vote to
     /// win, and this server refuses it because its own log is longer (thesis §4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
-        self.log.may_be_voter(self.config.id)
+        (self.log.may_be_voter(self.config.id) || self.blocks_election)
             && !self.is_stalled_for(self.stall_ms())
             && self.durability.has(self.hard_state)
             && !self.is_installing()
@@ -226,6 +237,8 @@ impl Raft {
         if granted {
             self.give_way(from, last);
         }
+        self.blocks_election |= last.term < self.log.last().term
+            && self.log.configuration().learners.contains(&self.config.id);
         let term = if granted { term } else { self.term() };
         self.send(from, Message::PreVoteReply { term, granted });
     }

@@ -38,15 +38,15 @@ impl Raft {
         self.is_stalled_for(HUNG_DISK_MS) && !self.is_installing()
     }
 
-    /// Returns whether this leader's disk hangs, and the other voters can commit without it: a majority
+    /// Returns whether the other voters can commit without this leader's disk: a majority
     /// has stored more than it has, or waits only for reads of that disk.
-    pub(super) fn is_hung_and_replaceable(&self) -> bool {
+    pub(super) fn is_replaceable(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let works = |it: &Progress| {
             self.now_ms - it.contact_ms() < self.config.timing.election_ms()
                 && (it.match_index() > self.durability.index() || it.needs_disk(&self.log))
         };
-        self.is_hung() && self.is_majority(|voter| leader.progress.get(&voter).is_some_and(works))
+        self.is_majority(|voter| leader.progress.get(&voter).is_some_and(works))
     }
 
     /// Handles a dial that the machine of `peer` refused: no process listens there.

@@ -135,6 +135,8 @@ pub struct Raft {
     election_deadline_ms: u64,
     /// Before this time, the server starts no pre-vote and grants no vote.
     abstains_until_ms: u64,
+    /// This learner has refused a pre-vote for its newer log, and campaigns at its next election deadline.
+    blocks_election: bool,
     log: Log,
     durability: Durability,
     /// The snapshot being received.
@@ -201,6 +203,7 @@ impl Raft {
             first_term: recovered.hard_state.term,
             election_deadline_ms: now_ms,
             abstains_until_ms: 0,
+            blocks_election: false,
             durability: Durability::recovered(recovered.hard_state, log.last_index()),
             log,
             incoming: None,

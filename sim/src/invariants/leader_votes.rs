@@ -1,5 +1,5 @@
 //! A leader steps down once a configuration without it is committed (Raft §6, "Cluster membership
-//! changes"). Until then it leads without counting itself.
+//! changes"). Until then it leads without counting itself. So does a learner, until its first commit.
 
 use mokv::raft::Outline;
 use mokv::types::{Configuration, NodeId};
@@ -10,7 +10,8 @@ pub(super) fn leads(
     outline: Outline,
     configuration: &Configuration,
 ) -> Result<(), String> {
-    if configuration.is_voter(id) || outline.configuration_index > outline.commit {
+    let is_interim = configuration.learners.contains(&id) && outline.commit < outline.last.index;
+    if configuration.is_voter(id) || is_interim || outline.configuration_index > outline.commit {
         Ok(())
     } else {
         let index = outline.configuration_index;
