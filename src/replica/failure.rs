@@ -24,6 +24,10 @@ pub const FOREIGN_ADDRESS_REMEDY: &str = "it advertises an address that its mach
     if it has moved, give its new address (--initial-advertise-peer-urls), and list all members \
     with their present addresses as its seeds (--initial-cluster)";
 
+/// The advice for a displaced member that its cluster has removed.
+pub(crate) const REMOVED_REMEDY: &str = "it has a new address, and its cluster has removed it; do not \
+    force a new cluster, but move its data directory away, and add it as a new member";
+
 /// The advice for a member whose cluster was replaced.
 pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, move this member's data \
     directory aside and start it with an empty one; under etcd's flags, run `etcdctl member add` \

@@ -254,6 +254,7 @@ impl<R> Replica<R> {
             return self.membership.answered(&from, None, now_ms);
         };
         if let Some(answer) = Standing::from_bytes(&bytes) {
+            self.report_removal(&answer);
             self.compare_clusters(&answer, now_ms);
             return self.membership.answered(&from, Some(answer), now_ms);
         }

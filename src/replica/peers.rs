@@ -202,6 +202,11 @@ impl Peers {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
     }
 
+    /// Returns the peers that have announced their shutdown.
+    pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
+        self.ids(|peer| peer.profile.as_ref().is_some_and(|it| it.is_draining))
+    }
+
     /// Records that the log of a peer has less than enough room, until `until_ms`.
     pub(crate) fn set_room(&mut self, id: NodeId, room: LogRoom, until_ms: u64) {
         if let Some(peer) = self.records.get_mut(&id).filter(|peer| peer.addr.is_some()) {

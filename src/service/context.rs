@@ -251,6 +251,7 @@ impl Shared {
     /// Continues a shutdown. Without a leader, calls fail instead of delaying it.
     pub(super) fn hand_over(&self, replica: &mut Replica<CallId>, now_ms: u64) {
         let Some(ends_ms) = self.handover_ends_ms(replica) else { return };
+        replica.announce_stop();
         if replica.raft().leadership().1.is_some() {
             // Refused on a follower, and during another transfer.
             let _ = replica.transfer_leadership(None, now_ms);

@@ -45,6 +45,7 @@ impl Solo {
                 peer_urls: vec!["http://127.0.0.1:8401".to_owned()],
                 client_urls: vec!["http://127.0.0.1:8400".to_owned()],
                 is_managed: false,
+                is_draining: false,
             },
             is_former_member: false,
             is_healing: false,

@@ -137,6 +137,12 @@ pub struct Standing {
     /// The seat of a restored founder whose listed URLs differ from those of its settings.
     #[prost(message, optional, boxed, tag = "28")]
     pub seat: Option<Box<Seat>>,
+    /// In a question of a displaced member: the address that its log has for it.
+    #[prost(string, optional, tag = "29")]
+    pub former_addr: Option<String>,
+    /// In the answer to that question: the asker's cluster has removed it.
+    #[prost(bool, tag = "30")]
+    pub has_removed_asker: bool,
 }
 
 /// A member or a reservation, as servers outside its cluster see it.
@@ -246,6 +252,7 @@ impl Standing {
                 |acceptor: &Acceptor| acceptor.is_valid() && it.member().is_within_limits();
             it.node != 0
                 && it.name.len().max(it.peer_addr.len()) <= 255
+                && it.former_addr.as_ref().is_none_or(|addr| addr.len() <= 255)
                 && it.acceptor.as_ref().is_none_or(may_found)
                 && it.seat.as_ref().is_none_or(|seat| seat.is_of_founder(it.node))
         };

@@ -121,6 +121,9 @@ pub struct Profile {
     /// It stays out of the cluster after `MemberRemove`, and does not join again by itself.
     #[prost(bool, tag = "3")]
     pub is_managed: bool,
+    /// It shuts down, so a leader picks another successor. Releases up to 0.5.0 ignore this.
+    #[prost(bool, tag = "4")]
+    pub is_draining: bool,
 }
 
 /// A tool's request to change a member. It may be repeated.

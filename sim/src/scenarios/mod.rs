@@ -7,6 +7,7 @@ mod crashes;
 mod forwarding;
 mod founding;
 mod healing;
+mod liveness;
 mod locks;
 mod log_end;
 mod migration;

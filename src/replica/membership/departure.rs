@@ -1,9 +1,21 @@
 //! Tracks the stop of this server, and the requests to remove a member.
+//!
+//! The leader notifies the removed servers that gossip finds. A displaced server gossips only with its seeds,
+//! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
+//!
+//! ```text
+//!   displaced ── Standing, with its former address ──> each member in its log
+//!             <──────────── "removed" ──────────────   it reports that, and keeps its data
+//!   former address <──────── gossip ────────────────   if that reaches it, the leader's notice follows
+//! ```
+//!
+//! No member dials the new address on that question, so a copy stays outside its original's cluster.
 
 use std::collections::BTreeMap;
 
 use thiserror::Error;
 
+use crate::replica::config::MAX_MEMBERS;
 use crate::types::{NodeId, Timing};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
@@ -11,6 +23,8 @@ use crate::types::{NodeId, Timing};
 const LEAVE_REQUEST_MS: u64 = 1_000;
 /// The interval at which the leader notifies living servers that they were removed.
 const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
+/// The interval at which a displaced server without a majority asks whether it was removed.
+const ASK_INTERVAL_MS: u64 = 5_000;
 
 /// The servers that are about to go.
 #[derive(Debug, Default)]
@@ -21,6 +35,12 @@ pub(crate) struct Departures {
     pub(crate) leaving: BTreeMap<NodeId, LeaveRequest>,
     /// As the leader: the next time to notify removed servers.
     notify_at_ms: u64,
+    /// As a displaced server: the next time to ask whether it was removed.
+    ask_at_ms: u64,
+    /// A member has answered that this displaced server was removed.
+    pub(crate) is_reported_removed: bool,
+    /// The former addresses of the removed servers that have asked. Each is a seed once.
+    former_addrs: BTreeMap<NodeId, String>,
 }
 
 impl Departures {
@@ -37,12 +57,33 @@ impl Departures {
 
     /// Returns true once per interval, when the leader is to notify removed servers.
     pub(crate) fn take_notice_turn(&mut self, now_ms: u64) -> bool {
-        let is_due = now_ms >= self.notify_at_ms;
-        if is_due {
-            self.notify_at_ms = now_ms + NOTIFY_REMOVED_INTERVAL_MS;
-        }
-        is_due
+        take_turn(&mut self.notify_at_ms, NOTIFY_REMOVED_INTERVAL_MS, now_ms)
     }
+
+    /// Returns true once per interval, when a displaced server is to ask whether it was removed.
+    pub(crate) fn take_question_turn(&mut self, now_ms: u64) -> bool {
+        take_turn(&mut self.ask_at_ms, ASK_INTERVAL_MS, now_ms)
+    }
+
+    /// Notes that the removed server `id` runs, and was at `addr`.
+    pub(crate) fn recall(&mut self, id: NodeId, addr: &str) {
+        if self.former_addrs.len() < MAX_MEMBERS {
+            self.former_addrs.insert(id, addr.to_owned());
+        }
+    }
+
+    /// Returns the addresses that were recalled since the last call.
+    pub(crate) fn take_former_addrs(&mut self) -> impl Iterator<Item = String> + use<> {
+        std::mem::take(&mut self.former_addrs).into_values()
+    }
+}
+
+fn take_turn(next_ms: &mut u64, interval_ms: u64, now_ms: u64) -> bool {
+    let is_due = now_ms >= *next_ms;
+    if is_due {
+        *next_ms = now_ms + interval_ms;
+    }
+    is_due
 }
 
 /// A request to remove a member.

@@ -106,8 +106,8 @@ impl Newcomer {
         let is_meant = asker.members.is_empty() || asker.members.iter().any(is_own);
         // A member that is cut off must not hide one that has a leader.
         let is_news = asker.has_leader || !self.caller().is_some_and(|it| it.has_leader);
-        if asker.cluster != 0 && !asker.is_blank && is_meant && is_news && self.is_quiet(discovery)
-        {
+        let is_member = asker.cluster != 0 && !asker.is_blank && asker.former_addr.is_none();
+        if is_member && is_meant && is_news && self.is_quiet(discovery) {
             self.caller = Some((asker.clone(), now_ms));
         }
     }

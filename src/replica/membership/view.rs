@@ -153,6 +153,7 @@ pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
         peer_urls: url(&member.peer_addr, &like.peer_urls),
         client_urls: url(&member.rpc_addr, &like.client_urls),
         is_managed: false,
+        is_draining: false,
     }
 }
 

@@ -91,8 +91,12 @@ fn each_peer_message_has_its_released_bytes() {
         unready: Some(8),
         ..Condition::default()
     };
-    let profile =
-        Profile { peer_urls: texts("unix://p"), client_urls: texts("unix://c"), is_managed: true };
+    let profile = Profile {
+        peer_urls: texts("unix://p"),
+        client_urls: texts("unix://c"),
+        is_managed: true,
+        is_draining: false,
+    };
     let change = MemberChange { kind: 2, id, peer_urls: texts("p"), number: 4, refusal: Some(5) };
     let rows = each_variant! { PeerMessage:
         Raft(raft::Message::TimeoutNow { term }) => "00 0d #2",

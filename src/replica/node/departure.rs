@@ -2,6 +2,10 @@
 //!
 //! Any member takes an operator's request. A follower checks it against its own view, forwards it,
 //! and watches for the effect. The leader checks it again and sends no reply.
+//!
+//! A server announces its shutdown, so that stopping members do not pass leadership around. It still
+//! accepts a transfer that has crossed the announcement: a refusal would block writes until that times out.
+//! If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +13,15 @@ use super::Replica;
 use crate::gossip;
 use crate::raft::TransferError;
 use crate::replica::action::{Action, Ending, Event};
-use crate::replica::failure::Failure;
+use crate::replica::failure::{Failure, REMOVED_REMEDY};
 use crate::replica::membership::admission::{Cause, Request, admit};
 use crate::replica::membership::departure::LeaveError;
 use crate::replica::membership::view::follows;
 use crate::replica::message::PeerMessage;
-use crate::types::{Format, NodeId, Term};
+use crate::types::{ClusterId, Format, NodeId, Standing, Term};
 
 impl<R> Replica<R> {
-    /// Transfers leadership to `to`, or to the most up-to-date voter if `None`. Returns the target.
+    /// Transfers leadership to `to`, or else to the most up-to-date voter that is not stopping. Returns the target.
     ///
     /// # Errors
     /// When this server does not lead, or there is no valid target.
@@ -26,8 +30,9 @@ impl<R> Replica<R> {
         to: Option<NodeId>,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
-        let leaving: BTreeSet<NodeId> = self.departures.leaving.keys().copied().collect();
-        self.raft.transfer_leadership(to, &leaving, now_ms)
+        let draining = self.peers.draining().filter(|_| to.is_none());
+        let excluded = BTreeSet::from_iter(self.departures.leaving.keys().copied().chain(draining));
+        self.raft.transfer_leadership(to, &excluded, now_ms)
     }
 
     /// Asks the leader, which may be this server, to transfer leadership as
@@ -63,8 +68,16 @@ impl<R> Replica<R> {
         self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
     }
 
+    /// Tells the peers that this server shuts down.
+    pub(crate) fn announce_stop(&mut self) {
+        if !std::mem::replace(&mut self.config.profile.is_draining, true) {
+            Vec::from_iter(self.peers.connected()).into_iter().for_each(|id| self.introduce(id));
+        }
+    }
+
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
     pub(crate) fn stop(&mut self, now_ms: u64) {
+        self.announce_stop();
         self.stay(None);
         self.departures.is_stopping = true;
         self.hand_over(now_ms);
@@ -207,6 +220,43 @@ impl<R> Replica<R> {
                 self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output);
             }
             self.hand_over(now_ms);
+        } else if self.is_displaced
+            && self.requests.lacks_majority()
+            && self.departures.take_question_turn(now_ms)
+        {
+            self.ask_if_removed();
+        }
+    }
+
+    /// Asks the members in the log of this displaced server whether they have removed it.
+    fn ask_if_removed(&mut self) {
+        let members = &self.raft.configuration().members;
+        let Some(own) = members.get(&self.id) else { return };
+        let former_addr = Some(own.peer_addr.clone());
+        let bytes = Standing { former_addr, ..self.membership.standing(&self.raft) }.to_bytes();
+        for (_, member) in members.iter().filter(|(id, _)| **id != self.id) {
+            let (to, bytes) = (member.peer_addr.clone(), bytes.clone());
+            self.output.push(Action::PushPull { to, bytes });
+        }
+    }
+
+    /// Returns whether `asker` is a displaced server that this cluster has removed. If so, gossip will try its
+    /// former address.
+    pub(super) fn recall_removed(&mut self, asker: &Standing) -> bool {
+        let (Some(addr), id) = (&asker.former_addr, NodeId(asker.node)) else { return false };
+        let is_removed = self.membership.cluster() == Some(ClusterId(asker.cluster))
+            && self.applier.applied().configuration.has_removed(id);
+        if is_removed {
+            self.departures.recall(id, addr);
+        }
+        is_removed
+    }
+
+    /// Logs the first answer which says that this displaced server was removed.
+    pub(super) fn report_removal(&mut self, answer: &Standing) {
+        if answer.has_removed_asker && !self.departures.is_reported_removed {
+            self.departures.is_reported_removed = true;
+            self.event(Event::Caveat(REMOVED_REMEDY));
         }
     }
 

@@ -7,7 +7,7 @@ use crate::raft::{self, Raft};
 use crate::replica::action::{Action, Event, Founded, Step};
 use crate::replica::config::Presence;
 use crate::replica::failure::{
-    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, SPENT_FORCE_REMEDY, Unready,
+    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, REMOVED_REMEDY, SPENT_FORCE_REMEDY, Unready,
 };
 use crate::replica::log::LogRequest;
 use crate::replica::membership::joining::Effect;
@@ -26,6 +26,7 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn caveat(&self) -> Option<&'static str> {
         match self.unready()? {
+            Unready::NoMajority if self.departures.is_reported_removed => Some(REMOVED_REMEDY),
             Unready::NoMajority | Unready::Restored if self.config.is_force_spent => {
                 Some(SPENT_FORCE_REMEDY)
             }
@@ -44,9 +45,11 @@ impl<R> Replica<R> {
     /// Continues the search for a cluster and for other servers, and ends the healing of this server.
     pub(crate) fn continue_lifecycle(&mut self, now_ms: u64) {
         if self.membership.resolves_seeds(&self.gossip, &self.raft, now_ms) {
+            let removed = self.departures.take_former_addrs();
             let members = self.raft.configuration().members.iter();
             let others = members.filter(|(id, _)| self.trusts_log(**id));
-            let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
+            let members =
+                others.map(|(_, member)| member.peer_addr.clone()).chain(removed).collect();
             self.output.push(Action::ResolveSeeds { members });
         }
         self.membership.hash_copy(self.applier.reader());
@@ -98,7 +101,8 @@ impl<R> Replica<R> {
 
     /// Returns the answer to a server that asks for this one's [`Standing`].
     pub(crate) fn standing_asked(&mut self, asker: &Standing, now_ms: u64) -> Bytes {
-        let (answer, acceptor) = self.membership.asked(asker, &self.raft, now_ms);
+        let (mut answer, acceptor) = self.membership.asked(asker, &self.raft, now_ms);
+        answer.has_removed_asker = self.recall_removed(asker);
         if let Some(acceptor) = acceptor {
             self.store_ballot(acceptor);
         }

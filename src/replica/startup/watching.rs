@@ -97,7 +97,8 @@ impl Watching {
         let is_peer =
             members.values().any(|it| it.name == *name || it.peer_addr == other.peer_addr);
         let rank = |it: &Standing| it.forces.map(|log| (log.term, log.index, log.node));
-        self.running.extend((is_member && other.forces.is_none()).then_some(NodeId(other.node)));
+        let may_vote = other.forces.is_none() && other.former_addr.is_none();
+        self.running.extend((is_member && may_vote).then_some(NodeId(other.node)));
         let has_majority = self.running.intersection(voters).count() > voters.len() / 2;
         let refusal = if other.replaces.contains(&own.cluster) {
             Refusal::outranked(name, "belongs to a cluster that was forced from this one")

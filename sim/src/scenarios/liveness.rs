@@ -1,0 +1,146 @@
+//! Scenarios in which a cluster or a member could wait without need: elections, hung leaders, removals and shutdowns.
+
+use super::cluster::{Cluster, DEAD_AFTER_MS};
+use crate::plan::Founding;
+use mokv::types::NodeId;
+
+/// The machine whose member is removed.
+const GONE: usize = 3;
+
+impl Cluster {
+    /// Returns a cluster with `confirm-moves` and without seeds, and the id of a member that it has removed as
+    /// dead. The others have restarted since, so their gossip does not know that member.
+    fn after_removal() -> (Cluster, NodeId) {
+        let mut cluster = Cluster::with_key(GONE + 1, Founding::Majority, 0);
+        let id = cluster.id(GONE);
+        cluster.world.watch.is_unattended = true;
+        cluster.world.hosts.iter_mut().for_each(|host| host.seeded = 0);
+        cluster.stop(GONE);
+        cluster.run_for(DEAD_AFTER_MS + 10_000);
+        assert_eq!(cluster.voter_count(), GONE);
+        (0..GONE).for_each(|at| cluster.stop(at));
+        (0..GONE).for_each(|at| cluster.start(at));
+        (cluster, id)
+    }
+
+    /// Runs until `holds` returns true, in steps that are shorter than the latency of a message.
+    fn step_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
+        let is_reached = (0..200_000).any(|_| {
+            self.world.run_for(100).expect("no invariant breaks");
+            holds(self)
+        });
+        assert!(is_reached);
+    }
+
+    /// Sends SIGTERM to these servers, `gap_ms` apart. Returns the number of elections until all have exited.
+    fn terminate(&mut self, hosts: &[usize], gap_ms: u64) -> u64 {
+        let term = |it: &Cluster| {
+            let running = (0..it.world.hosts.len()).filter(|at| it.runs(*at));
+            running.map(|at| it.replica(at).raft().leadership().0.0).fold(0, u64::max)
+        };
+        let (first, mut last) = (term(self), 0);
+        self.world.kept_down.extend(hosts);
+        for at in hosts {
+            self.world.stop(*at);
+            self.run_for(gap_ms);
+        }
+        for _ in 0..2_000 {
+            last = last.max(term(self));
+            self.run_for(1);
+        }
+        let elections = last - first;
+        assert!(!hosts.iter().any(|at| self.runs(*at)), "one runs after {elections} elections");
+        elections
+    }
+}
+
+#[test]
+fn an_overwritten_promotion_blocks_no_election() {
+    let mut cluster = Cluster::settled(3);
+    let (first, voters) = (cluster.leader(), cluster.followers());
+    let learner = cluster.add();
+    let others = [voters[0], voters[1], learner];
+    // Only the first leader stores the promotion.
+    cluster.step_until(|it| it.replica(first).raft().configuration().is_joint());
+    others.iter().for_each(|at| cluster.stop(*at));
+    cluster.run_for(100);
+    cluster.stop(first);
+
+    // Only the learner stores the entry of the second leader.
+    others.iter().rev().for_each(|at| cluster.start(*at));
+    cluster.step_until(|it| it.world.leader().is_some());
+    let second = cluster.leader();
+    let third = voters[usize::from(voters[0] == second)];
+    cluster.stop(third);
+    cluster.run_for(200);
+    cluster.stop(second);
+
+    // With a slow disk at a voter, the learner leads for long enough to run its timers.
+    [first, third].into_iter().for_each(|at| cluster.start(at));
+    cluster.step_until(|it| it.world.leader() == Some(learner));
+    cluster.world.hosts[third].hung_until_us = cluster.world.now_us + 1_000_000;
+    cluster.write(first, 0);
+    cluster.run_until("a voter leads", |it| it.world.leader().is_some_and(|at| at != learner));
+    cluster.start(second);
+    cluster.settle();
+}
+
+#[test]
+fn a_stalled_leader_gives_way_soon_after_the_other_disks_resume() {
+    for (longer_us, stays) in [(2_000_000, true), (60_000_000, false)] {
+        let mut cluster = Cluster::settled(3);
+        let (leader, until_us) = (cluster.leader(), cluster.world.now_us + 4_000_000);
+        cluster.world.hosts.iter_mut().for_each(|host| host.hung_until_us = until_us);
+        cluster.world.hosts[leader].hung_until_us += longer_us;
+        cluster.set(leader, 0);
+        cluster.run_for(9_000);
+        assert_eq!(cluster.leader() == leader, stays);
+    }
+}
+
+#[test]
+fn a_removed_member_that_its_former_address_still_reaches_gets_the_notice() {
+    let (mut cluster, id) = Cluster::after_removal();
+    // Two moves change its name. The former name still resolves to its machine.
+    (0..2).for_each(|_| cluster.world.hosts[GONE].move_away());
+    cluster.start(GONE);
+    cluster.run_until("it gives up its id", |it| it.world.hosts[GONE].identity != Some(id));
+}
+
+#[test]
+fn a_removed_member_that_may_be_a_copy_reports_the_removal_and_changes_nothing() {
+    let (mut cluster, id) = Cluster::after_removal();
+    let copy = cluster.world.clone_hosts(&[GONE])[0];
+    cluster.world.start_in(copy, 0);
+    cluster.run_for(30_000);
+    assert!(cluster.replica(copy).caveat().is_some_and(|it| it.contains("has removed")));
+    assert_eq!(cluster.id(copy), id);
+    assert!((0..GONE).all(|at| cluster.replica(at).gossip().members().count() == GONE));
+}
+
+#[test]
+fn members_that_stop_together_do_not_pass_leadership_around() {
+    for (size, stopped) in [(2, 2), (3, 2), (3, 3), (5, 2), (5, 5)] {
+        for seed in 0..4 {
+            let mut cluster = Cluster::planned(size, |plan| plan.seed = seed).settle();
+            cluster.run_for(1_000);
+            // Of equal followers, a leader prefers the greatest id.
+            let mut hosts = cluster.followers();
+            hosts.sort_by_key(|at| std::cmp::Reverse(cluster.id(*at)));
+            hosts.insert(0, cluster.leader());
+            let elections = cluster.terminate(&hosts[..stopped], seed % 2);
+            assert!(elections <= 2, "{elections} elections: {stopped} of {size}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_member_that_has_restarted_takes_over_again() {
+    let mut cluster = Cluster::settled(2);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    cluster.terminate(&[follower], 0);
+    cluster.start(follower);
+    cluster = cluster.settle();
+    cluster.transfer(cluster.leader(), leader);
+    assert_eq!(cluster.terminate(&[leader], 0), 1);
+}
