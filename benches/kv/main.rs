@@ -35,8 +35,6 @@ mod grpc;
 mod ports;
 #[path = "../../tests/support/process.rs"]
 mod process;
-#[path = "../../tests/support/seccomp.rs"]
-mod seccomp;
 
 use std::error::Error;
 use std::fs::{self, File};

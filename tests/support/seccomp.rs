@@ -5,31 +5,24 @@ use std::env::consts::ARCH;
 use std::{panic, thread};
 
 use rustix::io::Errno;
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, SeccompRule};
-
-/// The numbers of system calls, each with its denied arguments. Without a rule, all are denied.
-type Calls = BTreeMap<i64, Vec<SeccompRule>>;
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
 /// `io_uring_setup`, `io_uring_enter` and `io_uring_register`, on x86-64 and on arm64.
 const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
 
 /// Calls `work` on a thread where io_uring fails, as under the default profiles of Docker and containerd.
-#[allow(dead_code, reason = "the benchmark denies other calls")]
+/// Processes that it starts inherit that.
 pub(crate) fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    without(IO_URING_CALLS.map(|call| (call, Vec::new())).into(), work)
-}
-
-/// Calls `work` on a thread where `calls` fail with EPERM. Processes that it starts inherit that.
-pub(crate) fn without<T: Send>(calls: Calls, work: impl FnOnce() -> T + Send) -> T {
     let confined = || {
-        deny(calls).expect("the kernel takes seccomp filters");
+        deny().expect("the kernel takes seccomp filters");
         work()
     };
     thread::scope(|scope| scope.spawn(confined).join())
         .unwrap_or_else(|cause| panic::resume_unwind(cause))
 }
 
-fn deny(calls: Calls) -> Result<(), seccompiler::Error> {
+fn deny() -> Result<(), seccompiler::Error> {
+    let calls = BTreeMap::from(IO_URING_CALLS.map(|call| (call, Vec::new())));
     let denial = SeccompAction::Errno(Errno::PERM.raw_os_error().unsigned_abs());
     let filter = SeccompFilter::new(calls, SeccompAction::Allow, denial, ARCH.try_into()?)?;
     seccompiler::apply_filter(&BpfProgram::try_from(filter)?)

@@ -1,6 +1,6 @@
 //! Runs random histories with failures, then checks that the cluster recovers without failures.
 //!
-//! Each seed gives one history. `RAFT_SEEDS=from..to` selects other seeds than the default.
+//! Each seed gives one history. `RAFT_SEEDS=from..to make scenarios TESTS=raft::` selects other seeds.
 
 use std::collections::BTreeSet;
 
