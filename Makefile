@@ -59,7 +59,7 @@ dev: ## Build target/debug/mokv, unoptimised, and run a three-node cluster on th
 
 build: ## Build target/release/mokv
 	$(need_compilers)
-	$(CARGO) build --release --locked --bin mokv
+	$(CARGO) build --release --locked --package mokv
 
 # The tools of rustc's own LLVM; others may not read its profiles.
 LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin

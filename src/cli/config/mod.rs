@@ -141,6 +141,11 @@ mod tests {
         ("tls-allow-plaintext", "yes"),
     ];
 
+    fn example_jwt() -> crate::server::JwtConfig {
+        let (method, private_key) = ("ES256".to_owned(), Some("/j".into()));
+        crate::server::JwtConfig { method, private_key, ttl_s: 600, ..Default::default() }
+    }
+
     /// Returns what [`EXAMPLES`] mean.
     fn examples() -> Options {
         let server = Settings {
@@ -171,12 +176,7 @@ mod tests {
             confirm_joins: true,
             max_txn_ops: 1000,
             max_request_bytes: 4 << 20,
-            jwt: Some(crate::server::JwtConfig {
-                method: "ES256".to_owned(),
-                private_key: Some("/j".into()),
-                ttl_s: 600,
-                ..Default::default()
-            }),
+            jwt: Some(example_jwt()),
             etcd_monitoring: true,
             network: Default::default(),
             watch_progress_ms: 5000,
