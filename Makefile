@@ -121,9 +121,11 @@ lint-fuzz: ## Run clippy over the fuzz targets
 	CUSTOM_LIBFUZZER_PATH=$(CURDIR)/fuzz/libunused.a \
 		$(CARGO) clippy --locked --manifest-path fuzz/Cargo.toml --target-dir target -- -D warnings
 
+# With an example, the dependencies are those of `make lint`.
 doc: ## Build the documentation; a warning is an error
 	$(call step,$@)
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --document-private-items
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --document-private-items \
+		--lib --bin sim --bin mutations --example quickstart
 
 package: ## Package the crates, and build the client from its package
 	$(call step,$@)

@@ -19,7 +19,7 @@
 //! ```
 //!
 //! # Bounds and omissions
-//! [`Bound`] limits the actions that could repeat forever. Deliveries need no limit: the network is
+//! `Bound` limits the actions that could repeat forever. Deliveries need no limit: the network is
 //! the set of all messages ever sent, and each may be delivered at any time, repeatedly, or never.
 //! This covers loss, delay, reordering and duplication without a separate state for each.
 //!
