@@ -48,7 +48,7 @@ pub(super) struct Features {
     pub(super) timeout: bool,
     /// It takes `NO_IOWAIT`, as from Linux 6.15.
     pub(super) no_iowait: bool,
-    /// One request can report each readiness of a socket, reliably as from Linux 5.17.
+    /// One request can report each readiness of a socket. Before Linux 6.1, racing wake-ups lose events.
     pub(super) multishot: bool,
     /// A completion need not interrupt the thread, as from Linux 5.19.
     pub(super) coop_taskrun: bool,
@@ -83,14 +83,17 @@ impl Features {
         let with = |coop, defer| set_up(1, coop, defer).map(|ring| (ring, coop, defer));
         let (ring, coop_taskrun, defer_taskrun) =
             with(true, true).or_else(|_| with(true, false)).or_else(|_| with(false, false))?;
-        let params = ring.params();
-        Ok(Features {
+        Ok(Features::of(ring.params(), coop_taskrun, defer_taskrun))
+    }
+
+    fn of(params: &io_uring::Parameters, coop_taskrun: bool, defer_taskrun: bool) -> Features {
+        Features {
             timeout: params.is_feature_ext_arg(),
             no_iowait: params.is_feature_no_iowait(),
-            multishot: params.is_feature_linked_file(),
+            multishot: defer_taskrun,
             coop_taskrun,
             defer_taskrun,
-        })
+        }
     }
 }
 
@@ -402,6 +405,14 @@ mod tests {
             (&mut arrivals).await.unwrap();
             assert_eq!(arrivals.has_ended(), !on.multishot);
         });
+    }
+
+    #[test]
+    fn multishot_polls_need_a_feature_of_linux_6_1() {
+        skip::unless!(skip::io_uring());
+        let ring = set_up(1, false, false).unwrap();
+        assert!(!Features::of(ring.params(), true, false).multishot);
+        assert!(Features::of(ring.params(), true, true).multishot);
     }
 
     #[test]
