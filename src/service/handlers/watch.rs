@@ -32,6 +32,10 @@ pub(crate) const RESPONSE_BYTES: usize = 64;
 const TEXT_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
+/// As in etcd, watches from a compacted revision end at this interval. That paces clients which retry at once.
+const OVERTAKEN_INTERVAL_MS: u64 = 100;
+/// The next revision of such a watch until then.
+const NEVER: Revision = Revision(i64::MAX as u64);
 
 pub(crate) fn watch(
     _: &WatchRequest,
@@ -46,6 +50,8 @@ pub(crate) fn watch(
         slots: BTreeMap::new(),
         next_id: 0,
         future_starts: BTreeSet::new(),
+        overtaken: BTreeSet::new(),
+        overtaken_end_ms: 0,
         memory: cx.shared.watcher_bytes.permit(cx.progress.client),
         ready: VecDeque::new(),
         horizon: Revision(0),
@@ -71,6 +77,9 @@ struct Watches {
     next_id: i64,
     /// The start revisions that were beyond the horizon at the creation, with the ids of their watches.
     future_starts: BTreeSet<(Revision, i64)>,
+    /// The ids of the watches from a compacted revision, and the time at which they end.
+    overtaken: BTreeSet<i64>,
+    overtaken_end_ms: u64,
     memory: Permit,
     /// The watchers that have not read up to the horizon. They take turns.
     ready: VecDeque<Slot>,
@@ -181,6 +190,9 @@ impl Watches {
     /// Waits for further events, on the executor of the connection if that pays. A loan visits every
     /// watcher, so it comes only after more responses than their creation gave.
     fn rest(&mut self, cx: &mut Context<'_>) -> Halt {
+        if !self.overtaken.is_empty() {
+            return Halt::Idle(Some(self.notify_at_ms.min(self.overtaken_end_ms)));
+        }
         let is_worthwhile = (1..=cx.shared.limits.turn_keys).contains(&self.slots.len())
             && self.sent_parts > self.slots.len();
         if !is_worthwhile
@@ -221,6 +233,7 @@ impl Watches {
         self.notify_idle(cx);
         let is_frozen = self.progress_asked.is_some_and(|asked| self.horizon >= asked);
         self.answer_requests(allowance, cx);
+        self.cancel_overtaken(allowance, cx);
         if !is_frozen {
             self.horizon = cx.watchers.scanned();
             self.ready.extend(cx.watchers.take_woken(cx.id));
@@ -289,18 +302,34 @@ impl Watches {
         if !self.memory.resize(self.memory.amount() + memory_bytes(&filter)) {
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
-        let next = if start == Revision(0) { store.revision().next() } else { start };
+        let mut next = if start == Revision(0) { store.revision().next() } else { start };
+        let (takes_fragments, mut takes_progress) = (request.fragment, request.progress_notify);
+        if next < store.first_event() {
+            if self.overtaken.is_empty() {
+                self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
+            }
+            self.overtaken.insert(id);
+            (next, takes_progress) = (NEVER, false);
+        }
         let slot = cx.watchers.add(cx.id, filter, next, store.revision());
-        let (takes_fragments, takes_progress) = (request.fragment, request.progress_notify);
         cx.watchers[slot].options =
             Options { id, start, takes_fragments, takes_progress, ..Options::default() };
         self.slots.insert(id, slot);
         self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
-        if next < store.first_event() {
-            self.cancel(id, store.first_event(), String::new(), cx);
-        }
         Ok(())
+    }
+
+    /// Ends further watches from a compacted revision. The answer to a progress request would let their
+    /// clients resume after the lost events, so they end before it.
+    fn cancel_overtaken(&mut self, allowance: &mut Allowance, cx: &mut Context<'_>) {
+        while (cx.now_ms >= self.overtaken_end_ms || self.progress_asked.is_some())
+            && !allowance.is_spent()
+            && let Some(id) = self.overtaken.pop_first()
+        {
+            self.cancel(id, cx.replica.store().first_event(), String::new(), cx);
+            allowance.spend(4, RESPONSE_BYTES);
+        }
     }
 
     fn choose_id(&mut self) -> i64 {
@@ -349,6 +378,7 @@ impl Watches {
     ) {
         let Some(slot) = self.slots.remove(&id) else { return };
         self.future_starts.remove(&(cx.watchers[slot].options.start, id));
+        self.overtaken.remove(&id);
         cx.watchers[slot].options.is_cancelled = true;
         cx.watchers.wake(slot);
         // As in etcd, the response to a compacted watch has no revision.
@@ -481,7 +511,8 @@ impl Watches {
     /// As in etcd, a stream without watches, or with one of a future revision, gets no answer.
     fn answer_progress(&mut self, cx: &Context<'_>) {
         let is_due = |asked: &mut Revision| {
-            self.slots.is_empty() || self.ready.is_empty() && self.horizon >= *asked
+            self.slots.is_empty()
+                || self.ready.is_empty() && self.overtaken.is_empty() && self.horizon >= *asked
         };
         if self.progress_asked.take_if(is_due).is_some()
             && !self.slots.is_empty()

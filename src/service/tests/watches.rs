@@ -97,6 +97,41 @@ fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_fo
     }
 }
 
+/// Returns a server with watch 0 from a compacted revision, and watch 1 from now on.
+fn with_overtaken_watch() -> Solo {
+    let mut solo = ready(Limits::default());
+    let compact = Request::Compact(pb::CompactionRequest { revision: 4, physical: false });
+    for request in vec![Request::Put(put(0, 1)); 3].into_iter().chain([compact]) {
+        solo.input(0, Input::Open(HEAD, request));
+        solo.run(1);
+    }
+    solo.run(100 - solo.now_ms % 100);
+    let created = solo.watch([all_from(2), all_from(0)]);
+    assert!(created.iter().map(|it| (it.created, it.canceled)).eq([(true, false); 2]));
+    solo
+}
+
+#[test]
+fn a_watch_from_a_compacted_revision_ends_after_a_pause_that_delays_no_other() {
+    let mut solo = with_overtaken_watch();
+    let events = solo.write(Request::Put(put(0, 1)));
+    assert!(events.iter().map(|it| (it.watch_id, it.events.len())).eq([(1, 1)]));
+    assert_eq!(solo.read::<WatchResponse>(80), []);
+    let ended = solo.read::<WatchResponse>(30);
+    assert!(
+        ended.iter().map(|it| (it.watch_id, it.canceled, it.compact_revision)).eq([(0, true, 4)])
+    );
+}
+
+#[test]
+fn a_watch_from_a_compacted_revision_ends_before_progress_is_reported() {
+    let mut solo = with_overtaken_watch();
+    let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
+    solo.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    let responses = solo.read::<WatchResponse>(0);
+    assert!(responses.iter().map(|it| (it.watch_id, it.compact_revision)).eq([(0, 4), (-1, 0)]));
+}
+
 #[test]
 fn watches_beyond_the_budget_are_refused_and_a_closed_stream_returns_it() {
     let mut solo = ready(Limits { watcher_bytes: 2000, ..Limits::default() });
