@@ -209,9 +209,7 @@ impl Service {
                     ),
                 }
             } else {
-                // A write that has outlived its leader is repeated elsewhere, if that helps.
-                let reason = self.replica.sends_away().filter(|_| failure == Failure::Superseded);
-                self.fail(id, failure, reason.map_or(failure.into(), Error::from), now_ms);
+                self.fail(id, failure, self.error_of(failure), now_ms);
             }
         }
     }

@@ -76,6 +76,29 @@ fn a_member_names_a_lost_majority_but_not_during_an_election() {
 }
 
 #[test]
+fn calls_wait_out_a_brief_loss_of_the_majority_unless_they_require_a_leader() {
+    for is_leader in [false, true] {
+        let mut cluster = Cluster::settled(3);
+        let at = if is_leader { cluster.leader() } else { cluster.followers()[0] };
+        let others = [(at + 1) % 3, (at + 2) % 3];
+        others.into_iter().for_each(|other| cluster.stop(other));
+        cluster.run_for(1_500);
+        assert_eq!(cluster.replica(at).unready(), Some(Unready::NoMajority));
+        let calls = [put(1), range(false)].map(|request| open(&mut cluster, at, request));
+        let (stream, mut strict) = (watch(&mut cluster, at), Rpc::new(0, put(1)));
+        strict.head.requires_leader = true;
+        let strict = cluster.world.open(at, strict);
+        cluster.run_for(50);
+        assert!(cluster.world.has_ended(strict));
+        assert_eq!(cluster.finish(strict), Err(Error::NoLeader));
+        cluster.run_for(2_000);
+        cluster.start(others[0]);
+        assert_eq!(calls.map(|call| cluster.finish(call).err()), [None, None]);
+        assert!(!cluster.world.has_ended(stream));
+    }
+}
+
+#[test]
 fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
     for is_leader in [false, true] {
         let mut cluster = Cluster::settled(3);
@@ -84,7 +107,7 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
         let stream = watch(&mut cluster, at);
         cluster.cut_off(at, true);
         let reason = Unready::NoMajority;
-        cluster.run_until("it names the cause", |it| it.replica(at).unready() == Some(reason));
+        cluster.run_until("it gives up", |it| it.replica(at).sends_away() == Some(reason));
         let began_us = cluster.world.now_us;
         for request in [put(1), range(false), Request::Watch(WatchRequest::default())] {
             for (agent, requires_leader, error) in [

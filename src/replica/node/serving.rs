@@ -73,9 +73,8 @@ impl<R> Replica<R> {
             || !self.is_admitted();
         has_outage.then(|| self.unready())?.filter(|reason| match reason {
             Unready::NotAdmitted => !self.requests.awaits_first_entry(),
-            Unready::Stalled | Unready::Undelivered | Unready::Restored | Unready::NoMajority => {
-                true
-            }
+            Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
+            Unready::NoMajority => self.requests.has_given_majority_up(),
             // A log with room for deletes still follows the leader, and only new values are refused.
             Unready::DiskFull => {
                 self.storage().log_room() < LogRoom::Deletes || self.requests.is_stalled()

@@ -15,6 +15,7 @@ pub(super) struct Majority {
     /// The time since which too few voters are reachable.
     missing_since_ms: Option<u64>,
     is_lost: bool,
+    stays_lost: bool,
     logged_ms: Option<u64>,
 }
 
@@ -22,6 +23,11 @@ impl Majority {
     /// Returns whether too few voters have been reachable for longer than it takes to dial them.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
+    }
+
+    /// Returns whether that has lasted for as long as a call waits. Until then, a restart may end it unnoticed.
+    pub(super) fn stays_lost(&self) -> bool {
+        self.stays_lost
     }
 
     /// Notes which voters are reachable. Returns the names of the others when they are to be logged.
@@ -47,8 +53,9 @@ impl Majority {
         let patience_ms =
             if self.was_reached { timing.election_ms() } else { timing.call_ms() / 2 };
         self.is_lost = missing_ms >= patience_ms;
+        self.stays_lost = missing_ms >= timing.call_ms();
         let is_due = self.logged_ms.is_none_or(|at_ms| now_ms >= at_ms + REPEAT_MS);
-        if has_leader || missing_ms < timing.call_ms() || !is_due {
+        if has_leader || !self.stays_lost || !is_due {
             return None;
         }
         self.logged_ms = Some(now_ms);

@@ -76,6 +76,11 @@ impl<R> Requests<R> {
         self.serving.majority.is_lost()
     }
 
+    /// Returns whether calls no longer wait for the majority to return.
+    pub(crate) fn has_given_majority_up(&self) -> bool {
+        self.serving.majority.stays_lost()
+    }
+
     /// Returns whether calls wait for the first entry of a cluster that this server has founded.
     pub(crate) fn awaits_first_entry(&self) -> bool {
         self.serving.founding_until_ms.is_some()

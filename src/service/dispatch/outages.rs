@@ -15,10 +15,24 @@ impl Service {
             return None;
         }
         self.notice_leader(now_ms);
-        let lacks_leader = head.requires_leader && self.shared.led_at_ms.is_none();
+        let lacks_leader =
+            head.requires_leader && (self.shared.led_at_ms.is_none() || self.lacks_majority());
         match self.replica.sends_away() {
             Some(reason) if is_stream || lacks_leader => Some(error_for(head, reason.into())),
             _ => lacks_leader.then_some(Error::NoLeader),
+        }
+    }
+
+    fn lacks_majority(&self) -> bool {
+        self.replica.unready() == Some(Unready::NoMajority)
+    }
+
+    /// Returns the error of a failed call. It sends the client to other servers if that helps.
+    pub(super) fn error_of(&self, failure: Failure) -> Error {
+        match (failure, self.replica.sends_away()) {
+            (Failure::Superseded, Some(reason)) => reason.into(),
+            (Failure::NoLeader, _) if self.lacks_majority() => Unready::NoMajority.into(),
+            _ => failure.into(),
         }
     }
 
