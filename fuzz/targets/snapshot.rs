@@ -8,7 +8,7 @@ use mokv::storage::SnapshotDecoder;
 fuzz_target!(|pieces: Vec<&[u8]>| {
     let mut decoder = SnapshotDecoder::new();
     for piece in pieces {
-        decoder.feed(piece);
+        decoder.feed(piece.to_vec());
         loop {
             match decoder.next_part() {
                 Ok(Some(_)) => {}

@@ -398,6 +398,7 @@ impl Host {
                 client_urls: vec![format!("http://{}:8400", self.name())],
                 is_managed: plan.is_managed(),
                 is_draining: false,
+                spared_bytes: 0,
             },
             presence: launch.advertised.presence,
             is_former_member: launch.is_former_member,

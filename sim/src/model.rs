@@ -22,7 +22,7 @@ use mokv::proto::etcdserverpb::{
 };
 use mokv::proto::mvccpb::event::EventType;
 use mokv::proto::mvccpb::{Event, KeyValue};
-use mokv::store::{Applied, Effect, Store, StoreError};
+use mokv::store::{Applied, Effect, Store, StoreError, Version};
 use mokv::types::{Command, Entry, Lease, Revision};
 
 use self::access::Versions;
@@ -72,6 +72,20 @@ impl Model {
         store.revision().0.cast_signed() == self.revision
             && (store.len(), store.leases().len()) == (present.len(), self.leases.len())
             && present.iter().all(is_kept)
+    }
+
+    /// Returns whether `versions` are the keys at revision `first`, and then the changes up to `last`.
+    pub(super) fn is_shown_by(&self, versions: &[Version], first: i64, last: i64) -> bool {
+        let keys = versions.iter().take_while(|it| it.revision().0.cast_signed() <= first);
+        let changes = &versions[keys.clone().count()..];
+        let mut keys = Vec::from_iter(keys.filter(|it| !it.is_deleted()));
+        keys.sort_by_key(|it| it.key());
+        let found = keys.into_iter().chain(changes);
+        let after = |at| self.changes.partition_point(|it| it.mod_revision <= at);
+        let keys = self.within(&[0], &[0], first);
+        let expected = keys.iter().chain(&self.changes[after(first)..after(last)]);
+        let expected = expected.map(|it| (&it.key[..], &it.value[..], it.mod_revision));
+        found.map(|it| (it.key(), it.value(), it.revision().0.cast_signed())).eq(expected)
     }
 
     /// Applies entries that no invariant checks.

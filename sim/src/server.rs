@@ -224,6 +224,8 @@ pub(super) struct Server {
     is_fenced: bool,
     /// The version in its store that faulty memory has left.
     flipped: Option<Version>,
+    /// The versions that its last snapshot has got.
+    viewed: Vec<Version>,
     /// The last block of the log that it may have acknowledged.
     acknowledged: Option<Block>,
 }
@@ -263,6 +265,7 @@ impl Server {
             is_restored: false,
             is_fenced: false,
             flipped: None,
+            viewed: Vec::new(),
             acknowledged: None,
         }
     }
@@ -519,7 +522,12 @@ impl Server {
             Step::Applied(entry) => {
                 turn.watch.applies(self.id, entry, self.service.replica(), turn.now_us)
             }
-            Step::Hashed(..) if self.is_flipped() => {}
+            Step::Hashed(..) | Step::Viewed(..) if self.is_flipped() => {}
+            Step::ViewOpened => self.viewed.clear(),
+            Step::Viewed(versions, revisions) => {
+                self.viewed.extend_from_slice(versions);
+                revisions.inspect(|it| turn.watch.views(self.id, &self.viewed, *it));
+            }
             Step::Hashed(index, keys, history) => {
                 turn.watch.reaches(self.id, *index, keys.plus(*history));
                 if *keys != self.shard.keys.state_hash() {

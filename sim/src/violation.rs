@@ -51,6 +51,8 @@ pub enum Property {
     Calls,
     /// A watch gets its events in order, once and in whole revisions, or learns of their compaction.
     Watches,
+    /// A snapshot has the keys and the history of its revisions, whatever is written and compacted meanwhile.
+    Views,
     /// A lease lives for its TTL after each renewal, and ends once it is abandoned.
     Leases,
     /// A lock has one holder at a time, and passes to the next candidate. It is released if all
@@ -111,6 +113,7 @@ impl Property {
             Property::Answers => "true answers",
             Property::Calls => "calls end",
             Property::Watches => "watches",
+            Property::Views => "views",
             Property::Leases => "leases",
             Property::Locks => "locks",
             Property::Access => "access control",

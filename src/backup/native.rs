@@ -30,12 +30,12 @@ impl Default for Decoder {
 
 impl Decoder {
     /// Adds the next bytes. The parts of earlier ones must have been taken.
-    pub(crate) fn feed(&mut self, bytes: &[u8]) {
-        self.rest.extend_from_slice(bytes);
-        let blocks = self.rest.drain(..self.rest.len() / BLOCK_BYTES * BLOCK_BYTES);
-        self.bytes += blocks.len() as u64;
-        self.digest.update(blocks.as_slice());
-        self.snapshot.feed(blocks.as_slice());
+    pub(crate) fn feed(&mut self, mut bytes: Vec<u8>) {
+        bytes.splice(..0, self.rest.drain(..));
+        self.rest.extend(bytes.drain(bytes.len() / BLOCK_BYTES * BLOCK_BYTES..));
+        self.bytes += bytes.len() as u64;
+        self.digest.update(&bytes);
+        self.snapshot.feed(bytes);
     }
 
     /// Returns the next part, or `None` if more bytes are needed.
@@ -105,7 +105,7 @@ impl<R: Read + Seek> Reader<R> {
             let mut piece = vec![0; left_bytes.min(PIECE_BYTES) as usize];
             self.file.read_exact(&mut piece)?;
             self.read_bytes += piece.len() as u64;
-            self.decoder.feed(&piece);
+            self.decoder.feed(piece);
         }
     }
 

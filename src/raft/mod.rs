@@ -41,7 +41,7 @@
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
 //! - `read_index`: linearizable reads without log entries (thesis §6.4).
 //! - `transfer`: leadership transfer (thesis §3.10).
-//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7).
+//! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `chunks` paces it.
 //! - `check`: refusal of messages that no correct member sends.
 //! - `log`, `fetched`, `durability`, `quorum`: the log, entries read from the disk, its durable part, and majorities.
 //!
@@ -55,6 +55,7 @@
 //! leader leases (thesis §6.4.1).
 
 mod check;
+mod chunks;
 mod config;
 mod delivery;
 mod durability;
@@ -425,9 +426,8 @@ impl Raft {
     #[must_use]
     pub fn first_needed(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        let timeout_ms = self.config.timing.election_ms();
-        let alive = leader.progress.values().filter(|p| self.now_ms - p.contact_ms() < timeout_ms);
-        alive.map(Progress::first_needed).min()
+        let needed = |it: &Progress| it.first_needed(&self.log, &self.config.timing, self.now_ms);
+        leader.progress.values().filter_map(needed).min()
     }
 
     fn term(&self) -> Term {

@@ -16,11 +16,12 @@
 
 use std::collections::VecDeque;
 
-use super::config::{Config, MAX_SNAPSHOT_CHUNK_BYTES};
+use super::chunks::Chunks;
+use super::config::Config;
 use super::fetched::{Fetched, bounded};
 use super::log::Log;
 use super::message::Position;
-use crate::types::{Entry, Index, SnapshotMeta};
+use crate::types::{Entry, Index, SnapshotMeta, Timing};
 
 /// The leader's view of one follower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -63,7 +64,7 @@ enum State {
         sent_ms: Option<u64>,
     },
     Replicate(Pipeline),
-    Snapshot(Box<Transfer>),
+    Snapshot(Box<Chunks>),
 }
 
 /// Appends in flight, oldest first.
@@ -77,39 +78,6 @@ struct Pipeline {
     progress_ms: u64,
 }
 
-/// A snapshot transfer, one chunk at a time.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Transfer {
-    meta: SnapshotMeta,
-    /// The follower holds all bytes before this offset.
-    offset: u64,
-    /// The size limit of the next chunk. It is small on a slow link, where chunks delay heartbeats.
-    chunk_bytes: usize,
-    /// The shortest time between a chunk and its reply, about one round trip.
-    quickest_ms: u64,
-    /// Each repeated chunk doubles the wait for the next ones: heartbeats overtake a chunk on a thin link.
-    repeats: u32,
-    waits_for: Wait,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Wait {
-    /// The driver is reading the chunk at `offset`.
-    Disk,
-    /// The chunk at `offset` was sent.
-    Follower {
-        sent_ms: u64,
-        /// The last heartbeat sent before the chunk.
-        heartbeat: u64,
-        /// The time of the first reply to a later heartbeat. The chunk is overdue a while after it.
-        passed_ms: Option<u64>,
-    },
-}
-
-/// The smallest chunk size, except for the last chunk.
-const MIN_CHUNK_BYTES: usize = 64 << 10;
-/// The most times that the wait for the reply to a chunk doubles.
-const MAX_DOUBLINGS: u32 = 3;
 /// The longest time for which entries or a commit notice wait, if no client of the follower does.
 const PATIENCE_MS: u64 = 10;
 /// The time by which an acknowledgement may exceed twice the average before it is late.
@@ -190,9 +158,7 @@ impl Progress {
         match &self.state {
             State::Probe { .. } => false,
             State::Replicate(pipeline) => !pipeline.flights.is_empty(),
-            State::Snapshot(transfer) => {
-                matches!(transfer.waits_for, Wait::Follower { passed_ms, .. } if passed_ms != Some(0))
-            }
+            State::Snapshot(transfer) => transfer.is_sending(),
         }
     }
 
@@ -201,7 +167,7 @@ impl Progress {
         match &self.state {
             State::Probe { .. } => false,
             State::Replicate(it) => it.flights.is_empty() && log.is_stored(self.next_index),
-            State::Snapshot(transfer) => transfer.waits_for == Wait::Disk,
+            State::Snapshot(transfer) => transfer.needs_disk(),
         }
     }
 
@@ -218,12 +184,16 @@ impl Progress {
         self.contact_ms
     }
 
-    /// Returns the first entry that the follower needs, after any snapshot in transfer.
-    pub(super) fn first_needed(&self) -> Index {
-        match &self.state {
-            State::Snapshot(transfer) => transfer.meta.index.next(),
-            State::Probe { .. } | State::Replicate(_) => self.match_index.next(),
-        }
+    /// Returns the first entry that the follower needs, after any snapshot in transfer, unless it is silent.
+    /// One that catches up is busy, and has much to lose, so it may be silent for longer.
+    pub(super) fn first_needed(&self, log: &Log, timing: &Timing, now_ms: u64) -> Option<Index> {
+        let (last, catches_up) = match &self.state {
+            State::Snapshot(transfer) => (transfer.meta.index, true),
+            State::Replicate(_) => (self.match_index, log.is_stored(self.next_index)),
+            State::Probe { .. } => (self.match_index, false),
+        };
+        let patience_ms = if catches_up { timing.link_ms() } else { timing.election_ms() };
+        (now_ms - self.contact_ms < patience_ms).then_some(last.next())
     }
 
     pub(super) fn round(&self) -> u64 {
@@ -389,11 +359,8 @@ impl Progress {
                 self.ask_pipeline(log)
             }
             State::Snapshot(transfer) => {
-                let passed_ms = transfer.passed_ms(heartbeat, now_ms)?;
-                is_over(passed_ms, config.timing.settle_ms() << transfer.repeats).then(|| {
-                    transfer.repeats = MAX_DOUBLINGS.min(transfer.repeats + 1);
-                    transfer.read()
-                })
+                transfer.heard(heartbeat, &config.timing, now_ms);
+                transfer.next()
             }
         }
     }
@@ -409,37 +376,23 @@ impl Progress {
             State::Probe { .. } | State::Replicate(_) => {
                 self.probe(self.match_index.next(), Some(now_ms));
             }
-            State::Snapshot(transfer) => {
-                if let Wait::Follower { passed_ms, .. } = &mut transfer.waits_for {
-                    *passed_ms = Some(0);
-                }
-            }
+            State::Snapshot(transfer) => transfer.lost(),
         }
     }
 
-    /// Records that the driver has read the chunk at `offset`, to be sent after heartbeat
-    /// `heartbeat`. Returns whether the follower still needs it.
-    pub(super) fn chunk_read(
-        &mut self,
-        meta: &SnapshotMeta,
-        offset: u64,
-        heartbeat: u64,
-        now_ms: u64,
-    ) -> bool {
-        let Some(transfer) = self.transfer_waiting_for_disk(meta, offset) else { return false };
-        transfer.waits_for = Wait::Follower { sent_ms: now_ms, heartbeat, passed_ms: None };
-        true
+    /// Returns the transfer, if it waits for the read of this chunk.
+    pub(super) fn awaiting(&mut self, meta: &SnapshotMeta, offset: u64) -> Option<&mut Chunks> {
+        let State::Snapshot(transfer) = &mut self.state else { return None };
+        transfer.awaits(meta, offset).then_some(transfer)
     }
 
     /// Handles a deleted snapshot file: sends the newest snapshot if it is another, else probes.
     pub(super) fn chunk_gone(
         &mut self,
         meta: &SnapshotMeta,
-        offset: u64,
         log: &Log,
         now_ms: u64,
     ) -> Option<Outgoing> {
-        self.transfer_waiting_for_disk(meta, offset)?;
         if log.snapshot().index > meta.index {
             return Some(self.start_snapshot(log));
         }
@@ -456,13 +409,10 @@ impl Progress {
         now_ms: u64,
     ) -> Option<Outgoing> {
         let State::Snapshot(transfer) = &mut self.state else { return None };
-        // The same offset is a repeated acknowledgement. `heard` resends lost chunks.
-        if transfer.meta.index != index || transfer.offset == offset {
-            return None;
+        if transfer.meta.index == index && transfer.acked(offset, &config.timing, now_ms) {
+            self.undelivered_ms = 0;
         }
-        (transfer.offset, self.undelivered_ms) = (offset, 0);
-        transfer.adjust(config.timing.heartbeat_ms(), now_ms);
-        Some(transfer.read())
+        transfer.next()
     }
 
     fn probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
@@ -489,40 +439,15 @@ impl Progress {
     }
 
     fn start_snapshot(&mut self, log: &Log) -> Outgoing {
-        let mut transfer = Transfer {
-            meta: log.snapshot().clone(),
-            offset: 0,
-            chunk_bytes: MIN_CHUNK_BYTES,
-            quickest_ms: u64::MAX,
-            repeats: 0,
-            waits_for: Wait::Disk,
-        };
-        let read = transfer.read();
+        let (transfer, read) = Chunks::begin(log.snapshot().clone());
         self.told_commit = Index(0);
-        self.state = State::Snapshot(Box::new(transfer));
+        self.state = State::Snapshot(transfer);
         read
     }
 
     fn told(&mut self, commit: Index, now_ms: u64) {
         if commit > self.told_commit {
             (self.told_commit, self.told_ms) = (commit, now_ms);
-        }
-    }
-
-    fn transfer_waiting_for_disk(
-        &mut self,
-        meta: &SnapshotMeta,
-        offset: u64,
-    ) -> Option<&mut Transfer> {
-        match &mut self.state {
-            State::Snapshot(transfer)
-                if transfer.meta.index == meta.index
-                    && transfer.offset == offset
-                    && transfer.waits_for == Wait::Disk =>
-            {
-                Some(transfer)
-            }
-            State::Snapshot(_) | State::Probe { .. } | State::Replicate(_) => None,
         }
     }
 }
@@ -561,36 +486,5 @@ impl Pipeline {
             took_ms.get_or_insert(now_ms - std::mem::replace(&mut self.progress_ms, now_ms));
         }
         took_ms
-    }
-}
-
-impl Transfer {
-    /// Returns a request to read the chunk at `offset`.
-    fn read(&mut self) -> Outgoing {
-        self.waits_for = Wait::Disk;
-        let (meta, offset, max_bytes) = (self.meta.clone(), self.offset, self.chunk_bytes);
-        Outgoing::Snapshot { meta: Box::new(meta), offset, max_bytes }
-    }
-
-    /// Returns when a heartbeat sent after the chunk was first answered, or `None` if none was.
-    /// `answered` is the heartbeat that was answered now.
-    fn passed_ms(&mut self, answered: u64, now_ms: u64) -> Option<u64> {
-        match &mut self.waits_for {
-            Wait::Follower { heartbeat, passed_ms, .. } if answered > *heartbeat => {
-                Some(*passed_ms.get_or_insert(now_ms))
-            }
-            Wait::Follower { .. } | Wait::Disk => None,
-        }
-    }
-
-    /// Doubles the chunk size, or halves it if the last chunk took over `limit_ms` longer than the
-    /// quickest one.
-    fn adjust(&mut self, limit_ms: u64, now_ms: u64) {
-        let Wait::Follower { sent_ms, .. } = self.waits_for else { return };
-        let took_ms = now_ms - sent_ms;
-        self.quickest_ms = self.quickest_ms.min(took_ms);
-        let is_slow = took_ms - self.quickest_ms > limit_ms;
-        let chunk_bytes = if is_slow { self.chunk_bytes / 2 } else { self.chunk_bytes * 2 };
-        self.chunk_bytes = chunk_bytes.clamp(MIN_CHUNK_BYTES, MAX_SNAPSHOT_CHUNK_BYTES);
     }
 }

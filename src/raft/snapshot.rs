@@ -10,9 +10,8 @@
 //!                          replicates from here <------- Appended     <-- snapshot_installed
 //! ```
 //!
-//! One chunk is in flight at a time. The follower requests the next offset, so a transfer resumes
-//! after a lost message or a broken link, and starts over after a restart of the follower. Chunks
-//! grow on a fast link and shrink on a slow one, so that they do not delay heartbeats.
+//! A window of chunks is in flight (`chunks`). The follower names the next offset that it needs, so a transfer
+//! resumes after a lost message or a broken link, and starts over after a restart of the follower.
 
 use bytes::Bytes;
 
@@ -53,16 +52,17 @@ impl Raft {
         let term = self.term();
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&to) else { return };
+        let Some(transfer) = progress.awaiting(meta, offset) else { return };
         let Some((data, last)) = chunk else {
-            let restart = progress.chunk_gone(meta, offset, &self.log, self.now_ms);
+            let restart = progress.chunk_gone(meta, &self.log, self.now_ms);
             self.send_outgoing(to, restart);
             return;
         };
         assert!(data.len() <= MAX_SNAPSHOT_CHUNK_BYTES, "a part of a snapshot is too large");
-        if progress.chunk_read(meta, offset, leader.reads.round(), self.now_ms) {
-            let meta = Box::new(meta.clone());
-            self.send(to, Message::SnapshotChunk { term, meta, offset, data, last });
-        }
+        transfer.sent(data.len(), last, leader.reads.round(), self.now_ms);
+        let (meta, next) = (Box::new(meta.clone()), transfer.next());
+        self.send(to, Message::SnapshotChunk { term, meta, offset, data, last });
+        self.send_outgoing(to, next);
     }
 
     /// Records that the received snapshot is durable and loaded, and restarts the log after it.
@@ -93,7 +93,14 @@ impl Raft {
     /// Returns whether a snapshot is arriving or being installed that covers entries to come.
     #[must_use]
     pub fn awaits_snapshot(&self) -> bool {
-        self.incoming.as_ref().is_some_and(|incoming| incoming.meta.index > self.log.commit())
+        self.received_bytes().is_some()
+    }
+
+    /// Returns how much of that snapshot has arrived.
+    #[must_use]
+    pub fn received_bytes(&self) -> Option<u64> {
+        let incoming = self.incoming.as_ref()?;
+        (incoming.meta.index > self.log.commit()).then_some(incoming.next_offset)
     }
 
     /// Returns whether the driver is installing a received snapshot.

@@ -181,6 +181,10 @@ pub enum Step {
     Applied(Entry),
     /// After the entry at this index, the keys and the history of the store had these hashes.
     Hashed(Index, StateHash, StateHash),
+    /// A snapshot of the store begins.
+    ViewOpened,
+    /// It gets these versions. The last ones come with its first readable revision and its last one.
+    Viewed(Vec<Version>, Option<(Revision, Revision)>),
     /// The replica creates a cluster with this first entry.
     Founding(HardState, Entry),
 }

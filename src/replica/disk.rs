@@ -30,7 +30,7 @@ use crate::types::{Entry, NodeId};
 use marking::Marking;
 use queues::Queues;
 use scrub::Scrubbing;
-use snapshot_reader::SnapshotReader;
+use snapshot_reader::{Arrival, SnapshotReader};
 use snapshot_schedule::SnapshotSchedule;
 use snapshot_writer::SnapshotWriter;
 
@@ -46,6 +46,7 @@ pub(crate) struct Persistence {
     schedule: SnapshotSchedule,
     writer: Option<SnapshotWriter>,
     reader: Option<SnapshotReader>,
+    arrival: Arrival,
     scrubbing: Scrubbing,
     /// The driver's last measurement.
     disk_use: DiskUse,
@@ -67,6 +68,7 @@ impl Persistence {
             schedule: SnapshotSchedule::new(policy, id),
             writer: None,
             reader: None,
+            arrival: Arrival::default(),
             scrubbing: Scrubbing::new(now_ms),
             disk_use: DiskUse::default(),
         }
@@ -97,6 +99,7 @@ impl Persistence {
         messages: Vec<(NodeId, raft::Message)>,
         output: &mut Output<R>,
     ) {
+        persist.snapshot_writes.iter().for_each(|chunk| self.arrival.check(chunk));
         // A leader repeats a message while this server's disk is full. One answer is enough.
         let last = || self.after_persist.back().map(|(_, messages)| messages);
         if must_sync || !messages.is_empty() && last() != Some(&messages) {

@@ -20,7 +20,7 @@ pub struct FileRead {
 pub(super) enum Purpose {
     /// A follower needs the chunk.
     Chunk(SnapshotRead),
-    /// A whole snapshot is checked or loaded.
+    /// A whole snapshot is loaded.
     Whole,
     /// The file is verified in the background.
     Scrub,

@@ -78,5 +78,5 @@ pub use node::Replica;
 pub use peers::MAX_SKEW_MS;
 pub use report::{Bucket, DiskUse, MemberProgress, Report, Traffic};
 pub use seeds::Seeds;
-pub use status::{Alarms, Contents, Role, ServerView, Slowness, Status};
+pub use status::{Alarms, Contents, Recovery, Role, ServerView, Slowness, Status};
 pub use waiting::Waiting;

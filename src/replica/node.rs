@@ -149,6 +149,9 @@ impl<R> Replica<R> {
     /// Returns the time of the next housekeeping.
     fn housekeeping_ms(&self) -> u64 {
         let Some((at_ms, applied)) = self.housekept else { return 0 };
+        if self.membership.is_hashing() {
+            return at_ms + 1;
+        }
         let is_idle = applied == self.applier.applied().index
             && self.is_serving()
             && self.storage().is_marked()

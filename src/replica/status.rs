@@ -136,3 +136,14 @@ impl Alarms {
         Alarms { memory: memory > 0, quota: memory > 1, disk: disk > 0 }
     }
 }
+
+/// The stage of a start or a catch-up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// This many bytes of the leader's snapshot have arrived.
+    Receiving(u64),
+    /// This many bytes of a snapshot are in the store.
+    Loading(u64),
+    /// The log is applied up to this entry.
+    Applying(Index),
+}

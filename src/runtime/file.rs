@@ -138,12 +138,14 @@ fn enable_direct_io(file: &fs::File) -> bool {
     needed as usize <= ALIGN_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok()
 }
 
+/// Returns an empty buffer for a read. The caller's thread allocates it, because it will free it.
 fn read_buffer(offset: u64, len_bytes: usize) -> BytesMut {
-    let skipped = (offset % ALIGN_BYTES as u64) as usize;
-    let len_bytes = (skipped + len_bytes).next_multiple_of(ALIGN_BYTES);
-    let mut buffer = aligned(len_bytes);
-    buffer.resize(len_bytes, 0);
-    buffer
+    aligned(block_bytes(offset, len_bytes))
+}
+
+/// Returns the size of the blocks that have these bytes.
+fn block_bytes(offset: u64, len_bytes: usize) -> usize {
+    ((offset % ALIGN_BYTES as u64) as usize + len_bytes).next_multiple_of(ALIGN_BYTES)
 }
 
 /// Reads whole blocks into a [`read_buffer`], and returns the requested part of them.
@@ -154,6 +156,7 @@ fn read_into(
     len_bytes: usize,
 ) -> io::Result<Bytes> {
     let skipped = (offset % ALIGN_BYTES as u64) as usize;
+    buffer.resize(block_bytes(offset, len_bytes), 0);
     let read = retry(|| file.read_at(&mut buffer, offset - skipped as u64))?;
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }

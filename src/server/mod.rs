@@ -28,6 +28,7 @@ mod names;
 mod network;
 mod plan;
 pub mod preflight;
+mod progress;
 mod readiness;
 mod retry;
 mod settings;

@@ -46,6 +46,7 @@ impl Solo {
                 client_urls: vec!["http://127.0.0.1:8400".to_owned()],
                 is_managed: false,
                 is_draining: false,
+                spared_bytes: 0,
             },
             is_former_member: false,
             is_healing: false,

@@ -131,7 +131,7 @@ impl Part {
             }
             Part::Snapshot { offset, decoder, .. } => {
                 *offset += piece.len() as u64;
-                decoder.feed(piece);
+                decoder.feed(piece.clone());
                 let is_whole = decoder.skip_parts().ok()?;
                 if piece.is_empty() { is_whole.then_some(true) } else { Some(false) }
             }

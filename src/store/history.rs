@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::mem::size_of;
 
 use super::order::Place;
-use super::{Keyed, PREFETCH_KEYS, Store, Version, Watched};
+use super::{Keyed, PREFETCH_KEYS, Store, Version, Watched, spared};
 use crate::types::Revision;
 
 /// The size of the history is known to one part in this many.
@@ -96,9 +96,9 @@ impl Store {
     /// Frees some versions that no reader may ask for. Returns whether any are left. The more was
     /// recorded since the last call, the more it frees, so that it keeps up with any load.
     pub fn trim(&mut self) -> bool {
-        let floor = self.pins.values().fold(self.compacted, |floor, pin| floor.min(pin.from));
-        let first =
-            self.pins.values().fold(self.first_event(), |first, pin| first.min(pin.first_event));
+        let held = self.pins.iter().filter(|(pin, _)| !self.spared.contains_key(pin));
+        let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));
+        let first = held.fold(self.first_event(), |first, (_, pin)| first.min(pin.first_event));
         let watched = self.first_watched();
         let (floor, first) = (floor.min(watched.prev()), first.min(watched));
         for step in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
@@ -112,10 +112,10 @@ impl Store {
                 && event.revision() <= floor
             {
                 let event = event.clone();
-                self.free_older(event.key(), |older| older.revision() < event.revision());
+                self.free_older(&event, |older| older.revision() < event.revision());
                 self.released += 1;
                 self.last_released = self.last_released.max(event.revision());
-            } else {
+            } else if !spared::free_one(&mut self.unread) {
                 return false;
             }
             self.work.charge(1);
@@ -212,13 +212,14 @@ impl Store {
 
     /// Frees the versions that a trimmed event replaced, and its own version if it is a delete.
     fn forget(&mut self, event: &Version) {
+        self.spared.values_mut().for_each(|it| it.event_trimmed(self.trimmed, event));
         self.trimmed += 1;
         self.last_trimmed = self.last_trimmed.max(event.revision());
         self.released = self.released.saturating_sub(1);
         self.history_bytes -= size_of::<Version>();
         // Versions of its revision may also follow the event. They stay.
         let (key, mut is_passed) = (event.key(), false);
-        self.free_older(key, |older| {
+        self.free_older(event, |older| {
             if older.is(event) {
                 is_passed = true;
                 return event.is_deleted();
@@ -227,16 +228,19 @@ impl Store {
         });
         if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.is(event)) {
             self.history_bytes -= event.memory_bytes();
+            self.spared.values_mut().for_each(|it| it.version_freed(event, event.revision()));
             self.newest.remove(key);
             self.order.remove(key);
         }
     }
 
-    /// Frees the replaced versions of a key, oldest first, while they are outdated.
-    fn free_older(&mut self, key: &[u8], mut is_outdated: impl FnMut(&Version) -> bool) {
+    /// Frees the replaced versions of an event's key, oldest first, while they are outdated.
+    fn free_older(&mut self, event: &Version, mut is_outdated: impl FnMut(&Version) -> bool) {
+        let (key, until) = (event.key(), event.revision());
         let Some(older) = self.older.get_mut(key) else { return };
         while is_outdated(older.first()) {
             self.history_bytes -= older.first().memory_bytes();
+            self.spared.values_mut().for_each(|it| it.version_freed(older.first(), until));
             let Older::Many(versions, place) = older else { return drop(self.older.remove(key)) };
             versions.pop_front();
             if versions.len() == 1 {

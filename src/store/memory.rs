@@ -62,10 +62,16 @@ impl Store {
         self.history_bytes
     }
 
-    /// Returns the memory that all keys and their history need.
+    /// Returns the memory that only a running snapshot or backup needs. Several mostly share it.
+    #[must_use]
+    pub fn spared_bytes(&self) -> usize {
+        self.spared.values().map(|it| it.bytes).max().unwrap_or(0)
+    }
+
+    /// Returns the memory that all keys, their history and open views need.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.present_bytes() + self.history_bytes
+        self.present_bytes() + self.history_bytes + self.spared_bytes()
     }
 
     /// Returns the additional memory that a delete of all keys needs until it is compacted.
@@ -93,7 +99,8 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
-            if !old.is_deleted() && old.memory_bytes() <= pool::MAX_BYTES {
+            let is_spared = self.spared.values().any(|it| it.has_event_of(old));
+            if !old.is_deleted() && old.memory_bytes() <= pool::MAX_BYTES && !is_spared {
                 bytes += old.memory_bytes();
                 moves.push((old.clone(), old.moved()));
             }

@@ -14,7 +14,7 @@
 //! store can be read as it was at any revision since the last compaction (`view`, `range`).
 //!
 //! A compaction decides what may be read, on all members alike. [`Store::trim`] frees the rest, a
-//! little at a time, and keeps what an open view needs (`history`).
+//! little at a time, and keeps what an open view needs (`history`, `spared`).
 //!
 //! The store interprets etcd's requests (`range`, `check`, `decide`, `txn`): the log has them as
 //! clients sent them, and each member decides their outcome when it applies them. Commands and reads
@@ -30,6 +30,7 @@ mod estimate;
 mod event_index;
 mod events;
 mod found;
+mod hints;
 mod history;
 mod integrity;
 mod lease;
@@ -44,6 +45,7 @@ mod query;
 mod queue;
 mod range;
 mod scan;
+mod spared;
 #[cfg(test)]
 pub(crate) mod steps;
 mod table;
@@ -88,6 +90,7 @@ use memory::Sizes;
 use meter::{Meter, VISIT_BYTES};
 use order::{Order, Place};
 use queue::Queue;
+use spared::Spared;
 use txn::Transaction;
 use view::Pin;
 
@@ -133,8 +136,12 @@ pub struct Store {
     trimmed: u64,
     /// The number of events that were recorded since the last trim.
     recorded: usize,
-    /// The versions that open views need, which are not trimmed.
+    /// The open views and holds.
     pins: BTreeMap<u64, Pin>,
+    /// The versions that were trimmed under views of snapshots, by pin.
+    spared: BTreeMap<u64, Spared>,
+    /// The same for views that are over. Trimming frees them.
+    unread: Vec<Spared>,
     last_pin: u64,
     /// The size of the keys that have a value, and of their values.
     sizes: Sizes,
@@ -236,6 +243,7 @@ pub struct Garbage {
     order: Order,
     leases: Leases,
     events: Queue<Version, EventIndex>,
+    unread: Vec<Spared>,
 }
 
 impl Store {
@@ -269,6 +277,8 @@ impl Store {
             trimmed: 0,
             recorded: 0,
             pins: BTreeMap::new(),
+            spared: BTreeMap::new(),
+            unread: Vec::new(),
             last_pin: 0,
             sizes: Sizes::default(),
             history_bytes: 0,
@@ -549,6 +559,7 @@ impl Store {
             order: std::mem::take(&mut self.order),
             leases: self.leases.clear(),
             events: std::mem::take(&mut self.events),
+            unread: std::mem::take(&mut self.spared).into_values().collect(),
             ..self.newest.clear()
         }
     }
@@ -647,6 +658,7 @@ impl Garbage {
             self.order.free_some(),
             (0..EVENTS).all(|_| self.events.pop_front_if(|_| true).is_some()),
             (0..EVENTS).all(|_| self.leases.free_one()),
+            (0..EVENTS).all(|_| spared::free_one(&mut self.unread)),
         ];
         parts.contains(&true)
     }

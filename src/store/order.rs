@@ -17,6 +17,7 @@ use std::ops::{Bound, Range};
 use slab::Slab;
 use smallvec::SmallVec;
 
+use super::hints::Hints;
 use super::meter::Meter;
 use super::version::Version;
 use crate::types::Revision;
@@ -24,12 +25,12 @@ use crate::types::Revision;
 /// The most keys in a chunk. Inserting a key moves half of them on average.
 const MAX_CHUNK_KEYS: usize = 256;
 /// The number of keys by which the memory of a chunk grows.
-const GROWTH_KEYS: usize = 32;
+pub(super) const GROWTH_KEYS: usize = 32;
 /// Counting this many chunks takes about as long as visiting a key.
 const COUNTED_CHUNKS: usize = 16;
 
 /// A key. Short ones need no allocation.
-type Key = SmallVec<[u8; 16]>;
+pub(super) type Key = SmallVec<[u8; 16]>;
 
 /// A part of the sorted versions.
 #[derive(Debug, Default)]
@@ -41,6 +42,7 @@ struct Chunk {
     deleted: Vec<bool>,
     /// No key was created or deleted after this revision, so `live` holds from it on.
     counted_from: Revision,
+    hints: Hints,
 }
 
 /// The chunk and position at which a key was last seen. It may have moved since.
@@ -93,8 +95,11 @@ impl Order {
         };
         // A snapshot has its keys in ascending order.
         let position = match chunk.versions.last() {
-            Some(last) if is_last && last.key() < version.key() => chunk.versions.len(),
-            _ => chunk.position(version.key()).expect_err("the key is new"),
+            Some(last) if is_last && last.key() < version.key() => {
+                chunk.hints = Hints::default();
+                chunk.versions.len()
+            }
+            _ => chunk.hints.insert(&chunk.versions, version.key()),
         };
         if chunk.versions.len() == chunk.versions.capacity() {
             chunk.versions.reserve_exact(GROWTH_KEYS);
@@ -203,6 +208,7 @@ impl Order {
         let position = chunk.position(key).expect("the key is in the store");
         chunk.versions.remove(position);
         chunk.deleted.remove(position);
+        chunk.hints = Hints::default();
         if chunk.live == chunk.versions.len() {
             chunk.deleted = Vec::new();
         }
@@ -337,10 +343,11 @@ impl Chunk {
         self.live -= live;
         let versions = self.versions.split_off(middle);
         self.versions.shrink_to(middle.next_multiple_of(GROWTH_KEYS));
+        let hints = self.hints.split(&self.versions, &versions);
         let deleted = self.deleted.split_off(middle.min(self.deleted.len()));
         (
             Key::from_slice(versions[0].key()),
-            Chunk { versions, live, deleted, counted_from: self.counted_from },
+            Chunk { versions, live, deleted, counted_from: self.counted_from, hints },
         )
     }
 

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::ptr::NonNull;
 use std::sync::{Mutex, MutexGuard};
 
+use nix::libc;
 use slab::Slab;
 
 /// The pool has the sizes above this one.
@@ -26,6 +27,8 @@ const STEPS: usize = 16;
 const SLAB_BYTES: usize = 128 << 10;
 /// The slots of a slab leave at most this fraction of it unused.
 const UNUSED_SHARE: usize = 32;
+/// The number of slabs from which a class is likely to fill the next one.
+const POPULATED_FROM: usize = 16;
 const MAX_SLOTS: usize = u128::BITS as usize;
 const ALIGN_BYTES: usize = align_of::<u64>();
 const CLASSES: usize = (MAX_BYTES / MIN_BYTES).ilog2() as usize * STEPS;
@@ -72,6 +75,9 @@ pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
     let number = with_room.first().copied().unwrap_or_else(|| {
         let bytes = slab_for(slot_bytes, allocated);
         let memory = from_allocator(bytes);
+        if slabs.len() >= POPULATED_FROM {
+            populate(memory, bytes);
+        }
         set_poisoned(memory, bytes, true);
         let number = slabs.insert(Slots { memory, bytes, free: all_slots(bytes, slot_bytes) });
         with_room.insert(number);
@@ -141,6 +147,12 @@ fn all_slots(slab_bytes: usize, slot_bytes: usize) -> u128 {
 fn allocated(bytes: usize) -> usize {
     // SAFETY: the size is not zero.
     unsafe { tikv_jemalloc_sys::nallocx(bytes.max(1), 0) }
+}
+
+/// Has the kernel map the pages of a slab at once, which is cheaper than a fault for each. Kernels before 5.14 refuse.
+fn populate(memory: NonNull<u8>, bytes: usize) {
+    // SAFETY: the memory is allocated, and this advice changes no byte of it.
+    unsafe { libc::madvise(memory.as_ptr().cast(), bytes, libc::MADV_POPULATE_WRITE) };
 }
 
 /// Marks unused memory for AddressSanitizer, to which a slab is one live allocation.

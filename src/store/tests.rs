@@ -117,6 +117,36 @@ fn a_view_keeps_what_it_shows_until_it_is_closed_or_ended() {
 }
 
 #[test]
+fn a_backup_keeps_only_the_versions_that_it_has_yet_to_read_or_retains() {
+    for (is_retained, kept) in [(false, [2, 1, 0]), (true, [3; 3])] {
+        let mut store = upgraded();
+        let overwrite = |store: &mut Store| {
+            ["a", "b", "c"].into_iter().for_each(|key| store.replay(set(key, "value")));
+            store.replay(Command::Compact(store.revision()));
+        };
+        overwrite(&mut store);
+        let (bytes, mut view) =
+            (store.get(b"a").unwrap().memory_bytes(), store.open_snapshot(Reader::Backup));
+        if is_retained {
+            store.retain_pages(&view);
+        }
+        for (key, kept) in [b"a", b"b", b"c"].into_iter().zip(kept) {
+            let mut versions =
+                std::iter::from_fn(|| store.next_page(&mut view, 1)).flat_map(|it| it.versions);
+            let version = versions.next().unwrap();
+            assert_eq!((version.key(), version.item().writes), (&key[..], 1));
+            (0..100).for_each(|_| overwrite(&mut store));
+            assert_eq!(
+                (store.spared_bytes(), store.history_bytes()),
+                (kept * bytes, size_of::<Version>())
+            );
+        }
+        store.end_views(Reader::Backup, 1);
+        assert_eq!((store.is_open(&view), store.spared_bytes()), (!is_retained, 0));
+    }
+}
+
+#[test]
 fn a_large_delete_is_forgotten_after_the_next_write_and_ends_no_view_of_the_present() {
     let mut store = upgraded();
     for key in ["a", "b", "c", "d"] {
@@ -311,6 +341,34 @@ proptest! {
         for revision in store.compacted().0..=store.revision().0 {
             prop_assert_eq!(all_at(&mut copy, revision), all_at(&mut store, revision));
         }
+    }
+
+    #[test]
+    fn writes_and_trims_change_nothing_that_the_view_of_a_snapshot_shows(
+        first in proptest::collection::vec(any_command(), 0..50),
+        later in proptest::collection::vec((any_command(), 0u8..8), 0..80),
+        is_upgraded: bool,
+    ) {
+        let mut store = if is_upgraded { upgraded() } else { Store::new(1, false, 2) };
+        let is_known = |command: &Command| is_upgraded || !matches!(command, Command::Txn(_));
+        first.iter().filter(|it| is_known(it)).for_each(|command| drop(store.apply(command)));
+        store.forget_deletes();
+        let [mut quick, mut slow] = [(); 2].map(|()| store.open_snapshot(Reader::Server));
+        let read = |store: &mut Store, view: &mut View, bytes| store.next_page(view, bytes).unwrap().versions;
+        let expected = [(); 2].map(|()| read(&mut store, &mut quick, usize::MAX)).concat();
+        let mut found = Vec::new();
+        for (command, step) in later.into_iter().filter(|it| is_known(&it.0)) {
+            store.apply(&command);
+            match step {
+                0 => store.replay(Command::Compact(store.revision())),
+                1 => store.forget_deletes(),
+                2 => drop(store.defragment(b"")),
+                3..5 => _ = store.trim(),
+                _ => found.extend(read(&mut store, &mut slow, 1)),
+            }
+        }
+        found.extend([(); 2].map(|()| read(&mut store, &mut slow, usize::MAX)).concat());
+        prop_assert_eq!(found, expected);
     }
 
     #[test]

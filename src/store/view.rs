@@ -5,10 +5,12 @@
 //!   a snapshot   users, leases, keys at the compacted revision that no event has, all events up to r, claims
 //! ```
 //!
-//! A view copies no key: it keeps the store from trimming versions that it has yet to read.
+//! A view copies no key. That of a client keeps the store from trimming; that of a snapshot gets the trimmed
+//! versions that it has yet to read (`spared`).
 
 use std::mem::size_of;
 
+use super::spared::Spared;
 use super::{Store, StoreError, Version};
 use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision};
 
@@ -25,8 +27,8 @@ pub struct View {
     revision: Revision,
     /// The first key that was not visited, or `None` after the last one.
     next: Option<Vec<u8>>,
-    /// The events that follow the keys: the number of the next one, and the last revision.
-    events: Option<(u64, Revision)>,
+    /// Unread events follow the keys.
+    has_events: bool,
     /// The leases that come before the keys.
     leases: Vec<Lease>,
     /// The users and roles that come first.
@@ -62,7 +64,7 @@ pub enum Reader {
     Server,
 }
 
-/// Keeps versions from being trimmed.
+/// The versions that a view or a hold needs.
 #[derive(Debug)]
 pub(super) struct Pin {
     /// The keys as they were at this revision are needed.
@@ -115,18 +117,29 @@ impl Store {
     /// this store.
     pub fn open_snapshot(&mut self, reader: Reader) -> View {
         assert!(self.paused.is_none(), "a snapshot has whole transactions");
-        if self.format == Format::FIRST {
+        let (view, history) = if self.format == Format::FIRST {
             // The first format has no history.
-            return self.open_keys(self.revision, reader);
-        }
-        let before = self.events.partition_point(|event| event.revision() < self.first_event());
-        // Without a compaction, the events have everything.
-        let has_earlier_keys = self.compacted > Revision(1);
-        View {
-            next: has_earlier_keys.then(Vec::new),
-            events: Some((self.trimmed + before as u64, self.revision)),
-            ..self.open_with_leases(self.compacted, reader)
-        }
+            (self.open_keys(self.revision, reader), Default::default())
+        } else {
+            // Without a compaction, the events have everything.
+            let next = (self.compacted > Revision(1)).then(Vec::new);
+            let view =
+                View { next, has_events: true, ..self.open_with_leases(self.compacted, reader) };
+            (view, self.first_event()..self.revision.next())
+        };
+        let before = self.events.partition_point(|event| event.revision() < history.start);
+        let (revision, next_key, next_event) =
+            (view.revision, view.next.clone(), self.trimmed + before as u64);
+        self.spared.insert(
+            view.pin,
+            Spared { revision, history, next_key, next_event, ..Spared::default() },
+        );
+        view
+    }
+
+    /// Notes that the reader of a snapshot's view keeps all pages until it closes the view.
+    pub fn retain_pages(&mut self, view: &View) {
+        self.spared.entry(view.pin).and_modify(|it| it.is_retained = true);
     }
 
     fn open_keys(&mut self, revision: Revision, reader: Reader) -> View {
@@ -134,7 +147,7 @@ impl Store {
             pin: self.pin(revision, reader),
             revision,
             next: Some(Vec::new()),
-            events: None,
+            has_events: false,
             leases: Vec::new(),
             auth: Vec::new(),
             claims: Vec::new(),
@@ -165,11 +178,14 @@ impl Store {
     /// Ends the views of readers up to `last` that keep at least `max_bytes` of compacted history.
     pub fn end_views(&mut self, last: Reader, max_bytes: usize) {
         let compacted_bytes = self.recorded_until(self.compacted);
-        self.pins.retain(|_, pin| {
+        self.pins.retain(|id, pin| {
+            let held_bytes = compacted_bytes.saturating_sub(pin.since_bytes);
             pin.reader > last
                 || pin.from >= self.compacted
-                || compacted_bytes.saturating_sub(pin.since_bytes) < max_bytes
+                || self.spared.get(id).map_or(held_bytes, |it| it.bytes) < max_bytes
         });
+        let ended = self.spared.extract_if(.., |id, _| !self.pins.contains_key(id));
+        self.unread.extend(ended.map(|(_, spared)| spared));
     }
 
     /// Holds the keys from a revision on. Its versions must not be freed yet.
@@ -206,11 +222,12 @@ impl Store {
 
     pub(super) fn unpin(&mut self, pin: u64) {
         self.pins.remove(&pin);
+        self.unread.extend(self.spared.remove(&pin));
     }
 
     /// Returns the next versions of a view, or `None` if it was ended. A page ends after
     /// `max_bytes` of keys and values.
-    pub fn next_page(&self, view: &mut View, max_bytes: usize) -> Option<Page> {
+    pub fn next_page(&mut self, view: &mut View, max_bytes: usize) -> Option<Page> {
         let pin = self.pins.get(&view.pin)?;
         let mut page = Page::default();
         if let Some(part) = view.auth.pop() {
@@ -220,12 +237,17 @@ impl Store {
             page.leases = view.leases.split_off(view.leases.len().saturating_sub(MAX_PAGE_LEASES));
             return Some(page);
         }
+        let (mut own, mut none) = (self.spared.remove(&view.pin), Spared::default());
+        let spared = own.as_mut().unwrap_or(&mut none);
         match view.next.take() {
-            Some(start) => view.next = self.read_keys(pin, &start, max_bytes, &mut page),
-            None if view.events.is_none() => page.claims = view.claims.pop(),
-            None => self.read_history(&mut view.events, max_bytes, &mut page),
+            Some(start) => view.next = self.read_keys(pin, spared, &start, max_bytes, &mut page),
+            None if view.has_events => {
+                view.has_events = self.read_history(spared, max_bytes, &mut page)
+            }
+            None => page.claims = view.claims.pop(),
         }
-        page.is_last = view.next.is_none() && view.events.is_none() && view.claims.is_empty();
+        self.spared.extend(own.map(|it| (view.pin, Spared { next_key: view.next.clone(), ..it })));
+        page.is_last = view.next.is_none() && !view.has_events && view.claims.is_empty();
         Some(page)
     }
 
@@ -233,43 +255,43 @@ impl Store {
     fn read_keys(
         &self,
         pin: &Pin,
+        spared: &mut Spared,
         start: &[u8],
         max_bytes: usize,
         page: &mut Page,
     ) -> Option<Vec<u8>> {
-        let mut bytes = 0;
-        for (visited, newest) in self.order.range(start, None).enumerate() {
-            if bytes >= max_bytes.max(1) || visited >= MAX_PAGE_KEYS {
-                return Some(newest.key().to_vec());
-            }
+        let (mut stored, mut bytes, mut visited) = (self.order.range(start, None).peekable(), 0, 0);
+        while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
+            // Versions are freed oldest first, so the store has no visible version of a spared key.
+            let version = match spared.take_key(stored.peek().map(|next| next.key())) {
+                Some(version) => Some(version),
+                None => self
+                    .at(stored.next()?, pin.from)
+                    .filter(|it| it.revision() < pin.first_event)
+                    .cloned(),
+            };
             self.work.charge(1);
-            if let Some(version) = self.at(newest, pin.from)
-                && version.revision() < pin.first_event
-            {
-                bytes += version.payload_bytes();
-                page.versions.push(version.clone());
-            }
+            visited += 1;
+            bytes += version.as_ref().map_or(0, Version::payload_bytes);
+            page.versions.extend(version);
         }
-        None
+        let next = stored.next().into_iter().chain(spared.keys.first().map(|first| &first.0));
+        next.map(Version::key).min().map(<[u8]>::to_vec)
     }
 
-    fn read_history(
-        &self,
-        events: &mut Option<(u64, Revision)>,
-        max_bytes: usize,
-        page: &mut Page,
-    ) {
-        let Some((mut next, last)) = events.take() else { return };
+    /// Returns whether events are left.
+    fn read_history(&self, spared: &mut Spared, max_bytes: usize, page: &mut Page) -> bool {
+        let (first, end) =
+            (spared.next_event.saturating_sub(self.trimmed) as usize, spared.history.end);
+        let mut stored = self.events.iter_from(first).take_while(|event| event.revision() < end);
         let mut bytes = 0;
-        let first = (next - self.trimmed) as usize;
-        for event in self.events.iter_from(first).take_while(|event| event.revision() <= last) {
-            if bytes >= max_bytes.max(1) {
-                *events = Some((next, last));
-                return;
-            }
+        while bytes < max_bytes.max(1)
+            && let Some(event) = spared.take_event(self).or_else(|| stored.next().cloned())
+        {
             bytes += event.payload_bytes() + size_of::<Version>();
-            page.versions.push(event.clone());
-            next += 1;
+            page.versions.push(event);
+            spared.next_event += 1;
         }
+        !spared.events.is_empty() || stored.next().is_some()
     }
 }

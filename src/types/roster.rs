@@ -124,6 +124,9 @@ pub struct Profile {
     /// It shuts down, so a leader picks another successor. Releases up to 0.5.0 ignore this.
     #[prost(bool, tag = "4")]
     pub is_draining: bool,
+    /// The memory that its snapshot or backup keeps, for which a leader shortens the history. They ignore this too.
+    #[prost(uint64, tag = "5")]
+    pub spared_bytes: u64,
 }
 
 /// A tool's request to change a member. It may be repeated.

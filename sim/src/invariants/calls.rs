@@ -9,7 +9,8 @@ use crate::violation::Property;
 use crate::workload::RequestId;
 use mokv::replica::Replica;
 use mokv::service::{Error, Request};
-use mokv::types::{Format, NodeId};
+use mokv::store::Version;
+use mokv::types::{Format, NodeId, Revision};
 
 impl Watch {
     /// Notes that server `id` begins a turn. The following checks are those of its cluster.
@@ -68,6 +69,23 @@ impl Watch {
         self.own.locks.ends(member, id);
         let checked = self.own.access.ends(id, result, &self.own.answers.model, &mut self.counts);
         self.hold(Property::Access, checked);
+    }
+
+    /// Checks the versions of a snapshot of server `id`, given its first readable revision and its last one.
+    pub(crate) fn views(
+        &mut self,
+        id: NodeId,
+        versions: &[Version],
+        (first, last): (Revision, Revision),
+    ) {
+        if !self.own.answers.model.is_shown_by(
+            versions,
+            first.0.cast_signed(),
+            last.0.cast_signed(),
+        ) {
+            let detail = format!("the snapshot of {id} differs from revisions {first} to {last}");
+            self.report(Property::Views, detail);
+        }
     }
 
     /// Checks that a replica may serve a linearizable read.

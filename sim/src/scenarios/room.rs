@@ -6,6 +6,7 @@ use mokv::proto::etcdserverpb as pb;
 use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::replica::Alarms;
 use mokv::service::Request;
+use mokv::store::Reader;
 use mokv::types::{LogRoom, QuotaState, Revision};
 
 const MEMORY_BYTES: usize = 4 << 20;
@@ -134,6 +135,23 @@ fn a_half_full_store_keeps_a_quarter_of_its_memory_as_history() {
             number < 200 || (MEMORY_BYTES / 5..MEMORY_BYTES / 3).contains(&bytes),
             "{bytes} bytes"
         );
+    }
+}
+
+#[test]
+fn a_backup_of_any_member_outlasts_overwrites_of_a_few_keys() {
+    let mut cluster = limited(MEMORY_BYTES);
+    fill(&mut cluster, |it| it.replica(0).store().present_bytes() > MEMORY_BYTES * 2 / 3);
+    for at in [cluster.leader(), cluster.followers()[0]] {
+        let overwrite =
+            |cluster: &mut Cluster| (0..300).for_each(|key| _ = cluster.write(at, key % 5));
+        overwrite(&mut cluster);
+        cluster.run_for(REPORT_MS);
+        let view = cluster.tell(at, |replica, _| replica.reader().open_snapshot(Reader::Backup));
+        overwrite(&mut cluster);
+        let store = cluster.replica(at).store();
+        assert!(store.is_open(&view) && store.spared_bytes() > MEMORY_BYTES / 8);
+        cluster.tell(at, |replica, _| replica.reader().close(&view));
     }
 }
 

@@ -1,7 +1,9 @@
 //! Scenarios with short logs, which snapshots replace soon.
 
 use super::cluster::Cluster;
-use mokv::replica::Contents;
+use mokv::proto::api::SetRequest;
+use mokv::replica::{Contents, Recovery};
+use mokv::service::Request;
 
 /// The size of the log after which a server takes a snapshot.
 const LOG_BYTES: u64 = 1 << 8;
@@ -114,4 +116,57 @@ fn a_server_reports_no_contents_while_it_recovers_them() {
         cluster.world.run_for(50).expect("all invariants hold");
     }
     panic!("it reported its contents throughout");
+}
+
+/// Returns a cluster with 200 kB of values, and a follower that has received a part of its snapshot.
+fn in_transfer() -> (Cluster, usize) {
+    let mut cluster = Cluster::planned(3, |plan| {
+        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 0);
+        (plan.has_long_logs, plan.chunk_bytes, plan.history_ms) = (true, 4 << 10, 0);
+    })
+    .settle();
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    cluster.stop(follower);
+    cluster.run_for(1_000);
+    (0..400).for_each(|key| put(&mut cluster, leader, key % 100));
+    cluster.start(follower);
+    for _ in 0..100_000 {
+        if let Some(Recovery::Receiving(40_000..)) = cluster.replica(follower).recovery() {
+            return (cluster, follower);
+        }
+        cluster.world.run_for(100).expect("all invariants hold");
+    }
+    panic!("it gets no snapshot");
+}
+
+fn put(cluster: &mut Cluster, at: usize, key: u16) {
+    let set = SetRequest { key: format!("large/{key}"), value: vec![0; 2_000].into() };
+    cluster.call(at, Request::Set(set));
+}
+
+#[test]
+fn a_transfer_resumes_after_its_window_is_lost() {
+    let (mut cluster, follower) = in_transfer();
+    cluster.cut_off(follower, true);
+    cluster.run_for(20_000);
+    cluster.cut_off(follower, false);
+    cluster.run_until("it has caught up", |it| it.replica(follower).is_serving());
+    assert_eq!(cluster.replica(follower).store().len(), 100);
+}
+
+#[test]
+fn a_leader_postpones_its_snapshot_until_a_follower_has_passed_the_last_one() {
+    let (mut cluster, follower) = in_transfer();
+    let leader = cluster.leader();
+    let snapshot = |cluster: &Cluster, at| cluster.replica(at).status().snapshot_index;
+    let sent = snapshot(&cluster, leader);
+    (0..150).for_each(|key| put(&mut cluster, leader, key % 100));
+    assert!(matches!(cluster.replica(follower).recovery(), Some(Recovery::Loading(_))));
+    assert_eq!(snapshot(&cluster, leader), sent);
+    cluster.run_until("it has caught up", |it| {
+        let recovery = it.replica(follower).recovery();
+        assert!(!matches!(recovery, Some(Recovery::Receiving(_))), "it needs another snapshot");
+        recovery.is_none()
+    });
+    cluster.run_until("the leader takes its snapshot", |it| snapshot(it, leader) > sent);
 }

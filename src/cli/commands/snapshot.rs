@@ -276,10 +276,8 @@ fn save(
         let why = "--keep finds other backups by their extension; give the file one";
         return Err(CliError::Usage(why.to_owned()));
     }
-    let (may_be_old, summary) = file::replace(file, |part| {
-        let may_be_old = copy(source, client, &mut part.as_file(), file)?;
-        Ok((may_be_old, verify(part.path(), false)?.summary))
-    })?;
+    let (may_be_old, summary) =
+        file::replace(file, |part| copy_verified(source, client, Verifier::of_file(part), file))?;
     print(Printer::stdout(), &summary, client.output)?;
     match keep {
         Some(_) if summary.etcd.is_some() => tell(
@@ -298,10 +296,22 @@ fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> 
         let why = "a backup is binary; redirect standard output, or name a file";
         return Err(CliError::Usage(why.to_owned()));
     }
-    let (mut out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
-    copy(source, client, &mut out, name)?;
-    let summary = out.finish().map_err(|error| about(name, error))?;
+    let (out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
+    let (_, summary) = copy_verified(source, client, out, name)?;
     print(Printer::new(io::stderr()), &summary, client.output)
+}
+
+/// Does what [`copy`] does, and also returns the contents.
+fn copy_verified(
+    source: &Source,
+    client: &ClientArgs,
+    mut out: Verifier<'_, impl Write>,
+    name: &Path,
+) -> Result<(bool, Summary), CliError> {
+    let may_be_old = copy(source, client, &mut out, name)?;
+    let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
+    warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", name.display())));
+    Ok((may_be_old, summary))
 }
 
 /// Writes a backup to `out`, which errors call `name`. Returns true if it is that of a running member

@@ -11,11 +11,12 @@
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! Keys may take 7/8 of the limit. The history gives way to them (`upkeep`). An operator can
-//! limit them further (`quota`).
+//! Keys may take 7/8 of the limit. The history gives way to them, and to running snapshots and backups
+//! (`upkeep`). An operator can limit them further (`quota`).
 
 use super::Capacity;
 use crate::raft::Raft;
+use crate::replica::peers::Peers;
 use crate::store::{Reader, Store};
 
 /// The most memory that a byte of a write needs once it is applied. Tiny keys need this much.
@@ -76,6 +77,8 @@ pub(super) struct Memory {
     max_bytes: usize,
     /// The resident memory beside the store and the log: code, buffers, and gaps between values.
     other_bytes: usize,
+    /// The most memory that a snapshot or a backup keeps on any member.
+    spared_bytes: usize,
     /// Until then, the leader is taken to have no memory for new values.
     leader_full_until_ms: u64,
     /// The last time at which the memory was not full, or some was being freed.
@@ -185,7 +188,21 @@ impl Capacity {
         }
         // Buffers come and go, and must not cost much history.
         let taken_bytes = memory.key_bytes(store) + memory.other_bytes.min(memory.sixteenths(2));
+        let taken_bytes = taken_bytes + memory.spared_bytes.saturating_sub(memory.sixteenths(1));
         memory.scarce_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
+    }
+
+    /// Notes the memory that snapshots and backups keep, here and on the peers. Returns this member's, in
+    /// steps that are worth a message.
+    pub(crate) fn note_spared(&mut self, store: &Store, peers: &Peers) -> u64 {
+        let reported = peers.connected().filter_map(|id| peers.profile_of(id));
+        let (own_bytes, step_bytes) =
+            (store.spared_bytes(), (self.memory.sixteenths(1) / 4).max(1));
+        self.memory.spared_bytes = reported
+            .map(|it| it.spared_bytes as usize)
+            .fold(own_bytes, usize::max)
+            .min(self.memory.max_bytes);
+        (own_bytes / step_bytes * step_bytes) as u64
     }
 
     /// Frees memory by the steps that need no entry in the log. Returns whether the store must be

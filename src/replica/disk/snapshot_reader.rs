@@ -1,9 +1,9 @@
-//! Reads snapshot files: in chunks for a follower, and whole to check one or to load the store.
+//! Reads snapshots: in chunks for a follower, as they arrive from the leader, and whole for the store.
 //!
 //! ```text
-//!   a follower needs a chunk         FileRead ──> file_read ──> raft
-//!   a received snapshot is complete  FileRead, FileRead, ... ──> valid or damaged ──> log
-//!   the store is loaded              FileRead, FileRead, ... ──> store
+//!   a follower needs a chunk   FileRead ──> file_read ──> raft
+//!   a snapshot arrives         chunk, chunk, ... ──> valid or damaged ──> log
+//!   the store is loaded        FileRead, FileRead, ... ──> store
 //! ```
 
 use std::io;
@@ -11,27 +11,34 @@ use std::io;
 use bytes::Bytes;
 
 use super::Persistence;
-use crate::raft::{Raft, SnapshotRead};
-use crate::replica::action::Action;
+use crate::raft::{Raft, SnapshotRead, SnapshotWrite};
+use crate::replica::action::{Action, Event};
 use crate::replica::config::SnapshotPolicy;
 use crate::replica::file_read::{FileRead, Purpose};
 use crate::replica::output::Output;
-use crate::storage::{FileName, RecoveryError, SnapshotDecoder, SnapshotPart, SnapshotSource};
+use crate::storage::{
+    FileName, RecoveryError, SnapshotDecoder, SnapshotError, SnapshotPart, SnapshotSource,
+};
 use crate::types::{Index, SnapshotMeta};
 
 /// The size of the pieces of a whole file. Loading one into the store takes some milliseconds.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// A snapshot that is being read as a whole.
+/// A snapshot that is being loaded into the store.
 #[derive(Debug)]
 pub(super) struct SnapshotReader {
     file: FileName,
     decoder: SnapshotDecoder,
     offset: u64,
-    /// The expected snapshot, to check the file; `None` while the store is loaded from it.
-    expected: Option<SnapshotMeta>,
     /// The next piece is not requested yet.
     is_paused: bool,
+}
+
+/// The check of the snapshot that arrives from the leader.
+#[derive(Debug, Default)]
+pub(super) struct Arrival {
+    decoder: SnapshotDecoder,
+    damage: Option<SnapshotError>,
 }
 
 /// The result of reading a piece of a whole snapshot.
@@ -43,62 +50,47 @@ pub(crate) enum Piece {
     Loaded,
     /// The store is incomplete, and there is no other snapshot to load.
     NotLoaded(RecoveryError),
-    /// The check of a snapshot from the leader is over, and the log writer has its result.
-    Checked(Result<(), RecoveryError>),
 }
 
-impl SnapshotReader {
-    /// Decodes a piece, and passes its parts to `load` unless the snapshot is only checked. An empty
-    /// piece is the end of the file: only then it returns the snapshot's metadata.
-    fn take(
-        &mut self,
-        result: io::Result<Bytes>,
-        mut load: impl FnMut(SnapshotPart),
-    ) -> Result<Option<SnapshotMeta>, RecoveryError> {
-        let file = self.file;
-        let damaged = |source| RecoveryError::Snapshot { file, source };
-        let piece = result.map_err(|source| RecoveryError::Read { file, source })?;
-        if piece.is_empty() {
-            let decoder = std::mem::take(&mut self.decoder);
-            return decoder.finish().map(|summary| Some(summary.meta)).map_err(damaged);
+impl Arrival {
+    /// Checks the next chunk, or the first one of another snapshot.
+    pub(super) fn check(&mut self, chunk: &SnapshotWrite) {
+        if chunk.offset == 0 {
+            *self = Arrival::default();
         }
-        self.offset += piece.len() as u64;
-        self.decoder.feed(&piece);
-        while let Some(part) = self.decoder.next_part().map_err(damaged)? {
-            if self.expected.is_none() {
-                load(part);
-            }
-        }
-        Ok(None)
+        self.damage = self.damage.or_else(|| self.decoder.decode(chunk.data.clone(), drop).err());
     }
 }
 
 impl Persistence {
     /// Returns whether the store is being loaded from a snapshot.
     pub(crate) fn is_loading(&self) -> bool {
-        self.reader.as_ref().is_some_and(|reader| reader.expected.is_none())
+        self.reader.is_some()
+    }
+
+    /// Returns how much of that snapshot is loaded.
+    pub(crate) fn loaded_bytes(&self) -> Option<u64> {
+        self.reader.as_ref().map(|reader| reader.offset)
     }
 
     /// Begins to read the durable snapshot at `index` for the store.
     pub(crate) fn load_snapshot<R>(&mut self, index: Index, output: &mut Output<R>) {
-        self.read_whole(FileName::Snapshot(index), None, output);
-    }
-
-    /// Begins to check a snapshot from the leader.
-    pub(crate) fn check_snapshot<R>(&mut self, meta: SnapshotMeta, output: &mut Output<R>) {
-        let file = FileName::SnapshotTemp(SnapshotSource::Received, meta.index);
-        self.read_whole(file, Some(meta), output);
-    }
-
-    fn read_whole<R>(
-        &mut self,
-        file: FileName,
-        expected: Option<SnapshotMeta>,
-        output: &mut Output<R>,
-    ) {
-        let decoder = SnapshotDecoder::new();
-        self.reader = Some(SnapshotReader { file, decoder, offset: 0, expected, is_paused: true });
+        let (file, decoder) = (FileName::Snapshot(index), SnapshotDecoder::new());
+        self.reader = Some(SnapshotReader { file, decoder, offset: 0, is_paused: true });
         self.continue_loading(output);
+    }
+
+    /// Tells the log writer whether the snapshot from the leader is complete, sound and the `expected` one.
+    pub(crate) fn check_snapshot<R>(&mut self, expected: &SnapshotMeta, output: &mut Output<R>) {
+        let Arrival { decoder, damage } = std::mem::take(&mut self.arrival);
+        let found = damage.map_or_else(|| decoder.finish(), Err);
+        self.log.verified(found.as_ref().is_ok_and(|found| found.meta == *expected));
+        if let Err(source) = found {
+            let file = FileName::SnapshotTemp(SnapshotSource::Received, expected.index);
+            output.event(Event::DamagedSnapshot(
+                RecoveryError::Snapshot { file, source }.to_string(),
+            ));
+        }
     }
 
     /// Requests the next piece of a whole snapshot, if its reader is paused.
@@ -111,27 +103,28 @@ impl Persistence {
         }
     }
 
-    /// Handles a piece of a whole snapshot. `load` gets the parts that are for the store.
+    /// Handles a piece of a whole snapshot, and passes its parts to `load`. An empty piece ends the file.
     pub(crate) fn piece_read(
         &mut self,
         result: io::Result<Bytes>,
         load: impl FnMut(SnapshotPart),
     ) -> Piece {
         let mut reader = self.reader.take().expect("a snapshot is being read");
-        let Some(found) = reader.take(result, load).transpose() else {
-            self.reader = Some(SnapshotReader { is_paused: true, ..reader });
-            return Piece::More;
-        };
-        match reader.expected {
-            Some(expected) => {
-                self.log.verified(found.as_ref().is_ok_and(|found| *found == expected));
-                Piece::Checked(found.map(drop))
-            }
-            None => {
+        let file = reader.file;
+        let decoded = match result {
+            Err(source) => return Piece::NotLoaded(RecoveryError::Read { file, source }),
+            Ok(piece) if piece.is_empty() => {
                 self.schedule.last_bytes = reader.offset;
-                found.map_or_else(Piece::NotLoaded, |_| Piece::Loaded)
+                reader.decoder.finish().map(|_| Piece::Loaded)
             }
-        }
+            Ok(piece) => {
+                (reader.offset, reader.is_paused) = (reader.offset + piece.len() as u64, true);
+                let decoded = reader.decoder.decode(piece, load);
+                self.reader = decoded.is_ok().then_some(reader);
+                decoded.map(|()| Piece::More)
+            }
+        };
+        decoded.unwrap_or_else(|source| Piece::NotLoaded(RecoveryError::Snapshot { file, source }))
     }
 
     /// Reads a chunk of a snapshot for a follower.

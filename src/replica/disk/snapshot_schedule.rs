@@ -4,8 +4,10 @@
 //! A *short* log has half that size, and an upper limit. It is all that a small disk gets.
 //!
 //! Some of the log before a snapshot is retained: a follower that was briefly away catches up from the log, which
-//! is cheaper than a snapshot. More is retained while a follower receives a snapshot or catches up,
-//! or it would need the next snapshot, again and again.
+//! is cheaper than a snapshot. More is retained for a follower that catches up, or it would need the next
+//! snapshot, again and again. Until it has passed the last snapshot, the next one would free nothing, and is
+//! postponed. Both last while the disk has room for a snapshot, and for twice its size of log: a follower
+//! that needs more is slower than the writes.
 //!
 //! Servers that apply the same log would take their snapshots, and load their disks, at once. So
 //! each takes its own up to a quarter earlier, depending on its id.
@@ -28,6 +30,8 @@ const WORK_BYTES: u64 = 32;
 const COMMAND_BYTES: u64 = 96;
 /// The free space that a long log leaves beside room for two snapshots, in units of the least log.
 const SPARE_LOGS: u64 = 16;
+/// The same beside room for one snapshot, while a follower catches up.
+const CATCH_UP_SPARE_LOGS: u64 = 4;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
@@ -91,7 +95,7 @@ impl SnapshotSchedule {
         if self.marks.back().map(since).is_none_or(|bytes| bytes > interval_bytes) {
             self.marks.push_back((index, before_bytes));
         }
-        let most_bytes = self.policy.retained_bytes.max(2 * self.enough_bytes());
+        let most_bytes = self.usual_limit_bytes() + 2 * self.last_bytes;
         while self.marks.get(1).map(since).is_some_and(|bytes| bytes >= most_bytes) {
             self.marks.pop_front();
         }
@@ -117,15 +121,32 @@ impl SnapshotSchedule {
     /// Returns whether a snapshot is due while the log has this much room.
     pub(super) fn is_due(&self, room: LogRoom) -> bool {
         if room == LogRoom::Enough {
-            let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
-            return self.uncut_bytes() >= self.enough_bytes()
-                || self.is_wanted && self.uncut_bytes() > 0
-                || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes());
+            return self.is_overdue(0);
         }
         // A store that has shrunk has a smaller snapshot.
         let (largest_bytes, bytes) = self.store_bytes;
         let freed_bytes = self.uncut_bytes() + (largest_bytes - bytes);
         self.uncut_bytes() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
+    }
+
+    /// Returns whether a due snapshot may wait for a follower that catches up.
+    pub(super) fn may_wait(&self, room: LogRoom) -> bool {
+        let needed_bytes = self.store_bytes.1 + CATCH_UP_SPARE_LOGS * self.policy.min_log_bytes;
+        room == LogRoom::Enough
+            && self.free_bytes >= needed_bytes
+            && !self.is_overdue(2 * self.last_bytes)
+    }
+
+    fn is_overdue(&self, by_bytes: u64) -> bool {
+        let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
+        self.uncut_bytes() >= self.enough_bytes() + by_bytes
+            || self.is_wanted && self.uncut_bytes() > 0
+            || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes()) + by_bytes
+    }
+
+    /// Returns the most log that a follower gets without regard to the free space.
+    fn usual_limit_bytes(&self) -> u64 {
+        self.policy.retained_bytes.max(2 * self.enough_bytes())
     }
 
     /// Returns the amount of log after which a snapshot is due.
@@ -178,11 +199,15 @@ impl SnapshotSchedule {
         let Some((oldest, _)) = self.marks.front().filter(|_| room == LogRoom::Enough) else {
             return after;
         };
-        let is_enough = |(_, at_bytes): &&(Index, u64)| {
-            self.applied_bytes - at_bytes >= self.policy.retained_bytes
+        let keeping = |bytes: u64| {
+            let is_enough = |(_, at_bytes): &&(Index, u64)| self.applied_bytes - at_bytes >= bytes;
+            self.marks.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)
         };
-        let usual = self.marks.iter().rev().find(is_enough).map_or(oldest, |(index, _)| index);
-        first_needed.map_or(*usual, |needed| needed.clamp(*oldest, *usual)).min(after)
+        // The next snapshot gets the room of the oldest one, which is still on the disk.
+        let has_room = self.free_bytes >= self.enough_bytes() + 2 * self.policy.min_log_bytes;
+        let earliest = if has_room { *oldest } else { keeping(self.usual_limit_bytes()) };
+        let usual = keeping(self.policy.retained_bytes);
+        first_needed.map_or(usual, |needed| needed.clamp(earliest, usual)).min(after)
     }
 }
 
@@ -269,6 +294,23 @@ mod tests {
         assert_eq!(first_retained(150), Index(150));
         assert_eq!(first_retained(1), Index(200 + 1 - 2 * 32), "the log of two snapshots");
         assert_eq!(first_retained(200), Index(200 + 1 - 8), "as if no follower needed any");
+    }
+
+    #[test]
+    fn a_follower_postpones_a_snapshot_and_keeps_its_log_only_while_the_disk_has_room() {
+        for (free_mib, log_mib, first_retained) in [(600, 200 + 800, 1), (250, 200, 1000 + 1 - 400)]
+        {
+            let mut snapshots = unstaggered();
+            snapshots.store_has(400 << 20);
+            (snapshots.last_bytes, snapshots.free_bytes) = (400 << 20, free_mib << 20);
+            let begins = (1..=1000).filter(|index| {
+                snapshots.applied(Index(*index), MIB);
+                snapshots.is_due(LogRoom::Enough) && !snapshots.may_wait(LogRoom::Enough)
+            });
+            assert_eq!(begins.min(), Some(log_mib));
+            let first = snapshots.saved(Index(1000), 400 << 20, Some(Index(1)), LogRoom::Enough);
+            assert_eq!(first, Index(first_retained));
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@
 
 use super::Persistence;
 use crate::raft::Raft;
-use crate::replica::action::{DiskQueue, Event};
+use crate::replica::action::{DiskQueue, Event, Step};
 use crate::replica::log::LogRequest;
 use crate::replica::output::Output;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotSource};
@@ -29,7 +29,7 @@ const WRITE_PAUSE_FACTOR: u64 = 2;
 const MAX_WRITE_PAUSE_MS: u64 = 100;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
-/// The view keeps what is overwritten. So the writer pauses only while the log since the cut is within
+/// The view keeps overwritten values. So the writer pauses only while the log since the cut is within
 /// this size and a share of what it has written, and memory is not scarce.
 const PACED_LOG_BYTES: u64 = 32 << 20;
 const PACED_LOG_SHARE: u64 = 16;
@@ -66,10 +66,12 @@ enum Stage {
 
 impl Persistence {
     /// Returns whether a snapshot of the store, which has the entries up to `applied`, should begin.
-    pub(crate) fn is_snapshot_due(&mut self, store: &Store, applied: Index) -> bool {
+    pub(crate) fn is_snapshot_due(&mut self, store: &Store, applied: Index, raft: &Raft) -> bool {
         self.schedule.store_has(store.memory_bytes() as u64);
-        let is_due =
-            self.schedule.is_due(self.storage.log_room()) || self.storage.needs_snapshot(applied);
+        let (room, first) = (self.storage.log_room(), self.storage.snapshot_index().next());
+        let waits =
+            || raft.first_needed().is_some_and(|it| it <= first) && self.schedule.may_wait(room);
+        let is_due = self.schedule.is_due(room) && !waits() || self.storage.needs_snapshot(applied);
         // The files on disk hold the state before the damage.
         is_due && self.writer.is_none() && !store.is_damaged()
     }
@@ -84,6 +86,7 @@ impl Persistence {
         now_ms: u64,
     ) {
         self.schedule.cut();
+        output.trace(|| Step::ViewOpened);
         let ops = self.storage.snapshot_begin(SOURCE, meta.index);
         let last = self.writer.replace(SnapshotWriter {
             view,
@@ -131,7 +134,9 @@ impl Persistence {
         let Some(mut writer) = self.writer.take_if(is_due) else { return };
         let (stage, ops) = match writer.stage {
             Stage::Writing(encoder) => {
-                self.write_page(store, encoder, &mut writer.view, &mut writer.len_bytes)
+                let (meta, view, len_bytes) =
+                    (&writer.meta, &mut writer.view, &mut writer.len_bytes);
+                self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
             Stage::Written => (Stage::Named, self.storage.snapshot_finish(SOURCE)),
             Stage::Named => (Stage::Saved, self.snapshot_saved(&writer, raft, output, now_ms)),
@@ -147,12 +152,13 @@ impl Persistence {
 
     /// Encodes the next page of the view. Returns the next stage, and the writes of the
     /// blocks that are full.
-    fn write_page(
+    fn write_page<R>(
         &mut self,
         store: &mut Store,
         mut encoder: SnapshotEncoder,
-        view: &mut View,
+        (meta, view): (&SnapshotMeta, &mut View),
         len_bytes: &mut u64,
+        output: &mut Output<R>,
     ) -> (Stage, Vec<DiskOp>) {
         let Some(page) = store.next_page(view, PAGE_BYTES) else {
             // A snapshot from the leader replaced the store.
@@ -163,6 +169,12 @@ impl Persistence {
             self.schedule.abandoned();
             return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abort(SOURCE));
         }
+        output.trace(|| {
+            Step::Viewed(
+                page.versions.clone(),
+                page.is_last.then_some((view.revision(), meta.revision)),
+            )
+        });
         let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
         pieces.extend(page.auth.map(|part| encoder.push_auth(&part)));
         for item in messages(&page.versions, true) {

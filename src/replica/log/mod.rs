@@ -101,8 +101,7 @@ pub(super) enum LogStep {
     Write(Vec<DiskOp>),
     /// Begin these ops and continue at once. When they are done, call [`Storage::spare_ready`].
     PrepareSpare(Vec<DiskOp>),
-    /// Read the temporary file of the received snapshot, and report by [`LogWriter::verified`]
-    /// whether it is complete, undamaged and the expected one.
+    /// Report by [`LogWriter::verified`] whether the received snapshot is complete, undamaged and the expected one.
     Check(SnapshotMeta),
     /// Replace the contents of the store with the durable snapshot at this index.
     Load(Index),

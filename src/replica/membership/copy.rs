@@ -5,6 +5,8 @@ use crate::types::CopyState;
 
 /// The payload that is hashed at once. The server has no clients yet, but must answer other founders.
 const STEP_BYTES: usize = 8 << 20;
+/// A page has at most this part of it, and about a thousand keys.
+const STEP_PAGES: usize = 32;
 
 /// A hash of all that a snapshot of the store has.
 #[derive(Debug)]
@@ -20,17 +22,34 @@ impl CopyHash {
 
     /// Hashes the next part of the store. Returns the result after the last one.
     pub(super) fn step(&mut self, store: &mut Store) -> Option<CopyState> {
-        loop {
-            let page =
-                store.next_page(&mut self.view, STEP_BYTES).expect("a server's view never ends");
+        for _ in 0..STEP_PAGES {
+            let page = store
+                .next_page(&mut self.view, STEP_BYTES / STEP_PAGES)
+                .expect("a server's view never ends");
             self.hash = self.hash.plus(page.state_hash());
             if page.is_last {
                 store.close(&self.view);
                 let (compacted, format) = (store.compacted().0, store.format().0.into());
                 return Some(CopyState { hash: self.hash.0, compacted, format });
-            } else if !page.versions.is_empty() {
-                return None;
             }
         }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Command, Format};
+
+    #[test]
+    fn one_step_hashes_many_pages_of_small_compacted_keys() {
+        let mut store = Store::new(0, false, 8);
+        store.replay(Command::Upgrade(Format::LATEST));
+        (0..10_000).for_each(|key| {
+            store.replay(Command::Set { key: key.to_string().into(), value: "".into() })
+        });
+        store.replay(Command::Compact(store.revision()));
+        assert!(CopyHash::new(&mut store).step(&mut store).is_some());
     }
 }

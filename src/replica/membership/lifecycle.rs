@@ -278,8 +278,13 @@ impl Membership {
             && search.founding.founder.own.state.is_none()
             && let Some(state) = search.hash.get_or_insert_with(|| CopyHash::new(store)).step(store)
         {
-            search.founding.founder.own.state = Some(state);
+            (search.founding.founder.own.state, search.hash) = (Some(state), None);
         }
+    }
+
+    /// Returns whether parts of it are left.
+    pub(crate) fn is_hashing(&self) -> bool {
+        matches!(&self.lifecycle, Lifecycle::Searching(search) if search.hash.is_some())
     }
 
     /// Returns the steps that are due.

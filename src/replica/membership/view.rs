@@ -154,6 +154,7 @@ pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
         client_urls: url(&member.rpc_addr, &like.client_urls),
         is_managed: false,
         is_draining: false,
+        spared_bytes: 0,
     }
 }
 

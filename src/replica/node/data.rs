@@ -10,8 +10,9 @@ use crate::replica::action::{Action, DiskQueue, Event};
 use crate::replica::capacity::{Pressure, Usage, needed_room_of_batch};
 use crate::replica::disk::Piece;
 use crate::replica::file_read::{FileRead, Purpose};
-use crate::replica::log::LogStep;
-use crate::storage::{DiskOp, SnapshotEncoder, entries_in};
+use crate::replica::log::{LogStep, Rejection};
+use crate::replica::status::Recovery;
+use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, entries_in};
 use crate::store::{Reader, View};
 use crate::types::{Entry, EntryKind, Format, HashVerdict, Index, LogRoom, SnapshotMeta};
 
@@ -30,14 +31,17 @@ impl<R> Replica<R> {
                     self.persistence.write_log(ops, &mut self.pace, &mut self.output)
                 }
                 LogStep::PrepareSpare(ops) => self.persistence.prepare_spare(ops, &mut self.output),
-                LogStep::Check(meta) => self.persistence.check_snapshot(meta, &mut self.output),
+                LogStep::Check(meta) => self.persistence.check_snapshot(&meta, &mut self.output),
                 LogStep::Load(index) => self.load_snapshot(index),
                 LogStep::Persisted(number) => {
                     self.persistence.persisted(number, &mut self.output);
                     self.raft.persisted(number, now_ms);
                 }
                 LogStep::SnapshotRejected(index, rejection) => {
-                    self.event(Event::SnapshotRejected(rejection));
+                    // The rest of a window follows a snapshot that was dropped.
+                    if rejection != Rejection::Part(SnapshotWriteError::NotBegun) {
+                        self.event(Event::SnapshotRejected(rejection));
+                    }
                     self.raft.snapshot_rejected(index, now_ms + REJECTED_PAUSE_MS);
                 }
                 LogStep::SnapshotInstalled(meta) => self.snapshot_installed(meta, now_ms),
@@ -120,14 +124,18 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether apply waits: the view of a snapshot keeps all that is overwritten.
+    /// Returns whether apply waits: the view of a snapshot keeps the unread values that are overwritten.
     fn waits_for_snapshot(&self) -> bool {
         self.persistence.is_snapshotting() && self.pressure() == Pressure::Exceeded
     }
 
     /// Begins to write the store as of the last applied entry to a snapshot, if one is due.
     pub(super) fn cut_snapshot(&mut self, now_ms: u64) {
-        if !self.persistence.is_snapshot_due(self.applier.store(), self.applier.applied().index) {
+        if !self.persistence.is_snapshot_due(
+            self.applier.store(),
+            self.applier.applied().index,
+            &self.raft,
+        ) {
             return;
         }
         self.applier.shed_deletes(self.storage().log_room(), &self.capacity, &self.config);
@@ -197,10 +205,17 @@ impl<R> Replica<R> {
             }
             Piece::NotLoaded(error) => return self.output.push(Action::Fail(error)),
             Piece::Loaded => self.applier.loaded(),
-            Piece::Checked(Err(error)) => self.event(Event::DamagedSnapshot(error.to_string())),
-            Piece::Checked(Ok(())) => {}
         }
         self.continue_log(now_ms);
+    }
+
+    /// Returns how far this server has come, while it recovers its data or catches up.
+    #[must_use]
+    pub fn recovery(&self) -> Option<Recovery> {
+        let is_behind = self.leadership.leader.is_some() && !self.is_current();
+        let loading = self.persistence.loaded_bytes().map(Recovery::Loading);
+        let snapshot = loading.or(self.raft.received_bytes().map(Recovery::Receiving));
+        snapshot.or(is_behind.then_some(Recovery::Applying(self.applier.applied().index)))
     }
 
     /// Returns whether loading outruns the freeing of the replaced store. A small store goes on loading.
@@ -251,6 +266,12 @@ impl<R> Replica<R> {
             now_ms,
         );
         self.check_quota();
+        let spared_bytes = self.capacity.note_spared(self.applier.store(), &self.peers);
+        if std::mem::replace(&mut self.config.profile.spared_bytes, spared_bytes) != spared_bytes {
+            Vec::from_iter(self.peers.connected())
+                .into_iter()
+                .for_each(|peer| self.introduce(peer));
+        }
         if self.applier.has_shrunk(&self.capacity, &self.config) {
             self.persistence.want_snapshot();
         }

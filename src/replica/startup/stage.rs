@@ -10,13 +10,14 @@ use super::layout::{self, Archive, Home};
 use super::table::Intent;
 use crate::replica::config::Restored;
 use crate::storage::{
-    BLOCK_BYTES, DiskOp, Identity, SnapshotDecoder, SnapshotEncoder, SnapshotPart, SnapshotSource,
-    Storage,
+    BLOCK_BYTES, DiskOp, Identity, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
+    SnapshotSource, Storage,
 };
 use crate::types::{Configuration, Index, Revision, Roster, Seat, SnapshotMeta, Term};
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
+const UNFINISHED: &str = "the snapshot ends before its footer";
 
 /// The files of a new member.
 pub(super) struct Successor {
@@ -32,31 +33,63 @@ pub(super) struct Successor {
 /// The origin of a state.
 pub(super) enum Source {
     Parts(Parts),
-    /// A snapshot or a backup in the data directory, and the offset of its unread bytes.
-    Stored(String, u64, Box<SnapshotDecoder>),
+    Stored(Box<Stored>),
+}
+
+/// A snapshot or a backup in the data directory.
+pub(super) struct Stored {
+    path: String,
+    read_bytes: u64,
+    decoder: SnapshotDecoder,
+}
+
+impl Stored {
+    /// Reads on until `take` gets a result from the decoder.
+    fn read<T>(
+        &mut self,
+        files: &impl Files,
+        mut take: impl FnMut(&mut SnapshotDecoder) -> Result<Option<T>, SnapshotError>,
+    ) -> Result<T, BoxedError> {
+        loop {
+            if let Some(taken) = take(&mut self.decoder)? {
+                return Ok(taken);
+            }
+            // A backup ends with a hash, after its last whole block.
+            let left_bytes = files.len_bytes(&self.path)?.saturating_sub(self.read_bytes);
+            let len_bytes = left_bytes.min(PIECE_BYTES) as usize / BLOCK_BYTES * BLOCK_BYTES;
+            if len_bytes == 0 {
+                return Err(UNFINISHED.into());
+            }
+            self.decoder.feed(files.read_at(&self.path, self.read_bytes, len_bytes)?);
+            self.read_bytes += len_bytes as u64;
+        }
+    }
 }
 
 impl Source {
     pub(super) fn stored(path: String) -> Source {
-        Source::Stored(path, 0, SnapshotDecoder::new().into())
+        Source::Stored(Stored { path, read_bytes: 0, decoder: SnapshotDecoder::new() }.into())
     }
 
     fn next(&mut self, files: &impl Files) -> Result<SnapshotPart, BoxedError> {
-        let part = match self {
-            Source::Parts(parts) => parts.next().transpose()?,
-            Source::Stored(path, offset, decoder) => loop {
-                let part = decoder.next_part()?;
-                // A backup ends with a hash, after its last whole block.
-                let left_bytes = files.len_bytes(path)?.saturating_sub(*offset);
-                let len_bytes = left_bytes.min(PIECE_BYTES) as usize / BLOCK_BYTES * BLOCK_BYTES;
-                if part.is_some() || len_bytes == 0 {
-                    break part;
-                }
-                decoder.feed(&files.read_at(path, *offset, len_bytes)?);
-                *offset += len_bytes as u64;
-            },
+        match self {
+            Source::Parts(parts) => parts.next().ok_or(UNFINISHED)?,
+            Source::Stored(file) => file.read(files, SnapshotDecoder::next_part),
+        }
+    }
+
+    /// Adds the next part after the header to a snapshot, as [`encode`] does.
+    fn copy(
+        &mut self,
+        files: &impl Files,
+        encoder: &mut Option<SnapshotEncoder>,
+    ) -> Result<Vec<Bytes>, BoxedError> {
+        let (Source::Stored(file), Some(open)) = (&mut *self, &mut *encoder) else {
+            return Ok(encode(encoder, self.next(files)?));
         };
-        Ok(part.ok_or("the snapshot ends before its footer")?)
+        let (piece, is_last) = file.read(files, |decoder| decoder.copy_part(open))?;
+        encoder.take_if(|_| is_last);
+        Ok(vec![piece])
     }
 
     /// Reads to the end. A source may check its file only there.
@@ -174,7 +207,7 @@ fn write_snapshot(
     let (mut encoder, mut offset) =
         (Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys)), 0);
     while encoder.is_some() {
-        for piece in encode(&mut encoder, state.next(files)?) {
+        for piece in state.copy(files, &mut encoder)? {
             let len_bytes = piece.len() as u64;
             execute(files, dir, storage.snapshot_write(SOURCE, offset, piece)?)?;
             offset += len_bytes;

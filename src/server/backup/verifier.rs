@@ -1,16 +1,21 @@
-//! Verifies a backup while it is written to a stream, which cannot be read again.
+//! Verifies a backup while it is written. A stream cannot be read again, and a large file takes long.
 
+use std::fs::File;
 use std::io::{self, Write};
 
 use tempfile::NamedTempFile;
 
-use crate::backup::{Error, Kind, Summary, kind_of, native};
+use crate::backup::{Error, Kind, Progress, Summary, kind_of, native};
+use crate::server::disk::write_behind;
 use crate::server::error::ServeError;
 use crate::storage::BLOCK_BYTES;
 
 /// Passes the bytes of a backup on, and verifies them.
-pub struct Verifier<W> {
+pub struct Verifier<'a, W> {
     out: W,
+    /// The file that `out` writes, if it is no stream.
+    file: Option<&'a NamedTempFile>,
+    len_bytes: u64,
     check: Check,
 }
 
@@ -18,56 +23,73 @@ enum Check {
     /// The first bytes, until they show the format.
     Front(Vec<u8>),
     Native(Box<native::Decoder>),
-    /// A copy, because a database of etcd cannot be verified in order.
-    Etcd(NamedTempFile),
+    /// A database of etcd cannot be verified in order, so a stream needs a copy.
+    Etcd(Option<NamedTempFile>),
 }
 
-impl Check {
+impl<'a> Verifier<'a, &'a File> {
+    /// Begins a backup that goes to a new file.
+    #[must_use]
+    pub fn of_file(file: &'a NamedTempFile) -> Self {
+        Verifier { file: Some(file), ..Verifier::new(file.as_file()) }
+    }
+}
+
+impl<W: Write> Verifier<'_, W> {
+    /// Begins a backup that goes to `out`.
+    pub fn new(out: W) -> Self {
+        Verifier { out, file: None, len_bytes: 0, check: Check::Front(Vec::new()) }
+    }
+
     fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self {
+        match &mut self.check {
             Check::Front(front) if front.len() + bytes.len() < BLOCK_BYTES => front.extend(bytes),
             Check::Front(front) => {
                 let front = [&front[..], bytes].concat();
-                *self = match kind_of(&mut io::Cursor::new(&front)) {
+                self.check = match kind_of(&mut io::Cursor::new(&front)) {
                     Kind::Mokv => Check::Native(Box::default()),
-                    Kind::Etcd => Check::Etcd(NamedTempFile::new()?),
+                    Kind::Etcd => {
+                        Check::Etcd(self.file.is_none().then(NamedTempFile::new).transpose()?)
+                    }
                 };
                 self.feed(&front)?;
             }
             Check::Native(decoder) => {
-                decoder.feed(bytes);
+                let start = self.len_bytes;
+                self.len_bytes += bytes.len() as u64;
+                self.file.inspect(|it| write_behind(it.as_file(), start..self.len_bytes));
+                decoder.feed(bytes.to_vec());
                 while decoder.next_part().map_err(io::Error::other)?.is_some() {}
             }
-            Check::Etcd(copy) => copy.write_all(bytes)?,
+            Check::Etcd(copy) => copy.iter_mut().try_for_each(|it| it.write_all(bytes))?,
         }
         Ok(())
     }
-}
 
-impl<W: Write> Verifier<W> {
-    /// Begins a backup that goes to `out`.
-    pub fn new(out: W) -> Verifier<W> {
-        Verifier { out, check: Check::Front(Vec::new()) }
-    }
-
-    /// Flushes the stream, and returns what the backup contains.
+    /// Flushes the stream, and returns what the backup contains, and warnings about it.
     ///
     /// # Errors
     /// When the backup is incomplete, or the stream fails.
-    pub fn finish(mut self) -> Result<Summary, ServeError> {
+    pub fn finish(
+        mut self,
+        progress: &impl Progress,
+    ) -> Result<(Summary, Vec<String>), ServeError> {
         self.flush()?;
         match self.check {
             Check::Front(_) => Err(Error::NoBackup.into()),
-            Check::Native(decoder) => Ok(decoder.finish(true)?.0),
-            Check::Etcd(copy) => Ok(super::verify(copy.path(), false, &|_, _, _| {})?.summary),
+            Check::Native(decoder) => Ok((decoder.finish(true)?.0, Vec::new())),
+            Check::Etcd(copy) => {
+                let file = copy.as_ref().or(self.file).expect("a stream has a copy");
+                super::verify(file.path(), false, progress).map(|it| (it.summary, it.warnings))
+            }
         }
     }
 }
 
-impl<W: Write> Write for Verifier<W> {
+impl<W: Write> Write for Verifier<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write_all(bytes)?;
-        self.check.feed(bytes)?;
+        self.feed(bytes)?;
         Ok(bytes.len())
     }
 
@@ -92,7 +114,7 @@ mod tests {
                 let (sent, mut out) = (&bytes[..bytes.len() - cut_bytes], Vec::new());
                 let mut verifier = Verifier::new(&mut out);
                 sent.chunks(1000).try_for_each(|it| verifier.write_all(it)).expect("it is written");
-                let cluster = verifier.finish().ok().map(|summary| summary.cluster);
+                let cluster = verifier.finish(&|_, _, _| {}).ok().map(|(it, _)| it.cluster);
                 assert_eq!(cluster.as_deref(), (cut_bytes == 0).then_some(name));
                 assert!(out == sent);
             }

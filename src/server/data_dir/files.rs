@@ -10,12 +10,15 @@ use super::{etcd, source};
 use crate::replica::startup::{
     Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, GUARD, GUARD_TEXT, Home, find_home,
 };
-use crate::server::disk::{StdDisk, failed, free_bytes, read_range};
+use crate::server::disk::{StdDisk, failed, free_bytes, read_range, write_behind};
+use crate::server::progress;
 use crate::server::settings::Settings;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 
 /// The file on which a server holds its lock.
 pub const LOCK_FILE: &str = "LOCK";
+/// Logs and snapshots are read in pieces of at least this size.
+const BULK_BYTES: usize = 1 << 20;
 
 /// A data directory.
 #[derive(Clone, Debug)]
@@ -84,6 +87,9 @@ impl Files for StdFiles {
     }
 
     fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        if len_bytes >= BULK_BYTES && progress::is_due() {
+            tracing::info!(file = path, offset, "reading the data directory");
+        }
         read_range(&self.path(path), offset, len_bytes)
     }
 
@@ -150,9 +156,14 @@ pub fn home_of(dir: &Path) -> PathBuf {
 fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
     let path = |file: &FileName| dir.join(file.to_string());
     let write = |write: &BlockWrite| {
-        let mut bytes = write.parts.concat();
-        bytes.resize(write.padded_bytes, 0);
-        File::options().write(true).open(path(&write.file))?.write_all_at(&bytes, write.offset)
+        let file = File::options().write(true).open(path(&write.file))?;
+        let mut offset = write.offset;
+        for part in &write.parts {
+            file.write_all_at(part, offset)?;
+            offset += part.len() as u64;
+        }
+        write_behind(&file, write.offset..offset);
+        file.write_all_at(&vec![0; (write.end() - offset) as usize], offset)
     };
     match op {
         DiskOp::Create { file, len_bytes } => {

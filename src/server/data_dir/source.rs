@@ -9,6 +9,7 @@ use crate::replica::MAX_MEMBERS;
 use crate::replica::startup::{Backup, DATABASE};
 use crate::server::error::ServeError;
 use crate::server::host::machine;
+use crate::server::progress;
 
 pub(in crate::server) const NOT_A_FILE: &str = "this is not a regular file; name one";
 
@@ -40,7 +41,7 @@ pub(super) fn import(
 ) -> Result<Backup, ServeError> {
     let path = dir.join(DATABASE);
     // The lock of this file keeps etcd from starting.
-    let verified = open(&path, true, &|_, _, _| {})?;
+    let verified = open(&path, true, &log_progress)?;
     let cluster = StoredCluster::read(File::open(&path)?)?;
     if cluster.members.len() > MAX_MEMBERS {
         return Err(
@@ -58,7 +59,13 @@ pub(super) fn import(
     };
     let listed = cluster.voters();
     let others = etcd::reservations(&cluster, own);
-    Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, |_, _, _| {})? })
+    Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, log_progress)? })
+}
+
+fn log_progress(stage: &'static str, bytes: u64, total_bytes: u64) {
+    if progress::is_due() {
+        tracing::info!(stage, bytes, total_bytes, "importing the data of etcd");
+    }
 }
 
 /// Returns the parts of `backup` that `target` keeps.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
-use super::std_disk::{StdDisk, classify_read, consume_range, is_durable, read_range};
+use super::std_disk::{StdDisk, classify_read, consume_range, is_durable};
 use crate::replica::DiskUse;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
@@ -143,8 +143,7 @@ impl DataDir {
         read.map_err(classify_read).map_err(failed("read", &path))
     }
 
-    /// Reads for this server's store, through the page cache: that reads ahead, and still has the log that
-    /// the start has verified. Only a received snapshot stays there, because it is loaded after its check.
+    /// Reads the log for this server's store, through the page cache: that still has what the start has verified.
     ///
     /// # Errors
     /// When the file does not exist or cannot be read.
@@ -155,8 +154,7 @@ impl DataDir {
         len_bytes: usize,
     ) -> io::Result<Bytes> {
         let path = self.path(file);
-        let read = if let FileName::SnapshotTemp(..) = file { read_range } else { consume_range };
-        let load = move || read(&path, offset, len_bytes).map_err(failed("read", &path));
+        let load = move || consume_range(&path, offset, len_bytes).map_err(failed("read", &path));
         runtime::unblock(load).await.map(Bytes::from)
     }
 

@@ -21,7 +21,7 @@
 //! Segments are zeroed before their use, so such a write changes no metadata and needs no new space. A
 //! copy-on-write filesystem gives neither guarantee.
 //!
-//! A start reads through the page cache, because it reads the log twice: to verify it, and to apply it.
+//! A start reads the log through the page cache, because it does so twice: to verify it, and to apply it.
 //!
 //! # Failures
 //! A write is continued after `EAGAIN`, `EINTR` or a short count. After any other error the server
@@ -32,7 +32,7 @@ mod data_dir;
 mod std_disk;
 
 pub(super) use data_dir::{DataDir, failed, free_bytes, may_retry};
-pub(super) use std_disk::{StdDisk, read_range};
+pub(super) use std_disk::{StdDisk, read_range, write_behind};
 
 #[cfg(test)]
 mod tests;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{io, thread};
@@ -126,6 +127,15 @@ pub(super) fn consume_range(path: &Path, offset: u64, len_bytes: usize) -> io::R
         let _ = fadvise(&file, start, Some(len), Advice::DontNeed);
     }
     Ok(bytes)
+}
+
+/// Call it after each write of a large file. At intervals, it begins the writeback of all bytes, and drops those
+/// that are on the disk from the page cache. The final sync is then short, and holds up no other writer.
+pub(crate) fn write_behind(file: &File, written: Range<u64>) {
+    if written.start / CACHE_UNIT_BYTES != written.end / CACHE_UNIT_BYTES {
+        // The sync writes them in any case.
+        let _ = fadvise(file, 0, NonZeroU64::new(written.end), Advice::DontNeed);
+    }
 }
 
 fn read_from(file: &File, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {

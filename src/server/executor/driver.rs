@@ -1,7 +1,7 @@
 //! Runs the service and its replica: passes inputs to them and executes their actions.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -28,7 +28,7 @@ use crate::server::host::memory::Resident;
 use crate::server::metrics::PeerTally;
 use crate::server::plan::Plan;
 use crate::server::shared::Phase;
-use crate::server::{event_log, fail_stop, logging, names};
+use crate::server::{event_log, fail_stop, logging, names, progress};
 use crate::service::{self, CallId, Job, Message, Service};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
 use crate::store::Garbage;
@@ -49,6 +49,9 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause between two checks whether the files of this server still exist.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The reads of a snapshot that are in flight while it is loaded.
+const READS_AHEAD: usize = 4;
+
 /// The replica, and everything that executes its actions.
 pub(super) struct Driver {
     pub(super) service: RefCell<Service>,
@@ -64,8 +67,8 @@ pub(super) struct Driver {
     disk: DataDir,
     files: StdFiles,
     home: Home,
-    /// The next piece of the file that the replica reads sequentially.
-    read_ahead: Cell<Option<Task<io::Result<Bytes>>>>,
+    /// The next pieces of the file that the replica reads sequentially.
+    read_ahead: Cell<VecDeque<Task<io::Result<Bytes>>>>,
     resident: Resident,
     quota: QuotaRecord,
     warned_full_at: Cell<Option<Instant>>,
@@ -109,7 +112,7 @@ impl Driver {
             disk,
             files: plan.files,
             home: plan.home,
-            read_ahead: Cell::new(None),
+            read_ahead: Cell::default(),
             resident: Resident::open(),
             warned_full_at: Cell::new(None),
             transport: OnceCell::new(),
@@ -147,6 +150,7 @@ impl Driver {
         while self.replica().is_loading() {
             self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
             self.execute_actions();
+            progress::record(self.replica().recovery());
             self.mesh.has_room().await;
             self.has_input.wait().await;
         }
@@ -177,12 +181,13 @@ impl Driver {
     }
 
     /// Ends the process once one of its files is gone. Writes to a deleted file succeed, so the
-    /// server would acknowledge data that no restart finds. Also reports the use of the disk.
+    /// server would acknowledge data that no restart finds. Also reports the use of the disk, and a recovery.
     pub(super) async fn guard_files(self: Rc<Self>) {
         loop {
             Timer::lazy(VERIFY_INTERVAL).await;
             let used = self.disk.inspect().await.unwrap_or_else(|it| fail_stop::disk_failed(&it));
             self.service.borrow_mut().tell(Input::DiskUse(used), self.now_ms());
+            progress::record(self.replica().recovery());
         }
     }
 
@@ -421,18 +426,18 @@ impl Driver {
         .detach();
     }
 
-    /// Returns a piece of a file, and reads the next one while the replica works on this one.
+    /// Returns a piece of a file, and reads the next ones while the replica works on this one.
     async fn read_in_sequence(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
         let FileRead { file, offset, max_bytes, .. } = *read;
-        let piece = match self.read_ahead.take().filter(|_| offset > 0) {
-            Some(begun) => begun.await?,
-            None => self.disk.load(file, offset, max_bytes).await?,
-        };
-        if !piece.is_empty() {
-            let (driver, offset) = (Rc::clone(self), offset + piece.len() as u64);
-            let next = async move { driver.disk.load(file, offset, max_bytes).await };
-            self.read_ahead.set(Some(runtime::spawn(next)));
-            yield_now().await;
+        let mut pieces = self.read_ahead.take();
+        pieces.extend((pieces.len()..READS_AHEAD).map(|number| {
+            let (driver, offset) = (Rc::clone(self), offset + (number * max_bytes) as u64);
+            runtime::spawn(async move { driver.disk.read_once(file, offset, max_bytes).await })
+        }));
+        yield_now().await;
+        let piece = pieces.pop_front().expect("a read has begun").await?;
+        if piece.len() == max_bytes {
+            self.read_ahead.set(pieces);
         }
         Ok(piece)
     }

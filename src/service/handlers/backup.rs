@@ -28,6 +28,9 @@ pub(crate) fn snapshot(
     let Some((view, snapshot)) = opened else {
         return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
     };
+    if !is_own {
+        cx.replica.reader().retain_pages(&view);
+    }
     let (status, store) = (cx.replica.status(), cx.replica.store());
     let meta = SnapshotMeta { index: status.applied, term: status.term, ..SnapshotMeta::default() };
     let encoder = match is_own {
@@ -56,7 +59,7 @@ struct Sending {
 
 impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<SnapshotResponse>> {
-        let (store, part_bytes) = (cx.replica.store(), cx.shared.limits.part_bytes);
+        let (store, part_bytes) = (cx.replica.reader(), cx.shared.limits.part_bytes);
         if let Some(blob) = self.file.take() {
             let (len_bytes, version) = match &self.file.encoder {
                 Encoder::Native(_) => (None, ""),

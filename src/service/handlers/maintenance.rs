@@ -123,8 +123,7 @@ struct Hashing<R> {
 
 impl<Q, R> Stream<Q, R> for Hashing<R> {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
-        let store = cx.replica.store();
-        let page = store.next_page(&mut self.view, cx.shared.limits.part_bytes);
+        let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
         let page = page.ok_or(Error::ReadEnded)?;
         self.hash = self.hash.plus(page.versions.iter().map(Version::state_hash).sum());
         if !page.is_last {
@@ -133,7 +132,7 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
         Ok(Next::Last((self.respond)(pb::HashKvResponse {
             header: Some(cx.replica.header()),
             hash: (self.hash.0 ^ self.hash.0 >> 32) as u32,
-            compact_revision: store.compacted().0.cast_signed(),
+            compact_revision: cx.replica.store().compacted().0.cast_signed(),
             hash_revision: self.view.revision().0.cast_signed(),
         })))
     }

@@ -92,7 +92,7 @@ impl Stream<(), Values> for Listing {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Values>> {
         if self.page.versions.is_empty() {
             cx.release(Resource::ResponseBytes);
-            let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
+            let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
             self.page = page.ok_or(Error::ReadEnded)?;
             // Keys are strings in this API. Only etcd's can write others.
             self.page.versions.retain(|version| str::from_utf8(version.key()).is_ok());

@@ -73,7 +73,7 @@ impl Stream<RangeRequest, RangeStreamResponse> for Pages {
         }
         if self.page.is_empty() && self.left > 0 {
             cx.release(Resource::ResponseBytes);
-            let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
+            let page = cx.replica.reader().next_page(&mut self.view, cx.shared.limits.part_bytes);
             self.page = page.ok_or(Error::ReadEnded)?.versions;
             self.page.truncate(self.left);
             self.left -= self.page.len();

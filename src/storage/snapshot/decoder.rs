@@ -1,10 +1,10 @@
 //! Decodes the bytes of a snapshot into verified items.
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use prost::Message;
 
 use super::frame::{Frame, FrameKind, FrameReader};
-use super::{FIRST_VERSION, ITEM_HEADER_BYTES, SnapshotError, VERSION};
+use super::{FIRST_VERSION, ITEM_HEADER_BYTES, SnapshotEncoder, SnapshotError, VERSION};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::recovery::RecoveryError;
@@ -107,10 +107,7 @@ pub fn read_parts(
             return decoder.finish().map_err(damaged);
         }
         offset += piece.len() as u64;
-        decoder.feed(&piece);
-        while let Some(part) = decoder.next_part().map_err(damaged)? {
-            each(part);
-        }
+        decoder.decode(piece.into(), &mut each).map_err(damaged)?;
     }
 }
 
@@ -128,7 +125,7 @@ pub fn read_intact_parts(
         let front = read_or_zeros(disk, file, offset, BLOCK_BYTES);
         if let Some((crc, len_bytes)) = decoder.frames.resume(&front, chain) {
             chain = crc;
-            decoder.feed(&read_or_zeros(disk, file, offset, len_bytes));
+            decoder.feed(read_or_zeros(disk, file, offset, len_bytes));
             match decoder.next_part() {
                 Ok(Some(SnapshotPart::Footer)) => return Some(0),
                 Err(SnapshotError::Count { said, found }) => return said.checked_sub(found),
@@ -147,7 +144,7 @@ pub fn read_intact_parts(
 /// Returns the version of the snapshot that begins with `front`, unless its header is damaged.
 pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
     let mut frames = FrameReader::new();
-    frames.feed(front);
+    frames.feed(Bytes::copy_from_slice(front));
     frames.next_frame().ok()??.payload.try_get_u32_le().ok()
 }
 
@@ -163,7 +160,7 @@ pub(in crate::storage) fn read_header(
     front: &[u8],
 ) -> Result<(ClusterId, SnapshotMeta), SnapshotError> {
     let mut decoder = SnapshotDecoder::new();
-    decoder.feed(front);
+    decoder.feed(front.to_vec());
     match decoder.next_part()? {
         Some(SnapshotPart::Header { cluster, meta, .. }) => Ok((cluster, meta)),
         Some(_) => Err(SnapshotError::Content { number: 0 }),
@@ -195,8 +192,36 @@ impl SnapshotDecoder {
     ///
     /// # Panics
     /// Panics if the parts of earlier bytes were not taken.
-    pub fn feed(&mut self, bytes: &[u8]) {
-        self.frames.feed(bytes);
+    pub fn feed(&mut self, bytes: impl Into<Bytes>) {
+        self.frames.feed(bytes.into());
+    }
+
+    /// Adds the next bytes of the file, and passes the parts that they complete to `each`.
+    ///
+    /// # Errors
+    /// As for [`next_part`](SnapshotDecoder::next_part).
+    pub fn decode(
+        &mut self,
+        bytes: Bytes,
+        mut each: impl FnMut(SnapshotPart),
+    ) -> Result<(), SnapshotError> {
+        self.feed(bytes);
+        while let Some(part) = self.next_part()? {
+            each(part);
+        }
+        Ok(())
+    }
+
+    /// Verifies the next frame after the header, and adds it undecoded to a snapshot of the same version. Returns a
+    /// piece of that, and whether it is the last one, or `None` if more bytes are needed.
+    ///
+    /// # Errors
+    /// When the frame is damaged.
+    pub fn copy_part(
+        &mut self,
+        to: &mut SnapshotEncoder,
+    ) -> Result<Option<(Bytes, bool)>, SnapshotError> {
+        Ok(self.frames.next_frame()?.map(|it| (to.push_frame(&it), it.kind == FrameKind::Footer)))
     }
 
     /// Returns the next part, or `None` if more bytes are needed.
@@ -310,7 +335,8 @@ impl SnapshotDecoder {
 /// Decodes the items of a frame. Returns `None` if their number or a field is wrong.
 fn read_items(frame: Frame) -> Option<Vec<KeyValue>> {
     let mut rest = frame.payload;
-    let mut items = Vec::new();
+    let mut items =
+        Vec::with_capacity((frame.count as usize).min(rest.len() / size_of::<KeyValue>()));
     while rest.has_remaining() {
         let item = KeyValue::decode_length_delimited(&mut rest).ok()?;
         let is_valid = (1..=MAX_KEY_BYTES).contains(&item.key.len())

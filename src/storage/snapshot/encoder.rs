@@ -4,7 +4,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::FIRST_VERSION;
-use super::frame::{FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, FrameKind, FrameWriter, open_frame};
+use super::frame::{
+    FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, Frame, FrameKind, FrameWriter, open_frame,
+};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
     AuthPart, ClaimPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta,
@@ -111,6 +113,12 @@ impl SnapshotEncoder {
     pub fn push_claims(&mut self, part: &ClaimPart) -> Bytes {
         self.items += 1;
         self.after_items(FrameKind::Claims, 1, &part.encode_to_vec())
+    }
+
+    /// Adds a frame of another snapshot. Returns a piece of the file.
+    pub(super) fn push_frame(&mut self, frame: &Frame) -> Bytes {
+        let frame = self.frames.write(frame.kind, frame.count, &frame.payload);
+        self.piece(frame)
     }
 
     /// Returns the last piece of the file.

@@ -56,8 +56,10 @@ pub(super) struct FrameWriter {
 /// Reads frames from bytes that arrive in pieces.
 #[derive(Debug)]
 pub(super) struct FrameReader {
-    /// Less than one frame after [`next_frame`](FrameReader::next_frame) has returned `None`.
+    /// The start of a frame that spans pieces. Only such frames are copied.
     buffer: BytesMut,
+    /// The bytes after those. Empty after [`next_frame`](FrameReader::next_frame) has returned `None`.
+    piece: Bytes,
     number: u32,
     chain: u32,
 }
@@ -97,7 +99,7 @@ impl FrameWriter {
 
 impl FrameReader {
     pub(super) fn new() -> FrameReader {
-        FrameReader { buffer: BytesMut::new(), number: 0, chain: 0 }
+        FrameReader { buffer: BytesMut::new(), piece: Bytes::new(), number: 0, chain: 0 }
     }
 
     /// Continues at the frame that seems to begin with `front`, after one with the checksum `chain`.
@@ -105,7 +107,7 @@ impl FrameReader {
     pub(super) fn resume(&mut self, front: &[u8], chain: u32) -> Option<(u32, usize)> {
         let header = front.first_chunk::<FRAME_HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
-        *self = FrameReader { buffer: BytesMut::new(), number: u32_at(12), chain };
+        *self = FrameReader { number: u32_at(12), chain, ..FrameReader::new() };
         let padded = (FRAME_HEADER_BYTES + u32_at(16) as usize).next_multiple_of(BLOCK_BYTES);
         (u32_at(4) == MAGIC).then_some((u32_at(0), padded.min(MAX_FRAME_BYTES)))
     }
@@ -117,18 +119,31 @@ impl FrameReader {
 
     /// Returns whether there are bytes of another frame.
     pub(super) fn has_more(&self) -> bool {
-        !self.buffer.is_empty()
+        !self.buffer.is_empty() || !self.piece.is_empty()
     }
 
-    pub(super) fn feed(&mut self, bytes: &[u8]) {
+    pub(super) fn feed(&mut self, piece: Bytes) {
+        self.buffer.extend_from_slice(&std::mem::replace(&mut self.piece, piece));
         assert!(self.buffer.len() <= MAX_FRAME_BYTES, "take the parts before feeding more");
-        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Returns the next `len` bytes, once they have arrived.
+    fn front(&mut self, len: usize) -> Option<&[u8]> {
+        if self.buffer.is_empty() && self.piece.len() >= len {
+            return Some(&self.piece[..len]);
+        }
+        let missing = len.saturating_sub(self.buffer.len());
+        self.buffer.reserve(missing);
+        self.buffer.extend_from_slice(&self.piece.split_to(missing.min(self.piece.len())));
+        self.buffer.get(..len)
     }
 
     /// Returns the next frame, or `None` until all of its bytes have arrived.
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, SnapshotError> {
         let damaged = SnapshotError::Frame { number: self.number };
-        let Some(header) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else { return Ok(None) };
+        let header =
+            self.front(FRAME_HEADER_BYTES).and_then(|it| it.first_chunk::<FRAME_HEADER_BYTES>());
+        let Some(&header) = header else { return Ok(None) };
         let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
         let (crc, kind, count) = (u32_at(0), u32_at(8), u32_at(20));
         let len = FRAME_HEADER_BYTES + u32_at(16) as usize;
@@ -136,10 +151,13 @@ impl FrameReader {
         if u32_at(4) != MAGIC || u32_at(12) != self.number || padded > MAX_FRAME_BYTES {
             return Err(damaged);
         }
-        if self.buffer.len() < padded {
+        if self.front(padded).is_none() {
             return Ok(None);
         }
-        let frame = self.buffer.split_to(padded).freeze();
+        let frame = match self.buffer.is_empty() {
+            true => self.piece.split_to(padded),
+            false => self.buffer.split_to(padded).freeze(),
+        };
         let zeros = frame[len..].iter().all(|byte| *byte == 0);
         if crc != chained(self.chain, &frame[4..len]) || !zeros {
             return Err(damaged);

@@ -187,7 +187,7 @@ mod tests {
         let mut decoder = SnapshotDecoder::new();
         let mut items = Items::new();
         for piece in file.chunks(piece_bytes) {
-            decoder.feed(piece);
+            decoder.feed(piece.to_vec());
             while let Some(part) = decoder.next_part()? {
                 if let SnapshotPart::Items(part) = part {
                     items.extend(part);
@@ -229,7 +229,7 @@ mod tests {
         let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), COMPACTED);
         assert_eq!(encoder.push(&items[0]), None);
         let mut decoder = SnapshotDecoder::new();
-        decoder.feed(&[encoder.push_claims(&part), encoder.finish()].concat());
+        decoder.feed([encoder.push_claims(&part), encoder.finish()].concat());
         let parts: Vec<_> = std::iter::from_fn(|| decoder.next_part().expect("valid")).collect();
         let expected =
             [SnapshotPart::Items(items), SnapshotPart::Claims(part), SnapshotPart::Footer];
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn the_header_announces_the_keys() {
         let mut decoder = SnapshotDecoder::new();
-        decoder.feed(&SnapshotEncoder::with_keys(ClusterId(3), &meta(), COMPACTED, 7).finish());
+        decoder.feed(SnapshotEncoder::with_keys(ClusterId(3), &meta(), COMPACTED, 7).finish());
         assert!(matches!(decoder.next_part(), Ok(Some(SnapshotPart::Header { keys: 7, .. }))));
     }
 

@@ -282,7 +282,7 @@ async fn disturb(
 /// Returns the revision and the keys in a backup, whose leases must all exist.
 fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
     let (bytes, mut decoder) = (fs::read(path).expect("it exists"), SnapshotDecoder::new());
-    decoder.feed(&bytes[..bytes.len() / BLOCK_BYTES * BLOCK_BYTES]);
+    decoder.feed(bytes[..bytes.len() / BLOCK_BYTES * BLOCK_BYTES].to_vec());
     let (mut keys, mut leases) = (BTreeMap::new(), vec![0]);
     while let Some(part) = decoder.next_part().expect("it is intact") {
         match part {

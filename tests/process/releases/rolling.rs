@@ -22,11 +22,11 @@ use rustix::process::Signal;
 
 use super::data::{count_snapshots, fill_log, write_leases};
 use super::{SAME_FORMATS, client_of, executable, locks, run};
-use crate::auth;
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::poll::{self, ensure};
 use crate::workload::{Ledger, Writers, verify};
+use crate::{auth, wire};
 
 const WRITERS: usize = 4;
 /// The writes between two steps.
@@ -94,6 +94,32 @@ async fn members_are_upgraded_one_at_a_time() {
             cluster.wait_until_ready().await;
             auth::assert_guarded(&cluster.nodes[number].rpc_addr, &alice).await;
         }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs a released executable; run `make upgrade`"]
+async fn snapshots_are_transferred_to_and_from_a_release() {
+    if !SAME_FORMATS.contains(&&*release()) {
+        return println!("this release cannot join");
+    }
+    for (sender, receiver) in [(mokv(), released()), (released(), mokv())] {
+        let mut cluster = Cluster::empty();
+        cluster.binary = sender;
+        let mut cluster = cluster.grow(1).await;
+        let (client, mut keys) = (cluster.client(), 0u8);
+        while count_snapshots(&cluster.nodes[0].data_dir) < 2 {
+            client.set(keys.to_string(), vec![keys; 1 << 20]).await.expect("the put succeeds");
+            keys += 1;
+        }
+        cluster.binary = receiver;
+        let new = cluster.add_node();
+        cluster.start_node(new);
+        cluster.wait_for_voters(&[0, new]).await;
+        let items = wire::list(&cluster.nodes[new].rpc_addr).await.expect("a voter lists");
+        assert!((0..keys).all(|key| items[&key.to_string()].0 == vec![key; 1 << 20]));
+        let log = cluster.take_process(new).output();
+        assert_eq!(log.matches("installed a snapshot from the leader").count(), 1, "{log}");
     }
 }
 
