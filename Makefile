@@ -360,7 +360,7 @@ BENCH_ARGS ?=
 bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(with_tools) install_programs nghttpd:nghttp2-server
 	@$(if $(filter slow-%,$(PARTS)),$(with_tools) install_packages python3-fusepy e2fsprogs xfsprogs)
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry

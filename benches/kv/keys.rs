@@ -125,15 +125,18 @@ impl Workload {
 
 /// Creates the first `keys` keys.
 pub(crate) fn fill(store: &Store, keys: usize) -> Result<()> {
-    let mut batches = (0..keys).step_by(BATCH);
+    create(&store.leader, 0..keys)
+}
+
+/// Creates keys in this order.
+pub(crate) fn create(member: &str, mut keys: impl ExactSizeIterator<Item = usize>) -> Result<()> {
+    let limit = FILL_LIMIT * keys.len() as u32;
     let next = |_, _: Option<&[u8]>| {
-        let first = batches.next()?;
-        let keys = first..(first + BATCH).min(keys);
-        let success = keys.map(|key| operation(Request::RequestPut(put(key)))).collect();
+        let puts = keys.by_ref().take(BATCH).map(|key| operation(Request::RequestPut(put(key))));
+        let success = Some(Vec::from_iter(puts)).filter(|it| !it.is_empty())?;
         Some(TxnRequest { success, ..TxnRequest::default() }.encode_to_vec())
     };
-    load::block_on(FILL_LIMIT * keys as u32, http2::call(&store.leader, TXN, FILLERS, next))?;
-    Ok(())
+    load::block_on(limit, http2::call(member, TXN, FILLERS, next)).map(drop)
 }
 
 /// Returns the revision of the store, and those of its first `keys` keys.

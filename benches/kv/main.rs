@@ -70,10 +70,10 @@ struct Options {
     /// Measures neither etcd nor the baseline
     #[arg(long)]
     alone: bool,
-    /// Number of keys of memory and tail [default: 1000000] and of restart [10000000]; first size of kubernetes [130000] and of archive [100000]
+    /// Number of keys of memory, tail, recovery-small and migrate-small [default: 1000000] and of restart [10000000]; first size of kubernetes [130000] and of archive [100000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
-    /// Sizes of the values with their history, comma separated [default: 3GB; recovery: 300MB,1GB,3GB; scale: 1GB,10GB; migrate: 100MB,1GB]
+    /// Sizes of the values with their history, comma separated [default: 3GB; recovery: 1GB; scale: 1GB,10GB; migrate: 100MB,1GB]
     #[arg(long, value_delimiter = ',', value_parser = size)]
     sizes: Vec<u64>,
     /// Gives large and recovery values from 300 bytes to 20 KiB, instead of 4 KiB

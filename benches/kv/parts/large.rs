@@ -1,9 +1,10 @@
 //! Measures stores with gigabytes of values and history: the cost of overwriting them, the restart
 //! of a member, and the time in which an empty member catches up.
 
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
+use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::CompactionRequest;
 use prost::Message;
 
@@ -13,20 +14,17 @@ use crate::http2::{self, Connection, Endpoint};
 use crate::keys::{self, PUT, RANGE, Workload};
 use crate::load::{self, Load, micros_each};
 use crate::report::{Target, cell, number};
-use crate::store::{self, POLL_INTERVAL, Store};
+use crate::store::{self, POLL_INTERVAL, Server, Store};
 use crate::{Result, etcd};
 
 pub(super) const LARGE: Part = Part { name: "large", rows: || vec!["large".into()], run: large };
-pub(super) const RECOVERY: Part =
-    Part { name: "recovery", rows: || vec!["recovery".into()], run: recovery };
 
 /// The size for which the targets are set.
 const FULL_BYTES: u64 = 3_000_000_000;
-const RECOVERY_BYTES: [u64; 3] = [300_000_000, 1_000_000_000, FULL_BYTES];
 /// The overwritten values that a compaction leaves, for each key.
 const HISTORY: f64 = 0.6;
 const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
-const OVERWRITE_RATE: f64 = 2500.0;
+pub(super) const OVERWRITE_RATE: f64 = 2500.0;
 /// The puts a second while a member catches up. etcd is saturated at about five times as many.
 const CATCH_UP_RATE: f64 = 500.0;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(600);
@@ -43,14 +41,43 @@ pub(super) struct Data {
     /// The name in the report.
     pub(super) row: String,
     /// The puts that overwrite them.
-    load: Load,
+    pub(super) load: Load,
     /// The number of overwritten values.
     history: usize,
     /// The size of all values, with the overwritten ones.
     pub(super) bytes: f64,
 }
 
+/// The catch-up of an empty member.
+pub(super) struct CatchUp {
+    /// From its start until it has answered a linearizable get.
+    seconds: f64,
+    peak_mb: f64,
+    /// Those of the puts meanwhile.
+    pub(super) latencies: Vec<Duration>,
+}
+
+impl fmt::Display for Data {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (keys, mb) = (number(self.load.keys as f64), number(self.bytes / 1e6));
+        let size = match self.load.workload {
+            Workload::Put => return write!(f, "{keys} small keys in random order"),
+            Workload::MixedPut => "300 bytes to 20 KiB",
+            _ => "4 KiB",
+        };
+        write!(f, "{keys} values of {size}, {mb} MB with their history")
+    }
+}
+
 impl Data {
+    /// Returns a million small keys.
+    pub(super) fn small(bench: &Bench<'_>, part: &str) -> Data {
+        let keys = bench.options.keys.map_or(1_000_000, usize::from);
+        let (row, load) =
+            (format!("{part}-small"), Load { keys, ..Load::new(Workload::Put, 3, 0) });
+        Data { row, load, history: 0, bytes: (keys * keys::PAYLOAD_BYTES) as f64 }
+    }
+
     /// Returns the data of each selected size. Fails unless the disk has room for the largest.
     pub(super) fn select(bench: &Bench<'_>, part: &str, default: &[u64]) -> Result<Vec<Data>> {
         let options = bench.options;
@@ -81,13 +108,20 @@ impl Data {
         self.load.keys + self.history
     }
 
-    fn kind(&self) -> &'static str {
-        if self.load.workload == Workload::MixedPut { "300 bytes to 20 KiB" } else { "4 KiB" }
-    }
-
     /// Starts a store, and puts the values as fast as it takes them.
     pub(super) fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
         let (store, began) = (bench.start(name, &[], false)?, Instant::now());
+        self.fill(&store.leader)?;
+        bench.report.record(&self.row, name, &[("fill_s", began.elapsed().as_secs_f64())]);
+        Ok(store)
+    }
+
+    pub(super) fn fill(&self, member: &str) -> Result<()> {
+        if self.load.workload == Workload::Put {
+            let mut keys = Vec::from_iter(0..self.load.keys);
+            keys.sort_by_cached_key(|key| Prng::new(*key as u64).next_u64());
+            return keys::create(member, keys.into_iter());
+        }
         let mut keys = (0..self.load.keys).chain(0..self.history);
         let next = |_, _: Option<&[u8]>| {
             let mut message = Vec::new();
@@ -95,29 +129,37 @@ impl Data {
             Some(message)
         };
         let limit = FILL_LIMIT * self.values() as u32;
-        load::block_on(limit, http2::call(&store.leader, PUT, FILLERS, next))?;
-        bench.report.record(&self.row, name, &[("fill_s", began.elapsed().as_secs_f64())]);
-        Ok(store)
+        load::block_on(limit, http2::call(member, PUT, FILLERS, next)).map(drop)
     }
 
     /// Measures the memory of the members, the restart of each, and the catch-up of an empty one.
-    fn recover(&self, bench: &mut Bench<'_>, mut store: Store) -> Result<()> {
+    pub(super) fn recover(&self, bench: &mut Bench<'_>, mut store: Store) -> Result<()> {
         let (name, members) = (store.name, store.servers.len());
         let resident = store.memory()? as f64 / members as f64 / self.bytes;
         bench.report.record(&self.row, name, &[("resident_bytes_a_byte", resident)]);
         // Each member is at another point between two snapshots.
         for member in 0..members {
             let seconds = time_restart(&mut store, member, 0)?.0;
-            bench.report.record(&self.row, name, &[("restart_s", seconds)]);
+            let server = &store.servers[member];
+            let cpu_s = store::cpu_of(server.process.id())?.as_secs_f64();
+            let figures = [
+                ("restart_s", seconds),
+                ("restart_cpu_s", cpu_s),
+                ("restart_peak_mb", peak_mb(server)?),
+            ];
+            bench.report.record(&self.row, name, &figures);
         }
-        let seconds = self.time_catch_up(&mut store)?;
-        bench.report.record(&self.row, name, &[("catch_up_s", seconds)]);
+        let CatchUp { seconds, peak_mb, .. } = self.catch_up(&mut store, CATCH_UP_RATE)?;
+        bench.report.record(
+            &self.row,
+            name,
+            &[("catch_up_s", seconds), ("catch_up_peak_mb", peak_mb)],
+        );
         Ok(())
     }
 
-    /// Replaces a follower by an empty member while the others take puts. Returns the seconds from
-    /// its start until it has answered a linearizable get.
-    fn time_catch_up(&self, store: &mut Store) -> Result<f64> {
+    /// Replaces a follower by an empty member while the others take puts.
+    pub(super) fn catch_up(&self, store: &mut Store, per_second: f64) -> Result<CatchUp> {
         store.settle()?;
         store.leader = store.wait_for_leader()?;
         // Without its data, the first member of mökv would create a cluster.
@@ -126,6 +168,8 @@ impl Data {
         others.retain(|it| it.addr != member.addr);
         store.servers[at].kill();
         fs::remove_dir_all(store.servers[at].directory())?;
+        // The filesystem frees the blocks at its next commit, and writes wait for that.
+        rustix::fs::sync();
         if store.name == ETCD {
             etcd::add_again(store, at)?;
         }
@@ -148,9 +192,14 @@ impl Data {
             seconds = began.elapsed().as_secs_f64();
             Ok(())
         };
-        load::block_on(CATCH_UP_LIMIT, self.load.open_loop(&others, CATCH_UP_RATE, end))?;
-        Ok(seconds)
+        let latencies =
+            load::block_on(CATCH_UP_LIMIT, self.load.open_loop(&others, per_second, end))?;
+        Ok(CatchUp { seconds, peak_mb: peak_mb(server)?, latencies })
     }
+}
+
+fn peak_mb(server: &Server) -> Result<f64> {
+    Ok(store::memory_of(server.process.id(), "VmHWM")? as f64 / 1e6)
 }
 
 /// Has one round, in which as many bytes are put as the store has with its history.
@@ -201,53 +250,9 @@ fn show_large(bench: &mut Bench<'_>, data: &Data) {
         line("restart, s", restart, Target::AtMost(0.5).judge(restart[0] / restart[1])),
         line("catch-up of an empty member, s", catch_up, String::new()),
     ];
-    let (keys, mb) = (number(data.load.keys as f64), number(data.bytes / 1e6));
-    let title = format!(
-        "{keys} values of {}, {mb} MB with their history, overwritten at 2,500/s:",
-        data.kind()
-    );
+    let title = format!("{data}, overwritten at 2,500/s:");
     let header = format!("measure | {} | of the baseline | target", bench.legend());
     bench.report.table(&title, &header, &lines);
-}
-
-/// Measures as `large` does, but right after the fill.
-fn recovery(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
-    let sizes = Data::select(bench, RECOVERY.name, &RECOVERY_BYTES)?;
-    for data in &sizes {
-        for name in bench.measured() {
-            let store = data.start(bench, name)?;
-            store.settle()?;
-            data.recover(bench, store)?;
-        }
-    }
-    for (figure, title, target) in [
-        ("restart_s", "Restart of a member", Some(Target::AtMost(0.5))),
-        ("catch_up_s", "Catch-up of an empty member under 500 puts/s", None),
-    ] {
-        let each_gb =
-            |data: &Data| bench.medians(&data.row, figure).map(|it| it * 1e9 / data.bytes);
-        let line = |(number_of_size, data): (usize, &Data)| {
-            let seconds = bench.medians(&data.row, figure);
-            let ratio = seconds[0] / seconds[1];
-            let growth = each_gb(data)[0] / each_gb(&sizes[0])[0];
-            let growth = if number_of_size > 0 { growth } else { f64::NAN };
-            vec![
-                number(data.bytes / 1e6),
-                cell(seconds),
-                number(ratio),
-                target.map(|it| it.judge(ratio)).unwrap_or_default(),
-                cell(each_gb(data)),
-                number(growth),
-                Target::AtMost(1.1).judge(growth),
-            ]
-        };
-        let lines = Vec::from_iter(sizes.iter().enumerate().map(line));
-        let title = format!("{title}, values of {}, {}:", sizes[0].kind(), bench.legend());
-        let header = "values and history, MB | s | of the baseline | target | s a GB \
-                      | of the first size | target";
-        bench.report.table(&title, header, &lines);
-    }
-    Ok(())
 }
 
 /// Compacts all but the last `history` revisions at intervals, until `is_done`.

@@ -1,50 +1,73 @@
 //! Measures how long writes pause when all members of etcd switch to mökv at once.
 
+use std::ffi::OsStr;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mokv::proto::etcdserverpb::PutResponse;
+use mokv::proto::etcdserverpb::{CompactionRequest, PutResponse};
+use prost::Message;
 use rustix::process::Signal;
 
 use super::large::Data;
-use super::{Bench, ETCD, MOKV, Part};
+use super::{Bench, ETCD, Part};
+use crate::http2::Connection;
 use crate::keys::{self, PUT};
-use crate::report::{Target, number};
+use crate::report::{Target, cell};
 use crate::store::{self, POLL_INTERVAL, Store};
-use crate::{Result, binary};
+use crate::{Result, binary, load};
 
-pub(super) const PART: Part = Part { name: "migrate", rows: || vec!["migrate".into()], run };
+pub(super) const PART: Part = Part { name: "migrate", rows: || ROWS.map(String::from).into(), run };
 
-/// The sizes in bytes, each with its longest pause in seconds.
-const TARGETS: [(u64, f64); 2] = [(100_000_000, 6.0), (1_000_000_000, 30.0)];
+const ROWS: [&str; 2] = ["migrate-large", "migrate-small"];
 const FIGURES: [&str; 5] = ["check_s", "freeze_s", "stop_s", "start_s", "pause_s"];
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
-    let mut lines = Vec::new();
-    for data in Data::select(bench, PART.name, &TARGETS.map(|it| it.0))? {
-        for _ in 0..bench.rounds {
-            let figures = migrate(data.start(bench, ETCD)?)?.map(|it| it.as_secs_f64());
-            bench.report.record(&data.row, MOKV, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
+fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+    let [has_large, has_small] = ROWS.map(|row| rows.contains(&row.to_owned()));
+    let large = Data::select(bench, PART.name, &[100_000_000, 1_000_000_000])?;
+    let large = large.into_iter().filter(|_| has_large).map(|data| (data, false));
+    let small = has_small.then(|| (Data::small(bench, PART.name), true));
+    let (mut lines, mut names) = (Vec::new(), bench.measured());
+    names.retain(|name| *name != ETCD);
+    for (data, is_compacted) in large.chain(small) {
+        for name in bench.turns(&names) {
+            let store = data.start(bench, ETCD)?;
+            if is_compacted {
+                let request = CompactionRequest { revision: put(&store.leader)?, physical: true }
+                    .encode_to_vec();
+                let compact = async {
+                    Connection::open(&store.endpoints()?[0], keys::COMPACT)
+                        .await?
+                        .call(&request)
+                        .await
+                };
+                load::block_on(STOP_LIMIT, compact)?;
+            }
+            let figures = migrate(store, &bench.program(name))?.map(|it| it.as_secs_f64());
+            bench.report.record(&data.row, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
         }
-        let medians = FIGURES.map(|figure| bench.report.median(&data.row, MOKV, figure));
-        let [.., pause_s] = medians;
-        let target = TARGETS.iter().find(|it| it.0 == data.bytes as u64);
-        let mut line = vec![format!("{} MB", number(data.bytes / 1e6))];
-        line.extend(medians.map(number));
-        line.push(target.map(|it| Target::AtMost(it.1).judge(pause_s)).unwrap_or_default());
+        let medians = FIGURES.map(|figure| bench.medians(&data.row, figure));
+        // The targets hold beside release 0.5.0.
+        let ([.., pause_s], target) = (medians, if is_compacted { 0.5 } else { 0.8 });
+        let mut line = vec![format!("{data}{}", if is_compacted { ", compacted" } else { "" })];
+        line.extend(medians.map(cell));
+        line.push(Target::AtMost(target).judge(pause_s[0] / pause_s[1]));
         lines.push(line);
     }
     let header = "data | check, while etcd takes writes | freeze | etcd stops | mökv starts | \
                   pause without etcd's stop | target";
-    bench.report.table("A migration of three members, in seconds:", header, &lines);
+    bench.report.table(
+        &format!("A migration of three members, in seconds, {}:", names.join(" / ")),
+        header,
+        &lines,
+    );
     Ok(())
 }
 
 /// Returns the [`FIGURES`].
-fn migrate(mut store: Store) -> Result<[Duration; 5]> {
+fn migrate(mut store: Store, program: &OsStr) -> Result<[Duration; 5]> {
     store.settle()?;
     let value = store.wait_for_value(&store.leader, &keys::name(0))?;
     let began = Instant::now();
@@ -59,7 +82,7 @@ fn migrate(mut store: Store) -> Result<[Duration; 5]> {
     }
     let stopped = Instant::now();
     for server in &mut store.servers {
-        let mut command = Command::new(binary::mokv());
+        let mut command = Command::new(program);
         command.arg("etcd").args(server.command.get_args());
         server.command = command;
         server.start()?;

@@ -13,11 +13,13 @@ mod observed;
 mod pipeline;
 mod plot;
 mod rates;
+mod recovery;
 mod rest;
 mod shards;
 mod sole;
 mod table;
 
+use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -59,7 +61,7 @@ const PARTS: &[Part] = &[
     rest::RESTART,
     shards::CORES,
     large::LARGE,
-    large::RECOVERY,
+    recovery::PART,
     kubernetes::PART,
     archive::PART,
     sole::SLOW_DISK,
@@ -180,14 +182,22 @@ impl<'a> Bench<'a> {
         both_ways.cycle().take(self.rounds * sides.len()).copied().collect()
     }
 
+    /// Returns the binary of a store.
+    fn program(&self, name: &str) -> OsString {
+        match (name, &self.options.baseline) {
+            (ETCD, _) => etcd::program(),
+            (BASELINE, Some(path)) => path.into(),
+            _ => binary::mokv(),
+        }
+    }
+
     /// Starts three empty members. Only mökv takes `flags`.
     fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
         let data = self.data.join(if name == MOKV { "mokv" } else { name });
-        let store = match (name, &self.options.baseline) {
-            (ETCD, _) => etcd::start(&data, tls)?,
-            (FLOOR, _) => floor::start(&data)?,
-            (BASELINE, Some(path)) => mokv::start_with(name, path.as_ref(), flags, &data, tls)?,
-            _ => mokv::start_with(name, &binary::mokv(), flags, &data, tls)?,
+        let store = match name {
+            ETCD => etcd::start(&data, tls)?,
+            FLOOR => floor::start(&data)?,
+            _ => mokv::start_with(name, &self.program(name), flags, &data, tls)?,
         };
         let pids: Vec<_> = store.servers.iter().map(|it| it.process.id().to_string()).collect();
         eprintln!("{name}: pids {}, leader {}", pids.join(","), store.leader_process()?);

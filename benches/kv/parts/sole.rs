@@ -1,6 +1,5 @@
 //! Measures one member: lone puts on a disk with slow flushes, and how time and memory grow with the data.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -10,13 +9,13 @@ use std::time::{Duration, Instant};
 use mokv_client::{Client, Keys, Options, RangeRequest};
 use prost::Message;
 
-use super::{BASELINE, Bench, ETCD, MOKV, Part};
+use super::{Bench, ETCD, MOKV, Part};
 use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, Workload};
 use crate::ports::free_ports;
 use crate::report::{Target, cell, number};
 use crate::store::{self, Server};
-use crate::{Result, binary, etcd, http2, load};
+use crate::{Result, binary, http2, load};
 
 pub(super) const SLOW_DISK: Part = Part {
     name: "slow-disk",
@@ -150,12 +149,7 @@ fn start(bench: &Bench<'_>, name: &str, data: &Path, flags: &[String]) -> Result
     store::empty_directory(data)?;
     let ports = free_ports(3);
     let [addr, peer] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
-    let baseline = bench.options.baseline.as_ref().filter(|_| name == BASELINE).map(OsString::from);
-    let mut command = Command::new(if name == ETCD {
-        etcd::program()
-    } else {
-        baseline.unwrap_or_else(binary::mokv)
-    });
+    let mut command = Command::new(bench.program(name));
     if name == ETCD {
         let urls = [("listen-client", &addr), ("advertise-client", &addr), ("listen-peer", &peer)];
         command.args(urls.map(|(flag, addr)| format!("--{flag}-urls=http://{addr}")));

@@ -1,0 +1,160 @@
+//! Measures restarts, backups and catch-ups of large data, and the latency of puts beside them.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use mokv::proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
+use prost::Message;
+
+use super::large::{Data, OVERWRITE_RATE};
+use super::{Bench, ETCD, MOKV, Part};
+use crate::ports::free_ports;
+use crate::report::{Target, cell, number};
+use crate::store::{self, POLL_INTERVAL, Server, Store};
+use crate::{Result, keys, link, load};
+
+pub(super) const PART: Part =
+    Part { name: "recovery", rows: || ROWS.map(String::from).into(), run };
+
+const ROWS: [&str; 4] = ["recovery-large", "recovery-small", "recovery-far", "recovery-tail"];
+const LIMIT: Duration = Duration::from_secs(600);
+/// The figures, their titles, and their targets as a part of those of release 0.5.0.
+const FIGURES: [(&str, &str, f64); 7] = [
+    ("restart_s", "restart, s", 0.6),
+    ("restart_cpu_s", "its CPU time, s", 1.1),
+    ("restart_peak_mb", "its peak memory, MB", 1.1),
+    ("catch_up_s", "catch-up under 500 puts/s, s", 0.5),
+    ("catch_up_peak_mb", "its peak memory, MB", 1.1),
+    ("far_s", "catch-up over 30 ms, s", 0.5),
+    ("backup_s", "backup, s", 0.6),
+];
+
+fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+    let [has_large, has_small, has_far, has_tail] = ROWS.map(|row| rows.contains(&row.to_owned()));
+    for data in Data::select(bench, PART.name, &[1_000_000_000])? {
+        for name in bench.turns(&bench.measured()) {
+            has_large.then(|| recover(bench, &data, name)).transpose()?;
+            has_far.then(|| catch_up_far(bench, &data, name)).transpose()?;
+        }
+        show(bench, &data);
+        has_tail.then(|| tails(bench, &data)).transpose()?;
+    }
+    if has_small {
+        let data = Data::small(bench, PART.name);
+        bench.turns(&bench.measured()).into_iter().try_for_each(|it| recover(bench, &data, it))?;
+        show(bench, &data);
+    }
+    Ok(())
+}
+
+fn show(bench: &mut Bench<'_>, data: &Data) {
+    let line = |(figure, title, target): (&str, &str, f64)| {
+        let values = bench.medians(&data.row, figure);
+        let [baseline, etcd] = [values[0] / values[1], values[0] / values[2]];
+        let verdict = Target::AtMost(target).judge(baseline);
+        let cells = vec![title.to_owned(), cell(values), number(baseline), verdict, number(etcd)];
+        (!values[0].is_nan()).then_some(cells)
+    };
+    let lines = Vec::from_iter(FIGURES.into_iter().filter_map(line));
+    let header = format!("measure | {} | of the baseline | target | of etcd", bench.legend());
+    bench.report.table(&format!("{data}:"), &header, &lines);
+}
+
+fn recover(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()> {
+    let store = data.start(bench, name)?;
+    store.settle()?;
+    let seconds = load::block_on(LIMIT, back_up(bench, &store))?;
+    bench.report.record(&data.row, name, &[("backup_s", seconds)]);
+    data.recover(bench, store)
+}
+
+/// Returns the seconds of `mokv snapshot save`. The file stays: its removal would stall the disk.
+async fn back_up(bench: &Bench<'_>, store: &Store) -> Result<f64> {
+    let program = bench.program(if store.name == ETCD { MOKV } else { store.name });
+    let (mut command, began) = (tokio::process::Command::new(program), Instant::now());
+    command.args(["snapshot", "save", "--endpoints", &store.leader]);
+    let saved = command.arg(store.servers[0].directory().join("backup")).output().await?;
+    let seconds = saved.status.success().then(|| began.elapsed().as_secs_f64());
+    Ok(seconds.ok_or_else(|| format!("{saved:?}"))?)
+}
+
+/// Measures the p99 of puts while a backup, a snapshot or a catch-up runs, once.
+fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
+    let mut store = data.start(bench, MOKV)?;
+    let (endpoints, leader) =
+        (store.endpoints()?, store.servers[store.leader_index()?].directory());
+    let is_snapshotting = || -> Result<bool> {
+        Ok(fs::read_dir(&leader)?
+            .flatten()
+            .any(|it| it.path().extension() == Some("local".as_ref())))
+    };
+    let put_until = |snapshots: bool| {
+        let end = async move {
+            while is_snapshotting()? != snapshots {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        load::block_on(LIMIT, data.load.open_loop(&endpoints, OVERWRITE_RATE, end))
+    };
+    put_until(false)?;
+    let end = async { back_up(bench, &store).await.map(drop) };
+    let backup = load::block_on(LIMIT, data.load.open_loop(&endpoints, OVERWRITE_RATE, end))?;
+    put_until(true)?;
+    let snapshot = put_until(false)?;
+    let catch_up = data.catch_up(&mut store, OVERWRITE_RATE)?.latencies;
+    let lines = [("backup", backup), ("snapshot", snapshot), ("catch-up", catch_up)].map(
+        |(name, mut times)| {
+            let p99_ms = load::quantile_ms(&mut times, 0.99);
+            bench.report.record(&data.row, MOKV, &[(&format!("{name}_p99_ms"), p99_ms)]);
+            vec![name.to_owned(), number(p99_ms), Target::AtMost(50.0).judge(p99_ms)]
+        },
+    );
+    bench.report.table(
+        &format!("{data}, and 2,500 puts/s:"),
+        "during a | p99, ms | target",
+        &lines,
+    );
+    Ok(())
+}
+
+/// Measures the catch-up of a learner, which a sole voter reaches over a round trip of 30 ms.
+fn catch_up_far(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Result<()> {
+    let addrs = Vec::from_iter(free_ports(4).iter().map(|port| format!("127.0.0.1:{port}")));
+    let (clients, peers) = addrs.split_at(2);
+    let urls = [link::distant(peers[0].clone())?, link::distant(peers[1].clone())?]
+        .map(|it| format!("http://{it}"));
+    let directory = bench.data.join("far");
+    let start = |at: usize, state: &str| {
+        let listed = Vec::from_iter((0..=at).map(|it| format!("m{it}={}", urls[it]))).join(",");
+        let (mut command, client) =
+            (Command::new(bench.program(name)), format!("http://{}", clients[at]));
+        command.args((name != ETCD).then_some("etcd")).env("MOKV_SHARDS", "1");
+        command.args(["--name", &format!("m{at}"), "--quota-backend-bytes=6442450944"]);
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &format!("http://{}", peers[at])]);
+        command.args(["--initial-advertise-peer-urls", &urls[at], "--initial-cluster", &listed]);
+        command
+            .args(["--initial-cluster-state", state, "--data-dir"])
+            .arg(directory.join(format!("m{at}")));
+        Server::spawn(command, directory.join(format!("m{at}.log")))
+    };
+    let revision = |at: usize| {
+        let request = RangeRequest { key: "any".into(), serializable: at > 0, ..<_>::default() };
+        let answer = store::call(&clients[at], keys::RANGE, &request.encode_to_vec())?;
+        Ok(store::decode::<RangeResponse>(&answer)?.header.unwrap_or_default().revision)
+    };
+    store::empty_directory(&directory)?;
+    let voter = start(0, "new")?;
+    store::retry(|| revision(0))?;
+    data.fill(&clients[0])?;
+    let add =
+        MemberAddRequest { peer_urls: vec![urls[1].clone()], is_learner: true }.encode_to_vec();
+    store::retry(|| store::call(&clients[0], "/etcdserverpb.Cluster/MemberAdd", &add))?;
+    let (last, began, learner) = (revision(0)?, Instant::now(), start(1, "existing")?);
+    store::retry(|| Ok((revision(1)? == last).then_some(()).ok_or("the learner stays behind")?))?;
+    bench.report.record(&data.row, name, &[("far_s", began.elapsed().as_secs_f64())]);
+    drop((voter, learner));
+    Ok(fs::remove_dir_all(directory)?)
+}
