@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use super::Gossip;
 use super::member::{MAX_INCARNATION, State, Update, Verdict, may_mix};
+use super::message::Body;
 use super::table::Merged;
 
 impl Gossip {
@@ -30,10 +31,15 @@ impl Gossip {
             return;
         }
         let is_live = update.verdict.state().is_live();
+        let known =
+            self.table.get(id).filter(|it| it.state == State::Alive).map(|it| &it.peer_addr);
+        let former = known.filter(|addr| **addr != update.metadata.peer_addr).cloned();
         match self.table.merge(update, now_ms, &self.config) {
             Merged::News => {
                 self.outbox.changed(id);
                 self.rumours.push(id);
+                // If the member still runs there, it finds its copy. No later packet would go to it.
+                former.into_iter().for_each(|addr| self.send(addr, id, Body::Gossip, now_ms));
                 if is_live {
                     self.prober.insert(id, &mut self.prng);
                 }

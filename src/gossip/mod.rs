@@ -496,6 +496,19 @@ mod tests {
     }
 
     #[test]
+    fn a_member_is_told_at_once_that_its_identity_has_moved() {
+        let ((mut first, mut other), mut copy) = (pair(), drained(duplicates().1));
+        copy.join(&[at(2)], 100);
+        other.push_pull_request(&question(&mut copy).1, 100).expect("it answers");
+        let notice = std::iter::from_fn(|| other.poll()).find_map(|effect| match effect {
+            Effect::SendPacket { to, bytes } if to == at(1) => Some(bytes),
+            _ => None,
+        });
+        first.packet(&at(2), &notice.expect("it tells the old address"), 100).expect("it is sound");
+        assert_eq!(question(&mut first).0, at(9));
+    }
+
+    #[test]
     fn a_hidden_node_meets_only_nodes_that_have_a_cluster() {
         let mut hidden = Gossip::new(Config { is_hidden: true, ..Config::lan(identity(1), 1) }, 0);
         let mut other = node(2);

@@ -38,6 +38,9 @@ pub struct HealRequest {
     /// The node id of the damaged files, if they still name it.
     #[prost(fixed64, optional, tag = "8")]
     pub old_node: Option<u64>,
+    /// Those files list the server at `peer_addr`, so they were not copied there. Releases up to 0.5.0 ignore this.
+    #[prost(bool, tag = "9")]
+    pub is_in_place: bool,
 }
 
 /// The reply of a member to a [`HealRequest`].

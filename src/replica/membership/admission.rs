@@ -172,11 +172,17 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
 
 fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
     let (free_mib, needed_mib) = (request.free_bytes >> 20, copy_bytes.div_ceil(1 << 20));
+    // A copy may have taken the member's seat to another address, and made the original outdated.
+    let is_original = request.is_in_place
+        && request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old)));
     if request.old_node.is_some_and(|old| view.configuration.roster.expelled.contains(&old)) {
         return Err(Refusal::Expelled);
     } else if free_mib < needed_mib {
         return Err(Refusal::NoRoom { needed_mib, free_mib });
-    } else if view.policy.confirms_moves && !view.configuration.lists(&request.peer_addr) {
+    } else if view.policy.confirms_moves
+        && !view.configuration.lists(&request.peer_addr)
+        && !is_original
+    {
         return Err(Refusal::Unlisted);
     }
     let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);

@@ -576,6 +576,14 @@ mod tests {
         let copy = HealRequest { peer_addr: "drill:8401".to_owned(), ..heal("n3") };
         assert_eq!(admit(&scene.view(), &Request::Heal(&copy, 0)), Err(Refusal::Unlisted));
         assert!(admit(&scene.view(), &Request::Heal(&heal("n3"), 0)).is_ok());
+        let heals_in_place = |old| {
+            let original = HealRequest { is_in_place: true, old_node: Some(old), ..copy.clone() };
+            admit(&scene.view(), &Request::Heal(&original, 0)).is_ok()
+        };
+        assert!(
+            heals_in_place(3) && !heals_in_place(9),
+            "only a member returns to its own address"
+        );
     }
 
     #[test]

@@ -308,6 +308,7 @@ fn a_request_to_heal_and_its_reply_have_their_released_bytes() {
         free_bytes: 6,
         cluster: Some(7),
         old_node: Some(8),
+        is_in_place: false,
     };
     let pin = "'mokv-heal 09 #1 1201 'n 1a01 'p 2201 'c 2805 3006 39 #7 41 #8";
     check(request, pin, HealRequest::to_bytes, HealRequest::from_bytes);
