@@ -115,6 +115,12 @@ impl SimDisk {
         })
     }
 
+    /// Leaves the database of etcd without keys and members, as after a start on an emptied disk.
+    #[cfg(test)]
+    pub(crate) fn empty_etcd(&mut self) {
+        self.imports.values_mut().for_each(|it| (it.parts, it.others) = Default::default());
+    }
+
     /// Returns one folder, whose reads never fail.
     pub(crate) fn folder<'a>(&'a self, dir: &'a str) -> impl Disk + 'a {
         Within(&self.bytes, dir)
@@ -266,7 +272,8 @@ impl Files for Dir<'_> {
             let checksum = |bytes: &[u8]| (origin_in(bytes) ^ (bytes.len() as u64) << 8) as u32;
             self.disk.bytes.bytes_of(path).map_or(0, |bytes| checksum(bytes) | 1)
         });
-        let fingerprint = u64::from(database) << 32 | u64::from(log);
+        let has_keys = self.disk.imports.values().all(|it| !it.parts.is_empty());
+        let fingerprint = u64::from(if has_keys { database } else { 0 }) << 32 | u64::from(log);
         let is_restored = database != 0 && self.disk.used_etcd().is_none();
         let may_be_ignored = self.disk.has_ignored_restore;
         let etcd = EtcdFiles {

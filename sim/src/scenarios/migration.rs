@@ -46,6 +46,15 @@ fn a_member_that_missed_the_freeze_changes_nothing_until_the_others_serve() {
 }
 
 #[test]
+fn an_emptied_first_member_joins_the_members_that_ask_at_its_address() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    cluster.freeze(&[1, 2]);
+    cluster.world.hosts[0].disk.empty_etcd();
+    (0..3).for_each(|at| cluster.switch_on(at));
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+}
+
+#[test]
 fn a_member_without_room_for_a_second_copy_leaves_its_directory_to_etcd() {
     let mut cluster = Cluster::with_key(3, Founding::One, 0);
     let (mut etcd, _) = cluster.freeze(&ALL);

@@ -9,7 +9,7 @@ mod founding;
 pub(super) mod joining;
 pub(super) mod lifecycle;
 pub(super) mod neighbours;
-mod newcomer;
+pub(crate) mod newcomer;
 mod policy;
 mod poll;
 #[cfg(feature = "searches")]

@@ -168,7 +168,7 @@ impl Newcomer {
 }
 
 /// Returns whether only this machine can reach an address.
-fn is_local(addr: &str) -> bool {
+pub(crate) fn is_local(addr: &str) -> bool {
     addr.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback())
         || addr.starts_with("localhost:")
         || addr.starts_with("unix://")

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 
 use crate::storage::{Disk, DiskOp, FileName, SnapshotPart};
-use crate::types::Seat;
+use crate::types::{Seat, Standing};
 
 /// The most bytes of a mark. The largest has a configuration.
 const MAX_MARK_BYTES: usize = 8 << 20;
@@ -116,7 +116,20 @@ pub struct Backup {
     pub etcd_id: u64,
 }
 
+impl EtcdMember {
+    /// Notes a server that has asked at this member's address, if the database names no other one.
+    pub(super) fn meet(&mut self, asker: Standing) {
+        if self.others.is_empty() && asker.has_leader {
+            self.others.push(asker.peer_addr);
+        }
+    }
+}
+
 impl EtcdFiles {
+    pub(super) fn has_keys(self) -> bool {
+        self.fingerprint >> 32 != 0
+    }
+
     /// Returns whether each part is as it was at `recorded`, or deleted.
     pub(super) fn is_unchanged(self, recorded: u64) -> bool {
         let halves = [u64::from(u32::MAX), !u64::from(u32::MAX)];

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::address::{Advertised, Lookup};
 use super::decision::{Decision, check_room};
 use super::ending::supersede;
-use super::files::{Backup, BoxedError, Durable, EtcdMember, FileOp, Files, Folder, join};
+use super::files::{
+    Backup, BoxedError, Durable, EtcdFiles, EtcdMember, FileOp, Files, Folder, join,
+};
 use super::healing::HealRequester;
 use super::launch::{Launch, Note};
 use super::layout::{self, Archive, Home};
@@ -124,7 +126,10 @@ impl Startup {
                     return Err(refusal);
                 }
             },
-            Some(Inquiry::Seat(..)) if self.new.cluster.is_some() => self.take_seat(files)?,
+            Some(Inquiry::Seat(member, ..)) if self.new.cluster.is_some() => {
+                self.seeds.extend(member.others);
+                self.take_seat(files)?;
+            }
             Some(Inquiry::Seat(.., Some(end_ms), refusal)) if now_ms >= end_ms => {
                 return Err(refusal);
             }
@@ -226,8 +231,12 @@ impl Startup {
 
     /// Returns the reply to a push-pull, if it gets one.
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
-        let Some(Inquiry::Leader(watching)) = &mut self.inquiry else { return None };
-        watching.meet(request)
+        match self.inquiry.as_mut()? {
+            Inquiry::Leader(watching) => return watching.meet(request),
+            Inquiry::Seat(member, ..) => member.meet(Standing::from_bytes(request)?),
+            Inquiry::Heal(..) => {}
+        }
+        None
     }
 
     /// Returns the reply to every `Standing` from now until the replica runs, once a force is decided. The
@@ -552,7 +561,7 @@ fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> i
         guard(files, state.home)?;
         let [from, to] = [layout::DATABASE, layout::OUTDATED_DATABASE].map(String::from);
         // etcd creates an empty database before it meets the guard.
-        let has_keys = state.etcd.is_some_and(|etcd| etcd.fingerprint >> 32 != 0);
+        let has_keys = state.etcd.is_some_and(EtcdFiles::has_keys);
         if state.restored.is_none() && files.has(&from)? {
             if !has_keys && files.has(&to)? {
                 return files.clear(&from);

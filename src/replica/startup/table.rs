@@ -4,9 +4,11 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use super::address::PeerSettings;
+use super::files::EtcdFiles;
 use super::layout::{self, Home};
 use super::refusal::Refusal;
 use super::state::{DirState, Staged};
+use crate::replica::membership::newcomer::is_local;
 use crate::types::Member;
 
 /// The settings that a start depends on.
@@ -91,6 +93,10 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
     }
     let new_etcd = state.etcd.filter(|_| !state.is_imported);
     let forces = intent.is_forced && !state.is_forced;
+    // The database of an emptied member may list no members, and the flags of a first member list none.
+    let may_be_emptied = |etcd: EtcdFiles| {
+        !state.has_data && (intent.has_others || !etcd.has_keys() && !is_local(&intent.peers.addr))
+    };
     let refusal = match (new_etcd, &state.superseded, &state.restored) {
         _ if state.has_rival => Refusal::two_members(&intent.dir),
         _ if state.is_misplaced => Refusal::misplaced(&intent.dir),
@@ -101,10 +107,9 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
             // A copy may have changed the times, or a downgrade may have ignored the restore.
             _ => Refusal::ambiguous_restore(&intent.dir),
         },
-        (Some(_), ..) => match &state.etcd_member {
+        (Some(etcd), ..) => match &state.etcd_member {
             Some(member) if member.is_frozen => return Step::Import,
-            // The database of an emptied member may list no members.
-            Some(member) if !member.others.is_empty() || intent.has_others && !state.has_data => {
+            Some(member) if !member.others.is_empty() || may_be_emptied(etcd) => {
                 return Step::AskForSeat(Refusal::used_by_etcd(&intent.dir));
             }
             _ if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
