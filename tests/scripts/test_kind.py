@@ -1,14 +1,17 @@
 """deploy/kind/local: which commands it runs, in which order, and what it says when one is missing or
 fails. The commands are stand-ins: that a real kind does what they ask is not checked here."""
 
-from stand_ins import ScriptTest
+import re
+
+from stand_ins import ROOT, ScriptTest
 
 TAG = "mokv:local-0123456789ab"
+DEFAULT_TAG = "mokv:" + re.findall(r"appVersion: \W?([\w.-]+)", (ROOT / "deploy/mokv/Chart.yaml").read_text())[0]
 
 
 class Kind(ScriptTest):
     script = "deploy/kind/local"
-    system = ("cat", "dirname", "grep")
+    system = ("cat", "dirname", "grep", "sed")
     stand_ins = {
         "docker": '[[ $call != "docker image inspect"* ]] || echo sha256:0123456789abcdef',
         "kind": '[[ $call != "kind get clusters" ]] || echo "${CLUSTERS:-}"',
@@ -30,8 +33,11 @@ class Kind(ScriptTest):
                 "make --no-print-directory image IMAGE=mokv:local",
                 "docker image inspect --format {{.Id}} mokv:local",
                 f"docker tag mokv:local {TAG}",
+                f"docker tag mokv:local {DEFAULT_TAG}",
                 f"kind load docker-image {TAG} --name mokv",
+                f"kind load docker-image {DEFAULT_TAG} --name mokv",
                 "helm upgrade --install mokv deploy/mokv --kube-context kind-mokv --namespace default --create-namespace"
+                " --reset-then-reuse-values"
                 " --set image.repository=mokv --set image.tag=local-0123456789ab --wait --timeout 5m --hide-notes",
                 "kubectl --context kind-mokv --namespace default rollout status statefulset/mokv --timeout 5m",
             ],
@@ -56,10 +62,12 @@ class Kind(ScriptTest):
         done = self.run_script("redeploy", CLUSTERS="other")
         self.assert_fails(done, 'there is no cluster "mokv": make it with `make kind`')
 
-    def test_a_redeploy_brings_the_new_image(self):
+    def test_a_redeploy_brings_the_new_image_and_keeps_the_values(self):
         self.assert_done(self.run_script("redeploy", CLUSTERS="mokv"))
         tools = [call.split()[0] for call in self.made_calls()]
-        self.assertEqual(tools, ["docker", "kind", "make", "docker", "docker", "kind", "helm", "kubectl"])
+        self.assertEqual(tools, ["docker", "kind", "make", *["docker"] * 3, "kind", "kind", "helm", "kubectl"])
+        self.assertIn(f"kind load docker-image {DEFAULT_TAG} --name mokv", self.made_calls())
+        self.assertIn("--reset-then-reuse-values", self.made_calls()[-2].split())
 
     def test_a_cleanup_removes_the_cluster_and_needs_no_client_tools(self):
         for tool in ("kubectl", "helm"):
