@@ -201,7 +201,7 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
 fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
     match (value, setting.shape) {
         (Node::Scalar(scalar), _) if scalar.kind == Type::Null => Ok(None),
-        (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.typed.clone())),
+        (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.normalized())),
         (Node::Scalar(_), _) | (_, Shape::List) => value.list_text().map(Some),
         _ => Err(format!("expected one value, found {value}")),
     }

@@ -80,6 +80,16 @@ impl Node {
 }
 
 impl Scalar {
+    /// Returns the usual form, with a whole number as an integer. Templates print large numbers as
+    /// `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
+    pub(in crate::cli) fn normalized(&self) -> String {
+        match (self.typed.replace('_', ""), self.typed.parse::<f64>()) {
+            (digits, _) if digits.parse::<i128>().is_ok() => digits,
+            (_, Ok(it)) if self.kind == Type::Number && it.fract() == 0.0 => format!("{it:.0}"),
+            _ => self.typed.clone(),
+        }
+    }
+
     /// Returns whether this is `null`, `Null` or `NULL`, which could be a name.
     fn is_null_word(&self) -> bool {
         self.kind == Type::Null && self.written.eq_ignore_ascii_case("null")

@@ -22,7 +22,9 @@ const NANOSECONDS: [&str; 4] = [
     "warning-apply-duration",
 ];
 /// The flags with an effect whose value in a file is a number, in any notation of YAML.
-const NUMBERS: [&str; 7] = [
+const NUMBERS: [&str; 9] = [
+    "heartbeat-interval",
+    "election-timeout",
     "auto-compaction-retention",
     "auth-token-ttl",
     "bcrypt-cost",
@@ -266,9 +268,9 @@ fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
         flag.is_switch || matches!(flag.effect, Effect::Refused(_)) || NUMBERS.contains(&flag.name);
     match value {
         Node::Scalar(it) if it.kind == Type::Number && NANOSECONDS.contains(&flag.name) => {
-            Ok(format!("{}ns", it.typed))
+            Ok(format!("{}ns", it.normalized()))
         }
-        Node::Scalar(it) if is_typed => Ok(it.typed.clone()),
+        Node::Scalar(it) if is_typed => Ok(it.normalized()),
         _ => value.list_text(),
     }
 }

@@ -222,6 +222,33 @@ fn only_a_given_quota_limits_the_keys() {
 }
 
 #[test]
+fn a_whole_number_in_a_file_counts_in_any_notation() {
+    let settings = |yaml: String| with_file("--config-file f.yaml", &yaml).expect(&yaml).settings;
+    for (key, written, integer) in [
+        ("quota-backend-bytes", "8.589934592e+09", 8_u64 << 30),
+        ("quota-backend-bytes", "8_589_934_592", 8 << 30),
+        ("quota-backend-bytes", "1e17", 10_u64.pow(17)),
+        ("max-request-bytes", "4.194304e+06", 4 << 20),
+        ("max-txn-ops", "256.0", 256),
+        ("heartbeat-interval", "50.0", 50),
+        ("election-timeout", "5e3", 5000),
+        ("watch-progress-notify-interval", "5e+09", 5_000_000_000),
+    ] {
+        assert_eq!(settings(format!("{key}: {written}")), settings(format!("{key}: {integer}")));
+    }
+}
+
+#[test]
+fn a_quota_that_is_no_size_is_reported() {
+    for (quota, reports) in [("1.5", 1), (".inf", 1), ("1e30", 1), ("much", 1), ("-1", 0), ("0", 0)]
+    {
+        let plan = with_file("--config-file f.yaml", &format!("quota-backend-bytes: {quota}"));
+        let Plan { settings, ignored, .. } = plan.expect(quota);
+        assert_eq!((settings.quota_bytes, ignored.len()), (0, reports), "{quota}");
+    }
+}
+
+#[test]
 fn history_stays_unless_a_flag_limits_it() {
     let kept = |line| {
         let retention = planned(line).0.retention;

@@ -100,6 +100,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             _ => drop(it.layer.insert(setting, given.clone())),
         }
     }
+    it.ignored.extend(unreadable_quota(flags));
     it.clients()?;
     let listed = it.peers(name)?;
     let defaults = Settings {
@@ -345,6 +346,13 @@ fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, St
 /// Returns `--quota-backend-bytes` if it is positive.
 fn given_quota(flags: &Flags) -> Option<usize> {
     values::size(&flags.get("quota-backend-bytes")?.text).ok().filter(|bytes| *bytes > 0)
+}
+
+/// Describes a quota that is no size. Earlier releases start with it, so it is not an error.
+fn unreadable_quota(flags: &Flags) -> Option<String> {
+    let Given { text, origin, .. } = flags.get("quota-backend-bytes")?;
+    let problem = values::size(text.trim_start_matches('-')).err()?;
+    Some(format!("{origin} ({problem})"))
 }
 
 fn retention(flags: &Flags) -> Result<Retention, String> {
