@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mokv_client::etcdserverpb::RangeRequest;
+use mokv_client::{PutRequest, RangeRequest};
 
 use crate::cli::{self, at, command};
 use crate::cluster::Cluster;
@@ -42,6 +42,8 @@ async fn keys_with_a_prefix_are_listed_and_removed() {
     let (_, listed) = run("list --prefix a").await;
     let expected: String = (0..300).map(|number| format!("a{number:03}\tv\n")).collect();
     assert_eq!(listed, expected);
+    assert_eq!(run("ls a").await.1, expected);
+    assert_eq!(run("ls a --prefix b").await.0, Some(2));
     assert_eq!(run("get --prefix a").await.1, expected);
     assert_eq!(run("get --prefix a --stale").await.1, expected);
     assert_eq!(run("get --prefix c").await, (Some(NOT_FOUND), String::new()));
@@ -164,6 +166,28 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
     assert_eq!(run(&cluster, "list").await.1, before.replace("598", "later"));
     client.compact(last).await.expect("the server serves");
     at(addr, &export).await.says(FAILED, "compacted");
+}
+
+#[tokio::test]
+async fn an_import_takes_the_values_that_the_server_takes() {
+    let cluster = Cluster::start(1).await;
+    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    let import = async |line: &str, input: &str| {
+        cli::run(&mut command(&format!("{line} --endpoints {addr}")), input.as_bytes()).await
+    };
+    // The two do not fit into one request.
+    let large = "x".repeat((3 << 19) - 100);
+    for (key, value) in [("a", "x".repeat(1000)), ("b", large.clone())] {
+        client.send_put(PutRequest::new(key, value)).await.expect("it is within the limit");
+    }
+    let exported = at(addr, "export").await.ok();
+    for line in ["import", "import --if-absent"] {
+        client.delete_prefix("").await.expect("the server serves");
+        assert_eq!(import(line, &exported).await.ok(), "2\n");
+        assert!(client.get("b").await.expect("it was imported").value == large);
+    }
+    let beyond = format!(r#"{{"key":"c","value":"{}"}}"#, "x".repeat(3 << 19));
+    import("import", &beyond).await.says(FAILED, "the key c has 1572865 bytes");
 }
 
 /// Runs a command. Returns its exit code and what it prints.

@@ -9,9 +9,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
-use mokv_client::{Client, Compare, Keys, MAX_VALUE_BYTES, PutRequest, RangeRequest, TxnRequest};
+use mokv_client::{Client, Compare, Error, Keys, PutRequest, RangeRequest, TxnRequest};
 use serde::{Deserialize, Serialize};
 
+use super::kv::MAX_STORED_BYTES;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about};
@@ -19,11 +20,10 @@ use crate::cli::output::{Format, Printer, escape, write_json};
 use crate::server::MAX_KEY_BYTES;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
-const MAX_LINE_BYTES: usize = 8 << 20;
+const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
 /// A server accepts 128 operations in a transaction. etcd counts those of an inner one too.
 pub(super) const BATCH_KEYS: usize = 127;
-/// A batch is sent once it has this size. With its keys twice and one more value it still fits into a
-/// transaction.
+/// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
 pub(super) const BATCH_BYTES: usize = 192 << 10;
 
 const EXPORT_HELP: &str = "\
@@ -197,9 +197,10 @@ async fn store(
     while pairs.peek().is_some() {
         // A transaction may put a key only once.
         let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
+        let size = |(key, value): &(Bytes, Bytes)| key.len() + value.len();
         while count < BATCH_KEYS
-            && bytes < BATCH_BYTES
-            && let Some(pair) = pairs.next()
+            && let Some(pair) =
+                pairs.next_if(|it| count == 0 || bytes + it.as_ref().map_or(0, size) <= BATCH_BYTES)
         {
             let (key, value) = pair?;
             (count, bytes) = (count + 1, bytes + key.len() + value.len());
@@ -207,19 +208,36 @@ async fn store(
                 batch.insert(key, value);
             }
         }
-        let puts = batch.into_iter().map(|(key, value)| PutRequest::new(key, value));
+        let written = write(&client, &batch, skipped.is_some()).await;
+        let written = written.inspect_err(|_| {
+            if let Some(key) = batch.keys().next().filter(|_| bytes > BATCH_BYTES) {
+                let limit = "which must be below the servers' max-request-bytes";
+                tell(&format!("mokv: the key {} has {bytes} bytes, {limit}", escape(key)));
+            }
+        })?;
         if let Some(skipped) = &mut skipped {
-            let guard =
-                |put: PutRequest| TxnRequest::new().when(Compare::absent(&put.key)).then(put);
-            let response =
-                client.txn(puts.map(guard).fold(TxnRequest::new(), TxnRequest::then)).await?;
-            **skipped += (count - response.inner().filter(|it| it.succeeded).count()) as u64;
-        } else {
-            client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+            **skipped += (count - written) as u64;
         }
         bar.inc(count as u64);
     }
     Ok(())
+}
+
+/// Writes a batch in one request. Returns the number of written keys.
+async fn write(
+    client: &Client,
+    batch: &BTreeMap<Bytes, Bytes>,
+    if_absent: bool,
+) -> Result<usize, Error> {
+    let puts = batch.iter().map(|(key, value)| PutRequest::new(key, value.clone()));
+    if if_absent {
+        let guard = |put: PutRequest| TxnRequest::new().when(Compare::absent(&put.key)).then(put);
+        let response =
+            client.txn(puts.map(guard).fold(TxnRequest::new(), TxnRequest::then)).await?;
+        return Ok(response.inner().filter(|it| it.succeeded).count());
+    }
+    client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+    Ok(batch.len())
 }
 
 /// Returns the keys and values in `input`. An error names the line.
@@ -257,8 +275,8 @@ fn parse(line: &str) -> Result<Option<(Bytes, Bytes)>, String> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         return Err(format!("the key has {} bytes; give 1 to {MAX_KEY_BYTES}", key.len()));
     }
-    if value.len() > MAX_VALUE_BYTES {
-        return Err(format!("the value is longer than {MAX_VALUE_BYTES} bytes"));
+    if value.len() > MAX_STORED_BYTES {
+        return Err(format!("the value is longer than {MAX_STORED_BYTES} bytes"));
     }
     Ok(Some((key, value)))
 }
@@ -322,11 +340,6 @@ mod tests {
 
     #[test]
     fn a_batch_fits_into_a_transaction() {
-        const {
-            assert!(
-                2 * (BATCH_BYTES + MAX_KEY_BYTES) + MAX_VALUE_BYTES
-                    < mokv::store::TxnLimits::DEFAULT.bytes
-            )
-        };
+        const { assert!(2 * (BATCH_BYTES + MAX_KEY_BYTES) < mokv::store::TxnLimits::DEFAULT.bytes) };
     }
 }

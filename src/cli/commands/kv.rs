@@ -1,5 +1,6 @@
 //! The commands `mokv get`, `set` and `delete`.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 
@@ -15,6 +16,9 @@ use crate::cli::input::values;
 use crate::cli::output::{
     Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair,
 };
+
+/// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
+pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
 
 const GET_HELP: &str = "\
 Output:
@@ -157,10 +161,10 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
 }
 
 pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
-    let value = match args.value {
-        Some(text) if text != "-" => text.into_bytes(),
-        Some(_) | None => read_stdin("value", MAX_VALUE_BYTES)?,
-    };
+    let given = args.value.filter(|text| text != "-").map(String::into_bytes);
+    let is_piped = given.is_none();
+    let value = given.map_or_else(|| read_stdin("value", MAX_VALUE_BYTES), Ok)?;
+    let is_stdin_empty = is_piped && value.is_empty();
     let key = args.key;
     let format = args.client.output;
     args.client.run(|client| async move {
@@ -181,27 +185,61 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
         }
         let written = written.map_err(lease::about(lease))?;
         let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
+        if is_stdin_empty {
+            warn_if_erased(&client, &key, revision).await;
+        }
         let mut printer = Printer::stdout();
         print_written(&mut printer, format, &[(key, revision)])?;
         printer.finish()
     })
 }
 
+/// Warns if the empty value of `revision` has replaced another, as after a failed filter in a pipe.
+async fn warn_if_erased(client: &Client, key: &str, revision: u64) {
+    let before = revision.saturating_sub(1);
+    let erased = match read_at(client, key, before).await {
+        Ok(old) if !old.value.is_empty() => "the value",
+        Ok(_) | Err(CliError::Client(Error::NotFound)) => return,
+        // The user may have only the permission to write.
+        Err(_) => "any value",
+    };
+    let shown = escape(key.as_bytes());
+    // Without a prefix, an undo needs the permission to read all keys.
+    let quoted = shlex::try_quote(key).ok().filter(|_| shown == key);
+    let scope = quoted.map(|key| format!(" --prefix={key}")).unwrap_or_default();
+    tell(&format!(
+        "mokv: warning: stdin was empty, which erased {erased} that {shown} had at revision \
+         {before}; `mokv undo --revision {revision}{scope}` puts it back"
+    ));
+}
+
 pub(crate) fn delete(args: DeleteArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
-        let revision = match (&args.keys[..], args.if_revision) {
+        let (revision, removed) = match (&args.keys[..], args.if_revision) {
             ([key], Some(expected)) => {
                 let deleted = client.delete_if_revision(key.as_str(), expected).await?;
-                deleted.ok_or_else(|| changed(key, expected))?
+                (deleted.ok_or_else(|| changed(key, expected))?, u64::from(expected != 0))
             }
             (_, Some(_)) => {
                 return Err(CliError::Usage(
                     "--if-revision takes one key; for more, use `mokv txn`".to_owned(),
                 ));
             }
-            ([key], None) if !args.prefix => client.delete(key.as_str()).await?.revision,
-            (keys, None) => delete_all(&client, keys, args.prefix).await?,
+            ([key], None) if !args.prefix => {
+                let deleted = client.delete(key.as_str()).await?;
+                (deleted.revision, u64::from(deleted.had_value))
+            }
+            (keys, None) => {
+                let deletes =
+                    keys.iter().map(|key| DeleteRangeRequest::new(values::keys(key, args.prefix)));
+                let response =
+                    client.txn(deletes.fold(TxnRequest::new(), TxnRequest::then)).await?;
+                (response.revision(), response.deleted())
+            }
         };
+        if let Some(note) = removal_note(&args.keys, args.prefix, removed) {
+            tell(&format!("mokv: {note}"));
+        }
         let deleted: Vec<_> = args.keys.into_iter().map(|key| (key, revision)).collect();
         let mut printer = Printer::stdout();
         print_written(&mut printer, args.client.output, &deleted)?;
@@ -225,19 +263,22 @@ fn changed(key: &str, expected: u64) -> CliError {
     CliError::Failed(problem)
 }
 
-/// Removes keys, or all that begin with them, in one transaction. Returns its revision.
-async fn delete_all(client: &Client, keys: &[String], prefix: bool) -> Result<u64, CliError> {
-    let deletes = keys.iter().map(|key| DeleteRangeRequest::new(values::keys(key, prefix)));
-    let response = client.txn(deletes.fold(TxnRequest::new(), TxnRequest::then)).await?;
-    if prefix {
-        let note = if keys.iter().any(String::is_empty) {
-            "; the empty prefix matches all keys"
-        } else {
-            ""
-        };
-        tell(&format!("mokv: removed {} keys{note}", response.deleted()));
+/// Describes the effect of a delete, unless it has removed exactly the named keys.
+fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String> {
+    let named = BTreeSet::from_iter(keys).len() as u64;
+    let advice = "for all keys that begin with KEY, add --prefix";
+    let mut note = match removed {
+        _ if is_prefix => format!("removed {removed} keys"),
+        0 => format!("nothing was removed: no such key; {advice}"),
+        _ if removed < named => format!("removed only {removed} of {named} keys; {advice}"),
+        _ => return None,
+    };
+    if keys.iter().any(String::is_empty) {
+        note += "; the empty prefix matches all keys";
+    } else if removed == 0 && keys.iter().any(|key| key.contains('*')) {
+        note += list::NO_WILDCARD;
     }
-    Ok(response.revision())
+    Some(note)
 }
 
 /// Reads stdin. Refuses more than `max_bytes`.
@@ -262,7 +303,7 @@ fn item_of(key: String, found: Value) -> Item {
     Item { key, value: found.value, revision: found.revision }
 }
 
-fn print_written(
+pub(super) fn print_written(
     printer: &mut Printer<impl Write>,
     format: Option<Format>,
     written: &[(String, u64)],
@@ -302,5 +343,6 @@ mod tests {
     #[test]
     fn the_client_and_the_server_agree_on_the_longest_value() {
         assert_eq!(mokv_client::MAX_VALUE_BYTES, mokv::types::MAX_VALUE_BYTES);
+        const { assert!(mokv::store::TxnLimits::CEILING.bytes <= MAX_STORED_BYTES) };
     }
 }

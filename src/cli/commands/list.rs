@@ -3,13 +3,16 @@
 use mokv_client::{Client, Item, KeyValue, Keys, RangeRequest};
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{
     Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair, print_plain_pair,
 };
 
 /// The most rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
+
+/// The end of a hint about a key or a prefix with a star that matched nothing.
+pub(super) const NO_WILDCARD: &str = "; * is not a wildcard, so leave it out";
 
 const LIST_HELP: &str = "\
 All keys are shown in order, as of one revision. Keys that are not UTF-8 are left \
@@ -25,8 +28,10 @@ Output:
 #[command(after_help = LIST_HELP)]
 pub(crate) struct ListArgs {
     /// Only keys with this prefix
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    prefix: String,
+    prefix: Option<String>,
+    /// The same
+    #[arg(long = "prefix", value_name = "TEXT", conflicts_with = "prefix")]
+    prefix_flag: Option<String>,
     /// Leave the values out
     #[arg(long)]
     keys_only: bool,
@@ -40,11 +45,15 @@ pub(crate) struct ListArgs {
 pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
     args.client.or_of_etcd_if_no_default();
     let args = &args;
+    let prefix = args.prefix.as_deref().or(args.prefix_flag.as_deref()).unwrap_or_default();
     let request =
-        RangeRequest { keys_only: args.keys_only, ..RangeRequest::new(Keys::prefix(&args.prefix)) };
+        RangeRequest { keys_only: args.keys_only, ..RangeRequest::new(Keys::prefix(prefix)) };
     let limit = if args.limit == 0 { u64::MAX } else { args.limit };
     args.client.run(|client| async move {
-        print(&client, request, limit, args.client.output).await.map(drop)
+        if print(&client, request, limit, args.client.output).await? == 0 && prefix.contains('*') {
+            tell(&format!("mokv: no key has this prefix{NO_WILDCARD}"));
+        }
+        Ok(())
     })
 }
 
