@@ -36,10 +36,11 @@ Exit codes:
   4  unavailable, or the outcome of a write is unknown; stderr says which
   5  the cluster needs a user, or the name or the password is wrong
   6  the user lacks the permission
+ 73  the lock was not free within --wait
  74  a server's disk failed, its files are gone, or it became corrupt while running and cannot rebuild
  75  the lock of `mokv lock` or `mokv elect` is or may be lost
  78  another server runs with a copy of this one's data directory
-126  `mokv lock` or `mokv elect` cannot start its command
+126  `mokv lock`, `elect` or `watch` cannot start its command
 127  that command does not exist";
 
 /// The reason why a command failed.

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
-use mokv_client::{Client, Error};
+use mokv_client::{Client, Error, PutRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
@@ -226,4 +226,76 @@ async fn an_observer_sees_the_candidates_lead_in_their_order() {
     eve.signal(Signal::INT);
     assert_eq!(eve.code().await, Some(0));
     assert_eq!(observer.line().await, "");
+}
+
+#[tokio::test]
+async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
+    let cluster = Cluster::start(1).await;
+    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    assert_eq!(Running::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await, Some(7));
+    let holder = client.lock("l", Duration::from_secs(60)).await.expect("it is free");
+    for line in ["lock l --wait 0", "elect l v --wait 50ms"] {
+        at(addr, line).await.says(73, &format!("{} holds", holder.key()));
+    }
+    assert_eq!(client.leases().await, Ok(vec![holder.lease().id]));
+    for line in ["lock l --wait soon", "lock l --wait=-1", "elect l --listen --wait 1"] {
+        at(addr, line).await.says(2, "--wait");
+    }
+    let patient = Running::start(&cluster, 0, "lock l --wait 1h", "exit 7");
+    until_queued(addr, 2).await;
+
+    client.set("l/port\n", "80").await.expect("the server serves");
+    let named = r#"l/port\n blocks "l", and has no lease"#;
+    at(addr, "lock l --wait 0").await.says(73, named);
+    let mut blocked = command(&format!("lock l --endpoints {addr} -- /bin/true"));
+    let mut blocked = blocked.stderr(Stdio::piped()).spawn().expect("mokv can be started");
+    let mut stderr = BufReader::new(blocked.stderr.take().expect("it is a pipe")).lines();
+    let warning = timeout(READY_LIMIT, stderr.next_line()).await.expect("it warns");
+    assert!(warning.expect("it is text").is_some_and(|it| it.contains(named)));
+    holder.release().await.expect("the server serves");
+    assert_eq!(patient.code().await, Some(7));
+    client.delete("l/port\n").await.expect("the server serves");
+    assert!(blocked.wait().await.expect("it is a child").success());
+}
+
+#[tokio::test]
+async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
+    let cluster = Cluster::start(1).await;
+    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    for (key, value) in [(&b"-$(k)"[..], &b"a\0b"[..]), (b"\0", b""), (b"\xff", b"$HOME")] {
+        client.send_put(PutRequest::new(key, value)).await.expect("the server serves");
+    }
+    client.delete("-$(k)").await.expect("the server serves");
+    client.set("large", vec![0; 1 << 20]).await.expect("the server serves");
+    let script = "echo $MOKV_WATCH_REVISION $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY_ENCODING \
+                  $MOKV_WATCH_KEY =$(tr '\\0' 0)";
+    let mut all = Running::start(&cluster, 0, "watch  --prefix --revision 1 --limit 4", script);
+    for line in [
+        "2 PUT utf8 -$(k) =a0b",
+        "3 PUT base64 AA== =",
+        "4 PUT base64 /w== =$HOME",
+        "5 DELETE utf8 -$(k) =",
+    ] {
+        assert_eq!(all.line().await, line);
+    }
+    assert_eq!(all.code().await, Some(0));
+
+    let watch = async |rest: &str| {
+        let line = format!("watch --endpoints {addr} --revision 5 --limit 1 {rest}");
+        cli::run(&mut command(&line), b"").await
+    };
+    assert_eq!(watch("-- -$(k)").await.ok(), "5\tDELETE\t-$(k)\t\n");
+    assert!(watch("-o json -- -$(k) -- /bin/echo a").await.ok().ends_with("}\na\n"));
+    assert_eq!(watch("large -- /bin/echo $MOKV_WATCH_KEY;").await.ok(), "$MOKV_WATCH_KEY;\n");
+    watch("large -- /bin/false").await.says(1, "resume with --revision 6");
+    watch("large -- /missing").await.says(127, "cannot run");
+    watch("large -- /").await.says(126, "cannot run");
+    watch("-- /bin/echo a").await.says(2, "the key is missing");
+    watch("large /bin/echo").await.says(2, "unexpected argument");
+    for script in ["echo ready", "echo ready; exec sleep 60"] {
+        let mut running = Running::start(&cluster, 0, "watch large --revision 1", script);
+        running.line().await;
+        running.signal(Signal::TERM);
+        assert_eq!(running.code().await, Some(128 + 15));
+    }
 }

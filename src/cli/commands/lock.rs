@@ -6,13 +6,12 @@
 //! ```
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
 use std::time::Duration;
 
 use mokv_client::mvccpb::KeyValue;
-use mokv_client::{Candidate, Client, Error};
+use mokv_client::{Candidate, Client, Error, Keys, RangeRequest};
 use rustix::process::Signal;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::watch;
 use crate::cli::client::ClientArgs;
@@ -20,23 +19,26 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
 use crate::cli::output::{Printer, escape};
+use crate::cli::process::child::cannot_run;
 use crate::cli::process::job::Job;
 use crate::cli::process::signals::{Signals, killed_by};
 
 /// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
 pub(crate) const EXIT_LOST: i32 = 75;
-/// The exit code if the command cannot be started, as in shells.
-pub(crate) const EXIT_CANNOT_RUN: i32 = 126;
-/// The exit code if the command does not exist, as in shells.
-pub(crate) const EXIT_NO_COMMAND: i32 = 127;
+/// The exit code if the lock is not free within `--wait` (EX_CANTCREAT of sysexits.h).
+pub(crate) const EXIT_BUSY: i32 = 73;
+
+/// The wait before the first search for a key without a lease. A lock that is free needs none.
+const FIRST_SEARCH_PAUSE: Duration = Duration::from_millis(250);
+/// The limit of the doubling pauses between further searches.
+const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(60);
 
 const LOCK_HELP: &str = "\
-Waits for the lock without a time limit. COMMAND gets the lock's key in MOKV_LOCK_KEY and the fencing \
-revision in MOKV_LOCK_REVISION. Signals are passed on to it, and its exit code is returned. If the \
-lock is or may be lost, COMMAND gets SIGTERM and then SIGKILL, and the exit code is 75.
+COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its exit code \
+is returned. If the lock may be lost, COMMAND gets SIGTERM, then SIGKILL, and the exit code is 75.
 
-COMMAND also gets the endpoints, the TLS files and the user in their MOKV_* variables, unless the \
-environment names others. It does not get a password that was typed at the prompt.
+COMMAND inherits endpoints, TLS files and user as MOKV_* variables, unless the environment names \
+others; never a password from the prompt.
 
 Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
 
@@ -69,7 +71,7 @@ pub(crate) struct ElectArgs {
     #[arg(required_unless_present = "listen", allow_negative_numbers = true)]
     value: Option<String>,
     /// Print the leader and its changes, instead of taking part
-    #[arg(short, long, alias = "observe", conflicts_with_all = ["value", "command", "ttl"])]
+    #[arg(short, long, alias = "observe", conflicts_with_all = ["value", "command", "ttl", "wait"])]
     listen: bool,
     #[command(flatten)]
     holder: Holder,
@@ -83,6 +85,9 @@ struct Holder {
     /// How long others wait if this process dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = values::ttl)]
     ttl: Duration,
+    /// Exit with 73 after waiting this long; 0 tries once
+    #[arg(long, value_name = "TIME", value_parser = values::wait)]
+    wait: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -121,6 +126,7 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
                 Err(Error::NotFound) => Ok(lost(&candidate)),
                 Err(error) => Err(error.into()),
             },
+            code = give_up(&client, name, &candidate, holder) => code,
         };
         // Without a command, the end of this process is the only notice of the loss.
         let must_hurry = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
@@ -129,6 +135,68 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
         }
         std::process::exit(code?)
     })
+}
+
+/// Runs beside a waiting candidate, and ends if `--wait` does. Returns the exit code.
+async fn give_up(
+    client: &Client,
+    name: &str,
+    candidate: &Candidate,
+    holder: &Holder,
+) -> Result<i32, CliError> {
+    let warn = async {
+        let (mut pause, mut named) = (FIRST_SEARCH_PAUSE, None);
+        loop {
+            sleep(pause).await;
+            pause = MAX_SEARCH_PAUSE.min(pause * 2);
+            if let Ok(Some(found @ KeyValue { lease: 0, .. })) =
+                blocker(client, name, candidate).await
+                && named.as_ref() != Some(&found.key)
+            {
+                tell(&format!("mokv: warning: {}", blocked_by(name, &found)));
+                named = Some(found.key);
+            }
+        }
+    };
+    match holder.wait {
+        Some(wait) => _ = timeout_at(Instant::now() + wait, warn).await,
+        None => warn.await,
+    }
+    if let Some(found) = blocker(client, name, candidate).await? {
+        tell(&format!("mokv: gave up waiting: {}", blocked_by(name, &found)));
+        return Ok(EXIT_BUSY);
+    }
+    // The candidate is first, so its election ends this call unless the cluster fails.
+    sleep(holder.client.timeout).await;
+    Err(Error::DeadlineExceeded { message: format!("cannot confirm the lock {name:?}") }.into())
+}
+
+/// Returns a key ahead of the candidate's: one without a lease, or else the holder's.
+async fn blocker(
+    client: &Client,
+    name: &str,
+    candidate: &Candidate,
+) -> Result<Option<KeyValue>, Error> {
+    let mut pages = client.pages(RangeRequest::new(Keys::prefix(format!("{name}/"))));
+    let mut best: Option<KeyValue> = None;
+    while best.as_ref().is_none_or(|it| it.lease != 0)
+        && let Some(mut page) = pages.next().await?
+    {
+        page.retain(|it| it.create_revision.cast_unsigned() < candidate.revision());
+        best = page.into_iter().chain(best).min_by_key(|it| (it.lease != 0, it.create_revision));
+    }
+    Ok(best)
+}
+
+fn blocked_by(name: &str, blocker: &KeyValue) -> String {
+    let key = escape(&blocker.key);
+    match blocker.lease {
+        0 => format!(
+            "the key {key} blocks {name:?}, and has no lease, so it never expires; use another \
+             name, or delete the key"
+        ),
+        _ => format!("the key {key} holds {name:?}"),
+    }
 }
 
 /// Holds the lock until a signal arrives. Returns the exit code.
@@ -163,11 +231,7 @@ async fn supervise(
     ]);
     let mut job = match Job::start(command, &variables) {
         Ok(job) => job,
-        Err(error) => {
-            tell(&format!("mokv: cannot run {:?}: {error}", command[0]));
-            let is_missing = error.kind() == ErrorKind::NotFound;
-            return if is_missing { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN };
-        }
+        Err(error) => return cannot_run(&command[0], &error),
     };
     let ttl = candidate.lease().ttl;
     tokio::select! {

@@ -1,30 +1,49 @@
-//! Prints the changes of keys: `mokv watch`.
+//! Prints the changes of keys, or runs a command for each: `mokv watch`.
 
-use std::io::Write;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
 
-use mokv_client::{Event, KeyValue, WatchCreateRequest, WatchError};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use mokv_client::{Event, KeyValue, Watch, WatchCreateRequest, WatchError};
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::json;
+use tokio::process::Command;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
+use crate::cli::input::environment::WATCH_ENVS;
 use crate::cli::input::values;
 use crate::cli::output::{Printer, escape, json_value};
+use crate::cli::process::child;
+use crate::cli::process::signals::{Signals, killed_by};
 
 const HELP: &str = "\
-Prints each change once and in order, also when members fail. Once it runs, it waits through any \
-outage. Exits with 1 if the next changes were compacted, or the cluster was rolled back.
+Reports each change once and in order, through any outage after its start. Exits with 1 if the next \
+changes were compacted, or the cluster was rolled back.
 
-Output, a line a change:
+COMMAND runs for one change at a time, without a shell. It gets the value on stdin, \
+MOKV_WATCH_EVENT_TYPE (PUT or DELETE), MOKV_WATCH_REVISION, MOKV_WATCH_KEY, MOKV_WATCH_KEY_ENCODING \
+(utf8, or base64 for a binary key), and the client options as under `mokv lock`. If it fails, the \
+watch exits with its code.
+
+Output, a line a change; with COMMAND, only given -o or --prev-kv:
   plain  REVISION, PUT or DELETE, KEY, VALUE and with --prev-kv the old value, between tabs (the default)
   json   {\"type\", \"key\", \"value\", \"encoding\", \"revision\"}, and with --prev-kv \"previous\";
          a key that is not UTF-8 has \"key_encoding\":\"base64\"";
 
 /// Prints the changes of keys.
 #[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
+#[command(after_help = HELP, override_usage = "mokv watch [OPTIONS] <KEY> [-- <COMMAND>...]")]
 pub(crate) struct WatchArgs {
     /// The key
-    key: String,
+    #[arg(required_unless_present = "command")]
+    key: Option<String>,
+    /// A program and its arguments, after two dashes
+    #[arg(last = true)]
+    command: Vec<OsString>,
     /// Watch all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
@@ -41,36 +60,129 @@ pub(crate) struct WatchArgs {
     client: ClientArgs,
 }
 
+impl WatchArgs {
+    /// Removes and returns the key. It may follow two dashes itself: `watch -- KEY [-- COMMAND]`.
+    fn take_key(&mut self) -> Result<String, CliError> {
+        let usage = |problem: &str| CliError::Usage(problem.to_owned());
+        let key = match self.key.take() {
+            Some(key) => key,
+            None if self.command.get(1).is_some_and(|it| it != "--") => {
+                return Err(usage("the key is missing; write `mokv watch KEY -- COMMAND`"));
+            }
+            None => {
+                let key = self.command.drain(..self.command.len().min(2)).next();
+                key.unwrap_or_default().into_string().map_err(|_| usage("the key is not UTF-8"))?
+            }
+        };
+        if key.is_empty() && !self.prefix {
+            return Err(usage("the key is empty; add --prefix to watch all keys"));
+        }
+        Ok(key)
+    }
+}
+
 pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
-    args.client.or_of_etcd_if_no_default();
+    let key = args.take_key()?;
+    // A command inherits the cluster, and may write to it.
+    if args.command.is_empty() {
+        args.client.or_of_etcd_if_no_default();
+    }
     let args = &args;
     let is_json = args.client.streams_json()?;
-    if args.key.is_empty() && !args.prefix {
-        return Err(CliError::Usage("the key is empty; add --prefix to watch all keys".to_owned()));
-    }
-    let request = WatchCreateRequest::new(values::keys(&args.key, args.prefix))
+    let request = WatchCreateRequest::new(values::keys(&key, args.prefix))
         .start_revision(args.revision.unwrap_or(0).cast_unsigned());
     let request = if args.prev_kv { request.with_previous() } else { request };
     args.client.run(|client| async move {
-        let mut watch = client.watch(request).await?;
-        let mut left = if args.limit == 0 { usize::MAX } else { args.limit };
-        while left > 0 {
-            match watch.next().await {
-                Ok(events) => {
-                    let mut printer = Printer::stdout();
-                    for event in events.into_iter().take(left) {
-                        print(&mut printer, event, is_json, args.prev_kv)?;
-                        left -= 1;
-                    }
-                    printer.finish()?;
+        let left = if args.limit == 0 { usize::MAX } else { args.limit };
+        let mut changes = Changes { watch: client.watch(request).await?, left };
+        if !args.command.is_empty() {
+            std::process::exit(run_for_each(changes, args, is_json).await?);
+        }
+        while let Some(events) = changes.next().await? {
+            let mut printer = Printer::stdout();
+            for event in events {
+                print(&mut printer, event, is_json, args.prev_kv)?;
+            }
+            printer.finish()?;
+        }
+        Ok(())
+    })
+}
+
+/// A watch that ends after `left` more events.
+struct Changes {
+    watch: Watch,
+    left: usize,
+}
+
+impl Changes {
+    async fn next(&mut self) -> Result<Option<Vec<Event>>, CliError> {
+        while self.left > 0 {
+            match self.watch.next().await {
+                Ok(mut events) => {
+                    events.truncate(self.left);
+                    self.left -= events.len();
+                    return Ok(Some(events));
                 }
                 Err(WatchError::Interrupted(error)) => tell(&format!("mokv: {error}; retrying")),
                 Err(WatchError::Refused(error)) => return Err(error.into()),
                 Err(end) => return Err(CliError::Failed(end.to_string())),
             }
         }
-        Ok(())
-    })
+        Ok(None)
+    }
+}
+
+/// Runs the command for each change, until it fails or a signal arrives. Returns the exit code.
+async fn run_for_each(
+    mut changes: Changes,
+    args: &WatchArgs,
+    is_json: bool,
+) -> Result<i32, CliError> {
+    let (program, mut signals) = (&args.command[0], Signals::forwarded()?);
+    loop {
+        let events = tokio::select! {
+            biased;
+            signal = signals.next() => return Ok(killed_by(signal.as_raw())),
+            events = changes.next() => events?,
+        };
+        let Some(events) = events else { return Ok(0) };
+        for event in events {
+            if args.client.output.is_some() || args.prev_kv {
+                let mut printer = Printer::stdout();
+                print(&mut printer, event.clone(), is_json, args.prev_kv)?;
+                printer.finish()?;
+            }
+            let ran =
+                async { child::run(&mut command_for(&event, args)?, &mut signals, &[]).await };
+            let code = ran.await.unwrap_or_else(|error| child::cannot_run(program, &error));
+            if code != 0 {
+                let resume = format!("resume with --revision {}", event.revision());
+                tell(&format!("mokv: {program:?} ended with code {code}; {resume}"));
+                return Ok(code);
+            }
+        }
+    }
+}
+
+fn command_for(event: &Event, args: &WatchArgs) -> io::Result<Command> {
+    // A pipe would block on a command that does not read a large value.
+    let value = File::from(memfd_create("value", MemfdFlags::CLOEXEC)?);
+    value.write_all_at(event.value().map_or(&[], |value| value), 0)?;
+    let (key, encoding) = match event.key() {
+        // No variable can hold this byte.
+        key if key.contains(&0) => (BASE64.encode(key).into(), "base64"),
+        key => json_value(key),
+    };
+    let change = [kind(event), &event.revision().to_string(), &key, encoding];
+    let mut command = Command::new(&args.command[0]);
+    command.args(&args.command[1..]).stdin(value);
+    command.envs(args.client.variables_for_command()).envs(WATCH_ENVS.into_iter().zip(change));
+    Ok(command)
+}
+
+fn kind(event: &Event) -> &'static str {
+    if event.is_delete() { "DELETE" } else { "PUT" }
 }
 
 fn print(
@@ -79,7 +191,7 @@ fn print(
     is_json: bool,
     with_previous: bool,
 ) -> Result<(), CliError> {
-    let kind = if event.is_delete() { "DELETE" } else { "PUT" };
+    let kind = kind(&event);
     let pair = event.kv.unwrap_or_default();
     if is_json {
         let mut line = json_pair(&pair);

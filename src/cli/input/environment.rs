@@ -19,6 +19,9 @@ pub(crate) const PASSWORD_FILE_ENV: &str = "MOKV_PASSWORD_FILE";
 pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
 /// The variable with the fencing revision.
 pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
+/// The variables that describe a change to the command of a watch.
+pub(crate) const WATCH_ENVS: [&str; 4] =
+    ["MOKV_WATCH_EVENT_TYPE", "MOKV_WATCH_REVISION", "MOKV_WATCH_KEY", "MOKV_WATCH_KEY_ENCODING"];
 /// The variable in which `mokv dev` passes its process id to its servers.
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
 
@@ -88,7 +91,8 @@ fn unknown_among(
     settings: impl Iterator<Item = String>,
     variables: impl Iterator<Item = (String, String)>,
 ) -> Vec<Unknown> {
-    let known: Vec<String> = settings.chain(OTHER_NAMES.map(str::to_owned)).collect();
+    let others = OTHER_NAMES.into_iter().chain(WATCH_ENVS);
+    let known: Vec<String> = settings.chain(others.map(str::to_owned)).collect();
     variables
         .filter(|(name, _)| name.to_ascii_uppercase().starts_with("MOKV_") && !known.contains(name))
         .filter(|(name, value)| !value.is_empty() && !is_service_link(name, value))
@@ -143,6 +147,7 @@ mod tests {
             ("MOKV_COLOUR", "red"),
             ("MOKV_DATA_DIR", "/d"),
             ("MOKV_ENDPOINTS", "a:1"),
+            ("MOKV_WATCH_KEY", "k"),
             ("MOKV_EMPTY", ""),
             ("MOKV_PORT", "tcp://10.0.0.1:8400"),
             ("MOKV_PORT_8400_TCP_PROTO", "tcp"),

@@ -27,6 +27,13 @@ pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
     limit.ok_or_else(|| format!("{text:?} is not a time; write 500ms, 1.5s or 1m30s"))
 }
 
+/// Parses a time to wait: a number of seconds, or a duration with units. It may be zero.
+pub(crate) fn wait(text: &str) -> Result<Duration, String> {
+    let unit = if text.parse::<f64>().is_ok() { "s" } else { "" };
+    duration(&format!("{text}{unit}"))
+        .ok_or_else(|| format!("{text:?} is not a time; write 0, 500ms or 1m30s"))
+}
+
 /// Parses a time to live: a number of seconds, or a duration of whole seconds with units.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = text.parse().ok().map(Duration::from_secs).or_else(|| duration(text));

@@ -22,8 +22,8 @@ use rustix::process::{
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
-use super::parent;
-use super::signals::{Signals, killed_by};
+use super::signals::Signals;
+use super::{child, parent};
 use crate::cli::exit::CliError;
 
 /// A running command. Dropping it kills all that is left of its process group.
@@ -87,7 +87,7 @@ impl Job {
         loop {
             self.reap();
             if let Some(status) = self.status {
-                return status.code().or(status.signal().map(killed_by)).expect("it has ended");
+                return child::exit_code(status);
             }
             if self.terminal_owner.is_some() {
                 self.signal(Signal::CONT);
