@@ -6,9 +6,10 @@
 //!   mokv doctor             checks if a server can start    doctor.rs
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
+//!   mokv incr|edit          changes a value in place        incr.rs, edit.rs
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
 //!   mokv undo               puts keys back after a mistake  undo/
-//!   mokv watch|lease        follows keys, or expires them   watch.rs, lease.rs
+//!   mokv watch|lease|ttl    follows keys, or expires them   watch.rs, lease.rs
 //!   mokv lock|elect         runs a command under a lock     lock.rs
 //!   mokv status             judges the health of a cluster  status.rs
 //!   mokv top|du             finds the load and the memory   top.rs, du.rs
@@ -36,6 +37,7 @@ mod commands;
 mod config;
 mod exit;
 mod file;
+mod help;
 mod input;
 #[cfg(test)]
 mod manual;
@@ -52,8 +54,8 @@ pub use exit::Exit;
 pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};
 
 use commands::{
-    bench, check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, migrate, pre_stop,
-    resume, seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
+    bench, check, dev, doctor, du, edit, etcd, export, incr, kv, lease, list, lock, members,
+    migrate, pre_stop, resume, seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -106,12 +108,18 @@ enum Command {
     /// Remove keys and their values
     #[command(visible_alias = "del")]
     Delete(kv::DeleteArgs),
-    /// Print all keys and values
+    /// Print keys and their values
     #[command(visible_alias = "ls")]
     List(list::ListArgs),
+    /// Change a value in an editor
+    Edit(edit::EditArgs),
+    /// Add to a counter atomically
+    Incr(incr::IncrArgs),
+    /// Print the seconds until a key expires
+    Ttl(lease::KeyTtlArgs),
     /// Compare keys, and atomically write, read or remove others
     Txn(txn::TxnArgs),
-    /// Print the changes of keys as they happen
+    /// Print the changes of keys, or run a command for each
     Watch(watch::WatchArgs),
     /// Manage leases, which remove their keys when they expire
     #[command(subcommand)]
@@ -203,13 +211,14 @@ fn parse(mut syntax: Syntax, words: Vec<OsString>) -> Result<Cli, clap::Error> {
     let words = arguments::command_first(&syntax, words);
     let matches = syntax.program.try_get_matches_from_mut(&words).or_else(|error| {
         syntax.program.try_get_matches_from(doctor::with_word_etcd(&words).ok_or(error)?)
-    })?;
-    Cli::from_arg_matches(&matches)
+    });
+    let verb = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
+    Cli::from_arg_matches(&matches.map_err(|error| help::with_synonym(error, verb))?)
 }
 
 fn syntax() -> Syntax {
     Syntax {
-        program: arguments::without_empty_variables(Cli::command()),
+        program: arguments::without_empty_variables(help::grouped(Cli::command())),
         client: client::ClientArgs::augment_args(clap::Command::new("client")),
     }
 }
@@ -232,6 +241,9 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Set(args)) => kv::set(args),
         Some(Command::Delete(args)) => kv::delete(args),
         Some(Command::List(args)) => list::run(args),
+        Some(Command::Edit(args)) => edit::run(&args),
+        Some(Command::Incr(args)) => incr::run(&args),
+        Some(Command::Ttl(args)) => lease::ttl_of_key(args),
         Some(Command::Export(args)) => export::export(&args),
         Some(Command::Import(args)) => export::import(&args),
         Some(Command::Undo(args)) => undo::run(&args),

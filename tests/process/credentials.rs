@@ -195,6 +195,58 @@ async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_ri
 }
 
 #[tokio::test]
+async fn a_command_for_one_key_needs_no_permission_for_another() {
+    use permission::Type::{Read, Readwrite, Write};
+    let cluster = start(1).await;
+    let (client, ttl) = (cluster.client(), Duration::from_secs(600));
+    let lease = client.grant(ttl).await.expect("the server serves").id;
+    for (key, kind) in [("own", Readwrite), ("read", Read), ("write", Write)] {
+        client.set_with_lease(key, "1", lease).await.expect("the server serves");
+        let perm = Some(Permission { perm_type: kind.into(), key: key.into(), ..<_>::default() });
+        let grant = pb::AuthRoleGrantPermissionRequest { name: "ann".to_owned(), perm };
+        manage(&cluster, "RoleGrantPermission", grant).await;
+    }
+    enable(&cluster).await;
+    let run = async |line: &str| {
+        let mut command = command(line);
+        command
+            .env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr)
+            .env("TMPDIR", cluster.directory());
+        cli::run(command.env("EDITOR", "/bin/sed -i s/$/0/"), b"").await
+    };
+    let ann = async |line: &str| run(&format!("--user=ann:{ANN_PASSWORD} {line}")).await;
+    for line in [
+        "incr read",
+        "incr write",
+        "edit read",
+        "edit write",
+        "ttl write",
+        "ls own",
+        "del read",
+        "watch write -- /bin/true",
+        "lock own --wait 0",
+    ] {
+        run(line).await.says(UNAUTHENTICATED, "--user");
+        ann(line).await.says(DENIED, "permission");
+    }
+    ann("edit read").await.says(DENIED, "your text is kept");
+    assert_eq!(ann("incr own").await.ok(), "2\n");
+    ann("edit own").await.ok();
+    assert!(ann("ttl own -o json").await.ok().contains(r#""granted_ttl":600"#));
+    let watch = format!("watch own --revision 1 --limit 1 -- {} get own", mokv().display());
+    assert_eq!(ann(&watch).await.ok(), "20");
+    ann("set write").await.says(0, "erased any value");
+    ann("del write ann/").await.says(0, "removed only 1 of 2");
+
+    ann("set ann/l/k v").await.ok();
+    ann("lock ann/l --wait 0").await.says(73, "ann/l/k blocks");
+    let warning = ann("set ann/l/k").await.stderr;
+    let undo = warning.split('`').find_map(|it| it.strip_prefix("mokv undo")).expect(&warning);
+    ann(&format!("undo --yes{undo}")).await.ok();
+    assert_eq!(ann("ls ann/").await.ok(), "ann/l/k\tv\n");
+}
+
+#[tokio::test]
 async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
     let cluster = start(1).await;
     enable(&cluster).await;

@@ -19,6 +19,7 @@
 //! | `networks`     | odd names, late DNS, IPv6, Unix sockets, self-signed certificates       |
 //! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
+//! | `everyday`     | `mokv incr`, `edit` and `ttl`, and the hints after common mistakes      |
 //! | `client_crate` | the calls and the examples of the client crate                          |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
@@ -71,6 +72,7 @@ mod dev;
 mod endpoints;
 mod etcd_flags;
 mod etcd_settings;
+mod everyday;
 mod executors;
 mod failover;
 mod flood;

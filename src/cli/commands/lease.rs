@@ -1,14 +1,18 @@
-//! Grants, renews, revokes and shows leases: `mokv lease`. Ids are hexadecimal, as in etcdctl.
+//! Grants, renews, revokes and shows leases: `mokv lease` and `ttl`. Ids are hexadecimal, as in etcdctl.
 
 use std::time::Duration;
 
-use mokv_client::{Client, Error, Lease};
+use mokv_client::etcdserverpb::LeaseTimeToLiveResponse;
+use mokv_client::{Client, Error, Lease, RangeRequest};
 use serde_json::json;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::values;
 use crate::cli::output::{Format, Printer, escape};
+
+/// The most reads of a key whose lease is gone by the time of the next call.
+const MAX_KEY_READS: usize = 3;
 
 const GRANT_HELP: &str = "\
 Output:
@@ -27,6 +31,22 @@ Output:
   json   {\"id\", \"ttl\", \"granted_ttl\", \"keys\"}
 
 Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 when there is no such lease.";
+
+const KEY_TTL_HELP: &str = "\
+Output:
+  plain  the seconds, or -1 without a lease (the default)
+  table  KEY, TTL, GRANTED, LEASE
+  json   {\"key\", \"ttl\", \"granted_ttl\", \"lease\"}";
+
+/// Prints the time that a key has left.
+#[derive(Debug, clap::Args)]
+#[command(after_help = KEY_TTL_HELP)]
+pub(crate) struct KeyTtlArgs {
+    /// The key
+    key: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
 
 /// The commands for leases.
 #[derive(Debug, clap::Subcommand)]
@@ -133,6 +153,36 @@ async fn time_to_live(client: Client, target: &Target, with_keys: bool) -> Resul
         json!({"id": id, "ttl": ttl, "granted_ttl": granted, "keys": with_keys.then_some(&keys)});
     let row = [id, ttl.to_string(), granted.to_string(), keys.join(" ")];
     print(&target.client, &plain, &["ID", "TTL", "GRANTED", "KEYS"], row, &json)
+}
+
+pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd_if_no_default();
+    args.client.run(async |client| {
+        let lease = lease_of(&client, &args.key).await?;
+        let ttl = lease.as_ref().map_or(-1, |it| it.ttl);
+        let (granted, id) = lease.map(|it| (it.granted_ttl, hex(it.id))).unzip();
+        let json = json!({"key": args.key, "ttl": ttl, "granted_ttl": granted, "lease": id});
+        let granted = granted.map(|it| it.to_string()).unwrap_or_default();
+        let key = escape(args.key.as_bytes()).into_owned();
+        let row = [key, ttl.to_string(), granted, id.unwrap_or_default()];
+        print(&args.client, &ttl.to_string(), &["KEY", "TTL", "GRANTED", "LEASE"], row, &json)
+    })
+}
+
+/// Returns the lease of a key. A key that etcd has yet to remove with its expired lease is not found.
+async fn lease_of(client: &Client, key: &str) -> Result<Option<LeaseTimeToLiveResponse>, Error> {
+    for _ in 0..MAX_KEY_READS {
+        let found = client.range(RangeRequest::new(key)).await?.kvs.pop().ok_or(Error::NotFound)?;
+        if found.lease == 0 {
+            return Ok(None);
+        }
+        match client.time_to_live(found.lease, false).await {
+            // The key may have moved to another lease.
+            Err(Error::NotFound) => {}
+            lease => return lease.map(Some),
+        }
+    }
+    Err(Error::NotFound)
 }
 
 /// Returns the conversion of errors for a call that names the lease `id`.

@@ -91,8 +91,9 @@ fn usage(command: &str) -> Lines {
     let words = help.split(|it: char| !it.is_ascii_uppercase() && it != '_');
     let variables = words.filter(|word| word.starts_with("MOKV_") && !word.ends_with('_'));
     lines.extend(variables.map(|variable| format!("variable {command}{variable}")));
-    let commands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    for line in commands.take_while(|line| !line.is_empty()).filter(|it| !it.starts_with("   ")) {
+    let groups = help.split("\n\n").filter_map(|paragraph| paragraph.split_once(":\n"));
+    let groups = groups.filter(|(heading, _)| heading.to_lowercase().ends_with("commands"));
+    for line in groups.flat_map(|(_, list)| list.lines()).filter(|it| !it.starts_with("   ")) {
         let name = line.split_whitespace().next().expect("the line is not empty");
         let alias = line.split_once("[alias").and_then(|(_, rest)| rest.split([' ', ']']).nth(1));
         lines.extend(alias.into_iter().chain([name]).map(|name| format!("usage {command}{name}")));
@@ -100,6 +101,7 @@ fn usage(command: &str) -> Lines {
             lines.extend(usage(&format!("{command}{name} ")));
         }
     }
+    lines.extend(help.contains(" help <COMMAND>").then(|| format!("usage {command}help")));
     lines
 }
 

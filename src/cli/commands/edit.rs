@@ -1,0 +1,193 @@
+//! Changes a value in the user's editor: `mokv edit`.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Permissions};
+use std::io::{self, IsTerminal, Read, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use mokv_client::{Client, RangeRequest};
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use super::kv::{MAX_STORED_BYTES, print_written};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::{about, in_temporary_directory};
+use crate::cli::output::{Printer, escape};
+use crate::cli::process::child;
+use crate::cli::process::signals::Signals;
+
+/// The longest extension of a key that its file gets, for the editor's syntax highlighting.
+const MAX_EXTENSION_BYTES: usize = 16;
+
+const HELP: &str = "\
+Runs VISUAL, EDITOR or vi, and prints as `mokv set` does. The key keeps its lease, and gains no final \
+newline. Writes nothing if the editor fails, the text is empty, or the value changed meanwhile; stderr \
+then names a file with your text.";
+
+/// Changes a value in an editor.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct EditArgs {
+    /// The key
+    key: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
+    let (key, editor) = (&args.key, editor()?);
+    args.client.run(async |client| {
+        let found = client.range(RangeRequest::new(key)).await?.kvs.pop();
+        let old = found.as_ref().map(|pair| &pair.value[..]);
+        let text = old.unwrap_or_default();
+        if text.contains(&0) || str::from_utf8(text).is_err() {
+            return Err(refused(key, "the value is not text, so use `mokv get` and `mokv set`"));
+        }
+        let mut signals = Signals::forwarded()?;
+        let draft = Draft::new(key, text)
+            .map_err(|error| CliError::Failed(in_temporary_directory(error).to_string()))?;
+        let edited = draft.edit(&editor, &mut signals).await.map_err(|it| refused(key, &it));
+        let new = draft.read().map(|new| without_added_newline(text, new));
+        if new.as_ref().is_ok_and(|new| new == text) {
+            edited.inspect_err(|_| draft.keep(text))?;
+            tell("mokv: the text is unchanged; nothing was written");
+            return Ok(());
+        }
+        let saved = async { save(&client, key, old, &edited.and(new)?).await };
+        let revision = saved.await.inspect_err(|_| draft.keep(text))?;
+        let mut printer = Printer::stdout();
+        print_written(&mut printer, args.client.output, &[(key.clone(), revision)])?;
+        printer.finish()
+    })
+}
+
+/// Returns the program of the editor, and its arguments.
+fn editor() -> Result<Vec<OsString>, CliError> {
+    let given = |name| Some((name, std::env::var_os(name).filter(|it| !it.is_empty())?));
+    match given("VISUAL").or_else(|| given("EDITOR")) {
+        // A path may have spaces.
+        Some((_, path)) if Path::new(&path).is_file() => Ok(vec![path]),
+        Some((name, line)) => shlex::bytes::split(line.as_bytes())
+            .filter(|words| !words.is_empty())
+            .map(|words| words.into_iter().map(OsString::from_vec).collect())
+            .ok_or_else(|| CliError::Usage(format!("{name}: {line:?} is not a command line"))),
+        None if io::stdin().is_terminal() => Ok(vec!["vi".into()]),
+        None => Err(CliError::Usage("vi needs a terminal; set EDITOR, or use `mokv set`".into())),
+    }
+}
+
+/// Writes `new` if the key still has the value `old`. Returns the revision.
+async fn save(client: &Client, key: &str, old: Option<&[u8]>, new: &[u8]) -> Result<u64, CliError> {
+    if new.is_empty() {
+        return Err(refused(key, "the text is empty, which needs `mokv set KEY ''`"));
+    }
+    let update = client.try_update(key, |present| match present {
+        _ if present == old => Ok(Some(new.to_vec())),
+        Some(_) => Err(refused(key, "another client changed the value meanwhile")),
+        None => Err(refused(key, "the key expired or was removed meanwhile")),
+    });
+    Ok(update.await?.expect("the text is a value").revision)
+}
+
+fn refused(key: &str, problem: &str) -> CliError {
+    CliError::Failed(format!("{}: {problem}; nothing was written", escape(key.as_bytes())))
+}
+
+/// Removes the line ending with which most editors complete the last line.
+fn without_added_newline(old: &[u8], mut new: Vec<u8>) -> Vec<u8> {
+    if !old.ends_with(b"\n") && new.pop_if(|it| *it == b'\n').is_some() && !old.ends_with(b"\r") {
+        new.pop_if(|it| *it == b'\r');
+    }
+    new
+}
+
+/// The file for the editor. Its directory is private, since editors put copies beside it. Dropping
+/// the draft removes both.
+struct Draft {
+    directory: TempDir,
+    path: PathBuf,
+}
+
+impl Draft {
+    fn new(key: &str, text: &[u8]) -> io::Result<Draft> {
+        let private = Permissions::from_mode(0o700);
+        let directory =
+            tempfile::Builder::new().prefix("mokv-edit-").permissions(private).tempdir()?;
+        let is_plain = |it: &&OsStr| {
+            it.len() <= MAX_EXTENSION_BYTES && it.as_bytes().iter().all(u8::is_ascii_alphanumeric)
+        };
+        let extension = Path::new(key).extension().filter(is_plain).unwrap_or_default();
+        let path = directory.path().join("value").with_extension(extension);
+        File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(text)?;
+        Ok(Draft { directory, path })
+    }
+
+    async fn edit(&self, editor: &[OsString], signals: &mut Signals) -> Result<(), String> {
+        let mut command = Command::new(&editor[0]);
+        command.args(&editor[1..]).arg(&self.path);
+        // The terminal sends these to the editor too, where they may only cancel a search.
+        match child::run(&mut command, signals, &[Signal::INT, Signal::QUIT]).await {
+            Ok(0) => Ok(()),
+            Ok(code) => Err(format!("the editor ended with code {code}")),
+            Err(error) => Err(format!("cannot run the editor {:?}: {error}", editor[0])),
+        }
+    }
+
+    /// Reads by path, since an editor may replace the file.
+    fn read(&self) -> Result<Vec<u8>, CliError> {
+        let mut text = Vec::new();
+        File::open(&self.path)
+            .and_then(|file| file.take(MAX_STORED_BYTES as u64 + 1).read_to_end(&mut text))
+            .map_err(|error| about(&self.path, error))?;
+        if text.len() > MAX_STORED_BYTES {
+            return Err(about(&self.path, format!("it is longer than {MAX_STORED_BYTES} bytes")));
+        }
+        Ok(text)
+    }
+
+    /// Keeps and names the files with other text than `old`. An editor that is killed may save to a second one.
+    fn keep(mut self, old: &[u8]) {
+        if self.read().is_ok_and(|text| text == old) {
+            let _ = std::fs::remove_file(&self.path);
+        }
+        let files = self.directory.path().read_dir().into_iter().flatten().flatten();
+        for file in files.filter(|file| file.metadata().is_ok_and(|it| it.len() > 0)) {
+            self.directory.disable_cleanup(true);
+            tell(&format!("mokv: your text is kept in {}", file.path().display()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_gains_no_final_newline_and_loses_none() {
+        for (old, saved, stored) in [
+            ("", "b\n", "b"),
+            ("a", "b\n\n", "b\n"),
+            ("a\r\nb", "a\r\nc\r\n", "a\r\nc"),
+            ("a\r", "a\r\n", "a\r"),
+            ("a\n", "b\n", "b\n"),
+            ("a\n", "b", "b"),
+        ] {
+            assert_eq!(without_added_newline(old.as_bytes(), saved.into()), stored.as_bytes());
+        }
+    }
+
+    #[test]
+    fn a_draft_is_private_and_takes_only_a_plain_extension_from_the_key() {
+        for (key, name) in [("../a/b.json", "value.json"), ("a.$(b)", "value"), ("..", "value")] {
+            let draft = Draft::new(key, b"secret").expect("TMPDIR is writable");
+            assert_eq!(draft.path, draft.directory.path().join(name));
+            for path in [&draft.path, draft.directory.path()] {
+                assert_eq!(path.metadata().expect("it exists").permissions().mode() & 0o77, 0);
+            }
+        }
+    }
+}
