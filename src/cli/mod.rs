@@ -85,14 +85,14 @@ struct Cli {
 enum Command {
     /// Start a server
     Serve(config::ServeArgs),
-    /// Start a server with the flags of etcd, as this program does under the name `etcd`
+    /// Start a server with etcd's flags, as when named `etcd`
     #[command(disable_help_flag = true)]
     Etcd {
         /// The flags; `mokv etcd --help` and docs/etcd-flags.md list them
         #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
         flags: Vec<OsString>,
     },
-    /// Run a local cluster until Ctrl-C; its data stays for the next time
+    /// Run a local cluster until Ctrl-C; its data stays
     Dev(dev::DevArgs),
     /// Check whether a server can start on this machine
     Doctor(doctor::DoctorArgs),
@@ -154,9 +154,9 @@ enum Command {
     Bench(bench::BenchArgs),
     /// Print the members of the cluster
     Servers(members::ServersArgs),
-    /// Print the status of every member, and check that they are one healthy cluster
+    /// Print each member's status, and check the cluster's health
     Status(status::StatusArgs),
-    /// Show the clients and keys that cause the load, and the watches that are behind
+    /// Show the busiest clients and keys, and lagging watches
     Top(top::TopArgs),
     /// Show which keys take the memory, largest first
     Du(du::DuArgs),
@@ -171,12 +171,12 @@ enum Command {
     /// Manage an upgrade of the cluster
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
-    /// Print a script that completes commands and flags: source <(mokv completion bash)
+    /// Print a completion script: source <(mokv completion bash)
     Completion {
         /// The shell
         shell: Shell,
     },
-    /// Print the version of this program; `mokv status` has those of the members
+    /// Print this program's version; `mokv status` has each member's
     Version {
         /// Also print the commit, and the data formats that this program reads
         #[arg(short, long)]

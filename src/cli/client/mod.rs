@@ -35,7 +35,7 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
-    /// Members to talk to, comma separated; the others are found through them [default: 127.0.0.1:8400]
+    /// Members, comma separated; the others are discovered [default: 127.0.0.1:8400]
     #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV)]
     endpoints: Vec<String>,
     /// Give up after this time: 500ms, 1.5s, 1m30s
@@ -44,7 +44,7 @@ pub(crate) struct ClientArgs {
     /// Use TLS, and trust members whose certificate this CA has signed, in PEM
     #[arg(long, value_name = "FILE", env = CACERT_ENV)]
     cacert: Option<PathBuf>,
-    /// The certificate of this client, in PEM, if the members require one
+    /// This client's certificate, in PEM, if required
     #[arg(long, value_name = "FILE", env = CERT_ENV, requires_all = ["cacert", "key_file"])]
     cert: Option<PathBuf>,
     /// The private key of that certificate

@@ -22,8 +22,7 @@ Output:
   plain  the same, tab-separated, without a header
   json   a list of {\"endpoint\", \"written_in_ms\", \"read_in_ms\"}
 
-Exits with 4 when an endpoint does not serve, and with 1 when one reads anything but what was \
-written.";
+Exits with 4 when an endpoint does not serve, and with 1 when one reads another value.";
 
 const DEFAULT_KEY: &str = "mokv-check";
 /// The start of each written value. The endpoint follows.

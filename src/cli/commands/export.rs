@@ -27,11 +27,11 @@ pub(super) const BATCH_KEYS: usize = 127;
 pub(super) const BATCH_BYTES: usize = 192 << 10;
 
 const EXPORT_HELP: &str = "\
-All keys are written as of one revision, a line each, whatever --output says:
+Writes the keys of one revision, a line each, whatever --output says:
 
   {\"key\":\"greeting\",\"value\":\"hello\",\"encoding\":\"utf8\",\"revision\":2}
 
-A value that is not UTF-8 has the encoding base64, and such a key has \"key_encoding\":\"base64\". \
+A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"base64\". \
 The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
 `mokv snapshot save` also keeps history and revisions.";
 
@@ -45,7 +45,7 @@ pub(crate) struct ExportArgs {
     /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Write the keys as they were at this revision, unless it was compacted
+    /// Export this revision, unless compacted
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
     #[command(flatten)]
@@ -53,14 +53,14 @@ pub(crate) struct ExportArgs {
 }
 
 const IMPORT_HELP: &str = "\
-Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Empty lines \
-and those that begin with # are skipped. Existing keys are overwritten unless --if-absent is given. Written keys get new revisions.
+Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
+empty lines and # comments. Overwrites existing keys by default. Written keys get new revisions.
 
 A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
 after a failure.
 
 Output:
-  plain  the number of keys, without the skipped ones (the default)
+  plain  the number of written keys (the default)
   table  KEYS
   json   {\"keys\"}, and with --if-absent \"skipped\"";
 
@@ -71,7 +71,7 @@ pub(crate) struct ImportArgs {
     /// The file to read, or - for stdin
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Skip the keys that have a value; of several lines with one key, the first counts
+    /// Skip existing keys; a repeated key's first line counts
     #[arg(long)]
     if_absent: bool,
     #[command(flatten)]

@@ -22,11 +22,11 @@ pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
 
 const GET_HELP: &str = "\
 Output:
-  plain  the value's bytes as they are; on a terminal, whole lines with controls as \\xNN (the default)
+  plain  the raw value; on a terminal, whole lines with controls as \\xNN (the default)
   table  KEY, VALUE, REVISION; unprintable bytes as \\n, \\t, \\xNN
   json   {\"key\", \"value\", \"encoding\", \"revision\"}; encoding is utf8, or base64 for other values
 
-With --prefix, the output is that of `mokv list`. Exits with 3 when no key has a value.";
+With --prefix, prints as `mokv list` does. Exits with 3 if nothing is found.";
 
 /// Prints the value of a key.
 #[derive(Debug, clap::Args)]
@@ -34,13 +34,13 @@ With --prefix, the output is that of `mokv list`. Exits with 3 when no key has a
 pub(crate) struct GetArgs {
     /// The key
     key: String,
-    /// Print all keys that begin with KEY, and their values
+    /// Print all keys with this prefix
     #[arg(long)]
     prefix: bool,
-    /// Read from any member, even if its data is old; works without a quorum
+    /// Read any member's possibly old data; needs no quorum
     #[arg(long)]
     stale: bool,
-    /// Read the value that the key had at this revision, unless it was compacted
+    /// Read at this revision, unless compacted
     #[arg(long, value_name = "N", conflicts_with = "stale")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
@@ -50,7 +50,7 @@ pub(crate) struct GetArgs {
 
 const SET_HELP: &str = "\
 The value is stored byte for byte: `echo` adds a newline, `printf %s` does not. \
-A value that begins with a dash goes after two dashes: mokv set KEY -- --VALUE
+For a leading dash: mokv set KEY -- --VALUE
 
 Output:
   plain  OK (the default)
@@ -65,13 +65,13 @@ Exits with 4 without a quorum, or if the outcome is unknown; stderr says which."
 pub(crate) struct SetArgs {
     /// The key
     key: String,
-    /// The value; read from stdin when it is left out or is -
+    /// The value; stdin if omitted or -
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
-    /// Write only if this is the revision of the key's last write; 0: only if it has no value
+    /// Write only if the key was last written at this revision; 0: only if absent
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
-    /// Remove the key after this time, at least 2 seconds, unless it is set again: 60, 90s, 1h
+    /// Remove the key after this time, at least 2 seconds, unless set again: 60, 90s, 1h
     #[arg(long, value_name = "TIME", value_parser = values::ttl)]
     ttl: Option<Duration>,
     /// Remove the key when this lease expires or is revoked
@@ -82,8 +82,8 @@ pub(crate) struct SetArgs {
 }
 
 const DELETE_HELP: &str = "\
-Removing a key that has no value succeeds. All keys, at most 128, are removed atomically. \
-With --prefix, stderr has the number of removed keys. An empty prefix removes all keys.
+Removes up to 128 keys or prefixes atomically. Missing keys are no error; stderr reports them, and \
+the count for --prefix. An empty prefix removes all keys.
 
 Output, for each key:
   plain  OK (the default)
@@ -100,7 +100,7 @@ pub(crate) struct DeleteArgs {
     /// Remove all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
-    /// Remove one key only if this is the revision of its last write
+    /// Remove one key only if last written at this revision
     #[arg(long, value_name = "N", conflicts_with = "prefix")]
     if_revision: Option<u64>,
     #[command(flatten)]

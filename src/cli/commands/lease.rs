@@ -26,11 +26,11 @@ Exits with 3 when the lease is gone.";
 
 const TTL_HELP: &str = "\
 Output:
-  plain  the whole seconds that are left, then a line a key (the default)
+  plain  the whole seconds left, then a line a key (the default)
   table  ID, TTL, GRANTED, KEYS
   json   {\"id\", \"ttl\", \"granted_ttl\", \"keys\"}
 
-Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 when there is no such lease.";
+Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 for a missing lease.";
 
 const KEY_TTL_HELP: &str = "\
 Output:
@@ -54,14 +54,14 @@ pub(crate) enum LeaseCommand {
     /// Create a lease, for `mokv set --lease`
     #[command(after_help = GRANT_HELP)]
     Grant {
-        /// Its time to live, which is raised to 2 seconds: 60, 90s, 1h
+        /// Time to live, raised to 2 seconds: 60, 90s, 1h
         #[arg(value_parser = values::ttl)]
         ttl: Duration,
         #[command(flatten)]
         client: ClientArgs,
     },
     /// Revoke a lease, and remove its keys
-    #[command(after_help = "Exits with 3 when there is no such lease.")]
+    #[command(after_help = "Exits with 3 for a missing lease.")]
     Revoke(Target),
     /// Renew a lease until Ctrl-C
     #[command(after_help = KEEP_ALIVE_HELP)]

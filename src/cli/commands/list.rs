@@ -15,12 +15,11 @@ const MAX_TABLE_ROWS: usize = 10_000;
 pub(super) const NO_WILDCARD: &str = "; * is not a wildcard, so leave it out";
 
 const LIST_HELP: &str = "\
-All keys are shown in order, as of one revision. Keys that are not UTF-8 are left \
-out; `mokv export` has them.
+Prints keys in order, as of one revision. Omits non-UTF-8 keys; `mokv export` has them.
 
 Output:
   plain  a line a key: KEY, tab, VALUE; unprintable bytes as \\n, \\t, \\xNN (the default)
-  table  KEY, VALUE, REVISION, sorted by key; at most 10000 keys
+  table  KEY, VALUE, REVISION; at most 10000 keys
   json   a line a key: {\"key\", \"value\", \"encoding\", \"revision\"}";
 
 /// Prints all keys and values.

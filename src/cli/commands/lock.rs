@@ -34,8 +34,9 @@ const FIRST_SEARCH_PAUSE: Duration = Duration::from_millis(250);
 const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(60);
 
 const LOCK_HELP: &str = "\
-COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its exit code \
-is returned. If the lock may be lost, COMMAND gets SIGTERM, then SIGKILL, and the exit code is 75.
+COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its \
+exit code is returned. If the lock may be lost, COMMAND gets SIGTERM, then SIGKILL, and the exit \
+code is 75.
 
 COMMAND inherits endpoints, TLS files and user as MOKV_* variables, unless the environment names \
 others; never a password from the prompt.
@@ -43,7 +44,7 @@ others; never a password from the prompt.
 Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
 
 const ELECT_HELP: &str = "\
-An election is a lock whose holder publishes a value. COMMAND and the exit codes are those of `mokv lock`.
+An election is a lock whose holder publishes a value. COMMAND and exit codes follow `mokv lock`.
 
 Output, once elected without COMMAND, or with --listen at each change:
   plain  KEY, fencing REVISION and VALUE between tabs; an empty line without a leader (the default)
@@ -53,7 +54,7 @@ Output, once elected without COMMAND, or with --listen at each change:
 #[derive(Debug, clap::Args)]
 #[command(after_help = LOCK_HELP)]
 pub(crate) struct LockArgs {
-    /// The name of the lock; its keys begin with NAME/
+    /// The lock; its keys begin with NAME/
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
     #[command(flatten)]
@@ -64,7 +65,7 @@ pub(crate) struct LockArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = ELECT_HELP)]
 pub(crate) struct ElectArgs {
-    /// The name of the election; its keys begin with NAME/
+    /// The election; its keys begin with NAME/
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: String,
     /// The value that observers see while this candidate leads
@@ -79,7 +80,7 @@ pub(crate) struct ElectArgs {
 
 #[derive(Debug, clap::Args)]
 struct Holder {
-    /// The program to run meanwhile and its arguments, after two dashes
+    /// A program and its arguments, after two dashes
     #[arg(last = true)]
     command: Vec<OsString>,
     /// How long others wait if this process dies

@@ -25,9 +25,9 @@ pub(crate) struct ServersArgs {
 }
 
 const LEAVE_HELP: &str = "\
-The member is the one at --endpoints, which must be one address. It stops when its removal is \
+--endpoints must be that member's address alone. It stops when its removal is \
 committed, and quarantines its data. If that takes longer than --timeout, it stays a member. \
-To stop it for a while, send it SIGTERM instead: a restart needs no leave.";
+To stop it temporarily, send SIGTERM: a restart needs no leave.";
 
 /// Removes one member from its cluster for good.
 #[derive(Debug, clap::Args)]
@@ -48,15 +48,15 @@ pub(crate) struct LeaveArgs {
 }
 
 const REMOVE_HELP: &str = "\
-For a member that will not come back. It must be dead, and a majority of the other voters healthy. If its \
-server starts again, it quarantines its data and stops, and joins as a new member at the next start. \
-`mokv leave` removes a member that runs.";
+For a member that will not come back. It must be dead, and a majority of the other voters healthy. \
+If its server starts again, it quarantines its data and stops, and joins as a new member at the next \
+start. `mokv leave` removes a member that runs.";
 
 /// Removes a dead member from its cluster for good.
 #[derive(Debug, clap::Args)]
 #[command(after_help = REMOVE_HELP)]
 pub(crate) struct RemoveArgs {
-    /// The name of the member, as `mokv servers` prints it
+    /// The member's name in `mokv servers`
     name: String,
     /// Remove it even if fewer voters remain than the servers' --min-voters
     #[arg(long)]
@@ -68,7 +68,7 @@ pub(crate) struct RemoveArgs {
 /// Hands leadership to another member.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TransferLeadershipArgs {
-    /// The name of the voter to lead next [default: the leader chooses]
+    /// The next leader's name [default: the leader chooses]
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
     #[command(flatten)]

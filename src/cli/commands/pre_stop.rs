@@ -47,7 +47,7 @@ const CONTAINER_LOG: &str = "/proc/1/fd/2";
 
 const HELP: &str = "\
 Needs the variables POD_NAME, POD_NAMESPACE and STATEFULSET_NAME, and a service account that may get \
-the StatefulSet. The Helm chart sets all of that. --endpoints is the member in this pod. With access \
+the StatefulSet. The Helm chart provides these. --endpoints is this pod's member. With access \
 control on, leaving needs a --user with the role root.";
 
 /// Prepares the cluster for the end of this pod; for its preStop hook.

@@ -19,12 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESTORED: &str = "restored";
 
 const STATUS_HELP: &str = "\
-Asks every endpoint, and every member those know of. Through a tunnel or port-forward, a member that \
-cannot be reached from here counts as healthy if it answers the leader and has stored the committed log.
+Asks every endpoint, and every member those know of. Through a tunnel or port-forward, an \
+unreachable member counts as healthy if it answers the leader and has stored the committed log.
 
 Output:
   table  a line a member; one that does not answer says so (the default)
-  plain  the same without the header and the last column, with tabs between the fields
+  plain  the same, tab-separated, without header and last column
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
          snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format,

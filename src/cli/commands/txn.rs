@@ -23,8 +23,8 @@ const LEASE: &str = "--lease=";
 const IF_MEANT: &str = "or put the word in straight quotes if it is meant";
 
 const HELP: &str = "\
-Stdin has three parts, with an empty line between them: comparisons, what to do if all are true, and \
-what to do otherwise. It looks as in etcdctl:
+As in etcdctl, empty lines divide stdin into comparisons, operations if all are true, and operations \
+otherwise:
 
   mod(\"stock/7\") = \"12\"          also value, version, create, lease; = != < >
 
@@ -41,7 +41,7 @@ Curly quotes, long dashes and invisible characters are refused where an editor h
 them. Within straight quotes they are stored as written.
 
 Output:
-  plain  SUCCESS or FAILURE, then a line for each operation and each key that was read (the default)
+  plain  SUCCESS or FAILURE, then a line for each operation and each key read (the default)
   json   {\"succeeded\", \"revision\", \"results\"}";
 
 /// Reads a transaction from stdin, and runs it.

@@ -47,10 +47,10 @@ pub(crate) struct WatchArgs {
     /// Watch all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
-    /// Begin with the changes of this revision, instead of the next one
+    /// Begin at this revision instead of the next
     #[arg(long, alias = "rev", value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
-    /// Also print the value that each change replaced
+    /// Also print each replaced value
     #[arg(long)]
     prev_kv: bool,
     /// End after this many changes; 0 is never
