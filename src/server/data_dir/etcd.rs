@@ -33,8 +33,9 @@ pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<E
     let log = logs.last().or(outer.as_ref()).map(|log| checksum(log)).transpose()?.unwrap_or(0);
     let (is_restored, fingerprint) =
         (database.exists() && restored_for(dir, wal_dir).is_some(), data << 32 | log);
-    // etcd creates an empty database before it meets the guard.
-    let is_empty = fingerprint == 0 && !is_restored && dir.join(GUARD).exists();
+    // etcd creates an empty database before it meets the guard, or a cluster that refuses an emptied member.
+    let is_created = database.metadata().is_ok_and(|it| it.len() > 0) || dir.join(GUARD).exists();
+    let is_empty = fingerprint == 0 && !is_restored && is_created;
     let [started, marked] =
         [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
@@ -174,4 +175,26 @@ pub(super) fn reservations(cluster: &StoredCluster, own: u64) -> Vec<Seat> {
         Seat { id, name, peer_urls: listable(&peer_urls), is_learner, ..Seat::default() }
     };
     cluster.members.iter().filter(|it| it.id != own).cloned().map(seat).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::{Kind, save};
+    use crate::store::Store;
+    use crate::types::{ClusterId, Command, Format};
+
+    #[test]
+    fn a_database_without_a_log_counts_only_if_it_has_keys() {
+        let (dir, mut store) = (tempfile::tempdir().unwrap(), Store::new(0, false, 1));
+        std::fs::create_dir_all(dir.path().join("member/snap")).unwrap();
+        let put = Command::Set { key: "k".into(), value: "v".into() };
+        let counts = [Command::Upgrade(Format::LATEST), put].map(|command| {
+            store.replay(command);
+            let mut file = File::create(dir.path().join(DATABASE)).unwrap();
+            save(&mut store, ClusterId(1), <_>::default(), Kind::Etcd, &mut file).unwrap();
+            inspect(dir.path(), None).unwrap().is_some()
+        });
+        assert_eq!(counts, [false, true]);
+    }
 }
