@@ -7,6 +7,7 @@
 //!   dispatch    runs the calls and their waits                 call, guard
 //!   shards      the other executors: reads and events
 //!   pages       the checks of /health and the like
+//!   key_call    maps /kv/KEY and its preconditions to one call
 //!   record      describes ended calls, for the logs and for `top`
 //!   pipeline    splits and joins the messages of a pipeline, for its transport
 //!   methods     one row for each method                        decoding
@@ -31,6 +32,7 @@ mod dispatch;
 mod error;
 mod guard;
 mod handlers;
+mod key_call;
 mod loans;
 mod methods;
 mod pages;
@@ -53,6 +55,7 @@ pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Status};
 pub use handlers::health::Probe;
 pub use handlers::range::RangePart;
+pub use key_call::{KeyCall, KeyResult, KeyVerb};
 pub use loans::{Batch, Loan, Relayed, Returned};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;

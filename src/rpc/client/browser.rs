@@ -25,21 +25,23 @@ pub(super) fn is_cross_origin(headers: &HeaderMap, is_encrypted: bool) -> bool {
     !authority.is_some_and(|authority| authority.eq_ignore_ascii_case(host))
 }
 
-/// Returns whether a browser uses a name that another site may have pointed at this server.
-pub(super) fn is_misdirected(headers: &HeaderMap, is_encrypted: bool, allowed: &[String]) -> bool {
-    !is_encrypted && is_browser(headers) && !has_allowed_host(headers, allowed)
-}
-
 /// Returns whether the request is a browser's. A POST of a browser always has an `Origin`.
-fn is_browser(headers: &HeaderMap) -> bool {
+pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key("origin")
         || headers.contains_key("sec-fetch-site")
         // All browsers have this word. Some programs have "Mozilla".
         || text(headers, "user-agent").is_some_and(|agent| agent.contains("Gecko"))
 }
 
+/// Returns whether the request may be a script's GET. In plaintext that has neither `Origin` nor
+/// `Sec-Fetch-*`, and the Fetch standard lets the script choose the `User-Agent`. The browser still adds
+/// `Accept-Language`. Node's `fetch` adds it too, but with `Sec-Fetch-Mode`, which no script may set.
+pub(super) fn may_be_script(headers: &HeaderMap) -> bool {
+    headers.contains_key("accept-language") && !headers.contains_key("sec-fetch-mode")
+}
+
 /// Returns whether the `Host` is an IP address, `localhost`, or one of `allowed`. Ignores ports.
-fn has_allowed_host(headers: &HeaderMap, allowed: &[String]) -> bool {
+pub(super) fn has_allowed_host(headers: &HeaderMap, allowed: &[String]) -> bool {
     let is_allowed = |host: String| {
         host == "localhost"
             || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

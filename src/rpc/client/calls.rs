@@ -199,7 +199,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 return drop(self.reply(responder, *response));
             }
         };
-        let CallOptions { method, codec, .. } = options;
+        let method = options.method;
         let source = self.remote.source(&head.headers);
         let call = self.new_call(options, source);
         let row = method.row();
@@ -211,7 +211,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             Route::Metrics => return self.send_metrics(call, responder),
             _ => {}
         }
-        let decoder = codec.decoder(method, self.budgets.txn, &head.headers);
+        let decoder = call.options.decoder(self.budgets.txn, &head.headers);
         let receiving = Receiving { call, body: Body::new(body, method, decoder), responder };
         if row.shape == Shape::Duplex {
             self.open_duplex(receiving)
@@ -400,7 +400,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     fn respond(&mut self, call: Call, mut responder: R, output: Output) {
         let mut has_begun = false;
         if let Output::End(Ok(Some(response))) | Output::Last(response) = &output
-            && call.options.codec != Codec::Json
+            && matches!(call.options.codec, Codec::Grpc { .. })
             && call.options.method.row().shape == Shape::Unary
         {
             if responder.begin(grpc::head(), false).is_err() {
@@ -434,9 +434,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         responder: R,
         requests: Option<Body<R::Body>>,
     ) -> Box<Sending<R>> {
-        let CallOptions { method, codec, .. } = call.options;
         let streaming = Streaming {
-            outflow: Outflow::new(responder, codec.encoder(method, &self.port.limits)),
+            outflow: Outflow::new(responder, call.options.encoder(&self.port.limits)),
             response: None,
             then: NextStep::Wait,
             requests,

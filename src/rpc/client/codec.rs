@@ -1,4 +1,4 @@
-//! Selects the codec of a call: gRPC or JSON.
+//! Selects the codec of a call: gRPC, JSON or a raw value.
 
 use std::collections::VecDeque;
 
@@ -8,44 +8,38 @@ use http::{HeaderMap, StatusCode};
 use super::grpc::framing::{PREFIX_BYTES, put_prefix};
 use super::grpc::{self, GrpcDecoder};
 use super::json::{self, JsonDecoder, JsonEncoder};
+use super::raw::{self, RawDecoder, RawEncoder};
 use super::reply;
-use crate::service::{Api, Encode, Error, Limits, Method, Response, Status, TxnLimits};
+use crate::service::{Api, Encode, Error, Method, Response, Status};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Codec {
     Grpc { is_gzip: bool },
     Json,
+    Raw,
 }
 
 /// Turns the bytes of a request body into messages in protobuf's encoding.
 pub(super) enum Decoder {
     Grpc(GrpcDecoder),
     Json(Box<JsonDecoder>),
+    Raw(Box<RawDecoder>),
 }
 
 /// Turns the responses of a call into the chunks of its body.
 pub(super) enum Encoder {
     Grpc,
     Json(Box<JsonEncoder>),
+    Raw(Box<RawEncoder>),
 }
 
 impl Codec {
-    pub(super) fn decoder(self, method: Method, limits: TxnLimits, headers: &HeaderMap) -> Decoder {
-        match self {
-            Codec::Grpc { is_gzip } => Decoder::Grpc(GrpcDecoder::new(method, limits, is_gzip)),
-            Codec::Json => Decoder::Json(Box::new(JsonDecoder::new(method, limits, headers))),
-        }
-    }
-
-    pub(super) fn encoder(self, method: Method, limits: &Limits) -> Encoder {
-        match self {
-            Codec::Grpc { .. } => Encoder::Grpc,
-            Codec::Json => Encoder::Json(Box::new(JsonEncoder::new(method, limits.event_bytes))),
-        }
-    }
-
     pub(super) fn status(self, method: Method, error: &Error) -> Status {
-        error.status(if self == Codec::Json { Api::Etcd } else { method.row().api })
+        error.status(match self {
+            Codec::Grpc { .. } => method.row().api,
+            Codec::Json => Api::Etcd,
+            Codec::Raw => Api::Native,
+        })
     }
 
     /// Returns the response to a call that has failed before its head. `served` is its method, if the
@@ -57,6 +51,7 @@ impl Codec {
                 json::stream_failure(status.code, &status.message)
             }
             Codec::Json => json::failure(status.code, &status.message),
+            Codec::Raw => raw::failure(status),
         }
     }
 }
@@ -67,6 +62,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.assembler.push(data),
             Decoder::Json(it) => it.push(&data),
+            Decoder::Raw(it) => it.push(&data),
         }
     }
 
@@ -80,6 +76,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.is_complete(has_ended),
             Decoder::Json(it) => it.is_complete(has_ended, work_bytes),
+            Decoder::Raw(it) => it.is_complete(has_ended),
         }
     }
 
@@ -89,6 +86,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.needed_bytes(small_bytes),
             Decoder::Json(it) => it.needed_bytes(small_bytes),
+            Decoder::Raw(it) => it.needed_bytes(small_bytes),
         }
     }
 
@@ -97,6 +95,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.reserve(),
             Decoder::Json(it) => it.reserve(),
+            Decoder::Raw(it) => it.reserve(),
         }
     }
 
@@ -105,6 +104,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.later_bytes(),
             Decoder::Json(it) => it.later_bytes(),
+            Decoder::Raw(_) => 0,
         }
     }
 
@@ -117,6 +117,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.take(small_bytes, work_bytes),
             Decoder::Json(it) => Ok(it.message.take()),
+            Decoder::Raw(it) => Ok(Some(it.take(work_bytes))),
         }
     }
 
@@ -125,6 +126,7 @@ impl Decoder {
         match self {
             Decoder::Grpc(it) => it.assembler.keep(),
             Decoder::Json(it) => it.buffered_bytes(),
+            Decoder::Raw(it) => it.buffered_bytes(),
         }
     }
 
@@ -145,6 +147,7 @@ impl Encoder {
                 chunks.extend(Some(out.freeze()).filter(|rest| !rest.is_empty()));
             }
             Encoder::Json(it) => it.push(response),
+            Encoder::Raw(it) => it.push(&response, chunks),
         }
     }
 
@@ -171,6 +174,7 @@ impl Encoder {
             Encoder::Json(it) => {
                 reply::head(StatusCode::OK, reply::JSON, whole_bytes.filter(|_| !it.is_stream))
             }
+            Encoder::Raw(it) => it.head.clone(),
         }
     }
 
@@ -183,7 +187,8 @@ impl Encoder {
     ) -> Option<(Bytes, Option<HeaderMap>)> {
         match (self, failure) {
             (Encoder::Grpc, _) => Some((Bytes::new(), Some(grpc::trailers(failure)))),
-            (Encoder::Json(_), None) => Some((Bytes::new(), None)),
+            (_, None) => Some((Bytes::new(), None)),
+            (Encoder::Raw(_), Some(_)) => None,
             (Encoder::Json(it), Some(status)) => (it.is_stream && !it.is_divided && !has_unsent)
                 .then(|| (json::error_line(status.code, &status.message), None)),
         }

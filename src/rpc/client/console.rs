@@ -55,10 +55,12 @@ pub(super) const FILES: &[(&str, &str)] = files![
 
 /// Returns the response to a request for the console, or `None` if it has no such path.
 pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
-    let file = match head.uri.path().strip_prefix("/ui")? {
-        "" => None,
-        "/" => Some(FILES[0]),
-        path => Some(*FILES.iter().find(|(name, _)| path.strip_prefix('/') == Some(name))?),
+    let is_read = matches!(head.method, Verb::GET | Verb::HEAD);
+    let file = match head.uri.path() {
+        "/" if is_read => None,
+        "/ui" => None,
+        "/ui/" => Some(FILES[0]),
+        path => Some(*FILES.iter().find(|(name, _)| path.strip_prefix("/ui/") == Some(name))?),
     };
     let response = Response::builder()
         .header(CONTENT_SECURITY_POLICY, POLICY)
@@ -69,7 +71,7 @@ pub(super) fn respond(head: &Parts) -> Option<Response<Bytes>> {
         // After an upgrade, a browser must not mix the files of two releases.
         .header(CACHE_CONTROL, "no-store");
     let (response, body) = match file {
-        _ if !matches!(head.method, Verb::GET | Verb::HEAD) => {
+        _ if !is_read => {
             (response.status(StatusCode::METHOD_NOT_ALLOWED).header(ALLOW, "GET, HEAD"), "")
         }
         // The location is relative, because a proxy may have removed a prefix.

@@ -1,5 +1,5 @@
-//! The port for clients: gRPC, etcd's JSON gateway, the health pages and the console. It knows no
-//! method: the `service` module has their table.
+//! The port for clients: gRPC, etcd's JSON gateway, `/kv/KEY`, the health pages and the console. It
+//! knows no method: the `service` module has their table.
 //!
 //! ```text
 //!   listen         accepts, evicts and drains connections       slots
@@ -9,13 +9,13 @@
 //!  http1  http2    carry requests and responses                 exchange
 //!    \     /
 //!    calls         admission, deadlines, stalls, metrics        route, body, streaming, outflow, pipeline
-//!    /     \
-//!  grpc   json     turn bytes into requests, responses into bytes      codec
+//!    /  |  \
+//!  grpc json raw   turn bytes into requests, responses into bytes      codec
 //! ```
 //!
-//! Each rule of security or overload is in `route`, `calls` or its parts, so it holds for both codecs and
+//! Each rule of security or overload is in `route`, `calls` or its parts, so it holds for all codecs and
 //! both versions. [`Limits`](crate::service::Limits) has the figures, and `docs/gateway.md` describes the
-//! JSON.
+//! HTTP routes.
 //!
 //! Missing on purpose: compressed responses, WebSocket, CORS, and a task for each call.
 
@@ -38,6 +38,7 @@ mod listen;
 mod observe;
 mod outflow;
 mod port;
+mod raw;
 mod ready;
 mod reply;
 mod route;

@@ -45,7 +45,7 @@ pub struct Services {
     pub scheme: Scheme,
     /// Serves gRPC.
     pub grpc: bool,
-    /// Serves the JSON gateway.
+    /// Serves the JSON gateway and `/kv/KEY`.
     pub gateway: bool,
     /// Serves `/metrics`.
     pub metrics: bool,

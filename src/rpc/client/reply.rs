@@ -4,6 +4,11 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
 
+use crate::service::Code;
+
+/// The longest message of an error, which may quote the request.
+const MAX_ERROR_BYTES: usize = 1 << 10;
+
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of Prometheus' text format.
@@ -31,6 +36,14 @@ pub(super) fn whole(
 ) -> Response<Bytes> {
     let body = body.into();
     head(status, content_type, Some(body.len())).map(|()| body)
+}
+
+pub(super) fn status_of(code: Code) -> StatusCode {
+    StatusCode::from_u16(code.http_status()).expect("it has three digits")
+}
+
+pub(super) fn shortened(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MAX_ERROR_BYTES)]
 }
 
 pub(super) fn not_found() -> Response<Bytes> {

@@ -1,5 +1,6 @@
 //! Reads the head of a request: its method or page, its options, and whether it is refused.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,15 +8,17 @@ use http::header::USER_AGENT;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method as Verb, Response, StatusCode, Version};
 
-use super::browser::{is_cross_origin, is_misdirected};
-use super::codec::Codec;
+use super::browser::{has_allowed_host, is_browser, is_cross_origin, may_be_script};
+use super::codec::{Codec, Decoder, Encoder};
 use super::credential::CredentialReader;
-use super::grpc::Metadata;
+use super::grpc::{GrpcDecoder, Metadata};
+use super::json::{JsonDecoder, JsonEncoder};
 use super::port::{PortConfig, Remote};
+use super::raw::{self, RawDecoder, RawEncoder};
 use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
-use crate::service::{Api, Code, Credential, Error, Method, Page};
+use crate::service::{Api, Code, Credential, Error, KeyCall, Limits, Method, Page, TxnLimits};
 use crate::types::Format;
 
 /// What a request asks for.
@@ -32,6 +35,8 @@ pub(super) enum Route {
 pub(super) struct CallOptions {
     pub(super) method: Method,
     pub(super) codec: Codec,
+    /// The key and the preconditions, with [`Codec::Raw`].
+    pub(super) key_call: Option<Rc<KeyCall>>,
     pub(super) is_pipelined: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) requires_leader: bool,
@@ -44,12 +49,31 @@ impl CallOptions {
     pub(super) const PAGE: CallOptions = CallOptions {
         method: Page::METHOD,
         codec: Codec::Json,
+        key_call: None,
         is_pipelined: false,
         timeout: None,
         requires_leader: false,
         credential: Credential::Server,
         backup_format: None,
     };
+
+    pub(super) fn decoder(&self, limits: TxnLimits, headers: &HeaderMap) -> Decoder {
+        match (self.codec, self.key_call.clone()) {
+            (Codec::Grpc { is_gzip }, _) => {
+                Decoder::Grpc(GrpcDecoder::new(self.method, limits, is_gzip))
+            }
+            (_, Some(call)) => Decoder::Raw(Box::new(RawDecoder::new(call, limits, headers))),
+            (_, None) => Decoder::Json(Box::new(JsonDecoder::new(self.method, limits, headers))),
+        }
+    }
+
+    pub(super) fn encoder(&self, limits: &Limits) -> Encoder {
+        match (self.codec, self.key_call.clone()) {
+            (Codec::Grpc { .. }, _) => Encoder::Grpc,
+            (_, Some(call)) => Encoder::Raw(Box::new(RawEncoder::new(call))),
+            (_, None) => Encoder::Json(Box::new(JsonEncoder::new(self.method, limits.event_bytes))),
+        }
+    }
 }
 
 /// Returns the route of a request. `te: trailers` is not required, because some proxies strip it.
@@ -103,6 +127,7 @@ fn of_grpc(
     Ok(CallOptions {
         method,
         codec: Codec::Grpc { is_gzip },
+        key_call: None,
         is_pipelined: false,
         timeout: timeout(metadata.timeout)?,
         requires_leader: metadata.has_leader.is_some_and(|value| value == "true"),
@@ -141,24 +166,39 @@ fn of_http(
     credentials: &mut CredentialReader,
 ) -> Route {
     let (Parts { method: verb, uri, headers, .. }, services) = (head, remote.services);
-    let is_misdirected = is_misdirected(headers, remote.is_encrypted, &config.hosts);
+    let key = uri.path().strip_prefix("/kv/").filter(|_| services.gateway);
+    let is_browser = is_browser(headers) || key.is_some() && may_be_script(headers);
+    let is_misdirected =
+        is_browser && !remote.is_encrypted && !has_allowed_host(headers, &config.hosts);
     let has_console = config.has_console && services.gateway && !is_misdirected;
     let path = ["/v3/", "/v3beta/"].iter().find_map(|it| uri.path().strip_prefix(it));
+    let deny = |status, message| {
+        if key.is_some() {
+            return raw::refusal(status, Code::PermissionDenied, message);
+        }
+        let mut refusal = json::failure(Code::PermissionDenied, message);
+        *refusal.status_mut() = status;
+        refusal
+    };
     let refusal = if has_console
         && *verb != Verb::OPTIONS
         && let Some(file) = console::respond(head)
     {
         return Route::Static(Box::new(file));
     } else if is_cross_origin(headers, remote.is_encrypted) {
-        json::failure(Code::PermissionDenied, "requests from other origins are refused")
+        deny(StatusCode::FORBIDDEN, "requests from other origins are refused")
     } else if is_misdirected {
         let message = "browsers may not use this host name; add it to host-whitelist, or use TLS";
-        let mut refusal = json::failure(Code::PermissionDenied, message);
-        *refusal.status_mut() = StatusCode::MISDIRECTED_REQUEST;
-        refusal
+        deny(StatusCode::MISDIRECTED_REQUEST, message)
     } else if *verb == Verb::OPTIONS {
         // Load balancers check a server with it. No header allows another origin.
         return Route::Static(Box::new(reply::whole(StatusCode::OK, TEXT, "")));
+    } else if let Some(key) = key {
+        match of_key(key, head, credentials) {
+            Ok(Some(options)) => return Route::Call(options),
+            Ok(None) => raw::method_not_allowed(),
+            Err(error) => raw::failure(&error.status(Api::Native)),
+        }
     } else if let Some(path) = path.filter(|_| services.gateway) {
         match of_gateway(path, head, credentials) {
             Ok(options) => return Route::Call(options),
@@ -186,18 +226,35 @@ fn of_gateway(
     if head.method != Verb::POST {
         return Err((Code::Unimplemented, "Method Not Allowed".to_owned()));
     }
-    let timeout = timeout(head.headers.get("grpc-timeout"))
-        .map_err(|it| (Code::InvalidArgument, it.to_string()))?;
+    gateway_options(method, &head.headers, credentials)
+        .map_err(|it| (Code::InvalidArgument, it.to_string()))
+}
+
+fn of_key(
+    path: &str,
+    head: &Parts,
+    credentials: &mut CredentialReader,
+) -> Result<Option<CallOptions>, Error> {
+    let Some(call) = raw::parse(path, head)? else { return Ok(None) };
+    let options = gateway_options(call.method(), &head.headers, credentials)?;
+    Ok(Some(CallOptions { codec: Codec::Raw, key_call: Some(Rc::new(call)), ..options }))
+}
+
+fn gateway_options(
+    method: Method,
+    headers: &HeaderMap,
+    credentials: &mut CredentialReader,
+) -> Result<CallOptions, Error> {
     Ok(CallOptions {
         method,
         codec: Codec::Json,
+        key_call: None,
         is_pipelined: false,
         // In etcd's gateway, zero means no deadline.
-        timeout: timeout.filter(|it| !it.is_zero()),
-        requires_leader: head.headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
-        credential: credentials.read_http(&head.headers),
-        backup_format: backup_format(&head.headers, false)
-            .map_err(|it| (Code::InvalidArgument, it.to_string()))?,
+        timeout: timeout(headers.get("grpc-timeout"))?.filter(|it| !it.is_zero()),
+        requires_leader: headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
+        credential: credentials.read_http(headers),
+        backup_format: backup_format(headers, false)?,
     })
 }
 

@@ -8,7 +8,8 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use h2::{FlowControl, Reason, server};
-use http::Method;
+use http::header::EXPECT;
+use http::{HeaderMap, Method, Response, StatusCode};
 
 use super::io::{CorkedIo, CorkedSocket};
 use super::keepalive::Keepalive;
@@ -84,6 +85,22 @@ impl Http2 {
     }
 }
 
+/// Answers `Expect: 100-continue`, as hyper does in HTTP/1.1. Flow control still holds the body back.
+fn invite_body(
+    headers: &HeaderMap,
+    respond: &mut server::SendResponse<Bytes>,
+    cx: &mut Context<'_>,
+) {
+    let waits =
+        headers.get(EXPECT).is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    // `h2` would send it even on a stream that was reset.
+    if waits && respond.poll_reset(cx).is_pending() {
+        let mut interim = Response::new(());
+        *interim.status_mut() = StatusCode::CONTINUE;
+        respond.send_informational(interim).expect("the status is informational");
+    }
+}
+
 impl Transport for Http2 {
     type Responder = StreamResponder;
 
@@ -102,13 +119,16 @@ impl Transport for Http2 {
     ) -> Poll<Result<(), ConnectionEnd>> {
         while let Poll::Ready(accepted) = self.h2.poll_accept(cx) {
             let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
-            let (request, respond) =
+            let (request, mut respond) =
                 accepted.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/2: {error}")))?;
             let (head, mut body) = request.into_parts();
             if let Some(windows) =
                 self.early_windows.as_mut().filter(|it| it.len() < MAX_EARLY_CALLS)
             {
                 windows.push(body.flow_control().clone());
+            }
+            if head.method == Method::PUT && !body.is_end_stream() {
+                invite_body(&head.headers, &mut respond, cx);
             }
             calls.open(&head, body, StreamResponder::new(respond, head.method == Method::HEAD), cx);
         }

@@ -92,7 +92,7 @@ impl<S: Read + Write> Client<S> {
         (&mut self.socket).lines().next().expect("the connection is open").unwrap()
     }
 
-    fn text(&mut self, len: usize) -> String {
+    pub(super) fn text(&mut self, len: usize) -> String {
         let mut bytes = vec![0; len];
         self.socket.read_exact(&mut bytes).unwrap();
         String::from_utf8(bytes).unwrap()

@@ -7,7 +7,7 @@ use super::*;
 use crate::rpc::client::console::FILES;
 
 /// Returns the head and the body of the response to a request.
-fn fetch(server: &Server, target: &str, headers: &[&str]) -> (String, String) {
+pub(super) fn fetch(server: &Server, target: &str, headers: &[&str]) -> (String, String) {
     let headers = [headers, &["Connection: close"]].concat();
     let response = connect(server).request(target, &headers, "").rest();
     let (head, body) = response.split_once("\r\n\r\n").expect("a whole head");
@@ -52,6 +52,8 @@ fn links_may_open_the_console_but_other_names_may_not() {
     let link = ["Host: localhost", "Sec-Fetch-Site: cross-site"];
     let rebound = ["Host: other.example", "Sec-Fetch-Site: none"];
     for (target, headers, status, part) in [
+        ("GET /", &link[..], 302, "location: ui/"),
+        ("POST /", &[][..], 404, "not found"),
         ("GET /ui", &[][..], 302, "location: ui/"),
         ("GET /ui/", &link[..], 200, "<!doctype html>"),
         ("GET /ui/", &rebound[..], 421, "host-whitelist"),

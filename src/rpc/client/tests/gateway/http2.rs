@@ -71,3 +71,31 @@ fn a_response_that_is_not_read_is_cut_off() {
     });
     assert_eq!(server.stop().ends[1], (Method::Range, CallEnd::Failed(Code::DeadlineExceeded)));
 }
+
+#[test]
+fn a_raw_value_is_invited_and_stored_only_when_it_is_whole() {
+    let server = Server::start(Limits::default());
+    run(async {
+        let client = handshake(&server).await;
+        let send = async |verb: &str| {
+            let request = Request::builder().method(verb).uri("http://server/kv/a");
+            let request = request.header("expect", "100-continue").body(()).unwrap();
+            client.clone().ready().await.unwrap().send_request(request, verb != "PUT").unwrap()
+        };
+        for reset in [Some(h2::Reason::CANCEL), Some(h2::Reason::NO_ERROR), None] {
+            let (mut response, mut stream) = send("PUT").await;
+            let interim = poll_fn(|cx| response.poll_informational(cx)).await;
+            assert_eq!(interim.unwrap().unwrap().status(), 100);
+            stream.send_data("12".into(), false).unwrap();
+            assert_eq!(send("GET").await.0.await.unwrap().status(), 404);
+            if let Some(reason) = reset {
+                stream.send_reset(reason);
+            } else {
+                stream.send_data("3".into(), true).unwrap();
+                assert_eq!(response.await.unwrap().headers()["etag"], "\"2\"");
+            }
+        }
+        assert_eq!(message(&mut send("GET").await.0.await.unwrap()).await, 123);
+    });
+    server.stop();
+}

@@ -66,7 +66,7 @@ fn large_requests_wait_for_admission() {
 fn an_idle_connection_is_evicted_before_a_watch() {
     let server = Server::start(Limits { max_connections: 2, min_idle_ms: 0, ..Limits::default() });
     let (mut watch, mut idle) = (watch(&server), connect(&server));
-    assert_eq!(idle.request("GET /", &[], "").response().0, 404);
+    assert_eq!(idle.request("GET /none", &[], "").response().0, 404);
     connect(&server).post("kv/put", KEY).success();
     assert_eq!(idle.rest(), "");
     assert!(watch.message()["result"]["events"].is_array());

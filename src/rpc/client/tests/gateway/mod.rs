@@ -6,6 +6,7 @@ mod client;
 mod console;
 mod http2;
 mod limits;
+mod raw;
 
 use std::time::Instant;
 

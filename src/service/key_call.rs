@@ -1,0 +1,294 @@
+//! Maps a request for `/kv/KEY` to one call of etcd's API, and its response back.
+//!
+//! The entity tag of a key is its `mod_revision`. Preconditions follow RFC 9110, section 13:
+//!
+//! ```text
+//!   GET, HEAD                    Range; the preconditions are evaluated on its result
+//!   PUT, DELETE                  Put, DeleteRange
+//!   these with a precondition    Txn, so that apply evaluates it together with the write
+//! ```
+
+use std::collections::BTreeSet;
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+
+use super::error::Error;
+use super::methods::{Method, Response};
+use super::response::Encode;
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::{self as pb, request_op};
+use crate::types::MAX_KEY_BYTES;
+
+/// The most revisions in one header. Each becomes a compare, and a transaction has 128 by default.
+const MAX_TAGS: usize = 100;
+/// The `mod_revision` of a missing key in a compare.
+const MISSING: i64 = 0;
+/// The most bytes of a compare or an operation beside its key and value.
+const FIELD_BYTES: usize = 32;
+
+/// The HTTP method of a [`KeyCall`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "HTTP defines them")]
+pub enum KeyVerb {
+    Get,
+    Head,
+    Put,
+    Delete,
+}
+
+/// A request for one key, without its body.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KeyCall {
+    /// The operation on the key.
+    pub verb: KeyVerb,
+    key: Bytes,
+    if_match: Revisions,
+    /// The revisions that pass both headers.
+    allowed: Revisions,
+}
+
+/// The result of a [`KeyCall`]. Each number is the key's `mod_revision`.
+#[derive(Debug)]
+pub enum KeyResult {
+    /// A read has found this value.
+    Value(i64, Bytes),
+    /// A read has failed `If-None-Match`.
+    NotModified(i64),
+    /// A put with `If-None-Match: *` was applied.
+    Created(i64),
+    /// Another put was applied. Telling whether the key existed would need the permission to read.
+    Written(i64),
+    /// The key was deleted, or had no value.
+    Deleted,
+    /// Nothing was read or changed.
+    PreconditionFailed,
+}
+
+/// A set of values of `mod_revision`.
+#[derive(Debug, PartialEq, Eq)]
+enum Revisions {
+    Only(BTreeSet<i64>),
+    Except(BTreeSet<i64>),
+}
+
+impl KeyCall {
+    /// Parses the path after `/kv/`, and the values of the two headers.
+    ///
+    /// # Errors
+    /// When the key or a header is invalid.
+    pub fn parse(
+        verb: KeyVerb,
+        path: &[u8],
+        if_match: Option<&[u8]>,
+        if_none_match: Option<&[u8]>,
+    ) -> Result<KeyCall, Error> {
+        let key = percent_decode(path).ok_or_else(|| {
+            Error::MalformedHeader("the key has a % without two hex digits; write it as %25".into())
+        })?;
+        if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+            return Err(Error::InvalidKey(key.len()));
+        }
+        let if_match =
+            if_match.map_or(Ok(Revisions::ALL), |it| Revisions::parse("If-Match", it, false))?;
+        let refused = Revisions::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
+        Ok(KeyCall { verb, key: key.into(), allowed: if_match.without(&refused), if_match })
+    }
+
+    /// Returns the method that serves the call.
+    #[must_use]
+    pub fn method(&self) -> Method {
+        match self.verb {
+            KeyVerb::Get | KeyVerb::Head => Method::Range,
+            _ if self.allowed != Revisions::ALL => Method::Txn,
+            KeyVerb::Put => Method::Put,
+            KeyVerb::Delete => Method::DeleteRange,
+        }
+    }
+
+    /// Returns the most bytes of the [request](KeyCall::request) beside the value.
+    #[must_use]
+    pub fn overhead_bytes(&self) -> usize {
+        (self.allowed.listed().len() + 1) * (self.key.len() + FIELD_BYTES)
+    }
+
+    /// Returns the encoded request of the [method](KeyCall::method). Only a put uses `value`.
+    #[must_use]
+    pub fn request(&self, value: Bytes) -> Bytes {
+        let key = || self.key.clone();
+        let put = pb::PutRequest { key: key(), value, ..Default::default() };
+        let delete = pb::DeleteRangeRequest { key: key(), ..Default::default() };
+        Bytes::from(match (self.verb, self.method()) {
+            (KeyVerb::Put, Method::Txn) => self.guard(request_op::Request::RequestPut(put)),
+            (_, Method::Txn) => self.guard(request_op::Request::RequestDeleteRange(delete)),
+            (KeyVerb::Put, _) => put.encode_to_vec(),
+            (KeyVerb::Delete, _) => delete.encode_to_vec(),
+            _ => pb::RangeRequest { key: key(), ..Default::default() }.encode_to_vec(),
+        })
+    }
+
+    /// Encodes a transaction that writes only at the allowed revisions. Compares have no "or", so
+    /// "one of these" is the failure branch of "none of these".
+    fn guard(&self, write: request_op::Request) -> Vec<u8> {
+        let differs = |revision: &i64| pb::Compare {
+            result: CompareResult::NotEqual.into(),
+            target: CompareTarget::Mod.into(),
+            key: self.key.clone(),
+            target_union: Some(TargetUnion::ModRevision(*revision)),
+            range_end: Bytes::new(),
+        };
+        let compare = self.allowed.listed().iter().map(differs).collect();
+        let write = vec![pb::RequestOp { request: Some(write) }];
+        let (success, failure) = match self.allowed {
+            Revisions::Only(_) => (Vec::new(), write),
+            Revisions::Except(_) => (write, Vec::new()),
+        };
+        pb::TxnRequest { compare, success, failure }.encode_to_vec()
+    }
+
+    /// Interprets the response to the [request](KeyCall::request).
+    ///
+    /// # Errors
+    /// When a read finds no key. That takes precedence over its preconditions (section 13.2.1).
+    pub fn result(&self, response: &Response) -> Result<KeyResult, Error> {
+        let header = match self.method() {
+            Method::Range => return self.read(decode(response)),
+            Method::Put => decode::<pb::PutResponse>(response).header,
+            Method::Txn => match decode::<pb::TxnResponse>(response) {
+                txn if txn.responses.is_empty() => return Ok(KeyResult::PreconditionFailed),
+                txn => txn.header,
+            },
+            _ => None,
+        };
+        let revision = header.unwrap_or_default().revision;
+        Ok(match (self.verb, &self.allowed) {
+            (KeyVerb::Delete, _) => KeyResult::Deleted,
+            (_, Revisions::Only(only)) if only.contains(&MISSING) => KeyResult::Created(revision),
+            _ => KeyResult::Written(revision),
+        })
+    }
+
+    fn read(&self, mut range: pb::RangeResponse) -> Result<KeyResult, Error> {
+        let found = range.kvs.pop().ok_or(Error::KeyNotFound)?;
+        Ok(match found.mod_revision {
+            revision if self.allowed.contains(revision) => KeyResult::Value(revision, found.value),
+            revision if self.if_match.contains(revision) => KeyResult::NotModified(revision),
+            _ => KeyResult::PreconditionFailed,
+        })
+    }
+}
+
+impl Revisions {
+    const ALL: Revisions = Revisions::Except(BTreeSet::new());
+
+    /// Returns the revisions that the header `name` matches. It is `*`, or a list of entity tags.
+    fn parse(name: &str, text: &[u8], matches_weak: bool) -> Result<Revisions, Error> {
+        let malformed = |fault: &str| Error::MalformedHeader(format!("{name} {fault}"));
+        let (mut rest, mut revisions) = (text.trim_ascii(), BTreeSet::new());
+        if rest == b"*" {
+            return Ok(Revisions::Except([MISSING].into()));
+        }
+        // A list may have empty elements.
+        while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
+            let weak = rest[start..].strip_prefix(b"W/");
+            let (tag, after) = split_tag(weak.unwrap_or(&rest[start..])).ok_or_else(|| {
+                malformed("is malformed; give * or revisions in double quotes, as in the ETag")
+            })?;
+            revisions.extend(revision_of(tag).filter(|_| matches_weak || weak.is_none()));
+            if revisions.len() > MAX_TAGS {
+                return Err(malformed(&format!("has more than {MAX_TAGS} revisions")));
+            }
+            rest = after;
+        }
+        Ok(Revisions::Only(revisions))
+    }
+
+    fn listed(&self) -> &BTreeSet<i64> {
+        let (Revisions::Only(listed) | Revisions::Except(listed)) = self;
+        listed
+    }
+
+    fn contains(&self, revision: i64) -> bool {
+        self.listed().contains(&revision) == matches!(self, Revisions::Only(_))
+    }
+
+    fn without(&self, other: &Revisions) -> Revisions {
+        use Revisions::{Except, Only};
+        match (self, other) {
+            (Only(own), Only(other)) => Only(own - other),
+            (Only(own), Except(other)) => Only(own & other),
+            (Except(own), Only(other)) => Except(own | other),
+            (Except(own), Except(other)) => Only(other - own),
+        }
+    }
+}
+
+/// Splits a list after its first quoted tag. A tag may contain commas, and has no escapes.
+fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
+    let list = list.strip_prefix(b"\"")?;
+    let (tag, rest) = list.split_at(list.iter().position(|byte| *byte == b'"' || *byte <= b' ')?);
+    let rest = rest.strip_prefix(b"\"")?.trim_ascii_start();
+    matches!(rest, [] | [b',', ..]).then_some((tag, rest))
+}
+
+/// Returns the revision with this tag. Tags are compared as text, so `07` and `+7` match nothing.
+fn revision_of(tag: &[u8]) -> Option<i64> {
+    str::from_utf8(tag).ok()?.parse().ok().filter(|_| matches!(tag, [b'1'..=b'9', ..]))
+}
+
+/// Decodes strictly. A decoder for URLs would keep a stray `%`, and so hide a key that was not encoded.
+fn percent_decode(path: &[u8]) -> Option<Vec<u8>> {
+    let (mut bytes, mut key) = (path.iter().copied(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        let mut digit = || char::from(bytes.next()?).to_digit(16);
+        key.push(if byte == b'%' { (16 * digit()? + digit()?) as u8 } else { byte });
+    }
+    Some(key)
+}
+
+/// Returns the message of a response. It copies a value once, as gRPC does.
+fn decode<M: Message + Default>(response: &Response) -> M {
+    let mut encoded = BytesMut::with_capacity(response.len_bytes());
+    response.put(&mut encoded, |_, _| {});
+    M::decode(encoded.freeze()).expect("the response for one key is not sent in parts")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_list_matches_the_revisions_of_its_exact_tags() {
+        let parse = |text: &str, weak| Revisions::parse("If-Match", text.as_bytes(), weak);
+        for (text, strong, weak) in [
+            ("", vec![], vec![]),
+            (", \"7\"\t,,W/\"8\" ,", vec![7], vec![7, 8]),
+            (r#""1,2", "*", "", "ö\", "3""#, vec![3], vec![3]),
+            (r#""0", "07", "+7", "-7", "9223372036854775808""#, vec![], vec![]),
+        ] {
+            assert_eq!(parse(text, false), Ok(Revisions::Only(BTreeSet::from_iter(strong))));
+            assert_eq!(parse(text, true), Ok(Revisions::Only(BTreeSet::from_iter(weak))));
+        }
+        for text in ["7", "\"7", "\"7\" \"8\"", "\"7 \"", "w/\"7\"", "W/", "*, \"7\"", "W/*"] {
+            assert!(parse(text, true).is_err(), "{text}");
+        }
+        let list = |len| (1..=len).map(|it| format!("\"{it}\"")).collect::<Vec<_>>().join(",");
+        assert!(parse(&list(MAX_TAGS), true).is_ok() && parse(&list(MAX_TAGS + 1), true).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn any_key_is_decoded_and_its_request_is_within_the_estimate(
+            key in proptest::collection::vec(any::<u8>(), 1..200),
+            tags in "(\"[1-8][0-9]{0,18}\",){0,3}",
+        ) {
+            let path = key.iter().map(|byte| format!("%{byte:02x}")).collect::<Vec<_>>().concat();
+            let tags = Some(tags.as_bytes());
+            let call = KeyCall::parse(KeyVerb::Put, path.as_bytes(), None, tags).unwrap();
+            prop_assert_eq!(&call.key, &key);
+            prop_assert!(call.request(vec![0; 20_000].into()).len() <= call.overhead_bytes() + 20_000);
+        }
+    }
+}
