@@ -174,3 +174,23 @@ export function indentJson(value) {
     return token === ":" ? ": " : token.trim();
   });
 }
+
+/**
+ * Returns the parser's error if a changed value is meant as JSON and is none. The key's name, the
+ * former value, or the first character tells that. A first line such as `[server]` is INI or TOML.
+ * @type {(key: Bytes, value: Bytes, former: Bytes) => unknown}
+ */
+export function jsonFault(key, value, former) {
+  /** @param {Bytes} bytes */
+  const faultOf = (bytes) => {
+    try {
+      return void JSON.parse(new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(toArray(bytes)));
+    } catch (error) {
+      return error;
+    }
+  };
+  const start = /^\s*[{[]/;
+  const looksLikeJson = start.test(value) && isText(value) && !/^\s*\[\[?[a-z][\w. "-]*\]\]?\r?\n/i.test(value);
+  const isMeant = looksLikeJson || key.endsWith(".json") || (start.test(former) && !faultOf(former));
+  return isMeant && value !== former ? faultOf(value) : undefined;
+}

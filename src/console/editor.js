@@ -1,7 +1,7 @@
 // Creates, changes and deletes a key. Each write is a transaction that compares the revision that
 // the user has seen, so it never overwrites a change unnoticed.
 
-import { isText, keyText, read, valuePieces, visible, write } from "./bytes.js";
+import { isText, jsonFault, keyText, read, valuePieces, visible, write } from "./bytes.js";
 import { byId, describe, h, marked, show } from "./dom.js";
 import { count, leaseId, size } from "./format.js";
 import { call, Code, hasCode } from "./gateway.js";
@@ -19,6 +19,7 @@ const form = byId("editor-form", HTMLFormElement);
 const keyInput = byId("editor-key", HTMLInputElement);
 const valueInput = byId("editor-value", HTMLTextAreaElement);
 const notationInput = byId("editor-notation", HTMLSelectElement);
+const ttlInput = byId("editor-ttl", HTMLInputElement);
 const saveButton = byId("editor-save", HTMLButtonElement);
 const cancelButton = byId("editor-cancel", HTMLButtonElement);
 
@@ -27,15 +28,24 @@ const draft = {
   notation: /** @type {Notation} */ ("text"),
   /** The version that the write replaces. Without one, the key must not exist. */
   base: /** @type {KeyValue | undefined} */ (undefined),
+  /** The label of the button that writes. */
+  label: "",
+  /** The value with which the editor opened. */
+  former: "",
+  /** The user was told that this input is invalid JSON. */
+  isWarned: false,
+  /** The leases that earlier attempts have granted, with their times to live. */
+  leases: /** @type {Map<string, string>} */ (new Map()),
   isChanged: false,
   isSaving: false,
 };
 
 /** @type {(base: KeyValue | undefined, label: string) => void} */
 function setGuard(base, label) {
-  draft.base = base;
-  const lease = base?.lease && draft.action !== "delete" ? ` It keeps lease ${leaseId(base.lease)}.` : "";
-  show("editor-guard", base ? `Only if the key is still at revision ${count(base.mod_revision)}.${lease}` : "Only if the key does not exist.");
+  Object.assign(draft, { base, label });
+  const kept = base?.lease && draft.action !== "delete" ? ` It keeps lease ${leaseId(base.lease)}.` : "";
+  const condition = base ? `is still at revision ${count(base.mod_revision)}` : "does not exist";
+  show("editor-guard", `Only if the key ${condition}.${ttlInput.value.trim() ? " It gets a new lease." : kept}`);
   show(saveButton, label);
 }
 
@@ -50,7 +60,8 @@ function setValue(value, notation) {
  * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined, losesLease?: boolean }} start
  */
 export function edit({ action, keyText, value = "", base, losesLease }) {
-  Object.assign(draft, { action, isChanged: false });
+  Object.assign(draft, { action, former: value, isWarned: false, leases: new Map(), isChanged: false });
+  ttlInput.value = "";
   show("editor-title", TITLES[action]);
   show("editor-error");
   show("editor-theirs");
@@ -89,20 +100,51 @@ function showConflict(theirs) {
   if (document.activeElement !== valueInput) (draft.action === "delete" ? cancelButton : valueInput).focus();
 }
 
-async function save() {
-  const [key, value] = [btoa(read(keyInput.value, "escaped")), btoa(read(valueInput.value, draft.notation))];
-  if (!key) throw new SyntaxError("the key is empty; type one");
-  const isDelete = draft.action === "delete";
+/** @param {unknown} fault */
+function warnOfJson(fault) {
+  draft.isWarned = true;
+  show("editor-error", "Nothing was written: the value is not valid JSON. ", describe(fault));
+  show(saveButton, `${draft.label} anyway`);
+  // A repeated key press must not confirm this.
+  valueInput.focus();
+}
+
+/**
+ * Writes the draft, with a new lease if it has a time to live. Key and value are base64.
+ * @type {(key: string, value: string, ttl: string) => Promise<{ isDone: boolean, theirs?: KeyValue }>}
+ */
+async function commit(key, value, ttl) {
+  const { action, base, leases } = draft;
+  const lease = ttl ? (await call("lease/grant", { TTL: ttl })).ID : undefined;
+  if (lease) leases.set(lease, ttl);
+  // A revocation deletes the lease's keys, so it follows only a certain failure. If it fails, the lease expires.
+  const revoke = () => lease && call("lease/revoke", { ID: lease }).catch(() => {});
   const { succeeded, responses } = await call("kv/txn", {
-    compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: draft.base?.mod_revision ?? "0" }],
-    success: [isDelete ? { request_delete_range: { key } } : { request_put: { key, value, ignore_lease: Boolean(draft.base) } }],
+    compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: base?.mod_revision ?? "0" }],
+    success: [action === "delete" ? { request_delete_range: { key } } : { request_put: { key, value, lease, ignore_lease: Boolean(base) && !lease } }],
     failure: [{ request_range: { key } }],
+  }).catch(async (error) => {
+    if (hasCode(error, Code.INVALID, Code.DENIED)) await revoke();
+    throw error;
   });
+  if (succeeded) return { isDone: true };
   const theirs = responses?.[0]?.response_range?.kvs?.[0];
+  if (theirs?.lease !== lease) await revoke();
   // The key may be as wanted already, through an earlier attempt whose response was lost.
-  if (!succeeded && (isDelete ? theirs : !theirs || (theirs.value ?? "") !== value)) return showConflict(theirs);
+  const isSame = theirs !== undefined && (theirs.value ?? "") === value && (!ttl || leases.get(theirs.lease ?? "") === ttl);
+  return { isDone: action === "delete" ? !theirs : isSame, theirs };
+}
+
+async function save() {
+  const [key, value, ttl] = [read(keyInput.value, "escaped"), read(valueInput.value, draft.notation), ttlInput.value.trim()];
+  if (!key) throw new SyntaxError("the key is empty; type one");
+  if (!/^([1-9]\d{0,9})?$/.test(ttl)) throw new SyntaxError("the time to live is invalid; type whole seconds, such as 60, or nothing");
+  const fault = draft.action !== "delete" && !draft.isWarned && jsonFault(key, value, draft.former);
+  if (fault) return warnOfJson(fault);
+  const { isDone, theirs } = await commit(btoa(key), btoa(value), ttl);
+  if (!isDone) return showConflict(theirs);
   dialog.close();
-  if (place().view === "keys") location.hash = here({ key: keyText(atob(key)), at: "", versus: "", revision: "" });
+  if (place().view === "keys") location.hash = here({ key: keyText(key), at: "", versus: "", revision: "" });
 }
 
 form.addEventListener("submit", async (event) => {
@@ -122,7 +164,12 @@ form.addEventListener("submit", async (event) => {
   saveButton.ariaBusy = "false";
 });
 
-form.addEventListener("input", () => (draft.isChanged = true));
+form.addEventListener("input", () => {
+  Object.assign(draft, { isChanged: true, isWarned: false });
+  show(saveButton, draft.label);
+});
+
+ttlInput.addEventListener("input", () => setGuard(draft.base, draft.label));
 
 // A conflict with one key says nothing about another.
 keyInput.addEventListener("input", () => {
@@ -151,7 +198,7 @@ dialog.addEventListener("keydown", (event) => {
   }
 });
 
-// The second click of a double click must not confirm a conflict.
+// The second click of a double click must not confirm a conflict or a warning.
 saveButton.addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
 cancelButton.addEventListener("click", () => draft.isSaving || dialog.close());
 addEventListener("beforeunload", (event) => dialog.open && draft.isChanged && event.preventDefault());

@@ -39,6 +39,7 @@ import { toFields } from "./ranges.js";
  *   "auth/user/list": { users?: string[] },
  *   "kv/range": RangeResponse,
  *   "kv/txn": { succeeded?: boolean, responses?: { response_range?: RangeResponse }[] },
+ *   "lease/grant": { ID: string },
  *   "lease/revoke": {},
  *   "lease/timetolive": TimeToLive,
  *   "maintenance/snapshot": { header?: { revision: string }, remaining_bytes?: Int64, blob?: string },
@@ -51,7 +52,7 @@ import { toFields } from "./ranges.js";
  */
 
 /** The gRPC codes that the console tells apart. */
-export const Code = { UNKNOWN: 2, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNIMPLEMENTED: 12, UNAVAILABLE: 14, NO_LOGIN: 16 };
+export const Code = { UNKNOWN: 2, INVALID: 3, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNIMPLEMENTED: 12, UNAVAILABLE: 14, NO_LOGIN: 16 };
 /** The other errors that a login cures. As in etcd, a JSON error has no reason code. */
 const NEEDS_LOGIN = ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
 
