@@ -17,6 +17,7 @@ use crate::service::{
     self, Api, Code, Error, KeyCall, KeyResult, KeyVerb, Outcome, Status, TxnLimits,
 };
 
+pub(super) const PREFIX: &str = "/kv/";
 const BINARY: &str = "application/octet-stream";
 
 /// See [`Decoder`](super::codec::Decoder), which describes the methods.

@@ -166,7 +166,7 @@ fn of_http(
     credentials: &mut CredentialReader,
 ) -> Route {
     let (Parts { method: verb, uri, headers, .. }, services) = (head, remote.services);
-    let key = uri.path().strip_prefix("/kv/").filter(|_| services.gateway);
+    let key = uri.path().strip_prefix(raw::PREFIX).filter(|_| services.gateway);
     let is_browser = is_browser(headers) || key.is_some() && may_be_script(headers);
     let is_misdirected =
         is_browser && !remote.is_encrypted && !has_allowed_host(headers, &config.hosts);

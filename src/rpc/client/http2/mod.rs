@@ -10,6 +10,7 @@ mod authority;
 mod frames;
 mod io;
 mod keepalive;
+mod linger;
 mod stream;
 mod transport;
 

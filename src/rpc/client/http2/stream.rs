@@ -3,6 +3,7 @@
 //! An error of `h2` always means here that the client cancelled the call or disconnected. It ends
 //! this stream and nothing else.
 
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -10,7 +11,14 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Response};
 
+use super::linger::Lingering;
 use crate::rpc::client::exchange::{Abort, RequestBody, Responder};
+
+pub(in crate::rpc::client) struct StreamBody {
+    pub(super) stream: RecvStream,
+    /// Takes the stream if the body is dropped before its end.
+    pub(super) lingering: Option<Rc<Lingering>>,
+}
 
 pub(in crate::rpc::client) struct StreamResponder {
     head: SendResponse<Bytes>,
@@ -26,17 +34,25 @@ impl From<h2::Error> for Abort {
     }
 }
 
-impl RequestBody for RecvStream {
+impl Drop for StreamBody {
+    fn drop(&mut self) {
+        if let Some(lingering) = &self.lingering {
+            lingering.add(&mut self.stream);
+        }
+    }
+}
+
+impl RequestBody for StreamBody {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>> {
-        RecvStream::poll_data(self, cx).map_err(Abort::from)
+        self.stream.poll_data(cx).map_err(Abort::from)
     }
 
     fn is_end(&self) -> bool {
-        self.is_end_stream()
+        self.stream.is_end_stream()
     }
 
     fn release(&mut self, bytes: usize) -> Result<(), Abort> {
-        Ok(self.flow_control().release_capacity(bytes)?)
+        Ok(self.stream.flow_control().release_capacity(bytes)?)
     }
 }
 
@@ -51,7 +67,7 @@ impl StreamResponder {
 }
 
 impl Responder for StreamResponder {
-    type Body = RecvStream;
+    type Body = StreamBody;
 
     fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), Abort> {
         self.body = Some(self.head.send_response(head, is_end)?);

@@ -13,10 +13,12 @@ use http::{HeaderMap, Method, Response, StatusCode};
 
 use super::io::{CorkedIo, CorkedSocket};
 use super::keepalive::Keepalive;
-use super::stream::StreamResponder;
+use super::linger::Lingering;
+use super::stream::{StreamBody, StreamResponder};
 use crate::rpc::client::backend::Backend;
 use crate::rpc::client::calls::Calls;
 use crate::rpc::client::connection::{ConnectionEnd, Transport};
+use crate::rpc::client::raw;
 use crate::rpc::client::slots::Usage;
 use crate::service::Limits;
 
@@ -33,6 +35,7 @@ pub(in crate::rpc::client) struct Http2 {
     /// The windows of the calls that began before the client acknowledged the settings. `None` after it.
     early_windows: Option<Vec<FlowControl>>,
     keepalive: Keepalive,
+    lingering: Rc<Lingering>,
 }
 
 impl Http2 {
@@ -65,7 +68,13 @@ impl Http2 {
         });
         let mut h2 = shaken.await?;
         let keepalive = Keepalive::new(h2.ping_pong().expect("only this call takes it"));
-        Ok(Http2 { h2, socket: Rc::clone(socket), early_windows: Some(Vec::new()), keepalive })
+        Ok(Http2 {
+            h2,
+            socket: Rc::clone(socket),
+            early_windows: Some(Vec::new()),
+            keepalive,
+            lingering: Rc::default(),
+        })
     }
 
     /// Sends GOAWAY with `reason`, as far as the client reads. The connection ends in any case.
@@ -127,9 +136,14 @@ impl Transport for Http2 {
             {
                 windows.push(body.flow_control().clone());
             }
-            if head.method == Method::PUT && !body.is_end_stream() {
+            let is_upload = head.uri.path().starts_with(raw::PREFIX) && !body.is_end_stream();
+            if is_upload {
                 invite_body(&head.headers, &mut respond, cx);
             }
+            let body = StreamBody {
+                stream: body,
+                lingering: is_upload.then(|| Rc::clone(&self.lingering)),
+            };
             calls.open(&head, body, StreamResponder::new(respond, head.method == Method::HEAD), cx);
         }
         self.renew_early_windows();
@@ -163,6 +177,7 @@ impl Transport for Http2 {
         limits: &Limits,
         cx: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd> {
+        self.lingering.tick();
         let activity = self.socket.borrow_mut().tick();
         let is_alive = self.keepalive.tick(activity.has_received, limits.tick_ms, cx);
         if is_alive { Ok(activity.has_read) } else { Err(ConnectionEnd::Dead) }

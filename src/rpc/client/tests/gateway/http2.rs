@@ -99,3 +99,18 @@ fn a_raw_value_is_invited_and_stored_only_when_it_is_whole() {
     });
     server.stop();
 }
+
+#[test]
+fn a_refused_upload_is_reset_only_after_a_tick() {
+    let server = Server::start(Limits { tick_ms: 50, ..Limits::default() });
+    run(async {
+        let client = handshake(&server).await;
+        let request = Request::put("http://server/kv/a").header("content-length", 1 << 30);
+        let (mut ready, began) = (client.clone().ready().await.unwrap(), Instant::now());
+        let (response, mut stream) = ready.send_request(request.body(()).unwrap(), false).unwrap();
+        assert_eq!(response.await.unwrap().status(), 413);
+        assert_eq!(poll_fn(|cx| stream.poll_reset(cx)).await.unwrap(), h2::Reason::NO_ERROR);
+        assert!(began.elapsed().as_millis() >= 50);
+    });
+    server.stop();
+}
