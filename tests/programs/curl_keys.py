@@ -1,0 +1,175 @@
+"""Uses /kv/KEY with curl, over HTTP/1.1 and HTTP/2."""
+
+import base64
+import json
+import os
+import signal
+import subprocess
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from cluster import Cluster
+from manual import scripts
+from sandbox import HOST, flags, sandbox
+from store import Store
+
+MAX_REQUEST_BYTES = 3 << 19
+VERSIONS = ["--http1.1", "--http2-prior-knowledge"]
+
+
+class Reply(NamedTuple):
+    status: int
+    tag: str
+    body: bytes
+
+    def error(self) -> tuple[int, str]:
+        return self.status, json.loads(self.body)["outcome"]
+
+
+def curl(url: str, *options: str, stdin: bytes = b"") -> Reply:
+    """Makes one request. The status is 0 without a response."""
+    command = ["curl", "-q", "-s", "--noproxy", "*", "--path-as-is", "--max-time", "30", "--expect100-timeout", "60"]
+    command += ["--write-out", "%{stderr}%{http_code} %header{etag}", *options, url]
+    ran = subprocess.run(command, input=stdin, capture_output=True, check=False)
+    status, tag = ran.stderr.decode().split(" ")
+    return Reply(int(status), tag, ran.stdout)
+
+
+def put(url: str, value: bytes, *options: str) -> Reply:
+    return curl(url, "-X", "PUT", "--data-binary", "@-", *options, stdin=value)
+
+
+def call(address: str, path: str, **request: object) -> Any:
+    body = json.dumps(request, default=lambda it: base64.b64encode(it).decode())
+    reply = curl(f"{address}/v3/{path}", "-d", body)
+    assert reply.status == 200, reply
+    return json.loads(reply.body)
+
+
+class ThreeMembers(unittest.TestCase):
+    def setUp(self) -> None:
+        self.cluster = Cluster(os.environ["MOKV"])
+        self.addCleanup(self.cluster.stop)
+        self.cluster.wait_until_ready()
+        self.address = self.cluster.addresses[1]
+
+    def test_the_commands_of_the_manual_work(self) -> None:
+        [command] = scripts("gateway.md", "Plain keys")
+        command[-1] = command[-1].replace("curl", "curl -fsS").replace("localhost:8400", self.address)
+        (self.cluster.directory / "logo.png").write_bytes(b"\x89PNG\r\n")
+        self.assertRegex(subprocess.check_output(command, cwd=self.cluster.directory), b'(?s)Etag: "2".*hello$')
+        self.assertEqual(curl(f"{self.address}/kv/app/logo").body, b"\x89PNG\r\n")
+
+    def test_keys_and_values_are_any_bytes(self) -> None:
+        every = bytes(range(256))
+        for version in VERSIONS:
+            for path, key, value in [
+                (quote(every), every, every),
+                ("a/../b", b"a/../b", b"<script>alert(1)</script>"),
+                ("..", b"..", b""),
+                ("%2Fa%252F", b"/a%2F", every * 6000),
+                ("größe", "größe".encode(), b"1"),
+            ]:
+                with self.subTest(version=version, path=path):
+                    url = f"{self.address}/kv/{path}"
+                    written = put(url, value, version, "-H", "Expect: 100-continue")
+                    [stored] = call(self.address, "kv/range", key=key, keys_only=True)["kvs"]
+                    tag = f'"{stored["mod_revision"]}"'
+                    self.assertEqual(written, (204, tag, b""))
+                    self.assertTrue(curl(url, version) == (200, tag, value))
+                    self.assertIn(b"length: %d\r" % len(value), curl(url, version, "--head").body.lower())
+                    self.assertEqual(curl(url, version, "-H", f"If-None-Match: W/{tag}"), (304, tag, b""))
+                    self.assertEqual(curl(url, version, "-X", "DELETE", "-H", f"If-Match: {tag}").status, 204)
+                    self.assertEqual(curl(url, version).error(), (404, "not_done"))
+
+    def test_a_body_past_the_limit_changes_nothing(self) -> None:
+        url, value = f"{self.address}/kv/large", os.urandom(MAX_REQUEST_BYTES - 100)
+        for version in VERSIONS:
+            # An upload from a pipe states no size.
+            written = curl(url, version, "-T", "-", stdin=value)
+            for size in [MAX_REQUEST_BYTES, MAX_REQUEST_BYTES + 1, 10 * MAX_REQUEST_BYTES]:
+                with self.subTest(version=version, size=size):
+                    self.assertEqual(put(url, bytes(size), version).error(), (413, "not_done"))
+                    self.assertEqual(curl(url, version, "-T", "-", stdin=bytes(size)).error(), (413, "not_done"))
+            self.assertTrue(curl(url, version) == (200, written.tag, value))
+
+    def test_one_of_concurrent_conditional_writes_wins(self) -> None:
+        urls = [f"{address}/kv/race" for address in self.cluster.addresses] * 4
+        header = "If-None-Match: *"
+        with ThreadPoolExecutor(len(urls)) as pool:
+            for status in [201, 204]:
+                writes = [pool.submit(put, url, b"", "-H", header) for url in urls]
+                replies = sorted(write.result() for write in writes)
+                self.assertEqual([it.status for it in replies], [status] + [412] * (len(urls) - 1))
+                header = f"If-Match: {replies[0].tag}"
+
+    def test_the_metrics_port_has_no_keys(self) -> None:
+        self.assertEqual(put(f"{self.address}/kv/a", b"secret").status, 204)
+        self.assertEqual(curl(self.cluster.metrics_urls[1].replace("metrics", "kv/a")).status, 404)
+
+
+class Settings(unittest.TestCase):
+    def setUp(self) -> None:
+        self.box = self.enterContext(sandbox("curl"))
+
+    def start_as_etcd(self, name: str, *options: str, **variables: str) -> tuple[str, str]:
+        """Returns the URLs for clients and for metrics."""
+        client, peer, metrics = (f"http://{HOST}:{next(self.box.ports)}" for _ in range(3))
+        urls = flags(listen_client_urls=client, advertise_client_urls=client, listen_metrics_urls=metrics)
+        urls += flags(listen_peer_urls=peer, initial_advertise_peer_urls=peer, initial_cluster=f"{name}={peer}")
+        self.box.start(name, [os.environ["MOKV"], "etcd", f"--name={name}", *urls, *options], **variables)
+        self.box.until("the member is ready", lambda: curl(f"{client}/readyz").status == 200)
+        return client, metrics
+
+    def test_the_route_exists_only_beside_the_gateway(self) -> None:
+        client, metrics = self.start_as_etcd("on")
+        self.assertEqual([put(f"{client}/kv/a", b"").status, curl(f"{client}/").status], [204, 302])
+        for url in [metrics, *self.start_as_etcd("off", "--enable-grpc-gateway=false")]:
+            for version in VERSIONS:
+                replies = {put(f"{url}/kv/a", b"", version), curl(f"{url}/kv/a", version), curl(f"{url}/", version)}
+                self.assertEqual(replies, {(404, "", b"404 page not found\n")})
+
+    def test_permissions_and_the_audit_log_apply(self) -> None:
+        log = self.box.directory / "audit"
+        url, _ = self.start_as_etcd("users", "--bcrypt-cost=4", MOKV_AUDIT_LOG=str(log))
+        for name in ["root", "alice"]:
+            call(url, "auth/user/add", name=name, password="secret")
+            call(url, "auth/role/add", name=name)
+            call(url, "auth/user/grant", user=name, role=name)
+        for kind in ["READ", "WRITE", "READWRITE"]:
+            put(f"{url}/kv/{kind}", b"")
+            call(url, "auth/role/grant", name="alice", perm={"permType": kind, "key": kind.encode()})
+        call(url, "auth/enable")
+        token = call(url, "auth/authenticate", name="alice", password="secret")["token"]
+        self.assertEqual(curl(f"{url}/kv/READ").error(), (400, "not_done"))
+        self.assertRegex(curl(f"{url}/kv/READ", "-i", "--oauth2-bearer", "bad").body, b"(?s) 401 .*Authenticate: Bearer")
+        requests = [["--head"], ["-XPUT"], ["-XPUT", "-H", "If-Match: *"], ["-XDELETE"]]
+        for key, statuses in [
+            ("other", [403, 403, 403, 403]),
+            ("READ", [200, 403, 403, 403]),
+            ("WRITE", [403, 204, 403, 204]),
+            ("READWRITE", [200, 204, 204, 204]),
+        ]:
+            self.assertEqual([curl(f"{url}/kv/{key}", "--oauth2-bearer", token, *it).status for it in requests], statuses)
+
+        def audited() -> list[str]:
+            lines = [json.loads(line) for line in log.read_text().split("\n")[:-1] if "READWRITE" in line]
+            return [line["method"] for line in lines if line["user"] == "alice"]
+
+        self.box.until("the writes are in the audit log", lambda: audited() == ["Put", "Txn", "DeleteRange"])
+
+    def test_a_write_without_a_majority_has_an_unknown_outcome(self) -> None:
+        store = Store(self.box)
+        leader = store.wait_for_leader()
+        url = f"https://{store.endpoints[leader]}/kv/a"
+        tls = ["--cacert", self.box.ca, "--cert", store.certificate, "--key", store.key]
+        self.assertEqual(put(url, b"1", *tls).status, 204)
+        for follower in set(store.members) - {leader}:
+            self.box.processes[follower].send_signal(signal.SIGSTOP)
+        self.assertEqual(put(url, b"2", *tls, "-H", "Grpc-Timeout: 200m").error(), (504, "unknown"))
+
+
+if __name__ == "__main__":
+    unittest.main(verbosity=2)
