@@ -96,7 +96,7 @@ interop-full: SUITES = .|e2e
 interop-full: export E2E_TEST_MINIMAL = false
 interop-full: interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate undo-kubernetes mixin-alerts patroni traefik console archive
+	migrate undo-kubernetes mixin-alerts patroni traefik curl examples console archive
 interop-full: ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
@@ -278,8 +278,10 @@ import-histories: ## Move random histories from etcd and back, and compare with 
 mixin-alerts: ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 patroni: ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
 traefik: ## Check that Traefik follows a changed key, also while a member is down
+curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
+examples: ## Run the programs in examples/ by the commands of the README
 control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
-	import-histories mixin-alerts patroni traefik: binaries
+	import-histories mixin-alerts patroni traefik curl examples: binaries
 	$(call step,$@)
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 

@@ -32,7 +32,7 @@ impl LockError {
     pub(in crate::server) fn not_writable(path: &Path, error: &io::Error) -> LockError {
         LockError {
             problem: format!("{} cannot be written: {error}", path.display()),
-            fix: "give the user that runs mokv the right to, or choose another --data-dir",
+            fix: "give the user that runs mokv the permission to, or choose another --data-dir",
         }
     }
 }
