@@ -54,7 +54,7 @@ pub(super) async fn open(
     };
     match Stream::create(member, header, all).await {
         Err(status) if status.code() == Code::PermissionDenied => Err(Status::permission_denied(
-            "a history on this etcd needs the right to read all keys; use such a user, or upgrade to etcd 3.4.31 or 3.5.13",
+            "a history on this etcd needs permission to read all keys; use such a user, or upgrade to etcd 3.4.31 or 3.5.13",
         )),
         stream => Ok(Stream { is_unfiltered: true, ..stream? }),
     }
