@@ -6,8 +6,11 @@ use crate::client::Client;
 use crate::failure::{Error, Intent};
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::v1::OverviewRequest;
 use crate::proto::v1::admin_client::AdminClient;
+use crate::proto::v1::{MemberReport, OverviewRequest};
+
+/// The copies of the data that a disk must hold: the log, the last snapshot and the next one.
+const DISK_COPIES: u64 = 3;
 
 /// The size of a cluster's data, and the room for more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,8 +18,8 @@ use crate::proto::v1::admin_client::AdminClient;
 pub struct Space {
     /// The size that counts towards the quota.
     pub used_bytes: u64,
-    /// The free part of the quota, or the free memory of the fullest member of mökv if that is less. `None` for
-    /// an etcd before 3.6, which does not tell its quota.
+    /// The free part of the quota, or the data that fits in the free memory and on the free disk of each member
+    /// of mökv if that is less. `None` for an etcd before 3.6, which does not tell its quota.
     pub free_bytes: Option<u64>,
 }
 
@@ -38,9 +41,37 @@ impl Client {
                 overview => overview?.into_inner().members,
             };
             let reports = members.into_iter().filter_map(|member| member.report);
-            let free = reports.map(|it| it.max_memory_bytes.saturating_sub(it.memory_bytes));
+            let free = reports.map(|it| free_bytes(&it));
             Ok(Space { used_bytes, free_bytes: free.chain(unused).min() })
         })
         .await
+    }
+}
+
+/// Returns the size of the further data that a member can hold.
+fn free_bytes(report: &MemberReport) -> u64 {
+    let memory_bytes = report.max_memory_bytes.saturating_sub(report.memory_bytes);
+    match report.disk_bytes {
+        // The file system or the release does not report its size.
+        0 => memory_bytes,
+        _ => memory_bytes.min(report.free_disk_bytes / DISK_COPIES),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_disk_limits_the_room_only_if_its_size_is_known() {
+        for (disk_bytes, free_disk_bytes, expected) in
+            [(0, 0, 90), (900, 600, 90), (900, 60, 20), (900, 0, 0)]
+        {
+            let memory = MemberReport { max_memory_bytes: 100, memory_bytes: 10, ..<_>::default() };
+            assert_eq!(
+                free_bytes(&MemberReport { disk_bytes, free_disk_bytes, ..memory }),
+                expected
+            );
+        }
     }
 }

@@ -14,13 +14,14 @@ use crate::bad_input::http_get;
 use crate::cli::{self, at};
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
+use crate::skip;
 
 async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
     let page = http_get(&cluster.nodes[member].metrics_addr, "/metrics").await;
     page.lines().find_map(|it| it.strip_prefix(name)?.trim().parse().ok()).expect(name)
 }
 
-async fn pipelined(cluster: &Cluster, member: usize) -> u64 {
+pub(crate) async fn pipelined(cluster: &Cluster, member: usize) -> u64 {
     metric(cluster, member, "mokv_rpc_pipelined_total").await
 }
 
@@ -169,4 +170,20 @@ async fn a_bench_counts_its_calls_asks_first_and_leaves_no_key() {
     let report = bench("put --value-size 512KiB --concurrency 4 --duration 1h --yes").await;
     assert!(report["stopped_by"] == "memory" && report["calls"].as_u64() <= Some(256), "{report}");
     assert_eq!(all().await.count, 1);
+}
+
+#[tokio::test]
+async fn a_bench_stays_within_half_of_a_small_disk_and_says_what_it_leaves() {
+    skip::unless!(skip::mounts());
+    let cluster = Cluster::start_on(1, Some(256)).await;
+    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let free_bytes =
+        async || client.space().await.expect("it serves").free_bytes.expect("it tells");
+    let before = free_bytes().await;
+    assert!(before < 256 << 20, "{before}");
+    let ran =
+        at(addr, "bench put --value-size 256KiB --concurrency 4 --duration 1h --timeout 30s").await;
+    let revision = cluster.status(0).await.expect("it serves").revision;
+    ran.says(0, &format!("`etcdctl compact {revision}`"));
+    assert!(free_bytes().await > before / 2 && (revision << 18) < before / 2, "{revision} puts");
 }

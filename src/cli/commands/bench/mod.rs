@@ -21,9 +21,9 @@ use crate::cli::output::{Format, Printer};
 use crate::cli::process::signals::{Signals, killed_by};
 
 const HELP: &str = "\
-It writes only below a new prefix, and removes that at the end and on Ctrl-C. It stops when half of \
-the free memory or quota is used. It never compacts, so its writes stay in the history, and may push \
-older history out. On a cluster that has keys, it asks first.
+It writes only below a new prefix, and removes that at the end and on Ctrl-C. It stays within half of \
+the free memory, disk and quota; etcd tells only its quota. It never compacts: its writes stay in the \
+history, and may push older history out. On a cluster that has keys, it asks first.
 
 Gets are linearizable, and puts are durable on a majority. With --rate, the latency of a late call \
 counts from its planned time.
@@ -36,7 +36,7 @@ Output:
 
 `calls` includes the failed ones; the other figures do not. Exits with 1 if a call has failed.";
 
-/// The interval of the progress, and of the check of the free memory.
+/// The interval of the progress, and of the check of the free space.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The most tries to remove the keys. An overloaded cluster may need several.
 const REMOVALS: usize = 5;
@@ -100,7 +100,7 @@ struct Run<'a> {
     client: Client,
     connector: Connector,
     load: Arc<Load>,
-    /// The free memory or quota at the start.
+    /// The room for data at the start.
     free_bytes: u64,
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
             )));
         }
         if !args.yes && has_keys(&client).await? {
-            confirm("This cluster has keys, and the load will slow its clients. Go on?").await?;
+            confirm("This cluster has keys, and the load will slow its clients. Its writes stay in the history, and may take half of the free space. Go on?").await?;
         }
         let mut signals = Signals::forwarded()?;
         let run = Run { args, client, connector, load: Arc::clone(&load), free_bytes };
@@ -155,6 +155,9 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
             why = interrupted => return Err(CliError::Failed(left(why))),
         };
         let reported = measured.and_then(|tally| run.report(&tally));
+        if removed.is_ok() && load.answered() > 0 {
+            tokio::select! { () = run.tell_remains(&prefix) => {}, _ = signals.next() => {} }
+        }
         match (removed, load.stopped()) {
             (Err(error), _) if error.is_permission_denied() && load.answered() == 0 => reported,
             (Err(error), _) => Err(CliError::Failed(left(error.to_string()))),
@@ -202,7 +205,7 @@ impl Run<'_> {
         tallies.into_iter().try_fold(Tally::default(), |sum, tally| Ok(sum.plus(tally?)))
     }
 
-    /// Shows the progress of `work`, and stops the load once half of the free memory is used.
+    /// Shows the progress of `work`, and stops the load once half of the free space is used.
     async fn watch<T>(&self, stage: &str, work: impl Future<Output = T>) -> T {
         let (bar, began) = (ProgressBar::new_spinner(), Instant::now());
         let show = async {
@@ -232,6 +235,23 @@ impl Run<'_> {
         output
     }
 
+    /// Says how much room the history of the run takes, and how to free it.
+    async fn tell_remains(&self, prefix: &str) {
+        let (space, read) =
+            tokio::join!(self.client.space(), self.client.range(RangeRequest::new(prefix)));
+        let room = space.map_or(String::new(), |it| {
+            let [before, now] = [self.free_bytes, self.args.free_bytes(it)].map(HumanBytes);
+            format!("; the room for data was {before}, and is {now}")
+        });
+        let revision = read.map_or("REVISION".to_owned(), |it| it.revision().to_string());
+        tell(&format!(
+            "mokv: the keys are removed, but their history stays until a compaction{room}"
+        ));
+        tell(&format!(
+            "mokv: to drop the history of all keys now, run `etcdctl compact {revision}`, and on etcd also `etcdctl defrag --cluster`"
+        ));
+    }
+
     fn report(&self, tally: &Tally) -> Result<(), CliError> {
         let stopped_by = match self.load.stopped() {
             None => "duration",
@@ -241,7 +261,7 @@ impl Run<'_> {
             Some(Stop::Refusal(_)) => "error",
             Some(Stop::Signal(_)) => "signal",
             Some(Stop::Memory) => {
-                tell("mokv: stopped early, at half of the free memory or quota");
+                tell("mokv: stopped early, at half of the free memory, disk or quota");
                 "memory"
             }
         };
