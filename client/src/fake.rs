@@ -155,6 +155,14 @@ pub(crate) fn unimplemented() -> http::Response<Body> {
     Status::unimplemented("").into_http()
 }
 
+/// Advances the clock. One that stayed paused would also jump whenever a test waits for a socket.
+pub(crate) async fn skip(time: std::time::Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+    tokio::task::yield_now().await;
+}
+
 struct Service {
     script: Arc<Mutex<Script>>,
 }

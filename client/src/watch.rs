@@ -5,13 +5,16 @@
 //!
 //! A member that is frozen, cut off or unable to apply its log sends nothing, like one whose keys do
 //! not change. So the task probes a quiet member with a linearizable read. It also asks for the
-//! watch's progress, or it would later resume from a compacted revision.
+//! watch's progress, or it would later resume from a compacted revision. A proxy sends the probes to
+//! any member, so the task also leaves a stream that reports no progress while other members answer.
 //!
 //! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
 
 pub(crate) mod feed;
 mod lineage;
 mod old_etcd;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
@@ -39,6 +42,9 @@ pub(crate) use lineage::Lineage;
 
 /// The time without a response after which a member is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of probes that other members may answer while a stream owes its progress. It doubles with each
+/// stream that is left so, because a large response on a slow link looks the same.
+const PATIENCE: u32 = 2;
 
 const PROGRESS_REQUEST: WatchRequest =
     WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
@@ -179,6 +185,8 @@ struct Reader {
     /// A history without a start has had no event yet, so a compaction only moves its start.
     seeks_oldest: bool,
     lineage: Lineage,
+    /// See [`PATIENCE`].
+    patience: u32,
 }
 
 impl Reader {
@@ -191,6 +199,7 @@ impl Reader {
             last: None,
             seeks_oldest: false,
             lineage: Lineage::default(),
+            patience: PATIENCE,
         }
     }
 
@@ -271,10 +280,12 @@ impl Reader {
             let _ = stream.requests.try_send(PROGRESS_REQUEST);
         }
         while !self.is_complete() {
-            let Some(response) = stream.next(&self.request.key, limit).await? else {
+            let Some(response) = stream.next(&self.request.key, limit, &mut self.patience).await?
+            else {
                 self.client.pool.cool(&stream.member.addr);
                 break;
             };
+            self.patience = PATIENCE;
             if response.compact_revision > 0 {
                 let least = if stream.is_unfiltered { self.request.start_revision + 1 } else { 0 };
                 let revision = response.compact_revision.max(least).cast_unsigned();
@@ -325,6 +336,8 @@ impl Reader {
 /// A watch on one member.
 struct Stream {
     member: Try,
+    /// The id of the member that has created the watch.
+    member_id: u64,
     /// The header of a linearizable read just before the creation.
     header: ResponseHeader,
     start_revision: i64,
@@ -355,8 +368,9 @@ impl Stream {
         let mut responses = client.watch(request).await?.into_inner();
         match responses.message().await? {
             Some(response) if response.canceled => Err(refusal(&response.cancel_reason)),
-            Some(_created) => Ok(Stream {
+            Some(created) => Ok(Stream {
                 member,
+                member_id: created.header.unwrap_or_default().member_id,
                 header,
                 start_revision,
                 has_gone_back: false,
@@ -368,19 +382,25 @@ impl Stream {
         }
     }
 
-    /// Returns the next response, or `None` if the stream ends or a probe fails within `limit`.
+    /// Returns the next response, or `None` if the stream ends or hangs, or a probe fails within `limit`.
     async fn next(
         &mut self,
         key: &Bytes,
         limit: Duration,
+        patience: &mut u32,
     ) -> Result<Option<WatchResponse>, WatchError> {
         let failed_probe = async {
-            loop {
+            let mut unanswered = 0;
+            while unanswered <= *patience {
                 sleep(PROBE_INTERVAL).await;
                 let answer = timeout(limit, probe(&self.member, key.clone())).await;
-                let Ok(Ok(_)) = answer else { return };
+                let Ok(Ok(header)) = answer else { return };
                 let _ = self.requests.try_send(PROGRESS_REQUEST);
+                // A watch of a future revision reports no progress.
+                let is_owed = header.revision >= self.start_revision;
+                unanswered += u32::from(is_owed && header.member_id != self.member_id);
             }
+            *patience = patience.saturating_mul(2);
         };
         let message = tokio::select! {
             message = self.responses.message() => message,
