@@ -191,7 +191,7 @@ impl Client {
             let message = format!("the value is longer than {MAX_VALUE_BYTES} bytes");
             return Err(Error::Invalid { message });
         }
-        let reply = self.call(Intent::Write, |this| this.set(&request)).await?;
+        let reply = self.send(Intent::Write, &request).await?;
         Ok(reply.revision)
     }
 
@@ -202,7 +202,7 @@ impl Client {
     /// not.
     pub async fn delete(&self, key: impl Into<String>) -> Result<Deleted, Error> {
         let request = DeleteRequest { key: key.into() };
-        let reply = self.call(Intent::Write, |this| this.delete(&request)).await?;
+        let reply = self.send(Intent::Write, &request).await?;
         Ok(Deleted { revision: reply.revision, had_value: reply.deleted })
     }
 
@@ -407,7 +407,7 @@ impl Client {
 
     async fn read_key(&self, key: String, stale: bool) -> Result<Value, Error> {
         let request = GetRequest { key, stale };
-        let reply = self.call(Intent::Read, |this| this.get(&request)).await?;
+        let reply = self.send(Intent::Read, &request).await?;
         Ok(Value { value: reply.value, revision: reply.revision })
     }
 }

@@ -65,9 +65,10 @@ impl Connection {
                 Ok(tcp.oneshot(uri).await?)
             }
         });
+        let channel = endpoint.connect_with_connector_lazy(dial);
         Ok(Connection {
-            channel: endpoint.connect_with_connector_lazy(dial),
-            pipelines: Arc::default(),
+            pipelines: Pipelines::new(addr.to_owned(), channel.clone()),
+            channel,
             state,
         })
     }

@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        self.call(Intent::Read, |this| this.range(&request)).await
+        self.send(Intent::Read, &request).await
     }
 
     /// Does the same, but fails at the start of a response above `max_bytes`.
@@ -46,7 +46,7 @@ impl Client {
     /// # Errors
     /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did not.
     pub async fn send_put(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        let response = self.call(Intent::Write, |this| this.put(&request)).await;
+        let response = self.send(Intent::Write, &request).await;
         response.map_err(self.naming(Missing::Lease(request.lease)))
     }
 
@@ -64,7 +64,7 @@ impl Client {
         intent: Intent,
         request: TxnRequest,
     ) -> Result<TxnResponse, Error> {
-        let mut response = self.call(intent, |this| this.txn(&request)).await?;
+        let mut response = self.send(intent, &request).await?;
         response.share_header();
         Ok(response)
     }

@@ -365,7 +365,7 @@ fn is_refusal(code: Code) -> bool {
     )
 }
 
-fn is_transient(code: Code) -> bool {
+pub(crate) fn is_transient(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded)
 }
 

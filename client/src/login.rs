@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use crate::failure::{Failure, Intent};
 use crate::proto::etcdserverpb::AuthenticateRequest;
@@ -27,6 +27,18 @@ use crate::tries::Try;
 
 /// For this time after a refused login, calls fail without another one. Each costs a password hash.
 const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
+
+/// The metadata with the token of a user, as in etcd.
+const TOKEN_KEY: &str = "token";
+
+/// Returns a request as the user of `token`.
+pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Request<M> {
+    let mut request = Request::new(message);
+    if let Some(token) = token {
+        request.metadata_mut().insert(TOKEN_KEY, token);
+    }
+    request
+}
 
 /// The name and password of a user. `Debug` omits the password.
 #[derive(Clone)]
@@ -106,6 +118,14 @@ impl RefUnwindSafe for Login {}
 impl Login {
     pub(crate) fn new(credentials: Credentials) -> Login {
         Login { credentials, state: Mutex::new(State::LoggedOut) }
+    }
+
+    /// Returns the present session, after a login that is under way.
+    pub(crate) async fn current(&self) -> Option<Arc<Session>> {
+        match &*self.state.lock().await {
+            State::LoggedIn(session) => Some(Arc::clone(session)),
+            State::LoggedOut | State::Refused { .. } => None,
+        }
     }
 
     /// Returns the present session. Runs `log_in` if there is none, or it is the `ended` one.

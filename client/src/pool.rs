@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::connection::Connection;
 use crate::failure::{Error, Intent};
 use crate::options::Options;
+use crate::pipeline::Pipelines;
 use crate::proto::api::Server;
 
 /// For this time after a failed connection, a member is tried last, so that calls do not wait for
@@ -86,16 +87,30 @@ impl Pool {
     fn best(&self, intent: Intent, failed: Option<&str>, turns: usize) -> String {
         let mut state = self.lock();
         state.cooling.retain(|_, until| *until > Instant::now());
-        let usable = state
-            .candidates(intent, &self.seeds)
-            .filter(|addr| self.seeds.contains(addr) || state.is_verified(addr));
-        let failures =
-            |it: &&String| (failed == Some(it.as_str()), state.cooling.contains_key(*it));
-        // Among equals, the first has the preference.
-        let best = usable.clone().find(|addr| failures(addr) == (false, false));
-        let best = best.or_else(|| usable.min_by_key(failures)).expect("a pool has a seed").clone();
+        let best = state.best(intent, failed, &self.seeds).clone();
         state.turn = state.turn.wrapping_add(turns);
         best
+    }
+
+    /// Chooses the member for a first try, if it runs mökv and its connection is admitted. Returns its
+    /// pipelines, and whether a verification or a refresh is due.
+    pub(crate) fn choose_pipelines(
+        &self,
+        intent: Intent,
+        now: Instant,
+    ) -> Option<(Arc<Pipelines>, bool)> {
+        let mut state = self.lock();
+        state.cooling.retain(|_, until| *until > now);
+        let connection = state.connections.get(state.best(intent, None, &self.seeds))?;
+        if connection.is_closed()
+            || connection.cluster()?.is_empty()
+            || !state.is_of_cluster(connection)
+        {
+            return None;
+        }
+        let pipelines = Arc::clone(&connection.pipelines);
+        state.turn = state.turn.wrapping_add(1);
+        Some((pipelines, state.is_verification_due || self.options.discover && state.is_stale(now)))
     }
 
     /// Returns each known address once, in the order of preference for a read.
@@ -223,8 +238,7 @@ impl Pool {
     pub(crate) fn claim_refresh(&self) -> bool {
         let mut state = self.lock();
         let now = Instant::now();
-        let is_old = |at: Instant| now.duration_since(at) >= MEMBERS_FRESH_FOR;
-        let due = self.options.discover && state.asked_at.is_none_or(is_old);
+        let due = self.options.discover && state.is_stale(now);
         if due {
             state.asked_at = Some(now);
         }
@@ -237,6 +251,22 @@ impl Pool {
 }
 
 impl State {
+    fn best<'a>(&'a self, intent: Intent, failed: Option<&str>, seeds: &'a [String]) -> &'a String {
+        let usable = || {
+            self.candidates(intent, seeds)
+                .filter(|addr| seeds.contains(addr) || self.is_verified(addr))
+        };
+        let failures = |it: &&String| (failed == Some(it.as_str()), self.cooling.contains_key(*it));
+        // Among equals, the first has the preference.
+        let best = usable().find(|addr| failures(addr) == (false, false));
+        best.or_else(|| usable().min_by_key(failures)).expect("a pool has a seed")
+    }
+
+    /// Returns whether the list of members is old.
+    fn is_stale(&self, now: Instant) -> bool {
+        self.asked_at.is_none_or(|at| now >= at + MEMBERS_FRESH_FOR)
+    }
+
     fn is_verified(&self, addr: &str) -> bool {
         self.connections.get(addr).is_some_and(|connection| self.is_of_cluster(connection))
     }
@@ -251,7 +281,7 @@ impl State {
         &'a self,
         intent: Intent,
         seeds: &'a [String],
-    ) -> impl Iterator<Item = &'a String> + Clone {
+    ) -> impl Iterator<Item = &'a String> {
         let rotated = |addrs: &'a [String]| {
             let (earlier, later) = addrs.split_at(self.turn % addrs.len().max(1));
             later.iter().chain(earlier)

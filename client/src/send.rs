@@ -1,38 +1,118 @@
-//! Sends one try of a call for keys: in a pipeline if that has room, and otherwise as a unary call.
+//! Makes the calls for keys. The first try goes into a pipeline if one has room.
+//!
+//! All other tries are unary, so a proxy chooses a member for each. They also connect and log in, which leaves
+//! a pipelined call one clock reading, one visit to the pool and a small future.
 
 use prost::Message;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use crate::client::Client;
 use crate::etcd::connect;
-use crate::pipeline::unexpected_result;
+use crate::failure::{Error, Failure, Intent};
+use crate::pipeline::{InFlight, MAX_CALL_BYTES, unexpected_result};
 use crate::proto::api::{self, kv_client::KvClient};
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_result::Response;
 use crate::reason::Reason;
-use crate::tries::Try;
+use crate::tries::{FirstTry, Try};
 
-/// Defines a method of [`Try`] for each call. Its condition keeps large responses out of pipelines.
+/// A request that has a pipelined and a unary form.
+pub(crate) trait KeyRequest: Message {
+    type Response;
+
+    /// Returns false if the response may be large.
+    fn suits_pipeline(&self) -> bool;
+    fn to_call(&self) -> Request;
+    fn response(result: Response) -> Result<Self::Response, Status>;
+    fn send_unary(&self, this: Try) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+}
+
+impl Client {
+    /// Makes a call as [`Client::call`] does.
+    pub(crate) async fn send<R: KeyRequest>(
+        &self,
+        intent: Intent,
+        request: &R,
+    ) -> Result<R::Response, Error> {
+        let (now, bytes) = (Instant::now(), request.encoded_len());
+        let suits = self.pipelines && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
+        let unary = |this| request.send_unary(this);
+        let Some((pipelines, is_upkeep_due)) =
+            suits.then(|| self.pool.choose_pipelines(intent, now)).flatten()
+        else {
+            return Box::pin(self.call(intent, unary)).await;
+        };
+        if is_upkeep_due {
+            self.verify_in_background();
+            self.refresh_in_background();
+        }
+        let call = InFlight::new(pipelines);
+        let failure = match self.try_pipeline(&call, intent, now, request, bytes).await {
+            Some(Ok(response)) => return Ok(response),
+            tried => tried.and_then(Result::err),
+        };
+        let first = FirstTry { addr: call.pipelines.addr.clone(), failure };
+        Box::pin(self.try_from(Some(first), intent, now + self.pool.options().timeout, unary)).await
+    }
+
+    /// Makes one try in a pipeline. Returns `None` if it had no effect, and must be made as a unary call.
+    async fn try_pipeline<R: KeyRequest>(
+        &self,
+        call: &InFlight,
+        intent: Intent,
+        began: Instant,
+        request: &R,
+        bytes: usize,
+    ) -> Option<Result<R::Response, Failure>> {
+        let (limit, addr) = (self.try_limit(intent), &call.pipelines.addr);
+        let session = match &self.login {
+            // The wait for another call's login must leave time for the try.
+            Some(login) => Some(timeout_at(began + limit / 8, login.current()).await.ok()??),
+            None => None,
+        };
+        let (token, deadline) = (session.as_ref().and_then(|it| it.token.as_ref()), began + limit);
+        let ticket = call.enqueue(token, began, deadline, bytes, || request.to_call())?;
+        let failure = match call.answer(ticket, deadline).await.map(|it| it.and_then(R::response)) {
+            Some(Ok(response)) => return Some(Ok(response)),
+            Some(Err(status)) if is_too_large(&status) => return None,
+            Some(Err(status)) => Failure::judge(addr, &status),
+            None => Failure::timed_out(addr),
+        };
+        if failure.connection_lost {
+            self.pool.cool(addr);
+        }
+        session.is_none_or(|it| !it.is_ended_by(&failure)).then_some(Err(failure))
+    }
+}
+
+/// Implements [`KeyRequest`] for each row.
 macro_rules! calls {
-    ($($name:ident, $variant:ident, $client:path: $request:ty => $response:ty, if $suits:path;)+) => {
-        impl Try {$(
-            pub(crate) async fn $name(self, request: &$request) -> Result<$response, Status> {
-                let mut _in_flight = None;
-                if let Some(pipelines) = self.pipelines.as_ref().filter(|_| $suits(request)) {
-                    let wrap = || Request::$variant(request.clone());
-                    match pipelines.call(&self, request.encoded_len(), wrap).await {
-                        Ok(Ok(Response::$variant(response))) => return Ok(response),
-                        Ok(Err(status)) if is_too_large(&status) => {}
-                        Ok(other) => return Err(other.err().unwrap_or_else(unexpected_result)),
-                        Err(counted) => _in_flight = counted,
-                    }
-                }
-                let request = self.request(request.clone());
-                // The box keeps the future of a pipelined call small.
-                Ok(Box::pin($client(self.channel).$name(request)).await?.into_inner())
+    ($($name:ident, $variant:ident, $client:path: $request:ty => $response:ty, if $suits:path;)+) => {$(
+        impl KeyRequest for $request {
+            type Response = $response;
+
+            fn suits_pipeline(&self) -> bool {
+                $suits(self)
             }
-        )+}
-    };
+
+            fn to_call(&self) -> Request {
+                Request::$variant(self.clone())
+            }
+
+            fn response(result: Response) -> Result<$response, Status> {
+                let Response::$variant(response) = result else { return Err(unexpected_result()) };
+                Ok(response)
+            }
+
+            async fn send_unary(&self, this: Try) -> Result<$response, Status> {
+                let request = this.request(self.clone());
+                // Each layer of the retries would copy this large future.
+                Ok(Box::pin($client(this.channel).$name(request)).await?.into_inner())
+            }
+        }
+    )+};
 }
 
 calls! {

@@ -13,9 +13,8 @@ use tonic::transport::Channel;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::failure::{Error, Failure, Intent, never_sent};
-use crate::login::{Login, Session};
+use crate::login::{Login, Session, with_token};
 use crate::options::Options;
-use crate::pipeline::Pipelines;
 use crate::pool::MEMBERS_FRESH_FOR;
 use crate::proto::api::GetServersResponse;
 use crate::proto::api::kv_client::KvClient;
@@ -31,8 +30,12 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most logins of one try. Each change of users or roles outdates a JWT, and scripts make several.
 const MAX_LOGINS: u32 = 8;
 
-/// The metadata with the token of a user, as in etcd.
-const TOKEN_KEY: &str = "token";
+/// The first try of a call that suits a pipeline.
+pub(crate) struct FirstTry {
+    pub(crate) addr: String,
+    /// `None` if the try is still to be made, as a unary call.
+    pub(crate) failure: Option<Failure>,
+}
 
 /// The origin of an address.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,19 +70,35 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let options = self.pool.options();
-        let deadline = Instant::now() + options.timeout;
+        self.try_from(None, intent, Instant::now() + self.pool.options().timeout, send).await
+    }
+
+    /// Does the same for a call that may have chosen its first member, or failed there.
+    pub(crate) async fn try_from<T, F, Fut>(
+        &self,
+        mut first: Option<FirstTry>,
+        intent: Intent,
+        deadline: Instant,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        let (options, limit) = (self.pool.options(), self.try_limit(intent));
         let mut pause = FIRST_PAUSE;
         let (mut failed_at, mut previous) = (None::<String>, None);
         loop {
             self.verify_in_background();
-            let addr = self.pool.choose(intent, failed_at.as_deref());
-            let limit = match intent {
-                Intent::Read | Intent::Repeatable => options.try_timeout,
-                Intent::Write => options.timeout,
+            let FirstTry { addr, failure } = first.take().unwrap_or_else(|| FirstTry {
+                addr: self.pool.choose(intent, failed_at.as_deref()),
+                failure: None,
+            });
+            let tried = match failure {
+                Some(failure) => Err(failure),
+                None => self.try_as_user(&addr, Target::Chosen, limit, deadline, &send).await?,
             };
-            let tried = self.try_as_user(&addr, Target::Chosen, limit, deadline, &send);
-            let failure = match tried.await? {
+            let failure = match tried {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure.after(previous),
             };
@@ -98,6 +117,12 @@ impl Client {
             }
             (failed_at, previous) = (Some(addr), Some(failure));
         }
+    }
+
+    /// Returns the time limit of one try.
+    pub(crate) fn try_limit(&self, intent: Intent) -> Duration {
+        let Options { timeout, try_timeout, .. } = *self.pool.options();
+        if intent == Intent::Write { timeout } else { try_timeout.min(timeout) }
     }
 
     /// Makes a read. If its answer `is_old`, as from an older release, asks each member for a better one.
@@ -190,9 +215,9 @@ impl Client {
                 None => None,
             };
             let token = session.as_ref().and_then(|session| session.token.clone());
-            let with_token = |this| send(Try { token: token.clone(), ..this });
+            let as_user = |this| send(Try { token: token.clone(), ..this });
             let budget = limit.min(deadline.saturating_duration_since(Instant::now()));
-            match (self.try_once(addr, target, budget, with_token).await?, session) {
+            match (self.try_once(addr, target, budget, as_user).await?, session) {
                 (Err(failure), Some(it))
                     if it.is_ended_by(&failure)
                         && (logins == 0 || failure.is_outdated_token() && logins < MAX_LOGINS) =>
@@ -250,14 +275,11 @@ impl Client {
                 self.survey_in_background();
                 break Failure::foreign(addr);
             }
-            let may_pipeline =
-                self.pipelines && connection.cluster().is_some_and(|id| !id.is_empty());
             let this = Try {
                 addr: addr.to_owned(),
                 channel: connection.channel.clone(),
                 cluster: connection.cluster().map(str::to_owned),
                 deadline,
-                pipelines: may_pipeline.then(|| Arc::clone(&connection.pipelines)),
                 token: None,
             };
             match timeout_at(deadline, send(this)).await {
@@ -372,7 +394,7 @@ impl Client {
     }
 
     /// Refreshes the list of members in the background if it is old. No call waits for it.
-    fn refresh_in_background(&self) {
+    pub(crate) fn refresh_in_background(&self) {
         if self.pool.claim_refresh() {
             let client = self.clone();
             let Options { timeout, try_timeout, .. } = *self.pool.options();
@@ -388,8 +410,6 @@ pub(crate) struct Try {
     pub(crate) channel: Channel,
     cluster: Option<String>,
     pub(crate) deadline: Instant,
-    /// `None` if calls must be unary.
-    pub(crate) pipelines: Option<Arc<Pipelines>>,
     pub(crate) token: Option<AsciiMetadataValue>,
 }
 
@@ -408,10 +428,6 @@ impl Try {
 
     /// Returns a request without a `grpc-timeout`, which would limit a whole stream.
     pub(crate) fn stream_request<M>(&self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert(TOKEN_KEY, token.clone());
-        }
-        request
+        with_token(message, self.token.clone())
     }
 }
