@@ -10,6 +10,7 @@
 //!
 //! A call also ends when it is cancelled, at its deadline, or with the connection.
 
+mod dense_map;
 mod pages;
 mod pipeline;
 mod requests;
@@ -44,6 +45,7 @@ use super::streaming::{NextStep, Streaming};
 use crate::service::{
     Encode, Error, Method, Mode, Outcome, Output, Permit, Response, Shape, Source,
 };
+use dense_map::DenseMap;
 use pipeline::{Piped, Pipeline};
 
 /// The size of the buffer that small responses are written into.
@@ -65,7 +67,7 @@ pub(super) struct Calls<B: Backend, R: Responder> {
     waiting: HashMap<u64, Waiting<R>, FixedState>,
     sending: HashMap<u64, Box<Sending<R>>, FixedState>,
     /// The calls within pipelines.
-    piped: HashMap<u64, Piped, FixedState>,
+    piped: DenseMap<Piped>,
     /// Those of `sending` that are pipelines.
     pipelines: HashMap<u64, Box<Pipeline>, FixedState>,
     /// Those of `sending` that can make progress.
@@ -105,7 +107,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             receiving: BTreeMap::new(),
             waiting: HashMap::default(),
             sending: HashMap::default(),
-            piped: HashMap::default(),
+            piped: DenseMap::new(),
             pipelines: HashMap::default(),
             deadlines: BTreeSet::new(),
             is_draining: false,
@@ -291,7 +293,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     /// none for too long.
     pub(super) fn tick(&mut self, has_read: bool) -> bool {
         self.memory.shrink(self.open_calls());
-        self.piped.shrink_to(4 * self.piped.len());
+        self.piped.shrink();
         let limits = self.port.limits;
         let max_receiving = Duration::from_millis(limits.max_receiving_ms);
         let unfinished = self.receiving.iter_mut().filter_map(|(token, it)| {
@@ -348,7 +350,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));
         }
-        call.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let now = || if call.options.is_pipelined { self.now } else { Instant::now() };
+        call.deadline = timeout.and_then(|timeout| now().checked_add(timeout));
         self.deadlines.extend(call.deadline.map(|deadline| (deadline, call.token)));
     }
 
@@ -512,7 +515,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 Abort::Failed(error) => self.answer(waiting, Output::End(Err(error))),
                 Abort::Gone => self.end(&waiting.call, CallEnd::Cancelled),
             }
-        } else if let Some(piped) = self.piped.get(&token) {
+        } else if let Some(piped) = self.piped.get(token) {
             let Abort::Failed(error) = cause(&piped.call) else {
                 unreachable!("a client cancels only whole pipelines")
             };

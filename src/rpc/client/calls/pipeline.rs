@@ -248,10 +248,11 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     /// Passes on the requests that have got their budget. A budget keeps the order of one client's claims.
     fn admit_requests(&mut self, stream: u64) {
         while let Some(&token) = self.pipeline(stream).admitting.front()
-            && matches!(&self.piped[&token].stage, PipedStage::Admitting(it) if !it.1.is_waiting())
+            && let Some(Piped { stage: PipedStage::Admitting(it), .. }) = self.piped.get(token)
+            && !it.1.is_waiting()
         {
             self.pipeline(stream).admitting.pop_front();
-            let mut piped = self.piped.remove(&token).expect("it was found");
+            let mut piped = self.piped.remove(token).expect("it was found");
             let PipedStage::Admitting(admitted) = piped.stage else { unreachable!("it matched") };
             let passed = self.pass_on(&mut piped.call, Ok(admitted.0), Some(admitted.1));
             self.piped.insert(token, Piped { stage: PipedStage::Waiting, ..piped });
@@ -263,7 +264,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
 
     /// Handles an output of the service or a failure, if a pipeline has the call.
     pub(super) fn answer_piped(&mut self, token: u64, output: Output) {
-        let Some(Piped { call, stream, stage, result, .. }) = self.piped.get_mut(&token) else {
+        let Some(Piped { call, stream, stage, result, .. }) = self.piped.get_mut(token) else {
             return;
         };
         let (limits, stream) = (&self.port.limits, *stream);
@@ -319,7 +320,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         loop {
             ready!(streaming.outflow.poll_sent(streaming.response.take(), false, cx))?;
             let sent = std::mem::take(&mut self.pipeline(call.token).encoded);
-            for token in &sent {
+            for &token in &sent {
                 let Piped { call, result, .. } = self.piped.remove(token).expect("it is open");
                 let failure = result.err().map(|error| CallEnd::Failed(error.code()));
                 self.end(&call, failure.unwrap_or(CallEnd::Succeeded));
@@ -349,15 +350,19 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let Pipeline { small, large, small_bytes, encoded, .. } =
             &mut **self.pipelines.get_mut(&stream).expect("its stream is open");
         let mut out = BytesMut::with_capacity(RESULTS_BYTES.min(*small_bytes) + ANSWER_BLOCK_BYTES);
+        encoded.reserve(small.len());
         for (queue, full_bytes) in [(small, RESULTS_BYTES), (large, 1)] {
             framing::put_unless_empty(&mut out, |out| {
                 let end = out.len() + full_bytes;
                 while let Some(token) = queue.pop_front_if(|_| out.len() < end) {
                     let Piped { call, id, stage, result, .. } =
-                        self.piped.get_mut(&token).expect("it is open");
+                        self.piped.get_mut(token).expect("it is open");
                     let CallOptions { method, codec, .. } = call.options;
-                    match result.as_mut().map(std::mem::take) {
-                        Ok(parts) => put_result(*id, Some(method), &parts, out),
+                    match result {
+                        Ok(parts) => {
+                            put_result(*id, Some(method), parts, out);
+                            parts.clear();
+                        }
                         Err(it) => {
                             put_result(*id, None, &[grpc::details(&codec.status(method, it))], out);
                         }
@@ -380,8 +385,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         result: Result<(), Abort>,
     ) -> Result<(), Abort> {
         let Some(pipeline) = self.pipelines.remove(&token) else { return result };
-        let open = self.piped.extract_if(|_, it| it.stream == token).take(pipeline.open_calls);
-        for (_, piped) in Vec::from_iter(open) {
+        let open = self.piped.values().filter(|it| it.stream == token).take(pipeline.open_calls);
+        for token in Vec::from_iter(open.map(|it| it.call.token)) {
+            let piped = self.piped.remove(token).expect("it was found");
             self.end(&piped.call, CallEnd::Cancelled);
         }
         match pipeline.ending {

@@ -1,0 +1,66 @@
+//! A map from tokens to large values, which lie side by side.
+//!
+//! A hash table would scatter the calls of one pipelined message, and each stage would miss the cache for each.
+
+use foldhash::fast::FixedState;
+use hashbrown::HashMap;
+use slab::Slab;
+
+pub(super) struct DenseMap<T> {
+    slots: HashMap<u64, usize, FixedState>,
+    values: Slab<(u64, T)>,
+}
+
+impl<T> DenseMap<T> {
+    pub(super) fn new() -> Self {
+        DenseMap { slots: HashMap::default(), values: Slab::new() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.values.len()
+    }
+
+    pub(super) fn get(&self, token: u64) -> Option<&T> {
+        Some(&self.values[*self.slots.get(&token)?].1)
+    }
+
+    pub(super) fn get_mut(&mut self, token: u64) -> Option<&mut T> {
+        Some(&mut self.values[*self.slots.get(&token)?].1)
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
+        self.values.iter().map(|(_, (_, value))| value)
+    }
+
+    /// Adds the value of a token that has none.
+    pub(super) fn insert(&mut self, token: u64, value: T) {
+        self.slots.insert(token, self.values.insert((token, value)));
+    }
+
+    pub(super) fn remove(&mut self, token: u64) -> Option<T> {
+        Some(self.values.remove(self.slots.remove(&token)?).1)
+    }
+
+    /// Frees the unused memory if that is over three quarters.
+    pub(super) fn shrink(&mut self) {
+        if self.values.capacity() > 4 * self.len() {
+            self.values.compact(|(token, _), _, slot| self.slots.insert(*token, slot).is_some());
+            self.slots.shrink_to_fit();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shrunken_map_finds_the_values_that_have_moved() {
+        let mut map = DenseMap::new();
+        (0..100).for_each(|token| map.insert(token, token));
+        (1..98).for_each(|token| assert_eq!(map.remove(token), Some(token)));
+        map.shrink();
+        assert!(map.values.capacity() < 12);
+        assert!((0..100).filter_map(|token| map.get(token)).eq(&[0, 98, 99]));
+    }
+}
