@@ -21,6 +21,7 @@
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `everyday`     | `mokv incr`, `edit` and `ttl`, and the hints after common mistakes      |
 //! | `client_crate` | the calls and the examples of the client crate                          |
+//! | `proxies`      | clients behind nginx and HAProxy; only with `make proxies`              |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
@@ -93,6 +94,7 @@ mod on_call;
 mod pause;
 mod pipelines;
 mod poll;
+mod proxies;
 mod recovery;
 mod releases;
 mod room;

@@ -3,7 +3,9 @@
 //
 // With full-disk, the disk of the member that has the watch and the session fills up instead. That needs the right to mount.
 //
-// usage: restarts MOKV_BINARY [full-disk]
+// With behind, it is only the client of a cluster that another test disturbs. An empty CA_FILE means plaintext.
+//
+// usage: restarts MOKV_BINARY [full-disk] | behind ENDPOINT CA_FILE
 package main
 
 import (
@@ -48,9 +50,12 @@ type test struct {
 }
 
 func main() {
+	if len(os.Args) == 4 && os.Args[1] == "behind" {
+		log.Fatal(runBehindProxy(os.Args[2], os.Args[3]))
+	}
 	fillsDisk := len(os.Args) == 3 && os.Args[2] == "full-disk"
 	if len(os.Args) != 2 && !fillsDisk {
-		log.Fatal("usage: restarts MOKV_BINARY [full-disk]")
+		log.Fatal("usage: restarts MOKV_BINARY [full-disk] | behind ENDPOINT CA_FILE")
 	}
 	directory, err := os.MkdirTemp("", "mokv-restarts-")
 	if err != nil {
