@@ -8,9 +8,13 @@ use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{MemberReport, OverviewRequest};
+use crate::tries::LONGEST_PAUSE;
 
 /// The copies of the data that a disk must hold: the log, the last snapshot and the next one.
 const DISK_COPIES: u64 = 3;
+
+/// The most pauses for a member that has just started, and has not measured its disk yet.
+const MAX_PAUSES: usize = 20;
 
 /// The size of a cluster's data, and the room for more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +33,17 @@ impl Client {
     /// # Errors
     /// When no member answered in time.
     pub async fn space(&self) -> Result<Space, Error> {
+        for _ in 0..MAX_PAUSES {
+            match self.reported_space().await? {
+                (space, true) => return Ok(space),
+                (_, false) => tokio::time::sleep(LONGEST_PAUSE).await,
+            }
+        }
+        Ok(self.reported_space().await?.0)
+    }
+
+    /// Returns the space, and whether all members have measured their disks.
+    async fn reported_space(&self) -> Result<(Space, bool), Error> {
         self.call(Intent::Read, |this| async move {
             let mut maintenance = MaintenanceClient::new(this.channel.clone());
             let status = maintenance.status(this.request(StatusRequest {})).await?.into_inner();
@@ -40,9 +55,10 @@ impl Client {
                 Err(status) if status.code() == Code::Unimplemented => Vec::new(),
                 overview => overview?.into_inner().members,
             };
-            let reports = members.into_iter().filter_map(|member| member.report);
-            let free = reports.map(|it| free_bytes(&it));
-            Ok(Space { used_bytes, free_bytes: free.chain(unused).min() })
+            let reports = members.iter().filter_map(|member| member.report.as_ref());
+            let is_measured = reports.clone().all(|it| it.data_bytes > 0 || it.disk_bytes > 0);
+            let free = reports.map(free_bytes);
+            Ok((Space { used_bytes, free_bytes: free.chain(unused).min() }, is_measured))
         })
         .await
     }
