@@ -96,7 +96,7 @@ interop-full: SUITES = .|e2e
 interop-full: export E2E_TEST_MINIMAL = false
 interop-full: interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate undo-kubernetes mixin-alerts patroni traefik curl examples console archive
+	migrate undo-kubernetes mixin-alerts patroni traefik curl examples proxies console archive
 interop-full: ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
@@ -284,6 +284,10 @@ control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
 	import-histories mixin-alerts patroni traefik curl examples: binaries
 	$(call step,$@)
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+proxies: binaries process-tests ## Run the Rust client and etcd's Go client behind nginx and HAProxy
+	$(call step,$@)
+	tests/etcd/proxies $(TOOLS) $(PROCESS)
 
 MINIO_VERSION := 2025.01.20.14.49.07
 archive: binaries process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source

@@ -9,7 +9,6 @@ use crate::list::{List, Messages};
 use crate::login::{Credentials, Login};
 use crate::options::Options;
 use crate::pool::Pool;
-use crate::proto::api::kv_client::KvClient;
 use crate::proto::api::{DeleteRequest, GetRequest, Server, SetRequest};
 use crate::proto::health::HealthCheckRequest;
 use crate::proto::health::health_check_response::ServingStatus;
@@ -20,6 +19,7 @@ use crate::proto::v1::{
     MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse, TopRequest,
     TopResponse, TransferLeadershipRequest,
 };
+use crate::send::connect_api;
 use crate::tries::Try;
 
 /// The longest value that can be written, in bytes.
@@ -213,7 +213,7 @@ impl Client {
     pub async fn list(&self) -> Result<List, Error> {
         let open = |this: Try| async move {
             let request = this.stream_request(());
-            let stream = KvClient::new(this.channel).list(request).await?.into_inner();
+            let stream = connect_api(this.channel).list(request).await?.into_inner();
             Messages::start(this.addr, self.pool.options().clone(), stream).await
         };
         Ok(List(self.call(Intent::Read, open).await?))
