@@ -28,7 +28,7 @@ pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The most logins of one try. Each change of users or roles outdates a JWT, and scripts make several.
-const MAX_LOGINS: u32 = 8;
+pub(crate) const MAX_LOGINS: u32 = 8;
 
 /// The first try of a call that suits a pipeline.
 pub(crate) struct FirstTry {

@@ -5,7 +5,7 @@
 
 use bytes::{Buf, Bytes};
 use prost::Message;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder};
@@ -28,7 +28,7 @@ use crate::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::proto::mvccpb::Event;
-use crate::tries::Try;
+use crate::tries::{MAX_LOGINS, Try};
 
 /// The changes of all keys, from one member. Dropping it ends the watch.
 pub struct Feed {
@@ -85,7 +85,8 @@ async fn receive(responses: &mut Streaming<Bytes>) -> Result<(Ending, Bytes), St
     Ok((decode(bytes.clone())?, bytes))
 }
 
-/// Makes calls on the connection of a [`Feed`]. It retries none.
+/// Makes calls on the connection of a [`Feed`]. It retries one only after an expired token, for which it
+/// logs in again on that connection.
 #[derive(Clone)]
 pub struct FeedSource {
     client: Client,
@@ -183,11 +184,8 @@ impl FeedSource {
     /// # Errors
     /// When the member reaches no majority in time.
     pub async fn revision(&self) -> Result<u64, Error> {
-        Ok(self
-            .within_timeout(probe(&self.member, Bytes::from_static(&[0])))
-            .await?
-            .revision
-            .cast_unsigned())
+        let read = |member: Try| async move { probe(&member, Bytes::from_static(&[0])).await };
+        Ok(self.call(read).await?.revision.cast_unsigned())
     }
 
     /// Returns true if the member answers as mökv, and false for etcd or after a failure.
@@ -202,9 +200,9 @@ impl FeedSource {
     /// # Errors
     /// When the member does not answer in time, or refuses the user.
     pub async fn auth_status(&self) -> Result<Option<AuthStatusResponse>, Error> {
-        let request = self.member.stream_request(AuthStatusRequest {});
-        self.within_timeout(async {
-            match AuthClient::new(self.member.channel.clone()).auth_status(request).await {
+        self.call(|member| async move {
+            let request = member.stream_request(AuthStatusRequest {});
+            match AuthClient::new(member.channel).auth_status(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Ok(None),
                 answer => Ok(Some(answer?.into_inner())),
             }
@@ -217,10 +215,11 @@ impl FeedSource {
     /// # Errors
     /// When the member does not answer in time.
     pub async fn granted_ttl(&self, id: i64) -> Result<u64, Error> {
-        let request = self.member.stream_request(LeaseTimeToLiveRequest { id, keys: false });
-        let mut client = LeaseClient::new(self.member.channel.clone());
-        let found = self.within_timeout(client.lease_time_to_live(request)).await?;
-        Ok(found.into_inner().granted_ttl.try_into().unwrap_or(0))
+        let ask = |member: Try| async move {
+            let request = member.stream_request(LeaseTimeToLiveRequest { id, keys: false });
+            LeaseClient::new(member.channel).lease_time_to_live(request).await
+        };
+        Ok(self.call(ask).await?.into_inner().granted_ttl.try_into().unwrap_or(0))
     }
 
     /// Copies the member's store, which has every revision that the feed has returned.
@@ -229,17 +228,50 @@ impl FeedSource {
     /// When the member does not begin in time, or refuses the user.
     pub async fn backup(&self) -> Result<Backup, Error> {
         self.revision().await?;
-        let messages = self.within_timeout(self.client.open_backup(self.member.clone())).await?;
+        let messages = self.call(|member| self.client.open_backup(member)).await?;
         Ok(Backup { messages, is_current: true })
     }
 
-    async fn within_timeout<T>(
-        &self,
-        call: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Error> {
-        let answer = timeout(self.client.pool.options().timeout, call).await;
-        let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")));
-        answer.map_err(|status| self.failed(&status))
+    async fn call<T, Fut>(&self, send: impl Fn(Try) -> Fut) -> Result<T, Error>
+    where
+        Fut: Future<Output = Result<T, Status>>,
+    {
+        match timeout(self.client.pool.options().timeout, self.call_as_user(send)).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(failure)) => {
+                self.client.pool.cool(&self.member.addr);
+                Err(failure.into_error(Intent::Read))
+            }
+            Err(_elapsed) => Err(self.failed(&Status::unavailable("no answer in time"))),
+        }
+    }
+
+    async fn call_as_user<T, Fut>(&self, send: impl Fn(Try) -> Fut) -> Result<T, Failure>
+    where
+        Fut: Future<Output = Result<T, Status>>,
+    {
+        let judge = |status: Status| Failure::judge(&self.member.addr, &status);
+        let deadline = Instant::now() + self.client.pool.options().timeout;
+        let with_token = |token| {
+            let mut member = self.member.clone();
+            (member.token, member.deadline) = (token, deadline);
+            member
+        };
+        let Some(login) = &self.client.login else {
+            return send(with_token(None)).await.map_err(judge);
+        };
+        let (mut ended, mut logins) = (None, 0);
+        loop {
+            let log_in =
+                || async { login.credentials.exchange(with_token(None)).await.map_err(judge) };
+            let session = login.session(ended.as_ref(), log_in).await?;
+            match send(with_token(session.token.clone())).await.map_err(judge) {
+                Err(failure) if session.is_ended_by(&failure) && logins < MAX_LOGINS => {
+                    (ended, logins) = (Some(session), logins + 1);
+                }
+                answer => return answer,
+            }
+        }
     }
 
     /// Makes the next feed prefer another member.

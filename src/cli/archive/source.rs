@@ -17,7 +17,7 @@ use mokv_client::{Client, Error, Feed, FeedSource, WatchError};
 use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::clock::{mono_ms, now};
 use super::spool::temporary_file;
@@ -28,6 +28,9 @@ use crate::cli::file::{Paced, in_temporary_directory};
 
 /// The pause between two reads of the source's revision, which show the lag and a member that is cut off.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time for which a probe or a lookup of leases is retried. An election must not end the watch, since a
+/// new watch of etcd costs a base.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a watch could not be opened. Each wrong password costs a member a hash.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between two questions about the users. Each is an entry in etcd's log.
@@ -154,16 +157,12 @@ async fn add_leases(
             ids.extend((put.lease != 0).then_some(put.lease));
             oversized = oversized.or_else(|| Oversized::of(&put.key, &put.value));
         }
-        let is_new = |id: &i64| known.get(id).is_none_or(|it| *it == 0);
-        let (mut new, mut calls) =
-            (Vec::from_iter(ids.iter().copied().filter(is_new)), JoinSet::new());
-        loop {
-            while let Some(id) = new.pop_if(|_| calls.len() < MAX_LEASE_CALLS) {
-                let source = source.clone();
-                calls.spawn(async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) });
+        let began = Instant::now();
+        while let Err(error) = look_up(source, &ids, &mut known).await {
+            if queue.is_closed() {
+                return Err(error);
             }
-            let Some(answer) = calls.join_next().await else { break };
-            known.extend([answer.expect("a call does not panic")?]);
+            pause_for_retry(began, error).await?;
         }
         if let Some(oversized) = oversized {
             let _ = news.send(News::Oversized(oversized)).await;
@@ -174,13 +173,49 @@ async fn add_leases(
     Ok(())
 }
 
+/// Adds the times to live of the leases that `known` lacks.
+async fn look_up(
+    source: &FeedSource,
+    ids: &BTreeSet<i64>,
+    known: &mut BTreeMap<i64, u64>,
+) -> Result<(), Error> {
+    let is_new = |id: &i64| known.get(id).is_none_or(|it| *it == 0);
+    let (mut new, mut calls) = (Vec::from_iter(ids.iter().copied().filter(is_new)), JoinSet::new());
+    loop {
+        while let Some(id) = new.pop_if(|_| calls.len() < MAX_LEASE_CALLS) {
+            let source = source.clone();
+            calls.spawn(async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) });
+        }
+        let Some(answer) = calls.join_next().await else { return Ok(()) };
+        known.extend([answer.expect("a call does not panic")?]);
+    }
+}
+
+/// Waits for the next attempt. Returns the error if the user is refused, or the time is up.
+async fn pause_for_retry(began: Instant, error: Error) -> Result<(), Error> {
+    if error.is_unauthenticated()
+        || error.is_permission_denied()
+        || began.elapsed() >= RETRY_TIMEOUT
+    {
+        return Err(error);
+    }
+    sleep(PROBE_INTERVAL).await;
+    Ok(())
+}
+
 async fn probe(
     source: &FeedSource,
     clock: &dyn Bucket,
     news: &Sender<News>,
 ) -> Result<Infallible, Error> {
     loop {
-        let (sent, revision) = (now(clock), source.revision().await?);
+        let began = Instant::now();
+        let (sent, revision) = loop {
+            match (now(clock), source.revision().await) {
+                (sent, Ok(revision)) => break (sent, revision),
+                (_, Err(error)) => pause_for_retry(began, error).await?,
+            }
+        };
         let _ = news.send(News::Probed { sent, answered: now(clock), revision }).await;
         sleep(PROBE_INTERVAL).await;
     }

@@ -138,3 +138,24 @@ async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_und
         assert!(served_by_etcd(&site, whole.0).await == whole, "{program}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs etcd; `make archive` runs it"]
+async fn an_election_in_etcd_costs_no_base() {
+    let put = async |site: &Site| {
+        let txn = TxnRequest::new().then(PutRequest::new("k", "v"));
+        site.client().txn(txn).await.expect("it serves").revision()
+    };
+    let mut site = Site::start(Some("ETCD"), None).await;
+    site.archivers = [None, None];
+    site.archive.url.push_str("/election");
+    let leader = site.leader().await;
+    let flags = format!("--endpoints {}", site.endpoints[(leader + 1) % 3]);
+    let mut archiver = site.archive.start("a.log", &flags);
+    site.archive.until_has(1, put(&site).await).await;
+    site.set_member(leader, false);
+    site.leader().await;
+    site.archive.until_has(1, put(&site).await).await;
+    stop(&mut archiver).await;
+    assert_eq!(site.archive.objects("base").len(), 1, "{}", archiver.output());
+}
