@@ -84,7 +84,8 @@ impl Horizon {
 }
 
 /// Deletes all that precedes the newest expired base of each timeline, once that base is read back intact.
-/// Deletes a whole timeline that has expired, if another has a later moment.
+/// Deletes a whole timeline that has expired, once another has followed it for a whole retention. For a
+/// timeline that the operator names, any later moment suffices.
 ///
 /// # Errors
 /// When the bucket fails. The next pruning continues the work.
@@ -112,8 +113,10 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
                 [bucket.now_ms(), steady_ms, manual_ms].map(|it| it.saturating_sub(retention_ms));
             let horizon = Horizon { wall_ms, steady_ms, manual_ms };
             let heir = heir.filter(|it| it.timeline.number != timeline);
-            // A drill does not replace the cluster beside which it ran.
-            let heir = heir.filter(|it| only.is_some() || !catalog.overlaps(it));
+            let heir = match heir {
+                Some(it) if only.is_some() || has_replaced(it, catalog, horizon, policy)? => heir,
+                _ => None,
+            };
             let (bases, links) = expired(catalog, horizon, heir, &mut pruned)?;
             pruned.objects = bases.len() + links.len();
             pruned.bytes =
@@ -125,6 +128,31 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
         all.push(pruned);
     }
     Ok(all)
+}
+
+/// Returns true if `heir` has followed `lost` since the horizon. An outage does not count: the heir may be
+/// an empty cluster, and `lost` the only backup.
+fn has_replaced(
+    heir: &Catalog,
+    lost: &Catalog,
+    horizon: Horizon,
+    policy: Policy,
+) -> io::Result<bool> {
+    // A drill does not replace the cluster beside which it ran.
+    if lost.overlaps(heir) {
+        return Ok(false);
+    }
+    let last = lost.tip.map(|it| (it.extent.to_ms, it.stamp_ms()));
+    let last = last.max(lost.bases.last().map(|it| (it.time_ms, it.stamp_ms())));
+    let (last_ms, stamp_ms) = last.unwrap_or_default();
+    let has_expired =
+        |time_ms, steady_ms| time_ms > last_ms && horizon.has_passed(time_ms, steady_ms, 0);
+    // An heir with a shorter retention keeps no base for that long, so its start counts. The steady clock
+    // has advanced until then by no more than the wall clock.
+    let begin_steady_ms = stamp_ms.saturating_add(heir.begin_ms.saturating_sub(last_ms));
+    let is_shorter = policy.retention_of(heir) < policy.retention_of(lost);
+    Ok(is_shorter && has_expired(heir.begin_ms, begin_steady_ms)
+        || heir.timeline.bases()?.iter().any(|it| has_expired(it.time_ms, it.steady_ms)))
 }
 
 /// Returns the objects of a timeline that can be deleted.
@@ -189,6 +217,9 @@ fn log_before(timeline: &Timeline, base: &Base) -> Result<Option<Vec<Link>>, Err
     let is_needed =
         |Link { extent, .. }: &&Link| (extent.last(), extent.to_ms) >= (revision, base.time_ms);
     let first = links.iter().find(is_needed).or(links.last()).map(|it| it.extent.start);
+    // If a seam follows at once, only the last object of its era joins the base to the log.
+    let joint = links.iter().rfind(|it| it.extent.era == base.era).map(|it| it.extent.start);
+    let first = first.min(joint.or(first));
     drop(links);
     Ok(Some(listed_before(timeline, first.unwrap_or_default())?))
 }
