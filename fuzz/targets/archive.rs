@@ -83,7 +83,7 @@ fuzz_target!(|input: (Vec<Step<'_>>, bool, u8)| {
             Some((name, bytes)) => {
                 drop(memory.objects().insert(format!("timeline-1/{name}"), bytes))
             }
-            None => drop(merge(&timeline, 3)),
+            None => drop(merge(&timeline, 3, Position::default())),
         }
     }
     let number = u64::from(number);

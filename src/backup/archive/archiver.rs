@@ -176,6 +176,7 @@ pub struct Archiver<S> {
     check: Timer,
     prune: Timer,
     merge: Timer,
+    merge_from: Position,
 }
 
 impl<S: Spool> Archiver<S> {
@@ -208,6 +209,7 @@ impl<S: Spool> Archiver<S> {
             check: Timer { due_ms: now.mono_ms + CHECK_INTERVAL_MS, is_running: false },
             prune: Timer { due_ms: now.mono_ms + RETRY_PAUSE_MS, is_running: false },
             merge: Timer::default(),
+            merge_from: Position::default(),
         };
         archiver.take_check(now, checked);
         archiver
@@ -315,6 +317,7 @@ impl<S: Spool> Archiver<S> {
                 self.prune.end(now, self.retention_ms().map_or(most_ms, |it| most_ms.min(it / 4)));
             }
             Done::Merged(result) => {
+                self.merge_from = result.as_ref().map_or(self.merge_from, |it| it.next);
                 let has_more = result.is_ok_and(|it| it.packs > 1 && it.damage.is_none());
                 self.merge.end(now, if has_more { 0 } else { TIDY_INTERVAL_MS });
             }
@@ -529,7 +532,7 @@ impl<S: Spool> Archiver<S> {
             && tip.is_some_and(|it| !it.is_format_1())
             && self.merge.starts(now)
         {
-            self.actions.push_back(Action::Run(Job::Merge(FAN_IN)));
+            self.actions.push_back(Action::Run(Job::Merge(FAN_IN, self.merge_from)));
         }
     }
 

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::clock::is_before;
 use super::layout::{Base, Error, Link, Timeline};
+use super::seams::Crossing;
 use super::segment::{Extent, FRONT_BYTES, Head, Position};
 use super::times::{self, Doubt};
 
@@ -18,6 +20,8 @@ pub(super) const MAX_LISTINGS: usize = 8;
 const HEADS_AHEAD: usize = 32;
 /// The number of small segments of format 1 that are read, and what a larger one counts for.
 const FORMAT_1_BUDGET: (usize, usize) = (96, 16);
+/// The factor by which a listing goes further back, until it has the segment with a base's revision.
+const BACKOFF: u64 = 16;
 
 /// A position in the history of a cluster, as a user names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +74,8 @@ pub struct Point {
     pub time_ms: u64,
     /// The reason why the state may not be the one that was asked for.
     pub doubt: Option<Doubt>,
+    /// The way to the revision, if no base covers it. [`Catalog::backup`] checks it.
+    pub crossing: Option<Crossing>,
     pub(super) era: u64,
     /// Later bases may have later users.
     asked_ms: u64,
@@ -86,6 +92,10 @@ pub enum Reason {
     Hole,
     /// The log has it, but no base leads there.
     Stranded,
+    /// It follows a seam, and no base confirms that the source stayed the same.
+    Seam,
+    /// It follows a seam at which the source was replaced.
+    Replaced,
     /// It follows the end of the log.
     After,
     /// An object that it needs cannot be read.
@@ -119,6 +129,8 @@ pub struct Catalog {
     pub losses: BTreeMap<u64, Error>,
     /// The head of the last segment that can be read.
     pub tip: Option<Head>,
+    /// True if a restore may cross a seam that no base confirms.
+    pub trusts_seams: bool,
     /// The earliest time in the timeline, or `u64::MAX` if it has none.
     pub(super) begin_ms: u64,
     /// The damage of an object after the tip.
@@ -126,7 +138,7 @@ pub struct Catalog {
     /// The chain, from the object with the oldest base's revision on.
     pub(super) links: Vec<Link>,
     /// The parts of the chain between holes, seams and losses.
-    runs: Vec<Extent>,
+    pub(super) runs: Vec<Extent>,
 }
 
 impl Catalog {
@@ -170,16 +182,49 @@ impl Catalog {
         };
         let earlier = Vec::from_iter(bases.drain(..needed.unwrap_or(0)).map(|it| it.revision));
         let oldest = bases.iter().map(|it| it.revision).min().unwrap_or(0);
-        let revision = earlier.into_iter().rfind(|it| *it < oldest).unwrap_or(0);
-        let mut links = timeline.list(Position { revision, idle: 0 })?;
-        if revision > 0 && links.first().is_none_or(|it| it.extent.start.revision > oldest) {
-            links = timeline.list(Position::default())?;
+        let previous = earlier.into_iter().rfind(|it| *it < oldest).unwrap_or(0);
+        // With object lock, a listing scans a delete marker for each merged segment in its range.
+        let is_merged = needed.is_some() && bases[0].steady_ms > 0;
+        let distances = std::iter::successors(Some(0), |it| Some((it * BACKOFF).max(1)));
+        let near = distances.map(|it| oldest.saturating_sub(it));
+        let near = near.take_while(|it| is_merged && *it > previous);
+        for revision in near.chain([previous]).filter(|it| *it > 0) {
+            let links = timeline.list(Position { revision, idle: 0 })?;
+            let first = links.first().map_or(u64::MAX, |it| it.extent.start.revision);
+            // The revision of an idle source's base may be pruned.
+            if first <= oldest + u64::from(is_merged) {
+                let catalog = Catalog::new(timeline, bases.clone(), links, begin_ms)?;
+                if first <= oldest || catalog.run_of(&bases[0]).is_some() {
+                    return Ok(catalog);
+                }
+            }
         }
+        Catalog::new(timeline, bases, timeline.list(Position::default())?, begin_ms)
+    }
+
+    /// Reads the heads of a listing, and finds its spans.
+    pub(super) fn new(
+        timeline: &Timeline,
+        bases: Vec<Base>,
+        mut links: Vec<Link>,
+        begin_ms: u64,
+    ) -> Result<Catalog, Error> {
+        let oldest = bases.iter().map(|it| it.revision).min().unwrap_or(0);
         links.dedup_by(|later, earlier| earlier.covers(later));
-        let (timeline, (spans, losses, tip, blocked, runs)) =
+        let (timeline, (spans, losses, tip, trusts_seams, blocked, runs)) =
             (timeline.clone(), Default::default());
-        let mut catalog =
-            Catalog { timeline, bases, spans, losses, tip, begin_ms, blocked, links, runs };
+        let mut catalog = Catalog {
+            timeline,
+            bases,
+            spans,
+            losses,
+            tip,
+            trusts_seams,
+            begin_ms,
+            blocked,
+            links,
+            runs,
+        };
         catalog.read_heads(oldest)?;
         let stored_ms = catalog.tip.map(|tip| tip.begin_ms).filter(|it| *it > 0);
         catalog.begin_ms = begin_ms.min(stored_ms.unwrap_or(u64::MAX));
@@ -278,7 +323,7 @@ impl Catalog {
     }
 
     /// Returns the index of the run that continues a base.
-    fn run_of(&self, base: &Base) -> Option<usize> {
+    pub(super) fn run_of(&self, base: &Base) -> Option<usize> {
         self.runs.iter().rposition(|run| run.era == base.era && has_state(run, base.revision))
     }
 
@@ -335,6 +380,16 @@ impl Catalog {
             && self.tip.is_some_and(|tip| tip.extent.current_ms > other.begin_ms)
     }
 
+    /// Returns true if two timelines overlap, and this one went on for a whole retention after `other` ended.
+    pub(super) fn outlasts(&self, other: &Catalog) -> bool {
+        let Some((own, last)) = self.tip.zip(other.tip) else { return false };
+        let retention_ms = last.retention_ms.or(own.retention_ms).unwrap_or(u64::MAX);
+        let horizon =
+            [own.extent.current_ms, own.stamp_ms()].map(|it| it.saturating_sub(retention_ms));
+        (self.overlaps(other) || other.overlaps(self))
+            && is_before([last.extent.to_ms, last.stamp_ms()], horizon)
+    }
+
     /// Returns the number of objects, and their size.
     #[must_use]
     pub fn size(&self) -> (usize, u64) {
@@ -351,10 +406,8 @@ impl Catalog {
         let newest = self.spans.last().ok_or_else(|| self.outside(0))?;
         let (revision, era, doubt) = match moment {
             None => {
-                let lost =
-                    self.losses.range(newest.last.revision + 1..).next_back().map(|it| *it.0);
-                let end = self.stranded().map(|end| end.revision).or(lost);
-                (newest.last.revision, newest.eras.1, end.map(Doubt::Stranded))
+                let (revision, doubt) = self.latest(newest.last.revision);
+                (revision, newest.eras.1, doubt)
             }
             Some(Moment::Revision(revision)) => (revision, self.era_of(revision), None),
             Some(Moment::Time(time_ms)) => match times::find(self, time_ms)? {
@@ -365,10 +418,14 @@ impl Catalog {
                 found => found,
             },
         };
-        let span = self.span_of(revision, era).ok_or_else(|| self.outside(revision))?;
+        let (span, crossing) = (self.span_of(revision, era), self.usable_crossing(revision));
+        let last = span.map(|it| it.last).or(crossing.as_ref().map(|it| it.last));
+        let last = last.ok_or_else(|| self.outside(revision))?;
         let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
-        let is_end = span == newest && self.revisions().1 <= revision;
-        let is_beyond = revision == span.last.revision && asked_ms > span.last.time_ms;
+        let is_end = span.is_none_or(|it| it == newest) && self.revisions().1 <= revision;
+        let is_beyond = revision == last.revision
+            && asked_ms > last.time_ms
+            && self.usable_crossing(revision + 1).is_none();
         if moment.is_some() && doubt.is_some() && is_beyond && !is_end {
             return Err(self.outside(revision + 1));
         }
@@ -377,16 +434,28 @@ impl Catalog {
         let time_ms = match (arrival.map(|it| Some(it?.changes.first()?.time_ms)), base) {
             (Ok(Some(time_ms)), _) => time_ms,
             (_, Some(base)) => base.time_ms,
-            (Ok(None), None) => span.first.time_ms,
+            (Ok(None), None) => span.map_or(last, |it| it.first).time_ms,
             (Err((first, error)), None) => return Err(self.broken(first, error)),
         };
         let (timeline, cluster) = (self.timeline.number, self.cluster());
         let doubt = doubt.filter(|it| !it.is_brief());
-        let mut point = Point { timeline, cluster, revision, time_ms, doubt, era, asked_ms };
+        let mut point =
+            Point { timeline, cluster, revision, time_ms, doubt, crossing, era, asked_ms };
         if asked_ms < u64::MAX && self.bases_of(&point).iter().all(|it| it.era != era) {
             point.doubt.get_or_insert(Doubt::OtherEra);
         }
         Ok(point)
+    }
+
+    /// Returns the latest revision that can be restored, given the end of the newest span.
+    fn latest(&self, reached: u64) -> (u64, Option<Doubt>) {
+        let revision = match self.crossing(reached + 1).map(|it| it.last.revision) {
+            Some(end) if !self.trusts_seams => return (reached, Some(Doubt::Seam(end))),
+            end => end.unwrap_or(reached),
+        };
+        let lost = self.losses.range(revision + 1..).next_back().map(|it| *it.0);
+        let end = self.stranded().map(|end| end.revision).filter(|end| *end > revision);
+        (revision, end.or(lost).map(Doubt::Stranded))
     }
 
     /// Returns the newest era in which a revision can be restored.
@@ -416,7 +485,12 @@ impl Catalog {
     }
 
     /// Returns the bases that a point can be restored from, the best first.
-    pub(super) fn bases_of(&self, &Point { revision, era, asked_ms, .. }: &Point) -> Vec<Base> {
+    pub(super) fn bases_of(&self, point: &Point) -> Vec<Base> {
+        if let Some(crossing) = &point.crossing {
+            // A later listing may have more bases.
+            return self.crossing(point.revision).as_ref().unwrap_or(crossing).earlier.clone();
+        }
+        let Point { revision, era, asked_ms, .. } = *point;
         let earlier =
             self.bases.iter().rev().filter(|it| it.era == era && self.leads(it, revision));
         let mut bases = Vec::from_iter(earlier.copied());
@@ -439,6 +513,7 @@ impl Catalog {
         let after =
             self.spans.iter().map(|it| it.first.revision).filter(|it| *it >= revision).min();
         let reason = match (before.and_then(|it| self.losses.get(&(it + 1))), before, after) {
+            _ if self.crossing(revision).is_some() => Reason::Seam,
             (Some(loss), ..) => Reason::Unreadable(loss.clone()),
             _ if self.spans.is_empty() => Reason::NoBase,
             (_, Some(_), None) if self.current_base().is_none() => Reason::Stranded,
@@ -461,14 +536,16 @@ impl Catalog {
 
 /// Returns true if only seams lie between the end of `span` and the last of `runs`.
 fn follows(runs: &[Extent], span: &Span) -> bool {
-    let is_seam = |one: &Extent, next: &Extent| {
-        (one.end.revision, one.since) == (next.start.revision, next.since)
-    };
     let joined = runs.chunk_by(is_seam).next_back().unwrap_or_default();
     joined.iter().any(|run| run.era > span.eras.1 && has_state(run, span.last.revision))
 }
 
+/// Returns true if no revision is missing between two runs.
+pub(super) fn is_seam(one: &Extent, next: &Extent) -> bool {
+    (one.end.revision, one.since) == (next.start.revision, next.since)
+}
+
 /// Returns true if a run begins with, passes or ends with the state after `revision`.
-fn has_state(run: &Extent, revision: u64) -> bool {
+pub(super) fn has_state(run: &Extent, revision: u64) -> bool {
     (run.since.max(run.start.revision.saturating_sub(1))..=run.last()).contains(&revision)
 }

@@ -3,7 +3,7 @@
 use std::io::{Read, Seek};
 
 use super::catalog::{Catalog, Moment};
-use super::layout::{Base, Error, Stored, Timeline};
+use super::layout::{Base, Error, Link, Stored, Timeline};
 use super::merge::{Merged, merge};
 use super::prune::{Policy, Pruned, prune, replace};
 use super::segment::{Head, Position, Segment};
@@ -21,8 +21,8 @@ pub enum Job {
     Check,
     /// Deletes what has expired.
     Prune(Policy),
-    /// Merges groups of this many objects.
-    Merge(usize),
+    /// Merges groups of this many objects, from a position on.
+    Merge(usize, Position),
 }
 
 /// The result of a [`Job`].
@@ -57,12 +57,15 @@ pub struct Checked {
 impl Checked {
     pub(super) fn of(catalog: &Catalog) -> Checked {
         let current_ms = catalog.spans.last().map(|span| span.current_ms);
+        let newest = catalog.bases.last().copied();
+        let is_later =
+            |it: &&Link| newest.is_none_or(|base| it.extent.start.revision > base.revision);
         Checked {
             tip: catalog.tip,
-            newest: catalog.bases.last().copied(),
+            newest,
             base: catalog.current_base(),
             loss: catalog.losses.values().next().cloned(),
-            log_bytes: catalog.links.iter().skip(1).map(|it| it.bytes).sum(),
+            log_bytes: catalog.links.iter().filter(is_later).map(|it| it.bytes).sum(),
             current_ms: current_ms.or(catalog.tip.map(|_| catalog.begin_ms)),
         }
     }
@@ -92,7 +95,7 @@ impl Job {
                 Done::Checked(catalog.map(|it| Checked::of(&it).into()))
             }
             Job::Prune(policy) => Done::Pruned(prune(&timeline.bucket, policy)),
-            Job::Merge(fan_in) => Done::Merged(merge(timeline, fan_in)),
+            Job::Merge(fan_in, from) => Done::Merged(merge(timeline, fan_in, from)),
         }
     }
 }

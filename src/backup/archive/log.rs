@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::catalog::{Catalog, MAX_LISTINGS};
+use super::catalog::{Catalog, MAX_LISTINGS, Moment};
 use super::layout::{Error, Link, Timeline};
 use super::segment::{Change, Content, Segment};
 
@@ -97,8 +97,13 @@ impl Log {
             match bytes.and_then(|bytes| self.timeline.split(&link, bytes)) {
                 Ok(segments) => self.segments = segments.into_iter().map(|it| (link, it)).collect(),
                 Err(Error::Missing(_)) if self.listings < MAX_LISTINGS => {
-                    let catalog =
-                        Catalog::read(&self.timeline, None).map_err(|it| (Box::new(link), it))?;
+                    let read = |since| {
+                        Catalog::read(&self.timeline, since).map_err(|it| (Box::new(link), it))
+                    };
+                    let mut catalog = read(Some(Moment::END))?;
+                    if self.has_probes || catalog.bases.iter().any(|it| it.revision >= self.next) {
+                        catalog = read(None)?;
+                    }
                     let log = catalog.read_log(self.next, self.last, self.has_probes);
                     *self = Log { listings: self.listings + 1, ..log };
                 }

@@ -3,6 +3,9 @@
 //! [`FAN_IN`] segments become a pack, and as many packs a larger one: a minute and an hour of a busy
 //! source. The groups depend on the log and on no clock, so two archivers make the same packs. A pack is
 //! created conditionally and read back, and only then are its parts deleted.
+//!
+//! With object lock, each deleted part leaves a marker that listings must scan. So only the first merge of an
+//! archiver lists the whole log.
 
 use bytes::Bytes;
 
@@ -26,6 +29,10 @@ pub struct Merged {
     pub packs: usize,
     /// A damaged object, which was left as it is.
     pub damage: Option<Error>,
+    /// The failure of a delete. Readers use the pack and ignore its parts, so merging went on.
+    pub undeleted: Option<Error>,
+    /// The position from which the next call must list. Earlier objects need no further work.
+    pub next: Position,
 }
 
 struct Merge<'a> {
@@ -34,14 +41,16 @@ struct Merge<'a> {
     merged: Merged,
 }
 
-/// Merges the finished groups of `fan_in` objects in a timeline that ends in format 2.
+/// Merges the finished groups of `fan_in` objects in a timeline that ends in format 2, from a position on.
 ///
 /// # Errors
 /// When the bucket fails. The next call continues the work.
-pub fn merge(timeline: &Timeline, fan_in: usize) -> Result<Merged, Error> {
-    let mut merge = Merge { timeline, fence: None, merged: Merged::default() };
-    merge.delete_covered()?;
-    let Catalog { links, tip, .. } = Catalog::read(timeline, None)?;
+pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merged, Error> {
+    let merged = Merged { next: from, ..Merged::default() };
+    let mut merge = Merge { timeline, fence: None, merged };
+    merge.delete_covered(from)?;
+    let Catalog { links, tip, .. } =
+        Catalog::new(timeline, timeline.bases()?, timeline.list(from)?, 0)?;
     if tip.is_none_or(|tip| tip.is_format_1()) {
         return Ok(merge.merged);
     } else if marked_format(&*timeline.bucket)? != Some(VERSION) {
@@ -50,7 +59,7 @@ pub fn merge(timeline: &Timeline, fan_in: usize) -> Result<Merged, Error> {
     merge.fence = merge.fence.max(fence(&links));
     // A second archiver may still compare the newest segments with its own.
     let links = &links[..links.len().saturating_sub(fan_in.div_ceil(4))];
-    let (mut rest, mut count) = (links, 0);
+    let (mut rest, mut count, mut pending) = (links, 0, None);
     while let Some(first) = rest.first().filter(|_| count < MAX_GROUPS) {
         let mut bytes = first.bytes;
         let further = rest.windows(2).take(fan_in - 1).take_while(|pair| {
@@ -69,6 +78,13 @@ pub fn merge(timeline: &Timeline, fan_in: usize) -> Result<Merged, Error> {
             merge.group(group)?;
             count += 1;
         }
+        if first.level < 2 && (is_useful || !is_finished) {
+            pending.get_or_insert(first);
+        }
+    }
+    if let Some(link) = pending.or(links.last()).filter(|_| merge.merged.undeleted.is_none()) {
+        // A listing finds a pack by its end.
+        merge.merged.next = if link.level == 0 { link.extent.start } else { link.extent.end };
     }
     Ok(merge.merged)
 }
@@ -79,11 +95,13 @@ impl Merge<'_> {
     }
 
     /// Deletes what an interrupted merge or a late writer has left.
-    fn delete_covered(&mut self) -> Result<(), Error> {
-        let listing = self.timeline.list(Position::default())?;
+    fn delete_covered(&mut self, from: Position) -> Result<(), Error> {
+        let listing = self.timeline.list(from)?;
         self.fence = fence(&listing);
         let mut rest = &listing[..];
-        while let Some((pack, later)) = rest.split_first() {
+        while let Some((pack, later)) =
+            rest.split_first().filter(|_| self.merged.undeleted.is_none())
+        {
             let parts;
             (parts, rest) = later.split_at(later.iter().take_while(|it| pack.covers(it)).count());
             self.replace(parts, pack)?;
@@ -99,7 +117,8 @@ impl Merge<'_> {
         }
         let bytes = self.timeline.fetch(&[*pack], u64::MAX).remove(0);
         if self.verified(pack, bytes)?.is_some() {
-            return Ok(self.timeline.delete(&[], &deleted)?);
+            self.delete(&deleted);
+            return Ok(());
         }
         let mut end = pack.extent.start;
         for part in parts {
@@ -108,9 +127,15 @@ impl Merge<'_> {
             end = read.map_or(end, |segments| extent_of(&segments).end);
         }
         if end == pack.extent.end && self.is_damaged(pack)? {
-            self.timeline.delete(&[], &[*pack])?;
+            self.delete(&[*pack]);
         }
         Ok(())
+    }
+
+    fn delete(&mut self, links: &[Link]) {
+        if let Err(error) = self.timeline.delete(&[], links) {
+            self.merged.undeleted = Some(error.into());
+        }
     }
 
     /// Returns true if a pack exists, and is damaged.

@@ -12,14 +12,14 @@
 //! link of the chain, which tells it from a lost object.
 //!
 //! A source that shows another history gets a new timeline. One that cannot prove the same history gets a
-//! *seam* (‖), which begins a new *era*. A base belongs to one era, and no restore replays across a seam.
-//! The revisions from a seam to the next base come from that base's own history.
+//! *seam* (‖), which begins a new *era*. A base belongs to one era. The revisions from a seam to the next base
+//! come from that base's own history, or else from a replay that is compared with that base.
 //!
 //! | to | read |
 //! |---|---|
 //! | know the format | `layout`, `segment`, `events` |
 //! | write | `start`, `archiver`, `follower`, `appender`, `clock` |
-//! | read | `reader`, `catalog`, `times`, `log` |
+//! | read | `reader`, `catalog`, `times`, `seams`, `log` |
 //! | delete | `merge`, `prune` |
 //!
 //! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects faults.
@@ -36,6 +36,7 @@ mod log;
 mod merge;
 mod prune;
 mod reader;
+mod seams;
 mod segment;
 mod start;
 #[cfg(test)]
@@ -54,8 +55,9 @@ pub use log::{Log, Part};
 pub use merge::{FAN_IN, Merged, merge};
 pub use prune::{Policy, Pruned, Pruner, prune};
 pub use reader::{Host, Reader, Verified};
+pub use seams::Crossing;
 pub use segment::{Change, Content, DecodeError, Head, Position, Probe, Segment, VERSION};
 pub use start::{End, Known, Start};
-pub use times::Doubt;
+pub use times::{Doubt, TOLERANCE_MS};
 
 pub use crate::proto::mvccpb::KeyValue;

@@ -62,19 +62,27 @@ impl Reader {
     }
 
     /// Returns the newest timeline with a base or a change, or for a time the newest that had begun then.
+    /// Passes over one that another has outlasted.
     #[must_use]
     pub fn choose(&self, at: Option<Moment>) -> Option<&Catalog> {
         let time_ms = if let Some(Moment::Time(it)) = at { it } else { u64::MAX };
         let mut all =
             self.catalogs.iter().filter(|it| !it.bases.is_empty() || it.stranded().is_some());
-        let begun = all.clone().rfind(|it| it.begin_ms <= time_ms);
-        begun.or(all.next()).or(self.catalogs.last())
+        let begun = all.clone().filter(|it| it.begin_ms <= time_ms);
+        let newest = begun.clone().rfind(|it| !begun.clone().any(|other| other.outlasts(it)));
+        newest.or(all.next()).or(self.catalogs.last())
     }
 
-    /// Returns the oldest timeline that was still written after `chosen` began.
+    /// Returns the oldest timeline that was still written after `chosen` began, unless it was outlasted.
     #[must_use]
     pub fn overlapping(&self, chosen: &Catalog) -> Option<&Catalog> {
-        self.catalogs.iter().find(|it| it.overlaps(chosen))
+        self.catalogs.iter().find(|it| it.overlaps(chosen) && !chosen.outlasts(it))
+    }
+
+    /// Returns a timeline that overlaps `chosen`, and has been silent for its whole retention.
+    #[must_use]
+    pub fn outlasted(&self, chosen: &Catalog) -> Option<&Catalog> {
+        self.catalogs.iter().rfind(|it| chosen.outlasts(it))
     }
 
     /// Returns a timeline, the time of its newest restorable moment, and the age of that unless it lies in
@@ -105,7 +113,7 @@ impl Reader {
                     if *name != missed =>
                 {
                     missed.clone_from(name);
-                    found = catalog.listed_again()?.locate(at);
+                    found = catalog.listed_again(at.is_none().then_some(Moment::END))?.locate(at);
                 }
                 _ => break,
             }
@@ -115,14 +123,16 @@ impl Reader {
 }
 
 impl Catalog {
-    fn listed_again(&self) -> Result<Catalog, Refusal> {
-        Catalog::read(&self.timeline, None).map_err(|error| self.broken(0, error))
+    fn listed_again(&self, since: Option<Moment>) -> Result<Catalog, Refusal> {
+        let catalog =
+            Catalog::read(&self.timeline, since).map_err(|error| self.broken(0, error))?;
+        Ok(Catalog { trusts_seams: self.trusts_seams, ..catalog })
     }
 
     /// Returns the state at a point, with its history. Uses another base in place of a lost one.
     ///
     /// # Errors
-    /// When no base and log that lead there can be read.
+    /// When no base and log that lead there can be read, or a seam between them cannot be crossed.
     pub fn backup(&self, point: &Point, host: &impl Host) -> Result<Backup, Refusal> {
         let (mut lost, mut whole) = (BTreeMap::<Base, Error>::new(), None);
         loop {
@@ -143,17 +153,22 @@ impl Catalog {
                     let warn =
                         |loss| format!("{loss}; using the base at revision {}", base.revision);
                     backup.warnings.extend(lost.values().map(warn));
-                    return catalog.replay(&base, backup, point.revision, host);
+                    if let Some(crossing) = &point.crossing {
+                        let wanted = (point.revision, crossing);
+                        let warning = catalog.check_crossing(wanted, (&base, &mut backup), host)?;
+                        backup.warnings.push(warning);
+                    }
+                    return catalog.replay(&base, backup, point, host);
                 }
                 Err(loss) if loss.is_loss() => drop(lost.insert(base, loss)),
                 Err(error) => return Err(self.broken(0, error)),
             }
-            whole = Some(self.listed_again()?);
+            whole = Some(self.listed_again(None)?);
         }
     }
 
     /// Downloads and verifies a base.
-    fn open_base(&self, base: &Base, host: &impl Host) -> Result<Backup, Error> {
+    pub(super) fn open_base(&self, base: &Base, host: &impl Host) -> Result<Backup, Error> {
         let (mut file, progress) = (host.scratch()?, host.progress());
         let out = BufWriter::with_capacity(1 << 20, &mut file);
         self.timeline.read_base(base, out, |bytes| progress("downloading", bytes, base.bytes))?;
@@ -168,7 +183,7 @@ impl Catalog {
         }
     }
 
-    fn base_failed(&self, base: &Base, error: backup::Error) -> Error {
+    pub(super) fn base_failed(&self, base: &Base, error: backup::Error) -> Error {
         match error.is_damage() {
             true => Error::Damaged(self.timeline.base_name(base), error.to_string()),
             false => io::Error::other(error.to_string()).into(),
@@ -179,17 +194,18 @@ impl Catalog {
         &self,
         base: &Base,
         backup: Backup,
-        last: u64,
+        point: &Point,
         host: &impl Host,
     ) -> Result<Backup, Refusal> {
         let failed = |error: io::Error| self.broken(0, error.into());
         let (file, progress) = (host.scratch().map_err(failed)?, host.progress());
         let mut replayed = Replayed { file, parts: Vec::new(), next: 0, read_bytes: 0, bytes: 0 };
-        let mut ttls = BTreeMap::new();
+        let (mut ttls, last) = (BTreeMap::new(), point.revision);
+        let eras = base.era..=point.crossing.as_ref().map_or(base.era, |it| it.era);
         let total = self.log(base.revision + 1, last).left_bytes;
         for part in self.changes(base.revision + 1, last) {
             let Part { segment, first, changes, leases } = part?;
-            if segment.head.extent.era != base.era {
+            if !eras.contains(&segment.head.extent.era) {
                 return Err(self.broken(first, self.timeline.missing(first)));
             }
             // A lease of a later revision in the segment may have the id of an earlier one.
@@ -223,7 +239,7 @@ impl Catalog {
                 Ok(part) => return Ok(part),
                 Err(failure) => failure,
             };
-            Err(self.listed_again()?.broken(first, cause))
+            Err(self.listed_again(None)?.broken(first, cause))
         })
     }
 

@@ -1,6 +1,7 @@
 //! Tests the format, and the faults that the simulator does not inject: damage, and archives of format 1.
 
 mod memory;
+mod upkeep;
 
 use std::io::Write;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ fn at(timeline: &Timeline, time_ms: u64) -> Result<(u64, Option<Doubt>), String>
 }
 
 fn merge_all(timeline: &Timeline, fan_in: usize) {
-    while merge(timeline, fan_in).expect("it is up").packs > 0 {}
+    while merge(timeline, fan_in, Position::default()).expect("it is up").packs > 0 {}
 }
 
 fn spans(timeline: &Timeline) -> Vec<(u64, u64)> {
@@ -120,7 +121,7 @@ fn the_parts_of_a_damaged_pack_stay_and_are_merged_again() {
     let merged = memory.objects().clone();
     damage(&memory, merged.keys().find(|it| it.ends_with(".pack")).expect("there is one"));
     memory.objects().extend(parts);
-    assert!(merge(&timeline, 4).is_ok_and(|it| it.damage.is_some()));
+    assert!(merge(&timeline, 4, Position::default()).is_ok_and(|it| it.damage.is_some()));
     assert!(*memory.objects() == merged);
 }
 

@@ -12,7 +12,7 @@ use super::layout::{Error, Link};
 use super::segment::{Extent, Segment};
 
 /// The greatest uncertainty of a time that is accepted in silence.
-pub(super) const TOLERANCE_MS: u64 = 2000;
+pub const TOLERANCE_MS: u64 = 2000;
 /// The distance within which evidence counts. A running archiver stores a probe in half of it.
 const NEAR_MS: u64 = 60_000;
 
@@ -32,6 +32,8 @@ pub enum Doubt {
     Unprobed(u64),
     /// The log goes on to this revision, but no base leads there.
     Stranded(u64),
+    /// The log goes on to this revision, after a seam that no base follows.
+    Seam(u64),
     /// The revision is restored from the other side of a seam.
     OtherEra,
 }

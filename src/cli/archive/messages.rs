@@ -4,8 +4,13 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 
-use crate::backup::archive::{Doubt, Moment, Notice, Point, Pruned, Reader, Reason, Refusal};
+use crate::backup::archive::{
+    Catalog, Doubt, Moment, Notice, Point, Pruned, Reader, Reason, Refusal, TOLERANCE_MS,
+};
 use crate::cli::input::moment::show_time;
+
+const UNCONFIRMED: &str = "after a seam that no base confirms; unless the source was restored or \
+                           rebuilt there, add --cross-seams";
 
 pub(crate) fn duration(ms: u64) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -15,6 +20,28 @@ pub(crate) fn duration(ms: u64) -> String {
         (days, 0) => format!("{days}d"),
         (days, _) => format!("{days}d {rest}"),
     }
+}
+
+/// Returns a warning if the bucket's clock differs from this machine's.
+pub(super) fn clocks(bucket_ms: u64, local_ms: u64) -> Option<String> {
+    let distance_ms = bucket_ms.abs_diff(local_ms);
+    let direction = if bucket_ms < local_ms { "behind" } else { "ahead of" };
+    (distance_ms > TOLERANCE_MS).then(|| {
+        format!(
+            "warning: the bucket's clock is {} {direction} this machine's, and the archive has the \
+             bucket's times; allow for that in a time such as '5m ago', or give a revision",
+            duration((distance_ms + 500) / 1000 * 1000)
+        )
+    })
+}
+
+/// Returns a warning if `chosen` was preferred to a timeline that overlaps it.
+pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
+    let (other, chosen) = (reader.outlasted(chosen)?.timeline.number, chosen.timeline.number);
+    Some(format!(
+        "warning: using timeline {chosen}, since the overlapping timeline {other} has been silent for its \
+         whole retention; --timeline {other} reads that one, and deletes it in `mokv archive prune`"
+    ))
 }
 
 /// Returns the lines that say which state a moment has selected.
@@ -57,6 +84,7 @@ pub(super) fn point(at: Option<Moment>, point: &Point, timelines: usize) -> Vec<
                                lacks the last writes before it"
                 .to_owned()
         }
+        Doubt::Seam(end) => format!("the log goes on to revision {end}, but {UNCONFIRMED}"),
         Doubt::Stranded(end) => {
             format!("the log goes on to revision {end}, but after a hole that no base follows")
         }
@@ -91,6 +119,10 @@ pub(super) fn refusal(reader: &Reader, at: Option<Moment>, refusal: Refusal) -> 
             format!("{moment} occurs twice, because a clock was set back; give a revision")
         }
         Reason::Stranded => format!("{moment} is after a hole that no base follows"),
+        Reason::Seam => format!("{moment} is {UNCONFIRMED}"),
+        Reason::Replaced => {
+            format!("{moment} is after a seam at which the source was replaced, and no base has it")
+        }
         Reason::Hole => format!("{moment} is in a hole"),
         Reason::After => format!("{moment} is after the end of the archive"),
         Reason::Before => format!("{moment} is before the start of the archive"),

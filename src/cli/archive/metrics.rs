@@ -18,6 +18,7 @@ pub(super) struct Metrics {
     pub(super) source_revision: IntGauge,
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
+    pub(super) without_retention: IntGauge,
     pub(super) holes: IntCounter,
     pub(super) bases: IntCounter,
     pub(super) failures: IntCounterVec,
@@ -59,6 +60,10 @@ impl Metrics {
             spool_bytes: gauge(
                 "spool_bytes",
                 "The temporary file for changes that wait for the bucket",
+            ),
+            without_retention: gauge(
+                "timelines_without_retention",
+                "Timelines that are never pruned",
             ),
             holes: counter("holes_total", "Holes that were recorded in the log"),
             bases: counter("bases_total", "Bases that were stored"),

@@ -17,7 +17,7 @@ use crate::backup::archive::{
 };
 use crate::backup::{Backup, Progress};
 use crate::cli::exit::{CliError, tell};
-use crate::cli::input::values;
+use crate::cli::input::{moment, values};
 use crate::cli::output::{escape, progress};
 use crate::server::memory_limit_bytes;
 
@@ -48,6 +48,7 @@ impl Archive {
         if !archive.has_marker()? && archive.timelines(None)?.is_empty() {
             return Err(archive.failed("there is no archive; check the location"));
         }
+        archive.compare_clocks();
         Ok(archive)
     }
 
@@ -61,6 +62,7 @@ impl Archive {
                        use one with conditional writes";
             return Err(archive.failed(why));
         }
+        archive.compare_clocks();
         Ok(archive)
     }
 
@@ -84,7 +86,7 @@ impl Archive {
                     return Err(usage("the name of the bucket is invalid"));
                 }
                 let name = format!("s3://{}", escape(rest.as_bytes()));
-                let bucket = s3::S3::new(bucket, prefix);
+                let bucket = s3::S3::new(bucket, prefix, creates);
                 let bucket = bucket.map_err(|why| CliError::Usage(format!("{name}: {why}")))?;
                 let archive = Archive { name, bucket: Arc::new(bucket) };
                 let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);
@@ -109,6 +111,13 @@ impl Archive {
         let archive = Archive { name, bucket: Arc::new(directory) };
         prepared.map_err(|error| archive.failed(error))?;
         Ok(archive)
+    }
+
+    /// Warns of a wrong clock. The bucket's is known after its first response.
+    fn compare_clocks(&self) {
+        if let Some(warning) = messages::clocks(self.bucket.now_ms(), moment::now_ms()) {
+            tell(&format!("mokv: {warning}"));
+        }
     }
 
     fn has_marker(&self) -> Result<bool, CliError> {
@@ -149,8 +158,9 @@ impl Archive {
         &self,
         at: Option<Moment>,
         timeline: Option<u32>,
+        trusts_seams: bool,
     ) -> Result<Backup, CliError> {
-        let listing = self.list(timeline, at.or(Some(Moment::Time(u64::MAX))))?;
+        let listing = self.list(timeline, at.or(Some(Moment::END)))?.trusting_seams(trusts_seams);
         listing.backup(&listing.locate(at)?)
     }
 }
@@ -181,10 +191,18 @@ pub(crate) struct Listing<'a> {
 }
 
 impl Listing<'_> {
+    /// Applies `--cross-seams`.
+    pub(crate) fn trusting_seams(mut self, trusts: bool) -> Self {
+        self.reader.catalogs.iter_mut().for_each(|it| it.trusts_seams = trusts);
+        self
+    }
+
     /// Finds a moment, or the latest one, and prints it to stderr.
     pub(crate) fn locate(&self, at: Option<Moment>) -> Result<Point, CliError> {
         let point = self.reader.locate(at).map_err(|why| self.refused(at, why))?;
-        for line in messages::point(at, &point, self.reader.catalogs.len()) {
+        let lines = messages::point(at, &point, self.reader.catalogs.len());
+        for line in lines.into_iter().chain(messages::outlasted(&self.reader, self.catalog(&point)))
+        {
             tell(&format!("mokv: {line}"));
         }
         Ok(point)

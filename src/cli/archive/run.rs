@@ -307,7 +307,8 @@ impl Driver<'_> {
             Done::Stored(result) => (Task::Log, result.as_ref().err()),
             Done::Checked(result) => (Task::Check, result.as_ref().err()),
             Done::Merged(result) => {
-                (Task::Merge, result.as_ref().map_or_else(Some, |it| it.damage.as_ref()))
+                let found = result.as_ref().map(|it| it.undeleted.as_ref().or(it.damage.as_ref()));
+                (Task::Merge, found.unwrap_or_else(Some))
             }
             Done::Uploaded(Ok(Base { revision, time_ms, bytes, .. })) => {
                 work.backup = None;
@@ -318,7 +319,7 @@ impl Driver<'_> {
             }
             Done::Uploaded(Err(error)) => (Task::Base, Some(error)),
             Done::Pruned(Ok(all)) => {
-                all.iter().for_each(|it| self.report_pruned(it, work.timeline.number));
+                self.report_pruned(all, work.timeline.number);
                 (Task::Prune, all.iter().find_map(|it| it.damage.as_ref()))
             }
             Done::Pruned(Err(error)) => (Task::Prune, Some(error)),
@@ -331,12 +332,15 @@ impl Driver<'_> {
         Ok(())
     }
 
-    fn report_pruned(&mut self, pruned: &Pruned, own: u32) {
-        let flag = self.args.retention.flatten().filter(|_| pruned.timeline == own);
-        if pruned.objects > 0 {
-            tell(&format!("mokv: {}", messages::pruned(pruned, false)));
-        } else if pruned.retention_ms.or(flag).is_none() && self.unpruned.insert(pruned.timeline) {
+    fn report_pruned(&mut self, all: &[Pruned], own: u32) {
+        let flag = |timeline| self.args.retention.flatten().filter(|_| timeline == own);
+        let lacking = all.iter().filter(|it| it.retention_ms.or(flag(it.timeline)).is_none());
+        self.metrics.without_retention.set(lacking.clone().count() as i64);
+        for pruned in lacking.filter(|it| self.unpruned.insert(it.timeline)) {
             tell(&format!("mokv: warning: {}", messages::pruned(pruned, false)));
+        }
+        for pruned in all.iter().filter(|it| it.objects > 0) {
+            tell(&format!("mokv: {}", messages::pruned(pruned, false)));
         }
     }
 

@@ -36,6 +36,8 @@ const MAX_REQUESTS: usize = 16;
 /// The longest wait for a connection, and for the next bytes on one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest wait for a page of a listing. With object lock, one page can scan weeks of delete markers.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest body of a response: that of the largest segment.
 const MAX_BODY_BYTES: u64 = 3 << 30;
 /// The variable whose value `false` allows requests to the metadata service of a virtual machine.
@@ -53,12 +55,15 @@ pub(super) struct S3 {
 
 impl S3 {
     /// Takes the endpoint and the credentials from the variables of AWS's tools. Sends no request.
-    pub(super) fn new(bucket: &str, prefix: &str) -> Result<S3, String> {
+    pub(super) fn new(bucket: &str, prefix: &str, is_archiver: bool) -> Result<S3, String> {
         let prefix = Path::parse(prefix).map_err(|_| "the path has an empty or invalid part")?;
         let mut builder = AmazonS3Builder::new();
-        if !std::env::var(CHECKSUM_ENV)
+        if std::env::var(CHECKSUM_ENV)
             .is_ok_and(|it| it.trim().eq_ignore_ascii_case("when_required"))
         {
+            // `object_store` adds a checksum to each bulk delete.
+            builder = builder.with_disable_bulk_delete(true);
+        } else {
             // Amazon S3 demands one in a bucket with object lock.
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
@@ -80,8 +85,8 @@ impl S3 {
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
         let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
         let builder = builder.with_bucket_name(bucket).with_retry(retry);
-        let agent = Agent::new()?;
-        let clock = Arc::clone(&agent.1);
+        let agent = Agent::new(is_archiver)?;
+        let clock = Arc::clone(&agent.clock);
         let store = builder.with_http_connector(agent).build().map_err(|it| it.to_string())?;
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(MAX_REQUESTS).build();
@@ -285,10 +290,14 @@ impl Bucket for S3 {
 
 /// Sends the requests of `object_store`, and reads the server's clock from the responses.
 #[derive(Clone, Debug)]
-struct Agent(ureq::Agent, Arc<Mutex<RemoteClock>>);
+struct Agent {
+    http: ureq::Agent,
+    clock: Arc<Mutex<RemoteClock>>,
+    is_archiver: bool,
+}
 
 impl Agent {
-    fn new() -> Result<Agent, String> {
+    fn new(is_archiver: bool) -> Result<Agent, String> {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -297,7 +306,7 @@ impl Agent {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(STALL_TIMEOUT))
             .timeout_per_write(Some(STALL_TIMEOUT));
-        Ok(Agent(super::https::agent(config)?, Arc::default()))
+        Ok(Agent { http: super::https::agent(config)?, clock: Arc::default(), is_archiver })
     }
 
     fn send(&self, request: http::Request<Bytes>) -> Result<HttpResponse, ureq::Error> {
@@ -306,19 +315,39 @@ impl Agent {
         let is_for_bucket = head.headers.contains_key("x-amz-date");
         let response = match head.method {
             http::Method::PUT | http::Method::POST => {
-                self.0.run(http::Request::from_parts(head, &body[..]))
+                self.http.run(http::Request::from_parts(head, &body[..]))
             }
-            _ => self.0.run(http::Request::from_parts(head, ())),
+            _ => {
+                let timeout = read_timeout(head.uri.query().unwrap_or_default(), self.is_archiver);
+                let request = self.http.configure_request(http::Request::from_parts(head, ()));
+                self.http.run(request.timeout_per_read(Some(timeout)).build())
+            }
         };
         let (head, mut body) = response?.into_parts();
         let date = head.headers.get(http::header::DATE).filter(|_| is_for_bucket);
         if let Some(date) =
             date.and_then(|it| chrono::DateTime::parse_from_rfc2822(it.to_str().ok()?).ok())
         {
-            self.1.lock().expect("no panic").observe(date.timestamp_millis(), sent_ms, mono_ms());
+            self.clock.lock().expect("no panic").observe(
+                date.timestamp_millis(),
+                sent_ms,
+                mono_ms(),
+            );
         }
         let body = body.with_config().limit(MAX_BODY_BYTES).read_to_vec()?;
         Ok(HttpResponse::from_parts(head, body.into()))
+    }
+}
+
+/// Returns the longest wait for the next bytes of a response. An archiver must notice a dead connection
+/// soon, so it waits longer only for a whole log.
+fn read_timeout(query: &str, is_archiver: bool) -> Duration {
+    let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name));
+    let is_whole_log = value("start-after=").is_none()
+        && value("prefix=").is_some_and(|it| it.ends_with("%2Flog%2F"));
+    match value("list-type=") {
+        Some(_) if is_whole_log || !is_archiver => PAGE_TIMEOUT,
+        _ => STALL_TIMEOUT,
     }
 }
 
@@ -349,6 +378,18 @@ impl HttpService for Agent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_listing_may_take_long_unless_it_delays_an_archiver() {
+        for (query, timeouts) in [
+            ("list-type=2&prefix=timeline-1%2Flog%2F", [PAGE_TIMEOUT; 2]),
+            ("list-type=2&prefix=timeline-1%2Flog%2F&start-after=a", [PAGE_TIMEOUT, STALL_TIMEOUT]),
+            ("list-type=2&prefix=timeline-1%2Fbase%2F", [PAGE_TIMEOUT, STALL_TIMEOUT]),
+            ("", [STALL_TIMEOUT; 2]),
+        ] {
+            assert_eq!([false, true].map(|it| read_timeout(query, it)), timeouts, "{query}");
+        }
+    }
 
     #[test]
     fn the_name_of_a_bucket_or_object_does_not_choose_the_advice() {

@@ -25,6 +25,8 @@ const MAX_LISTED_DELETES: usize = 10;
 const SHOWN_VALUE_BYTES: usize = 100;
 
 const NO_BASE: &str = "the archive has no base yet";
+/// The state of revisions whose restore must cross a seam.
+const SEAM: &str = "seam";
 
 const RUN_HELP: &str = "\
 The source is mökv or etcd. With access control, the user needs the role root. Several archivers may \
@@ -147,6 +149,9 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
             "mokv: warning: the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
         ));
     }
+    if let Some(warning) = reader.choose(None).and_then(|it| messages::outlasted(&reader, it)) {
+        tell(&format!("mokv: {warning}"));
+    }
     let loss = reader.catalogs.iter().flat_map(|it| it.losses.values()).next();
     let loss = loss.map(|loss| archive.failed(format!("{loss}; run `mokv archive verify`")));
     let Some(max_age) = args.max_age else { return loss.map_or(has_base(&archive, &reader), Err) };
@@ -165,13 +170,31 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
     )))
 }
 
+/// Returns the spans of a timeline and the revisions between them, each with its state and its two ends.
+fn stretches(catalog: &Catalog) -> Vec<(&'static str, Mark, Mark)> {
+    let mut all = Vec::new();
+    for (at, span) in catalog.spans.iter().enumerate() {
+        all.push(("restorable", span.first, span.last));
+        let next = catalog.spans.get(at + 1).map(|it| it.first);
+        let end = next.map(|it| Mark { revision: it.revision.saturating_sub(1), ..it });
+        let Some(end) = end.or(catalog.stranded()) else { break };
+        let crossed = catalog.crossing(span.last.revision + 1).map_or(span.last, |it| it.last);
+        let crossed = std::cmp::min_by_key(end, crossed, |it| it.revision);
+        for (state, before, last) in [(SEAM, span.last, crossed), ("hole", crossed, end)] {
+            let first = Mark { revision: before.revision + 1, ..before };
+            all.extend((first.revision <= last.revision).then_some((state, first, last)));
+        }
+    }
+    all
+}
+
 fn print_status(catalogs: &[Catalog], format: Format) -> Result<(), CliError> {
     let retention_ms = |catalog: &Catalog| catalog.tip?.retention_ms;
     let (mut rows, mut timelines) = (Vec::new(), Vec::new());
     for catalog in catalogs {
         let (number, (objects, bytes), mut spans) =
             (catalog.timeline.number, catalog.size(), vec![]);
-        let mut add = |state: &str, first: Mark, last: Mark| {
+        for (state, first, last) in stretches(catalog) {
             let [from, to] = [first.time_ms, last.time_ms];
             let [first, last] = [first.revision, last.revision];
             spans.push(json!({
@@ -179,17 +202,6 @@ fn print_status(catalogs: &[Catalog], format: Format) -> Result<(), CliError> {
             }));
             let [number, first, last] = [number.into(), first, last].map(|it| it.to_string());
             rows.push([number, state.to_owned(), first, last, show_time(from), show_time(to)]);
-        };
-        for (at, span) in catalog.spans.iter().enumerate() {
-            let before = catalog.spans[..at].last().map(|it| it.last);
-            if let Some(before) = before.filter(|it| it.revision + 1 < span.first.revision) {
-                let first = Mark { revision: before.revision + 1, ..before };
-                add("hole", first, Mark { revision: span.first.revision - 1, ..span.first });
-            }
-            add("restorable", span.first, span.last);
-        }
-        if let Some((span, end)) = catalog.spans.last().zip(catalog.stranded()) {
-            add("hole", Mark { revision: span.last.revision + 1, ..span.last }, end);
         }
         timelines.push(json!({
             "timeline": number, "cluster": format!("{:016x}", catalog.cluster()), "spans": spans,
@@ -239,16 +251,22 @@ fn prune(args: &PruneArgs) -> Result<(), CliError> {
 }
 
 fn verify(archive: &Archive) -> Result<(), CliError> {
-    let (reader, mut verified) = (archive.list(None, None)?.reader, Verified::default());
-    for catalog in &reader.catalogs {
+    let (listing, mut verified) = (archive.list(None, None)?, Verified::default());
+    for catalog in &listing.reader.catalogs {
         catalog.verify(&ThisMachine, &mut verified).map_err(|error| archive.failed(error))?;
+        for (_, _, last) in stretches(catalog).into_iter().filter(|it| it.0 == SEAM) {
+            let at = Some(Moment::Revision(last.revision));
+            if let Err(why) = catalog.locate(at).and_then(|it| catalog.backup(&it, &ThisMachine)) {
+                tell(&format!("mokv: warning: {}", listing.refused(at, why)));
+            }
+        }
     }
     let (Verified { bases, revisions, losses }, mut printer) = (verified, Printer::stdout());
     losses.iter().try_for_each(|loss| printer.line(format_args!("{loss}")))?;
     printer.line(format_args!("intact: {bases} bases, {revisions} revisions"))?;
     printer.finish()?;
     match losses.len() {
-        0 => has_base(archive, &reader),
+        0 => has_base(archive, &listing.reader),
         lost => Err(archive.failed(format!(
             "damaged or missing objects: {lost}; a restore that needs one names the nearest intact moment"
         ))),

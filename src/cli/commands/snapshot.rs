@@ -100,6 +100,9 @@ pub(crate) struct At {
     /// The timeline of the archive [default: the newest, or that of the time]
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
+    /// Replay across seams of the archive that no base backup confirms
+    #[arg(long)]
+    cross_seams: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -192,7 +195,7 @@ impl Input {
             return if has_moment { Err(CliError::Usage(why)) } else { self.verify() };
         }
         let archive = Archive::open(&self.file)?;
-        let backup = archive.backup(at.moment, at.timeline)?;
+        let backup = archive.backup(at.moment, at.timeline, at.cross_seams)?;
         backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
         Ok((backup, None))
     }

@@ -345,7 +345,7 @@ async fn check(mut site: Site, rounds: usize, served: usize) -> Site {
     prng.shuffle(&mut states);
     let archive = &site.archive;
     archive
-        .run(&format!("snapshot status URL --at {}", spans[0].1 + 1))
+        .run(&format!("snapshot status URL --at {}", spans[1].0 - 1))
         .await
         .says(1, "is in a hole");
     for (number, expected) in states[..RESTORES].iter().enumerate() {

@@ -1,7 +1,9 @@
 //! Tests `mokv archive`, and restores from an archive, as an operator uses them. `faults` kills its parts.
 
+mod bucket;
 mod faults;
 mod released;
+mod seams;
 mod upkeep;
 
 use std::fs;

@@ -65,6 +65,7 @@ async fn the_age_of_an_archive_shows_without_a_cluster() {
     let lag =
         metrics.lines().find_map(|it| it.strip_prefix("mokv_archive_lag_seconds ")?.parse().ok());
     assert!(lag > Some(86_400.0), "{metrics}");
+    assert!(metrics.contains("mokv_archive_timelines_without_retention 1"), "{metrics}");
 }
 
 #[tokio::test]

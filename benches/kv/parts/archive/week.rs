@@ -109,7 +109,9 @@ fn generate(timeline: &Timeline) -> Result<()> {
                 &backup_of(keys.values().cloned().collect(), Revision(revision))?[..],
             )?;
         }
-        while (revision % 3600 == 0 || revision == SECONDS) && merge(timeline, FAN_IN)?.packs > 0 {}
+        while (revision % 3600 == 0 || revision == SECONDS)
+            && merge(timeline, FAN_IN, Position::default())?.packs > 0
+        {}
     }
     Ok(())
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::io::{self, Cursor};
 
 use mokv::backup::archive::{
-    Catalog, Host, Moment, Point, Reader, Reason, Refusal, Span, Timeline,
+    Catalog, Host, Moment, Point, Reader, Reason, Refusal, Segment, Span, Timeline,
 };
 use mokv::backup::{Kind, Progress, Target, load};
 use mokv::store::messages;
 
 use super::bucket::{Connection, User};
 use super::source::{History, LEASES, State};
-use super::{RETENTION_MS, World, YEAR_MS};
+use super::{Model, RETENTION_MS, World, YEAR_MS};
 
 /// The error of a time for which a restore does not warn.
 const TOLERANCE_MS: u64 = 2000;
@@ -87,6 +87,8 @@ pub(super) fn moments(world: &World, step: usize) {
             }
         }
     }
+    stored_revisions(world);
+    let offered = revisions(&reader);
     for time_ms in (now_ms - 2 * RETENTION_MS..now_ms).step_by(1000 * step) {
         let point = match reader.locate(Some(Moment::Time(time_ms))) {
             Ok(point) => point,
@@ -112,7 +114,54 @@ pub(super) fn moments(world: &World, step: usize) {
         world.model().seen.insert(if is_exact { "exact time" } else { "warning" });
         let catalog = reader.catalog(point.timeline).expect("it is listed");
         let restored = compare(world, catalog, &point, |it| !is_exact || had_it(it));
-        restored.unwrap_or_else(|why| panic!("exact restore: time {time_ms}: {why:?}"));
+        // Only the restore shows whether the source was replaced at a seam.
+        let may_fail = plan.replaces && !offered.contains(&(point.timeline, point.revision));
+        assert!(restored.is_ok() || may_fail, "exact restore: time {time_ms}: {restored:?}");
+    }
+}
+
+/// Returns the revisions in the objects of a timeline, without the help of a catalog.
+fn logged(model: &Model, timeline: u32) -> BTreeSet<u64> {
+    let (folder, mut changes, mut holes) =
+        (format!("timeline-{timeline}/log/"), BTreeSet::new(), BTreeSet::new());
+    for (_, bytes) in model.objects.iter().filter(|it| it.0.starts_with(&folder)) {
+        let mut rest = bytes.clone();
+        while !rest.is_empty() {
+            let extent = Segment::take(&mut rest).expect("it is intact").head.extent;
+            let revisions = if extent.is_hole() { &mut holes } else { &mut changes };
+            revisions.extend(extent.start.revision..extent.end.revision);
+        }
+    }
+    // A late writer's segment within a hole is no part of the chain.
+    &changes - &holes
+}
+
+/// Restores the first and the last revision that follow each base without a gap, but are in no span.
+fn stored_revisions(world: &World) {
+    let reader = status(world, User::Checker);
+    let offered = revisions(&reader);
+    for mut catalog in reader.catalogs {
+        let (model, number) = (world.model(), catalog.timeline.number);
+        let sources = model.histories.iter().filter(|it| it.cluster == catalog.cluster());
+        let (is_whole, logged) =
+            (sources.count() == 1 && model.lost_ms == 0, logged(&model, number));
+        drop(model);
+        let bases = BTreeSet::from_iter(catalog.bases.iter().map(|it| it.revision));
+        for &base in &bases {
+            let end = (base + 1..u64::MAX).find(|it| !logged.contains(it) || bases.contains(it));
+            let end = end.expect("the log ends");
+            catalog.trusts_seams = is_whole && !logged.contains(&end);
+            let mut unlisted = (base + 1..end).filter(|it| !offered.contains(&(number, *it)));
+            for revision in [unlisted.next(), unlisted.next_back()].into_iter().flatten() {
+                let point = catalog.locate(Some(Moment::Revision(revision)));
+                match point.and_then(|point| compare(world, &catalog, &point, |_| true)) {
+                    Ok(()) => drop(world.model().seen.insert("seam")),
+                    Err(why) => {
+                        assert!(!is_whole, "complete restore: revision {revision}: {why:?}")
+                    }
+                }
+            }
+        }
     }
 }
 
@@ -173,5 +222,18 @@ pub(super) fn deletion(world: &World, delete: impl FnOnce()) {
             "retention: revision {revision} of timeline {timeline} is deleted"
         );
         model.seen.insert("pruning");
+        if !model.plan.loses && after.iter().all(|it| it.0 != timeline) {
+            let is_due = has_heir(model, cluster, model.now_ms + error_ms - RETENTION_MS);
+            assert!(is_due, "retention: the last state of timeline {timeline} is deleted");
+            model.seen.insert("last state");
+        }
     }
+}
+
+/// Returns true if a cluster was a drill, or another one ran between its start and `time_ms`.
+fn has_heir(model: &Model, cluster: u64, time_ms: u64) -> bool {
+    model.histories.iter().filter(|it| it.cluster == cluster).any(|lost| {
+        let mut others = model.histories.iter().filter(|it| it.began_ms != lost.began_ms);
+        lost.is_drill || others.any(|it| it.began_ms <= time_ms && it.ended_ms > lost.began_ms)
+    })
 }

@@ -4,7 +4,9 @@
 //! seed add the faults of [`Plan`]. These properties must hold:
 //!
 //! - **exact restore**: each moment that is offered has the keys and metadata of the model.
-//! - **retention**: no deletion costs a moment within the retention.
+//! - **complete restore**: each revision that is stored of one history, without a gap since a base, restores.
+//! - **retention**: no deletion costs a moment within the retention. For the last state of a lost cluster,
+//!   that counts from the start of its heir.
 //! - **lag**: what an archiver calls current can be restored, and it becomes current once the faults end.
 //!
 //! `SEED=N` runs one seed and prints its events. `SEEDS=N` runs more.
@@ -19,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use mokv::backup::Kind;
-use mokv::backup::archive::{Now, Policy, Pruner, Timeline, merge, prune};
+use mokv::backup::archive::{Now, Policy, Position, Pruner, Timeline, merge, prune};
 use mokv::prng::Prng;
 
 use self::bucket::{Connection, User};
@@ -27,6 +29,8 @@ use self::process::Process;
 use self::source::History;
 
 const SEEDS: u64 = 64;
+/// Further seeds, in which a pruning soon follows a long outage and an empty heir.
+const HEIR_SEEDS: [u64; 2] = [134, 164];
 const START_MS: u64 = 1_800_000_000_000;
 const FAULTS_MS: u64 = 200_000;
 const RETENTION_MS: u64 = 40_000;
@@ -46,6 +50,8 @@ struct Plan {
     shift_ms: u64,
     /// The volume is full for a while.
     fills: bool,
+    /// The source restarts, or is down beyond the retention. With `replaces`, it then returns empty.
+    stops: bool,
 }
 
 struct Model {
@@ -61,6 +67,8 @@ struct Model {
     histories: Vec<History>,
     production: usize,
     idle_until_ms: u64,
+    /// The end of production's outage, and whether its data is lost.
+    outage: Option<(u64, bool)>,
     objects: BTreeMap<String, Bytes>,
     down_until_ms: u64,
     /// The end of a limit on the size of the objects, and that limit.
@@ -86,6 +94,29 @@ impl Model {
         }
     }
 
+    fn replace_source(&mut self, next: History) {
+        self.histories[self.production].ended_ms = self.now_ms;
+        self.production = self.histories.len();
+        self.trace(format_args!("the source is cluster {} at {}", next.cluster, next.last()));
+        self.histories.push(next);
+    }
+
+    fn stop_source(&mut self, until_ms: u64, is_lost: bool) {
+        self.trace(format_args!("the source is down until {}", until_ms - START_MS));
+        self.outage = Some((until_ms, is_lost));
+    }
+
+    fn end_outage(&mut self) {
+        if let Some((_, true)) = self.outage.take_if(|it| it.0 <= self.now_ms || self.is_calm) {
+            let cluster = match self.plan.kind {
+                Kind::Etcd => self.histories[self.production].cluster,
+                Kind::Mokv => self.prng.next_u64(),
+            };
+            self.replace_source(History { cluster, ..History::new(self.now_ms) });
+            self.seen.insert("empty heir");
+        }
+    }
+
     /// Lets the source or the bucket do something.
     fn disturb(&mut self) {
         let Model { plan, now_ms, production, .. } = *self;
@@ -94,17 +125,11 @@ impl Model {
             0 => self.idle_until_ms = now_ms + prng.below(2 * RETENTION_MS),
             1 => self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2),
             2 if plan.fills => self.capacity = Some((now_ms + 2 * RETENTION_MS, self.used_bytes())),
+            _ if self.outage.is_some() => {}
             3..=4 if plan.replaces => {
                 let next =
                     source.replaced(now_ms, plan.kind == Kind::Etcd && prng.below(4) > 0, prng);
-                source.ended_ms = now_ms;
-                self.production = self.histories.len();
-                self.trace(format_args!(
-                    "the source is cluster {} at {}",
-                    next.cluster,
-                    next.last()
-                ));
-                self.histories.push(next);
+                self.replace_source(next);
             }
             5..=10 if plan.loses && !self.objects.is_empty() => {
                 let among = if prng.below(3) == 0 { 2 } else { self.objects.len() as u64 };
@@ -121,6 +146,15 @@ impl Model {
                 let value_bytes = if prng.below(1000) == 0 { 200_000 } else { 8 };
                 let alive = self.histories.iter_mut().filter(|it| it.ended_ms == u64::MAX);
                 alive.for_each(|it| it.write(now_ms, value_bytes, prng));
+            }
+            201 if plan.stops => {
+                let until_ms = now_ms + RETENTION_MS + prng.below(RETENTION_MS);
+                self.stop_source(until_ms, plan.replaces);
+            }
+            // The base that follows the reconnects has to wait for the bucket.
+            202..=203 if plan.stops => {
+                self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2);
+                self.stop_source(now_ms + 1000, false);
             }
             _ => {}
         }
@@ -167,7 +201,7 @@ impl World {
         let kind = if is_etcd { Kind::Etcd } else { Kind::Mokv };
         let shift_ms = u64::from(shifts) * if seed.is_multiple_of(3) { 10_000 } else { YEAR_MS };
         let model = Model {
-            plan: Plan { kind, compacts, replaces, loses, shift_ms, fills },
+            plan: Plan { kind, compacts, replaces, loses, shift_ms, fills, stops: seed % 5 > 2 },
             prng: Prng::new(seed),
             is_traced,
             is_calm: false,
@@ -177,6 +211,7 @@ impl World {
             histories: vec![History::new(START_MS)],
             production: 0,
             idle_until_ms: 0,
+            outage: None,
             objects: BTreeMap::new(),
             down_until_ms: 0,
             capacity: None,
@@ -206,6 +241,7 @@ impl World {
         let (number, elapsed_ms) = (self.below(2) as usize, 1 + self.below(100));
         let (mut process, mut model) = (self.0.1[number].try_lock().ok(), self.model());
         model.now_ms += elapsed_ms;
+        model.end_outage();
         if !model.is_calm {
             model.disturb();
             process.iter_mut().for_each(|it| model.disturb_process(it, number));
@@ -232,9 +268,10 @@ impl World {
                     );
                 }
                 // A merge of an archiver's earlier start may still run.
-                3..=6 => {
-                    Timeline::all(&bucket).iter().flatten().for_each(|it| drop(merge(it, FAN_IN)))
-                }
+                3..=6 => Timeline::all(&bucket)
+                    .iter()
+                    .flatten()
+                    .for_each(|it| drop(merge(it, FAN_IN, Position::default()))),
                 7..=16 => self.check_lags(),
                 _ => self.step(),
             }
@@ -285,7 +322,8 @@ impl World {
 fn offered_moments_restore_exactly_and_the_retention_holds() {
     let [one, count] = ["SEED", "SEEDS"].map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
     let (mut seen, mut failed) = (BTreeSet::new(), Vec::new());
-    for seed in one.map_or(0..count.unwrap_or(SEEDS), |seed| seed..seed + 1) {
+    let seeds = BTreeSet::from_iter((0..count.unwrap_or(SEEDS)).chain(HEIR_SEEDS));
+    for seed in one.map_or(seeds, |seed| [seed].into()) {
         let world = World::new(seed, one.is_some());
         match std::panic::catch_unwind(|| world.run()) {
             Ok(()) => {
@@ -301,6 +339,17 @@ fn offered_moments_restore_exactly_and_the_retention_holds() {
         }
     }
     assert!(failed.is_empty(), "SEED={failed:?}");
-    let all = ["exact time", "full volume", "hole", "loss", "overlap", "pruning", "warning"];
+    let all = [
+        "empty heir",
+        "exact time",
+        "full volume",
+        "hole",
+        "last state",
+        "loss",
+        "overlap",
+        "pruning",
+        "seam",
+        "warning",
+    ];
     assert!(one.is_some() || seen == all.into(), "the seeds reach only {seen:?}");
 }

@@ -99,7 +99,8 @@ impl Process {
         let chosen = (world.below(self.work.len() as u64 + 1) as usize).checked_sub(1);
         match chosen.map(|at| self.work.remove(at)) {
             Some((Action::Run(job), _)) => {
-                let job = if let Job::Merge(_) = job { Job::Merge(FAN_IN) } else { job };
+                let job =
+                    if let Job::Merge(_, from) = job { Job::Merge(FAN_IN, from) } else { job };
                 let done = job.run(timeline, self.backup.clone().map(Cursor::new));
                 archiver.finished(now(), done);
             }
@@ -116,7 +117,12 @@ impl Process {
         let (archiver, _) = self.archiver.as_mut().expect("it runs");
         let (now, present) = (model.now(number), self.drill.unwrap_or(model.production));
         let (source, kind) = (&model.histories[present], model.plan.kind);
+        let is_down = model.outage.is_some() && self.drill.is_none();
         match (action, &mut self.watch) {
+            (Some((Action::Watch(_), _)), _) | (None, Some(_)) if is_down => {
+                self.watch = None;
+                archiver.closed(now, false);
+            }
             (Some((Action::Watch(from), _)), _) => {
                 let (cluster, revision) = (source.cluster, source.last());
                 archiver
@@ -125,7 +131,7 @@ impl Process {
                 self.resumed = from;
             }
             (Some((_download, watched)), _) => {
-                self.backup = (watched == Some(present)).then(|| source.backup(kind));
+                self.backup = (watched == Some(present) && !is_down).then(|| source.backup(kind));
                 let base = self.backup.as_ref().map(|bytes| {
                     let found = inspect(Cursor::new(bytes)).expect("it is intact");
                     let (revision, compacted) = (found.revision, found.compacted);

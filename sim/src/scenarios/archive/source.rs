@@ -28,7 +28,7 @@ pub(super) struct History {
 impl History {
     /// Begins with a key that no later revision changes.
     pub(super) fn new(began_ms: u64) -> History {
-        let (key, value) = ("origin".into(), "first".into());
+        let (key, value) = ("origin".into(), began_ms.to_string().into());
         let origin =
             KeyValue { key, value, create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
         let revisions = vec![(0, vec![]), (0, vec![]), (began_ms, vec![origin])];

@@ -73,6 +73,9 @@ pub(super) struct Source {
     /// The timeline of the archive, if it has several
     #[arg(long, value_name = "N", requires = "from")]
     pub(super) timeline: Option<u32>,
+    /// Replay across seams of the archive that no base backup confirms
+    #[arg(long, requires = "from")]
+    pub(super) cross_seams: bool,
     /// Accept a file of etcd without a valid SHA-256
     #[arg(long, requires = "from")]
     pub(super) skip_hash_check: bool,

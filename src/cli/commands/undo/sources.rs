@@ -7,6 +7,7 @@ use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateReques
 
 use super::args::{Source, UndoArgs};
 use crate::backup::Backup;
+use crate::backup::archive::Point;
 use crate::backup::undo::{self, Mistake, Survey, TooLarge};
 use crate::cli::archive::{Archive, Listing, for_client, is_archive};
 use crate::cli::commands::export::progress;
@@ -32,7 +33,7 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     let (mut survey, known) = match &args.source {
         Source { from: None, .. } => return of_history(client, args, now).await,
         Source { from: Some(from), .. } if is_archive(from) => of_archive(from, args, cluster)?,
-        Source { from: Some(from), timeline: None, skip_hash_check } => {
+        Source { from: Some(from), timeline: None, skip_hash_check, .. } => {
             of_backup(&Input { file: from.clone(), skip_hash_check: *skip_hash_check }, args, now)?
         }
         Source { from: Some(from), .. } => {
@@ -181,12 +182,18 @@ fn each_version(
 /// Does the same for an archive.
 fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
     let archive = Archive::open(location)?;
-    let mut found = None::<(Listing<'_>, _)>;
+    let mut found = None::<(Listing<'_>, Point)>;
     let mistake = args.mistake(None, |moment| {
-        if let Some((listing, _)) = &found {
-            return Ok(listing.locate(Some(moment))?.revision);
+        if let Some((listing, base)) = &found {
+            let until = listing.locate(Some(moment))?;
+            // The changes of the mistake must belong to the history of the old values.
+            if until.crossing.is_some() && until.crossing != base.crossing {
+                warn_of(&listing.backup(&until)?);
+            }
+            return Ok(until.revision);
         }
-        let mut listing = archive.list(args.source.timeline, Some(moment))?;
+        let listing = archive.list(args.source.timeline, Some(moment))?;
+        let mut listing = listing.trusting_seams(args.source.cross_seams);
         let base = listing.locate(Some(moment))?;
         listing.reader.catalogs.retain(|it| it.timeline.number == base.timeline);
         Ok(found.insert((listing, base)).1.revision)
@@ -219,11 +226,15 @@ fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey,
         }
     }
     let mut backup = listing.backup(&base)?;
-    backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
+    warn_of(&backup);
     each_version(&mut backup, location, args, 0..=base.revision, |it| {
         survey.add_before(change_of(it))
     })?;
     Ok((survey, known))
+}
+
+fn warn_of(backup: &Backup) {
+    backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
 }
 
 fn new_survey(mistake: Mistake, has_changes: bool) -> Survey {

@@ -1,0 +1,129 @@
+//! Restores the revisions that follow a seam, and that no base covers.
+//!
+//! ```text
+//!   log     ── 100 ──────── 250 ‖ 251 ──────── 400 ──
+//!   bases      ^ replayed              ^ wanted  ^ compared
+//! ```
+//!
+//! Most seams are reconnects to the same cluster. A restore replays across one if the log also leads on to the
+//! keys of the next base. That is no proof, since later writes may have replaced all that differed, so it warns.
+
+use std::collections::BTreeMap;
+
+use super::catalog::{Catalog, Mark, Reason, Refusal, has_state, is_seam};
+use super::events::Events;
+use super::layout::Base;
+use super::reader::Host;
+use crate::backup::Backup;
+use crate::backup::limits::hash;
+use crate::proto::mvccpb::KeyValue;
+
+/// A log without a gap that leads from a base to a revision, across seams.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Crossing {
+    /// The end of that log.
+    pub last: Mark,
+    /// The era of the revision.
+    pub(super) era: u64,
+    /// The bases before the seams and those after the revision, each the nearest first.
+    pub(super) earlier: Vec<Base>,
+    pub(super) later: Vec<Base>,
+}
+
+/// The hashes of the live keys, and of their versions.
+#[derive(Default, PartialEq, Eq)]
+struct KeyHashes(BTreeMap<u64, u64>);
+
+impl KeyHashes {
+    fn add(&mut self, version: KeyValue) {
+        match version.version {
+            0 => self.0.remove(&hash(&version.key)),
+            _ => self.0.insert(hash(&version.key), hash(&Events::from_iter([version]).0)),
+        };
+    }
+}
+
+impl Catalog {
+    /// Returns the way to a revision that is in no span, if only seams lie between it and a base.
+    #[must_use]
+    pub fn crossing(&self, revision: u64) -> Option<Crossing> {
+        if self.spans.iter().any(|it| (it.first.revision..=it.last.revision).contains(&revision)) {
+            return None;
+        }
+        let mut chains = self.runs.chunk_by(|one, next| is_seam(one, next) && one.era < next.era);
+        let (before, after) = chains.find_map(|chain| {
+            Some(chain.split_at(chain.iter().position(|run| has_state(run, revision))?))
+        })?;
+        let [mut earlier, later] = [before, after].map(|runs| {
+            let is_within =
+                |base: &Base| self.run_of(base).is_some_and(|at| runs.contains(&self.runs[at]));
+            Vec::from_iter(self.bases.iter().copied().filter(is_within))
+        });
+        earlier.reverse();
+        let last = after.last().map(|run| Mark { revision: run.last(), time_ms: run.to_ms })?;
+        (!earlier.is_empty()).then_some(Crossing { last, era: after[0].era, earlier, later })
+    }
+
+    /// Returns the crossing to a revision, if a base can confirm it or the user trusts it.
+    pub(super) fn usable_crossing(&self, revision: u64) -> Option<Crossing> {
+        self.crossing(revision).filter(|it| self.trusts_seams || !it.later.is_empty())
+    }
+
+    /// Replays the keys of `backup`, which is `base`, up to the next intact base, and compares them.
+    /// Returns the warning for a restore of `revision`.
+    pub(super) fn check_crossing(
+        &self,
+        (revision, crossing): (u64, &Crossing),
+        (base, backup): (&Base, &mut Backup),
+        host: &impl Host,
+    ) -> Result<String, Refusal> {
+        let refused = |reason| Refusal { reason, ..self.outside(revision) };
+        let seam =
+            format!("revision {revision} follows a seam, where an archiver had to reconnect");
+        for next in &crossing.later {
+            let expected = match self.open_base(next, host) {
+                Ok(mut backup) => self.key_hashes(next, &mut backup, host)?,
+                Err(loss) if loss.is_loss() => continue,
+                Err(error) => return Err(self.broken(0, error)),
+            };
+            let (mut keys, last) = (self.key_hashes(base, backup, host)?, next.revision);
+            let replayed = self.changes(base.revision + 1, last).try_for_each(|part| {
+                part?.changes.iter().flat_map(|it| it.events()).for_each(|it| keys.add(it));
+                Ok(())
+            });
+            match replayed {
+                Ok(()) if keys == expected => {
+                    return Ok(format!(
+                        "{seam}; the log leads on to the keys of the base at revision {last}, so the \
+                         source is taken to be the same"
+                    ));
+                }
+                Ok(()) if next.era == crossing.era => return Err(refused(Reason::Replaced)),
+                // The other history or the damage may begin after the revision.
+                Ok(()) => break,
+                Err(Refusal { reason: Reason::Unreadable(it), .. }) if it.is_loss() => break,
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        match self.trusts_seams {
+            true => {
+                Ok(format!("{seam}; if the source was replaced then, this mixes two histories"))
+            }
+            false => Err(refused(Reason::Seam)),
+        }
+    }
+
+    fn key_hashes(
+        &self,
+        base: &Base,
+        backup: &mut Backup,
+        host: &impl Host,
+    ) -> Result<KeyHashes, Refusal> {
+        let failed = |error| self.broken(base.revision, self.base_failed(base, error));
+        let mut keys = KeyHashes::default();
+        for version in backup.versions(host.progress()).map_err(failed)? {
+            keys.add(version.map_err(failed)?);
+        }
+        Ok(keys)
+    }
+}

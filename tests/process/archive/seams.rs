@@ -1,0 +1,90 @@
+//! Tests restores across a seam, and that a healthy source causes none.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mokv_client::{Credentials, PutRequest, TxnRequest};
+
+use super::{Archive, fixture, stop};
+use crate::auth;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+
+/// Returns `tests/archives/2`, whose seam precedes revision 4, and its base at revision 5. The name of that
+/// base now says that it has no history.
+fn compacted_after_a_seam(cluster: &Cluster) -> (Archive, PathBuf) {
+    let archive = fixture(cluster, 2);
+    let base = archive.objects("base").remove(1);
+    let name = base.file_name().expect("a file").to_string_lossy().replace("-0-", "-5-");
+    let renamed = base.with_file_name(name);
+    fs::rename(base, &renamed).expect("it exists");
+    (archive, renamed)
+}
+
+#[tokio::test]
+async fn a_seam_is_crossed_if_the_next_base_agrees_or_with_the_flag() {
+    let cluster = Cluster::start(1).await;
+    let (archive, base) = compacted_after_a_seam(&cluster);
+    let undo =
+        format!("undo --revision 4 --from URL --dry-run --endpoints {}", cluster.nodes[0].rpc_addr);
+    let lines = ["snapshot status URL --at 4", &undo];
+    assert!(archive.run("archive status URL -o plain").await.ok().contains("\tseam\t4\t4\t"));
+    for line in lines {
+        archive.run(line).await.says(0, "leads on to the keys of the base at revision 5");
+    }
+
+    fs::remove_file(base).expect("it exists");
+    for line in lines {
+        archive.run(line).await.says(1, "add --cross-seams");
+        archive.run(&format!("{line} --cross-seams")).await.says(0, "mixes two histories");
+    }
+    archive.run("snapshot status URL --at 7 --cross-seams").await.says(1, "is in a hole");
+
+    fs::remove_file(&archive.objects("base")[1]).expect("it exists");
+    let latest = archive.run("snapshot status URL").await;
+    latest.says(0, "goes on to revision 6, but after a seam");
+    assert!(latest.stdout.starts_with("revision 3,"), "{latest:?}");
+    assert!(archive.run("snapshot status URL --cross-seams").await.ok().starts_with("revision 6,"));
+}
+
+#[tokio::test]
+async fn a_seam_is_not_crossed_if_the_next_base_has_other_keys() {
+    let cluster = Cluster::start(1).await;
+    let (archive, base) = compacted_after_a_seam(&cluster);
+    for key in ["k", "a", "b", "a"] {
+        cluster.client().set(key, "rebuilt").await.expect("it serves");
+    }
+    let other = Archive::at(&cluster.directory().join("other"), cluster.directory());
+    let _archiver = other.start("a.log", &format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    other.until_has(1, 5).await;
+    fs::copy(&other.objects("base")[0], base).expect("it is writable");
+    for (line, code) in [("snapshot status URL --at 4 --cross-seams", 1), ("archive verify URL", 0)]
+    {
+        archive.run(line).await.says(code, "a seam at which the source was replaced");
+    }
+}
+
+#[tokio::test]
+async fn an_expired_token_costs_neither_the_watch_nor_a_base() {
+    let files = Cluster::empty();
+    let secret = files.directory().join("secret");
+    fs::write(&secret, "0123456789abcdef".repeat(4)).expect("it is writable");
+    let token = format!("auth-token: jwt,sign-method=HS256,ttl=2s,priv-key={}\n", secret.display());
+    let (cluster, addr) = auth::start(1, &token).await;
+    auth::enable(&addr).await;
+    let client = cluster.client().with_credentials(Credentials::new("root", auth::PASSWORD));
+    let archive = Archive::at(&files.directory().join("archive"), files.directory());
+    let mut archiver =
+        archive.start("a.log", &format!("--endpoints {addr} --user root:{}", auth::PASSWORD));
+    archive.until_has(1, 1).await;
+    let later = auth::login(&addr, "root").await;
+    let has_expired = async || ensure(auth::put(&addr, &later, "k").await.is_some(), "it is valid");
+    poll::until("a later token has expired", READY_LIMIT, has_expired).await;
+    let lease = client.grant(Duration::from_secs(900)).await.expect("it serves").id;
+    let put = TxnRequest::new().then(PutRequest::new("k", "v").lease(lease));
+    archive.until_has(1, client.txn(put).await.expect("it serves").revision()).await;
+    stop(&mut archiver).await;
+    assert!(!archiver.output().contains("cannot watch"), "{}", archiver.output());
+    assert_eq!(archive.objects("base").len(), 1);
+}
