@@ -260,3 +260,27 @@ tests:
           - {labels: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing", severity="warning", job="runs"}', value: 1}
           - {labels: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing", severity="warning", job="starts"}', value: 1}
       - {eval_time: 3h1m, expr: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing"}', exp_samples: []}
+
+  - name: an archiver's failures are reported if they last
+    interval: 1m
+    input_series:
+      - {series: 'mokv_archive_failures_total{job="a", instance="0", task="merge"}', values: '0+1x40'}
+      - {series: 'mokv_archive_failures_total{job="a", instance="0", task="watch"}', values: '0+50x10 500x30'}
+    promql_expr_test:
+      - {eval_time: 19m, expr: 'ALERTS{alertname="MokvArchiveFailing", alertstate="firing"}', exp_samples: []}
+      - eval_time: 35m
+        expr: 'ALERTS{alertname="MokvArchiveFailing", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvArchiveFailing", alertstate="firing", severity="warning", job="a", task="merge"}', value: 1}
+
+  - name: an archive lacks a retention until one of its archivers has set it
+    interval: 1m
+    input_series:
+      - {series: 'mokv_archive_timelines_without_retention{job="upgraded", instance="0"}', values: '1x20'}
+      - {series: 'mokv_archive_timelines_without_retention{job="set", instance="0"}', values: '1x20'}
+      - {series: 'mokv_archive_timelines_without_retention{job="set", instance="1"}', values: '1x5 0x15'}
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'ALERTS{alertname="MokvArchiveWithoutRetention", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvArchiveWithoutRetention", alertstate="firing", severity="warning", job="upgraded"}', value: 1}

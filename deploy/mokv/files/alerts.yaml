@@ -298,3 +298,30 @@ groups:
             Look at: `mokv archive status`, and why no archiver was watching.
             Do: keep more history in the cluster, or run a second archiver.
           runbook: docs/runbook.md#mokvarchivehole
+
+      - alert: MokvArchiveFailing
+        # A listing may take five minutes to fail.
+        expr: max by (namespace, job, task) (increase(mokv_archive_failures_total[10m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: an archiver of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} keeps failing at {{ $labels.task }}
+          description: >-
+            Means: the task has kept failing for 30 minutes. Without merge or prune, the archive grows and restores slow down.
+            Look at: the archiver's log.
+            Do: repair what its log names, such as the permission to delete objects.
+          runbook: docs/runbook.md#mokvarchivefailing
+
+      - alert: MokvArchiveWithoutRetention
+        expr: min by (namespace, job) (mokv_archive_timelines_without_retention) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: the archive of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} has a timeline without retention
+          description: >-
+            Means: a timeline stores no retention, as after an upgrade from 0.4.0, so it is never pruned.
+            Look at: `mokv archive status`.
+            Do: give the archiver --retention. Delete an earlier timeline with `mokv archive prune`.
+          runbook: docs/runbook.md#mokvarchivewithoutretention
