@@ -29,8 +29,9 @@ use self::process::Process;
 use self::source::History;
 
 const SEEDS: u64 = 64;
-/// Further seeds, in which a pruning soon follows a long outage and an empty heir.
-const HEIR_SEEDS: [u64; 2] = [134, 164];
+/// Seeds with rare events: in two, a pruning soon follows an empty heir; in the last, a base replaces a full
+/// volume's log.
+const RARE_SEEDS: [u64; 3] = [134, 164, 311];
 const START_MS: u64 = 1_800_000_000_000;
 const FAULTS_MS: u64 = 200_000;
 const RETENTION_MS: u64 = 40_000;
@@ -322,7 +323,7 @@ impl World {
 fn offered_moments_restore_exactly_and_the_retention_holds() {
     let [one, count] = ["SEED", "SEEDS"].map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
     let (mut seen, mut failed) = (BTreeSet::new(), Vec::new());
-    let seeds = BTreeSet::from_iter((0..count.unwrap_or(SEEDS)).chain(HEIR_SEEDS));
+    let seeds = BTreeSet::from_iter((0..count.unwrap_or(SEEDS)).chain(RARE_SEEDS));
     for seed in one.map_or(seeds, |seed| [seed].into()) {
         let world = World::new(seed, one.is_some());
         match std::panic::catch_unwind(|| world.run()) {
