@@ -64,23 +64,38 @@ impl View<'_> {
             |own: &&gossip::Member| self.configuration.has_elsewhere(own.id, &own.peer_addr);
         self.policy.confirms_moves
             && self.gossip.get(&self.local).is_some_and(is_displaced)
-            && !self.configuration.voters.iter().all(|voter| self.keeps_up(*voter))
+            && !self.configuration.voters.iter().all(|voter| self.located(*voter).is_some())
     }
 
+    /// Returns what gossip knows of a member, if that may go into the log.
+    fn located(&self, id: NodeId) -> Option<&gossip::Member> {
+        // An outdated copy of its directory cannot follow the leader.
+        let is_confirmed = !self.policy.confirms_moves || self.keeps_up(id);
+        self.gossip.get(&id).copied().filter(|it| it.state == gossip::State::Alive && is_confirmed)
+    }
+
+    /// Logs all new addresses in one entry: a copy that restarted with only its own would dial the originals.
     fn address_change(&self) -> Option<Change> {
-        let (id, moved) = self.configuration.members.iter().find_map(|(id, member)| {
-            let known = self.gossip.get(id).filter(|known| known.state == gossip::State::Alive)?;
-            let mut moved = to_member(known);
-            if let Some(name) = self.kept_name(known) {
-                moved.name.clone_from(name);
+        let mut moved = Vec::new();
+        let mut names = Vec::new();
+        for (id, member) in &self.configuration.members {
+            let Some(known) = self.located(*id) else { continue };
+            let mut current = to_member(known);
+            if self.kept_name(known).is_some() || names.contains(&current.name) {
+                current.name.clone_from(&member.name);
             }
-            // An outdated copy of its directory cannot follow the leader.
-            let is_confirmed = !self.policy.confirms_moves || self.keeps_up(*id);
-            (moved != *member && is_confirmed).then_some((*id, moved))
-        })?;
-        let reason = format!("{} has a new address", moved.name);
+            if current != *member {
+                names.push(current.name.clone());
+                moved.push((*id, current));
+            }
+        }
+        let reason = match &names[..] {
+            [] => return None,
+            [name] => format!("{name} has a new address"),
+            _ => format!("{} have new addresses", names.join(", ")),
+        };
         let mut target = self.configuration.clone();
-        target.members.insert(id, moved);
+        target.members.extend(moved);
         Some(Change { target, reason })
     }
 
@@ -584,6 +599,17 @@ mod tests {
             heals_in_place(3) && !heals_in_place(9),
             "only a member returns to its own address"
         );
+    }
+
+    #[test]
+    fn copies_of_all_members_log_their_addresses_together() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.policy.confirms_moves = true;
+        scene.gossip.iter_mut().for_each(|it| it.peer_addr.insert_str(0, "drill-"));
+        let members = scene.change().expect("all have moved").members;
+        assert!(members.values().all(|member| member.peer_addr.starts_with("drill-")));
+        scene.gossip[2].state = gossip::State::Suspect;
+        assert_eq!(scene.change(), None);
     }
 
     #[test]
