@@ -145,6 +145,7 @@ fn has_replaced(
     let last = lost.tip.map(|it| (it.extent.to_ms, it.stamp_ms()));
     let last = last.max(lost.bases.last().map(|it| (it.time_ms, it.stamp_ms())));
     let (last_ms, stamp_ms) = last.unwrap_or_default();
+    let horizon = Horizon { manual_ms: 0, ..horizon };
     let has_expired =
         |time_ms, steady_ms| time_ms > last_ms && horizon.has_passed(time_ms, steady_ms, 0);
     // An heir with a shorter retention keeps no base for that long, so its start counts. The steady clock

@@ -90,6 +90,19 @@ fn the_last_state_of_a_lost_cluster_stays_for_a_retention_after_its_heir_began()
 }
 
 #[test]
+fn an_outage_of_the_heir_does_not_count_for_its_retention() {
+    let (_, [lost, heir]) = locked();
+    extend(&lost, 10, 10..=15, 30);
+    extend(&heir, 20, 20..=21, 30);
+    let mut late = segment_of(event(22), 500_000);
+    (late.head.begin_ms, late.head.retention_ms) = (20_000, Some(30_000));
+    heir.store(&late, None).expect("it is up");
+    let policy = Policy { by: Pruner::Operator(None), retention_ms: None, is_dry: false };
+    prune(&heir.bucket, policy).expect("it is up");
+    assert_eq!(spans(&lost), [(10, 15)]);
+}
+
+#[test]
 fn an_overlap_ends_once_either_timeline_has_been_silent_for_its_retention() {
     for (living, silent) in [(0, 1), (1, 0)] {
         let (_, both) = locked();
