@@ -187,7 +187,15 @@ async fn an_import_takes_the_values_that_the_server_takes() {
         assert!(client.get("b").await.expect("it was imported").value == large);
     }
     let beyond = format!(r#"{{"key":"c","value":"{}"}}"#, "x".repeat(3 << 19));
-    import("import", &beyond).await.says(FAILED, "the key c has 1572865 bytes");
+    import("import", &beyond).await.says(FAILED, "too large");
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let line = format!("import {}", file.path().display());
+    client.delete_prefix("").await.expect("the server serves");
+    std::fs::write(&file, format!("{exported}{beyond}")).expect("it can be written");
+    import(&line, "").await.says(FAILED, "the value of c has 1572864 bytes");
+    assert_eq!(at(addr, "export").await.ok(), "");
+    std::fs::write(&file, &exported).expect("it can be written");
+    assert_eq!(import(&format!("{line} --if-absent"), "").await.ok(), "2\n");
 }
 
 /// Runs a command. Returns its exit code and what it prints.

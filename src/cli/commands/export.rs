@@ -156,7 +156,7 @@ fn write_lines(
 pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let is_stdin = args.file == Path::new("-");
     let path = if is_stdin { Path::new("stdin") } else { &args.file };
-    let mut count = None;
+    let (mut count, mut largest) = (None, (Bytes::new(), Bytes::new()));
     let input: Box<dyn Read> = if is_stdin {
         if io::stdin().is_terminal() {
             tell("mokv: reading the keys from the terminal; Ctrl-D ends it");
@@ -165,13 +165,19 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     } else {
         let mut file = File::open(path).map_err(|error| about(path, error))?;
         if path.is_file() {
-            count = Some(pairs(path, &file).try_fold(0, |count, pair| pair.map(|_| count + 1))?);
+            for pair in pairs(path, &file) {
+                largest = std::cmp::max_by_key(largest, pair?, size);
+                *count.get_or_insert(0) += 1;
+            }
             file.rewind().map_err(|error| about(path, error))?;
         }
         Box::new(file)
     };
     let (bar, mut skipped) = (&progress(count), args.if_absent.then_some(0));
-    let stored = args.client.run(|client| store(client, pairs(path, input), skipped.as_mut(), bar));
+    let stored = args.client.run(|client| async {
+        check_size(&client, largest, args.if_absent).await?;
+        store(client, pairs(path, input), skipped.as_mut(), bar).await
+    });
     let keys = bar.position() - skipped.unwrap_or(0);
     bar.finish_and_clear();
     stored.inspect_err(|_| tell(&format!("mokv: the import stopped after {keys} keys")))?;
@@ -197,7 +203,6 @@ async fn store(
     while pairs.peek().is_some() {
         // A transaction may put a key only once.
         let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
-        let size = |(key, value): &(Bytes, Bytes)| key.len() + value.len();
         while count < BATCH_KEYS
             && let Some(pair) =
                 pairs.next_if(|it| count == 0 || bytes + it.as_ref().map_or(0, size) <= BATCH_BYTES)
@@ -208,36 +213,45 @@ async fn store(
                 batch.insert(key, value);
             }
         }
-        let written = write(&client, &batch, skipped.is_some()).await;
-        let written = written.inspect_err(|_| {
-            if let Some(key) = batch.keys().next().filter(|_| bytes > BATCH_BYTES) {
-                let limit = "which must be below the servers' max-request-bytes";
-                tell(&format!("mokv: the key {} has {bytes} bytes, {limit}", escape(key)));
-            }
-        })?;
+        let response = client.txn(transaction(&batch, skipped.is_some())).await?;
         if let Some(skipped) = &mut skipped {
-            **skipped += (count - written) as u64;
+            **skipped += (count - response.inner().filter(|it| it.succeeded).count()) as u64;
         }
         bar.inc(count as u64);
     }
     Ok(())
 }
 
-/// Writes a batch in one request. Returns the number of written keys.
-async fn write(
-    client: &Client,
-    batch: &BTreeMap<Bytes, Bytes>,
-    if_absent: bool,
-) -> Result<usize, Error> {
+fn size((key, value): &(Bytes, Bytes)) -> usize {
+    key.len() + value.len()
+}
+
+/// Returns the request that writes a batch.
+fn transaction(batch: &BTreeMap<Bytes, Bytes>, if_absent: bool) -> TxnRequest {
     let puts = batch.iter().map(|(key, value)| PutRequest::new(key, value.clone()));
     if if_absent {
         let guard = |put: PutRequest| TxnRequest::new().when(Compare::absent(&put.key)).then(put);
-        let response =
-            client.txn(puts.map(guard).fold(TxnRequest::new(), TxnRequest::then)).await?;
-        return Ok(response.inner().filter(|it| it.succeeded).count());
+        return puts.map(guard).fold(TxnRequest::new(), TxnRequest::then);
     }
-    client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
-    Ok(batch.len())
+    puts.fold(TxnRequest::new(), TxnRequest::then)
+}
+
+/// Fails if the servers refuse a large pair. They do not state their limit, so it goes into a branch that never runs.
+async fn check_size(client: &Client, pair: (Bytes, Bytes), if_absent: bool) -> Result<(), Error> {
+    if size(&pair) <= BATCH_BYTES {
+        return Ok(());
+    }
+    let (key, bytes) = (escape(&pair.0).to_string(), pair.1.len());
+    let failure = transaction(&[pair].into(), if_absent).success;
+    let tried = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
+    tried.map(drop).inspect_err(|error| {
+        if matches!(error, Error::Invalid { .. })
+            || matches!(error, Error::Other { code, .. } if code == "RESOURCE_EXHAUSTED")
+        {
+            let limit = "its request must fit the servers' max-request-bytes";
+            tell(&format!("mokv: the value of {key} has {bytes} bytes; {limit}"));
+        }
+    })
 }
 
 /// Returns the keys and values in `input`. An error names the line.
