@@ -143,7 +143,7 @@ class Settings(unittest.TestCase):
             call(url, "auth/role/grant", name="alice", perm={"permType": kind, "key": kind.encode()})
         call(url, "auth/enable")
         token = call(url, "auth/authenticate", name="alice", password="secret")["token"]
-        self.assertEqual(curl(f"{url}/kv/READ").error(), (400, "not_done"))
+        self.assertEqual(curl(f"{url}/kv/READ").error(), (401, "not_done"))
         self.assertRegex(curl(f"{url}/kv/READ", "-i", "--oauth2-bearer", "bad").body, b"(?s) 401 .*Authenticate: Bearer")
         requests = [["--head"], ["-XPUT"], ["-XPUT", "-H", "If-Match: *"], ["-XDELETE"]]
         for key, statuses in [

@@ -147,6 +147,10 @@ pub(super) fn failure(status: &Status) -> Response<Bytes> {
     let http_status = match status.reason {
         // Their codes would give 429, on which clients retry, and 400.
         "MESSAGE_TOO_LARGE" | "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
+        "USER_EMPTY" | "OLD_AUTH_REVISION" => {
+            let message = "send a current token of /v3/auth/authenticate in Authorization";
+            return refusal(StatusCode::UNAUTHORIZED, Code::Unauthenticated, message);
+        }
         _ => reply::status_of(status.code),
     };
     error(http_status, status.code, &status.message, status.outcome)
