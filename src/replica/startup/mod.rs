@@ -28,6 +28,7 @@ mod decision;
 mod ending;
 mod files;
 mod healing;
+mod imported;
 mod launch;
 mod layout;
 mod rebuilt;

@@ -8,10 +8,9 @@ use bytes::Bytes;
 use super::address::{Advertised, Lookup};
 use super::decision::{Decision, check_room};
 use super::ending::supersede;
-use super::files::{
-    Backup, BoxedError, Durable, EtcdFiles, EtcdMember, FileOp, Files, Folder, join,
-};
+use super::files::{Backup, BoxedError, Durable, EtcdMember, Files, Folder, join};
 use super::healing::HealRequester;
+use super::imported::{import_record, remember_etcd};
 use super::launch::{Launch, Note};
 use super::layout::{self, Archive, Home};
 use super::rebuilt::Rebuilt;
@@ -545,39 +544,6 @@ pub fn restore(
     copy.stage(files, state.home, intent.segment_bytes)?;
     switch::switch(files, state.home)?;
     Ok((identity, state.home))
-}
-
-/// Returns the mark that says that a member has the data of the etcd beside it.
-fn import_record(state: &DirState) -> Vec<u8> {
-    state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
-}
-
-/// Lets later starts notice new files of etcd in a directory of release 0.3.0, and keeps etcd out of one
-/// whose guard was deleted. Behind a guard, a member renames the database that it began with.
-fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> io::Result<()> {
-    if state.frozen_copy().is_some() {
-        return Ok(());
-    } else if state.home == Home::Member {
-        guard(files, state.home)?;
-        let [from, to] = [layout::DATABASE, layout::OUTDATED_DATABASE].map(String::from);
-        // etcd creates an empty database before it meets the guard.
-        let has_keys = state.etcd.is_some_and(EtcdFiles::has_keys);
-        if state.restored.is_none() && files.has(&from)? {
-            if !has_keys && files.has(&to)? {
-                return files.clear(&from);
-            }
-            files.execute(&FileOp::Rename { from, to }).and_then(|()| files.sync("member/snap"))?;
-        }
-        return Ok(());
-    }
-    // A `member` that seems empty may be one that this user cannot read.
-    let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
-    let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
-    if state.is_imported_earlier || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
-        files.replace(layout::IMPORTED, import_record(state))?;
-        switch::mark_taken_over(files, Home::Top)?;
-    }
-    Ok(())
 }
 
 fn draw(prng: &mut Prng) -> Identity {

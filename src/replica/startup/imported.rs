@@ -1,0 +1,46 @@
+//! Records which files of etcd a member has taken over.
+
+use std::io;
+
+use super::files::{Durable, EtcdFiles, FileOp, Files};
+use super::layout::{self, Home};
+use super::stage::guard;
+use super::state::DirState;
+use super::switch;
+
+/// Returns the mark that says that a member has the data of the etcd beside it.
+pub(super) fn import_record(state: &DirState) -> Vec<u8> {
+    state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
+}
+
+/// Lets later starts notice new files of etcd in a directory of release 0.3.0, and keeps etcd out of one
+/// whose guard was deleted. Behind a guard, a member renames the database that it began with.
+pub(super) fn remember_etcd(
+    files: &mut impl Files,
+    state: &DirState,
+    preferred: Home,
+) -> io::Result<()> {
+    if state.frozen_copy().is_some() {
+        return Ok(());
+    } else if state.home == Home::Member {
+        guard(files, state.home)?;
+        let [from, to] = [layout::DATABASE, layout::OUTDATED_DATABASE].map(String::from);
+        // etcd creates an empty database before it meets the guard.
+        let has_keys = state.etcd.is_some_and(EtcdFiles::has_keys);
+        if state.restored.is_none() && files.has(&from)? {
+            if !has_keys && files.has(&to)? {
+                return files.clear(&from);
+            }
+            files.execute(&FileOp::Rename { from, to }).and_then(|()| files.sync("member/snap"))?;
+        }
+        return Ok(());
+    }
+    // A `member` that seems empty may be one that this user cannot read.
+    let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
+    let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
+    if state.is_imported_earlier || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
+        files.replace(layout::IMPORTED, import_record(state))?;
+        switch::mark_taken_over(files, Home::Top)?;
+    }
+    Ok(())
+}
