@@ -497,7 +497,9 @@ mod tests {
 
     #[test]
     fn a_member_is_told_at_once_that_its_identity_has_moved() {
-        let ((mut first, mut other), mut copy) = (pair(), drained(duplicates().1));
+        let moved = Identity { peer_addr: at(9), ..duplicates().1.config.identity };
+        let ((mut first, mut other), mut copy) =
+            (pair(), drained(Gossip::new(Config::lan(moved, 9), 0)));
         copy.join(&[at(2)], 100);
         other.push_pull_request(&question(&mut copy).1, 100).expect("it answers");
         let notice = std::iter::from_fn(|| other.poll()).find_map(|effect| match effect {
