@@ -150,9 +150,14 @@ async fn commands_follow_the_variables_of_etcd_and_name_a_lost_majority() {
     for line in ["check --timeout 200ms", "set k v --timeout 200ms"] {
         cli::at(&addr, line).await.says(4, remedy);
     }
-    // Released clients show the server's text, in either API.
+    // Released clients show the server's text, in either API, once calls no longer wait.
     for line in ["get k --timeout 500ms", "lease grant 10s --timeout 500ms"] {
-        cli::at(&addr, line).await.says(4, "reaches no majority of the voters; nothing was done");
+        poll::until("the member sends calls away", READY_LIMIT, async || {
+            let ran = cli::at(&addr, line).await;
+            let text = "reaches no majority of the voters; nothing was done";
+            ensure(ran.code == Some(4) && ran.stderr.contains(text), ran.stderr)
+        })
+        .await;
     }
     until_logged(&site.servers[&'a'], remedy).await;
     let ready = http_get(&addr, "/readyz").await;
