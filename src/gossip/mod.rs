@@ -503,7 +503,7 @@ mod tests {
         copy.join(&[at(2)], 100);
         other.push_pull_request(&question(&mut copy).1, 100).expect("it answers");
         let notice = std::iter::from_fn(|| other.poll()).find_map(|effect| match effect {
-            Effect::SendPacket { to, bytes } if to == at(1) => Some(bytes),
+            Effect::SendPacket { to, bytes } if to == identity(1).peer_addr => Some(bytes),
             _ => None,
         });
         first.packet(&at(2), &notice.expect("it tells the old address"), 100).expect("it is sound");

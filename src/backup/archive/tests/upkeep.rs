@@ -13,6 +13,8 @@ use super::*;
 #[derive(Default)]
 struct Locked {
     memory: Memory,
+    /// The wall clock. Without one, it is far in the future.
+    now_ms: Mutex<Option<u64>>,
     markers: Mutex<BTreeSet<String>>,
     scanned: AtomicUsize,
     refuses_deletes: AtomicBool,
@@ -20,7 +22,7 @@ struct Locked {
 
 impl Bucket for Locked {
     fn now_ms(&self) -> u64 {
-        self.memory.now_ms()
+        self.now_ms.lock().expect("no panic").unwrap_or(self.memory.now_ms())
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {
@@ -79,9 +81,10 @@ fn extend(timeline: &Timeline, begin_s: u64, seconds: RangeInclusive<u64>, reten
 fn the_last_state_of_a_lost_cluster_stays_for_a_retention_after_its_heir_began() {
     let policy = Policy { by: Pruner::Operator(None), retention_ms: None, is_dry: false };
     for heir_retention_s in [5, 30, 90] {
-        let (_, [lost, heir]) = locked();
+        let (bucket, [lost, heir]) = locked();
         extend(&lost, 10, 10..=15, 30);
         for (seconds, left) in [(100..=101, 1), (102..=129, 1), (130..=131, 0)] {
+            *bucket.now_ms.lock().expect("no panic") = Some(seconds.end() * 1000 + 200);
             extend(&heir, 100, seconds, heir_retention_s);
             prune(&heir.bucket, policy).expect("it is up");
             assert_eq!(spans(&lost), [(10, 15)].repeat(left), "{heir_retention_s}");
