@@ -19,12 +19,14 @@ use super::config::MAX_MEMBERS;
 use super::message::Condition;
 use super::output::Output;
 use super::report::Report;
-use crate::types::{Configuration, Format, LogRoom, NodeId, Profile};
+use crate::types::{Configuration, Format, LogRoom, NodeId, Profile, addresses};
 use reports::Questions;
 use usage::Usage;
 
 /// The most strangers that keep their records.
 const MAX_STRANGERS: usize = MAX_MEMBERS;
+/// The time within which the profile of a displaced peer follows its link.
+const INTRODUCTION_MS: u64 = 1_500;
 
 /// The knowledge about one peer.
 #[derive(Debug, Default)]
@@ -37,6 +39,8 @@ struct Peer {
     format: Option<Format>,
     /// The time at which it last made a link to this server.
     linked_ms: u64,
+    /// That was [`INTRODUCTION_MS`] ago.
+    is_introduced: bool,
     profile: Option<Profile>,
     /// The room in its log, if that is not enough, and the time at which this report expires. A
     /// follower knows only that of the leader, by its refusals.
@@ -155,7 +159,23 @@ impl Peers {
     pub(crate) fn linked(&mut self, id: NodeId, latest: Format, now_ms: u64) {
         let peer = self.record(id);
         (peer.format, peer.linked_ms, peer.profile) = (Some(latest), now_ms, None);
-        (peer.poll_at_ms, peer.clock) = (now_ms, None);
+        (peer.poll_at_ms, peer.clock, peer.is_introduced) = (now_ms, None, false);
+    }
+
+    pub(crate) fn end_introductions(&mut self, now_ms: u64) {
+        for peer in self.records.values_mut().filter(|peer| peer.format.is_some()) {
+            peer.is_introduced = now_ms >= peer.linked_ms + INTRODUCTION_MS;
+        }
+    }
+
+    /// Returns whether a peer has made a link, and has not named another address than that in the log.
+    pub(crate) fn has_dialed_from_home(&self, id: NodeId, configuration: &Configuration) -> bool {
+        let is_home = |Profile { peer_urls, .. }: &Profile| {
+            configuration.roster.seat_of(id).is_some_and(|seat| seat.advertised == *peer_urls)
+                || addresses(peer_urls).any(|addr| !configuration.has_elsewhere(id, &addr))
+        };
+        let peer = self.records.get(&id).filter(|peer| peer.is_introduced);
+        peer.is_some_and(|peer| peer.profile.as_ref().is_none_or(is_home))
     }
 
     /// Returns the latest format that a peer has said that it knows.

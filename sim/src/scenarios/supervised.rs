@@ -119,6 +119,19 @@ fn copies_that_serve_dial_no_member_after_a_restart() {
 }
 
 #[test]
+fn a_copy_that_restarts_takes_no_other_copy_for_its_original() {
+    let mut cluster = Cluster::with_key(5, Founding::Together, 0);
+    cluster.world.watch.is_unattended = true;
+    let copies = cluster.world.clone_hosts(&[0, 1, 2, 3]);
+    for at in copies.iter().cycle().take(12) {
+        cluster.world.kill(*at);
+        cluster.world.start_in(*at, 0);
+        cluster.run_for(2_000);
+    }
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+}
+
+#[test]
 fn empty_servers_do_not_fence_the_member_that_they_were_to_join() {
     let mut cluster = Cluster::with_key(1, Founding::Majority, 0);
     (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);

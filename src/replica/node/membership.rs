@@ -47,6 +47,7 @@ impl<R> Replica<R> {
     /// Refreshes the peer links and drops expired requests to leave. The leader also proposes the
     /// next change of the members, if one is due.
     pub(crate) fn update_membership(&mut self, now_ms: u64) {
+        self.peers.end_introductions(now_ms);
         self.refresh_links();
         self.departures.expire(now_ms);
         let status = self.raft.status();
@@ -113,9 +114,13 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether this server contacts a member at its address in the log. A displaced server may be a
-    /// copy, which must not reach the members of its original. It only answers those that dial it.
+    /// copy, which must not reach the members of its original. It only answers those that dial it, unless
+    /// they are copies too.
     pub(crate) fn trusts_log(&self, id: NodeId) -> bool {
-        let is_caller = || self.peers.format_of(id).is_some() && self.gossip.member(id).is_none();
+        let is_caller = || {
+            self.peers.has_dialed_from_home(id, self.raft.configuration())
+                && self.gossip.member(id).is_none()
+        };
         id != self.id && (!self.is_displaced || is_caller())
     }
 

@@ -115,7 +115,9 @@ impl<R> Replica<R> {
 
     /// Sends this server's profile to a peer, once both links are up and the peer can read it.
     pub(crate) fn introduce(&mut self, peer: NodeId) {
-        if self.peers.is_connected(peer) && self.peers.knows(peer, Format::SEATED) {
+        // Another copy must not take this one for its original, and dial that.
+        let is_urgent = self.is_displaced && self.peers.format_of(peer).is_none();
+        if self.peers.is_connected(peer) && (is_urgent || self.peers.knows(peer, Format::SEATED)) {
             self.output.send(peer, PeerMessage::Profile(self.config.profile.clone()));
         }
     }
