@@ -268,9 +268,7 @@ impl<R> Replica<R> {
         self.check_quota();
         let spared_bytes = self.capacity.note_spared(self.applier.store(), &self.peers);
         if std::mem::replace(&mut self.config.profile.spared_bytes, spared_bytes) != spared_bytes {
-            Vec::from_iter(self.peers.connected())
-                .into_iter()
-                .for_each(|peer| self.introduce(peer));
+            self.announce_profile();
         }
         if self.applier.has_shrunk(&self.capacity, &self.config) {
             self.persistence.want_snapshot();

@@ -71,7 +71,7 @@ impl<R> Replica<R> {
     /// Tells the peers that this server shuts down.
     pub(crate) fn announce_stop(&mut self) {
         if !std::mem::replace(&mut self.config.profile.is_draining, true) {
-            Vec::from_iter(self.peers.connected()).into_iter().for_each(|id| self.introduce(id));
+            self.announce_profile();
         }
     }
 

@@ -113,6 +113,11 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Sends this server's changed profile to all connected peers.
+    pub(crate) fn announce_profile(&mut self) {
+        Vec::from_iter(self.peers.connected()).into_iter().for_each(|id| self.introduce(id));
+    }
+
     /// Sends this server's profile to a peer, once both links are up and the peer can read it.
     pub(crate) fn introduce(&mut self, peer: NodeId) {
         // Another copy must not take this one for its original, and dial that.
