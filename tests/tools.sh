@@ -2,7 +2,8 @@
 # Installs the tools that the tests drive mökv with. Each suite sources this and installs only its own.
 #
 # What comes from a registry has a pinned version; Debian pins its own. All but Debian packages
-# goes below $tools, which the caller has set. A function that fails prints the command that failed.
+# goes below $tools, which the caller has set. A function that fails prints the command that failed. It
+# returns 77, like `cannot_run` in script.sh, if the user must install something first.
 
 : "${tools:?the directory for tools must be set}"
 mkdir -p "$tools"
@@ -38,7 +39,7 @@ install_packages() {
     local install=(apt-get install --yes --no-install-recommends "$@")
     if ((EUID != 0)) || ! command -v apt-get >/dev/null; then
         echo "programs are missing; install these packages: sudo ${install[*]}" >&2
-        return 1
+        return 77
     fi
     quietly apt-get update && DEBIAN_FRONTEND=noninteractive quietly "${install[@]}"
 }
@@ -72,7 +73,7 @@ install_conda() {
     local prefix=$tools/$1-$2
     PATH=$prefix/bin:$PATH
     if [[ -e $prefix/complete ]]; then return; fi
-    command -v micromamba >/dev/null || { echo "$1 comes from conda-forge; install micromamba" >&2; return 1; }
+    command -v micromamba >/dev/null || { echo "$1 comes from conda-forge; install micromamba" >&2; return 77; }
     rm -rf "$prefix" &&
         quietly micromamba create --yes --prefix "$prefix" --override-channels --channel conda-forge "$1=$2" &&
         touch "$prefix/complete"
