@@ -11,8 +11,10 @@ TOOLS := target/tools
 # The build for tests under load. Any other selection of packages would change the features of dependencies.
 CHECKED := --locked --workspace --config .cargo/checked.toml
 BUILT := target/checked
-# MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
-ON_RELEASE := MOKV_BINARY=$(abspath $(or $(MOKV_BINARY),target/release/mokv))
+# The server of the suites, and that of those which measure or run long. MOKV_BINARY replaces both.
+SERVER := $(or $(MOKV_BINARY),$(BUILT)/mokv)
+RELEASE_SERVER := $(or $(MOKV_BINARY),target/release/mokv)
+ON_RELEASE := MOKV_BINARY=$(abspath $(RELEASE_SERVER))
 # Tests that this machine cannot run add their reasons to this file (tests/support/skip.rs).
 export SKIPPED_TESTS := $(CURDIR)/target/skipped-tests
 # nft and tc are in /usr/sbin, which only root has in its PATH on Debian.
@@ -40,7 +42,7 @@ with_tools := tools=$(CURDIR)/$(TOOLS); source tests/tools.sh;
 
 ##@ Build and run
 
-FIRST_TARGETS := help-all dev build dist fmt clean check test interop interop-full bench image image-etcd kind kind-clean
+FIRST_TARGETS := help-all dev build dist fmt clean check test interop interop-full release-check bench image image-etcd kind kind-clean
 # Prints the targets whose names match a pattern, below their groups.
 list = @awk -F ':.*\#\# ' -v names='^($(1))$$' '/^\#\#@/ { group = "\n" substr($$0, 5) "\n" } \
 	/^[a-z0-9-]+:.*\#\# / && $$1 ~ names { printf "%s  make %-19s %s\n", group, $$1, $$2; group = "" }' $(MAKEFILE_LIST)
@@ -60,6 +62,9 @@ dev: ## Build target/debug/mokv, unoptimised, and run a three-node cluster on th
 build: ## Build target/release/mokv
 	$(need_compilers)
 	$(CARGO) build --release --locked --package mokv
+
+server: $(if $(MOKV_BINARY),,binaries)
+release-server: $(if $(MOKV_BINARY),,build)
 
 # The tools of rustc's own LLVM; others may not read its profiles.
 LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin
@@ -90,15 +95,21 @@ clear-skipped:
 interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: SEEDS = 500
-interop-full: OTHER_HELM = v4.3.1
-interop-full: SUITES = .|e2e
-interop-full: export E2E_TEST_MINIMAL = false
-interop-full: interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
+FULL := interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate undo-kubernetes mixin-alerts patroni traefik curl examples proxies console archive
-interop-full: ## The same, and the suites that take too long for CI
+interop-full release-check: export SEEDS = 500
+interop-full release-check: export OTHER_HELM = v4.3.1
+interop-full release-check: export SUITES = .|e2e
+interop-full release-check: export E2E_TEST_MINIMAL = false
+interop-full: $(FULL) ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
+
+release-check: export PGO = on
+release-check: export CHAOS_MINUTES = 15
+release-check: export JEPSEN_ARGS = test-all --only-mixed
+release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
+	@packaging/release-check target/release-check $(FULL) chaos power-loss kernels nodes kubeadm ghz jepsen
 
 setup: ## Install the Debian packages without which `make test` skips tests
 	tests/setup $(TOOLS)
@@ -182,7 +193,7 @@ LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_t
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
 ONE_BY_ONE := $(PROCESS) $(ALONE)
 
-process: binaries process-tests ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
+process: server process-tests ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
 ifdef TESTS
 	$(PROCESS) $(TESTS)
 else
@@ -211,40 +222,40 @@ lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
 	$(call step,$@)
 	tests/lint/run $(TOOLS)
 
-scripts: ## Check the scripts of deploy/, with stand-ins for docker, kind, kubectl, helm and cargo
+scripts: ## Check the scripts of deploy/ and packaging/, with stand-ins for docker, kind, kubectl, helm and cargo
 	$(call step,$@)
 	@$(with_tools) install_programs python3:python3
 	tests/scripts/run
 
-conformance: binaries ## Drive a cluster with stock gRPC clients: Python's grpcio, and ghz
+conformance: server ## Drive a cluster with stock gRPC clients: Python's grpcio, and ghz
 	$(call step,$@)
-	tests/python/run $(TOOLS) $(BUILT)/mokv
+	tests/python/run $(TOOLS) $(SERVER)
 
-etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts; SUITES selects
+etcd-compat: server ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts; SUITES selects
 	$(call step,$@)
-	tests/etcd/run $(TOOLS) $(BUILT)/mokv '$(SUITES)'
+	tests/etcd/run $(TOOLS) $(SERVER) '$(SUITES)'
 
-chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.1 must render the same
+chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.1 must render the same
 	$(call step,$@)
-	tests/chart/run $(TOOLS) $(BUILT)/mokv $(OTHER_HELM)
+	tests/chart/run $(TOOLS) $(SERVER) $(OTHER_HELM)
 
 ##@ Further parts of `make interop-full`
 
-process-long: binaries process-tests ## Run the long tests of memory and of large requests that `make test` leaves out
+process-long: server process-tests ## Run the long tests of memory and of large requests that `make test` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
 LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
-process-matrix: binaries process-tests ## Run the process tests with the executors and the back end that `make test` does not give them
+process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make test` does not give them
 	$(call step,$@)
 	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
 	MOKV_SHARDS=2 $(TOGETHER) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
 	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
 	MOKV_IO=epoll $(PROCESS) snapshot::
 
-monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a real cluster
+monitoring: server ## Check metrics, alerts and dashboard with promtool and a real cluster
 	$(call step,$@)
-	tests/monitoring/run $(TOOLS) $(BUILT)/mokv
+	tests/monitoring/run $(TOOLS) $(SERVER)
 
 chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time (some minutes)
 	$(call step,$@)
@@ -253,7 +264,7 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
 
-upgrade: binaries process-tests ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
+upgrade: server process-tests ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
 	tests/releases/run $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl
@@ -263,11 +274,11 @@ x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's cr
 	MOKV_CHAINS=$(CHAINS) $(CARGO) test --locked --lib verdicts_agree_with_go -- --ignored --nocapture
 	rm $(CHAINS)
 
-kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
-	tests/etcd/kubernetes/run $(TOOLS) $(BUILT)/mokv
+kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
+	tests/etcd/kubernetes/run $(TOOLS) $(SERVER)
 
-envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
-	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
+envtest: server ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
+	tests/etcd/envtest/run $(TOOLS) $(SERVER)
 
 control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
 migrate: ## Migrate clusters of etcd 3.4 to 3.7 in place, with TLS and users, and roll back in each way
@@ -281,22 +292,22 @@ traefik: ## Check that Traefik follows a changed key, also while a member is dow
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 examples: ## Run the programs in examples/ by the commands of the README
 control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
-	import-histories mixin-alerts patroni traefik curl examples: binaries
+	import-histories mixin-alerts patroni traefik curl examples: server
 	$(call step,$@)
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+	tests/programs/run $(TOOLS) $(SERVER) $@
 
-proxies: binaries process-tests ## Run the Rust client and etcd's Go client behind nginx and HAProxy
+proxies: server process-tests ## Run the Rust client and etcd's Go client behind nginx and HAProxy
 	$(call step,$@)
 	tests/etcd/proxies $(TOOLS) $(PROCESS)
 
 MINIO_VERSION := 2025.01.20.14.49.07
-archive: binaries process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
+archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
 		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --ignored
 
-console: binaries ## Use the console in headless Chromium against three members; screenshots in target/console
-	tests/console/run $(TOOLS) $(BUILT)/mokv
+console: server ## Use the console in headless Chromium against three members; screenshots in target/console
+	tests/console/run $(TOOLS) $(SERVER)
 
 ##@ Longer searches for bugs
 
@@ -330,7 +341,7 @@ $(CARGO_FUZZ):
 
 CHAOS_MINUTES ?= 60
 CHAOS_SEED ?= $(shell date +%s)
-chaos: setup build process-tests ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
+chaos: setup release-server process-tests ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
 	rm -rf target/chaos
 	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) \
 		CONCURRENT_CLUSTERS=1 $(ON_RELEASE) $(PROCESS) chaos::clusters --nocapture --test-threads 2
@@ -341,47 +352,47 @@ chaos-mutations: setup process-tests ## Check that the faults and checks of `mak
 	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(PROCESS) chaos::mutations:: --ignored --nocapture
 
 POWER_LOSS_ARGS ?=
-power-loss: build ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
-	tests/power-loss/run $(TOOLS) target/release/mokv $(POWER_LOSS_ARGS)
+power-loss: release-server ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
+	tests/power-loss/run $(TOOLS) $(RELEASE_SERVER) $(POWER_LOSS_ARGS)
 
-kernels: build ## Kill members under load on Debian's Linux 6.1 and 6.12, in qemu
-	tests/kernels/run $(TOOLS) target/release/mokv
+kernels: release-server ## Kill members under load on Debian's Linux 6.1 and 6.12, in qemu
+	tests/kernels/run $(TOOLS) $(RELEASE_SERVER)
 
-kernels-arm64: build ## The same, and on arm64 with the directories that x86-64 wrote; cross-compiles first
+kernels-arm64: release-server ## The same, and on arm64 with the directories that x86-64 wrote; cross-compiles first
 	tests/kernels/build-arm64 $(TOOLS) target/arm64
-	tests/kernels/run $(TOOLS) target/release/mokv target/arm64/aarch64-unknown-linux-gnu/debug/mokv
+	tests/kernels/run $(TOOLS) $(RELEASE_SERVER) target/arm64/aarch64-unknown-linux-gnu/debug/mokv
 
 sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
 	tests/sanitizer/run target/sanitizer
 
 JEPSEN_ARGS ?=
-jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (50 minutes)
-	jepsen/run target/release/mokv target/jepsen $(JEPSEN_ARGS)
+jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (50 minutes)
+	jepsen/run $(RELEASE_SERVER) target/jepsen $(JEPSEN_ARGS)
 
 ##@ Measure
 
 BENCH := $(ON_RELEASE) $(CARGO) run --release --locked --package mokv-bench
 VALKEY_VERSION := 9.1.0
 BENCH_ARGS ?=
-bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
+bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(with_tools) install_programs nghttpd:nghttp2-server
 	@$(if $(filter slow-%,$(PARTS)),$(with_tools) install_packages python3-fusepy e2fsprogs xfsprogs)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
-bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry
+bench-watch: release-server ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry
 	$(with_tools) install_etcd; $(BENCH) -- watch $(PARTS)
 
-ghz: build ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
-	benches/ghz/run $(TOOLS) target/release/mokv target/ghz $(HOST)
+ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
+	benches/ghz/run $(TOOLS) $(RELEASE_SERVER) target/ghz $(HOST)
 
-failover: build ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail (15 minutes)
+failover: release-server ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail (15 minutes)
 	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
 
-idle: build process-tests ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
+idle: release-server process-tests ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
 	$(ON_RELEASE) $(PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
 
-large: build process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
+large: release-server process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
 	$(ON_RELEASE) $(PROCESS) large --ignored --nocapture --test-threads 1
 
 ##@ Containers and Kubernetes
@@ -401,18 +412,18 @@ containers: ## Test the image: confined, and as three members that are cut off, 
 	tests/containers/run
 
 CONTROL_PLANE_ARGS ?=
-control-plane: build ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under leader kills, and beside etcd
-	tests/programs/run $(TOOLS) target/release/mokv $@ $(CONTROL_PLANE_ARGS)
+control-plane: release-server ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under leader kills, and beside etcd
+	tests/programs/run $(TOOLS) $(RELEASE_SERVER) $@ $(CONTROL_PLANE_ARGS)
 
 NODES_ARGS ?=
-nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
-	tests/kubernetes/run $(TOOLS) target/release/mokv $(NODES_ARGS)
+nodes: setup release-server ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
+	tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $(NODES_ARGS)
 
 kubeadm: ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
 migrate-kubeadm: ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
 migrate-statefulset: ## Migrate a StatefulSet of etcd on three real nodes, by the commands of the manual; needs root
-kubeadm migrate-kubeadm migrate-statefulset: setup build
-	tests/kubernetes/run $(TOOLS) target/release/mokv $@
+kubeadm migrate-kubeadm migrate-statefulset: setup release-server
+	tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $@
 
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait
 	deploy/kind/local up

@@ -1,0 +1,87 @@
+"""packaging/release-check, with the real git and make, in a repository whose suites are trivial."""
+
+import os
+import pathlib
+import subprocess
+import tempfile
+import unittest
+
+from stand_ins import DEADLINE_S, ROOT
+
+MAKEFILE = """
+.RECIPEPREFIX = >
+dist:
+> @echo $@ >>ran; mkdir -p target/dist release; cp src release/mokv; tar -czf target/dist/mokv-1-linux.tar.gz release
+good: dist
+> @echo $@ >>ran; cmp src $(MOKV_BINARY)
+bad:
+> @echo $@ >>ran; test -e fixed
+unable:
+> @echo it needs root >&2; exit 77
+interrupted:
+> @echo $@ >>ran; test -e fixed || kill -TERM 0
+"""
+
+
+class ReleaseCheck(unittest.TestCase):
+    def setUp(self):
+        self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.git("init")
+        self.commit("Makefile", MAKEFILE)
+        self.first = self.commit("src", "1")
+
+    def run_here(self, *command, **variables):
+        return subprocess.run(
+            command, cwd=self.root, env={"PATH": os.environ["PATH"], **variables},
+            capture_output=True, text=True, timeout=DEADLINE_S, start_new_session=True, check=False,
+        )  # fmt: skip
+
+    def git(self, *arguments):
+        done = self.run_here("git", "-c", "user.name=test", "-c", "user.email=test@localhost", *arguments)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout
+
+    def commit(self, name, text):
+        (self.root / name).write_text(text)
+        self.git("add", name)
+        self.git("commit", "-m", name)
+        return self.git("rev-parse", "HEAD")[:10]
+
+    def check(self, suites, **variables):
+        """Returns the exit code and the targets that ran, and sets the table."""
+        (self.root / "ran").write_text("")
+        done = self.run_here(ROOT / "packaging/release-check", "results", *suites.split(), **variables)
+        rows = [[cell.strip() for cell in line.split("|")] for line in done.stdout.splitlines() if line[:1] == "|"]
+        self.table = {row[1]: (row[2], row[3]) for row in rows}
+        return done.returncode, (self.root / "ran").read_text().split()
+
+    def test_it_goes_on_after_a_failure_and_repeats_only_that(self):
+        self.assertEqual(self.check("bad unable good"), (1, ["dist", "bad", "good"]))
+        self.assertEqual(self.table["good"], (self.first, "passed"))
+        self.assertEqual(self.table["unable"][1], "not run: it needs root")
+        self.assertRegex(self.table["bad"][1], "^failed: see .*/bad.log$")
+        self.commit("fixed", "")
+        self.assertEqual(self.check("bad unable good"), (1, ["bad"]))
+        self.assertEqual(self.check("bad good"), (0, []))
+
+    def test_it_resumes_at_the_suite_that_was_interrupted(self):
+        self.assertEqual(self.check("good interrupted bad"), (143, ["dist", "good", "interrupted"]))
+        self.assertEqual(self.table["interrupted"][1], "not run: interrupted")
+        self.assertEqual(self.table["bad"], ("-", "not run: not started"))
+        self.commit("fixed", "")
+        self.assertEqual(self.check("good interrupted bad"), (0, ["interrupted", "bad"]))
+
+    def test_a_change_of_the_sources_outdates_all_results(self):
+        self.commit("fixed", "")
+        self.assertEqual(self.check("good bad")[0], 0)
+        (self.root / "src").write_text("2")
+        self.assertEqual(self.check("good bad"), (77, []))
+        second = self.commit("src", "2")
+        self.assertEqual(self.check("good bad", CHECKS=""), (1, []))
+        self.assertEqual(self.check("good bad", CHECKS="good"), (1, ["dist", "good"]))
+        self.assertEqual(self.table["good"], (second, "passed"))
+        self.assertEqual(self.table["bad"][1], "passed (the sources have changed since)")
+
+    def test_no_suite_runs_without_a_release(self):
+        self.commit("Makefile", MAKEFILE.replace("cp src", "exit 1; cp src"))
+        self.assertEqual(self.check("good"), (1, ["dist"]))
