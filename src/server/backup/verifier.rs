@@ -57,7 +57,7 @@ impl<W: Write> Verifier<'_, W> {
             Check::Native(decoder) => {
                 let start = self.len_bytes;
                 self.len_bytes += bytes.len() as u64;
-                self.file.inspect(|it| write_behind(it.as_file(), start..self.len_bytes));
+                self.file.map_or(Ok(()), |it| write_behind(it.as_file(), start..self.len_bytes))?;
                 decoder.feed(bytes.to_vec());
                 while decoder.next_part().map_err(io::Error::other)?.is_some() {}
             }

@@ -162,7 +162,7 @@ fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
             file.write_all_at(part, offset)?;
             offset += part.len() as u64;
         }
-        write_behind(&file, write.offset..offset);
+        write_behind(&file, write.offset..offset)?;
         file.write_all_at(&vec![0; (write.end() - offset) as usize], offset)
     };
     match op {

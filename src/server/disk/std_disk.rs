@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{io, thread};
 
+use nix::libc::{SYNC_FILE_RANGE_WAIT_BEFORE, sync_file_range};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::{Errno, pread};
@@ -129,13 +131,24 @@ pub(super) fn consume_range(path: &Path, offset: u64, len_bytes: usize) -> io::R
     Ok(bytes)
 }
 
-/// Call it after each write of a large file. At intervals, it begins the writeback of all bytes, and drops those
-/// that are on the disk from the page cache. The final sync is then short, and holds up no other writer.
-pub(crate) fn write_behind(file: &File, written: Range<u64>) {
-    if written.start / CACHE_UNIT_BYTES != written.end / CACHE_UNIT_BYTES {
-        // The sync writes them in any case.
-        let _ = fadvise(file, 0, NonZeroU64::new(written.end), Advice::DontNeed);
+/// Call it after each write of a large file. At intervals, it waits for the last writeback, begins the next, and
+/// drops the written pages from the cache. So a log on the same disk never queues behind much of the file.
+pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
+    if written.start / CACHE_UNIT_BYTES == written.end / CACHE_UNIT_BYTES {
+        return Ok(());
     }
+    #[allow(unsafe_code, reason = "no dependency wraps this call")]
+    // SAFETY: the file is open, and the call takes no pointer.
+    let waited = unsafe { sync_file_range(file.as_raw_fd(), 0, 0, SYNC_FILE_RANGE_WAIT_BEFORE) };
+    // A sandbox may lack the call. But a failed writeback is reported only once, so the final sync would miss it.
+    if let Err(error) = nix::Error::result(waited)
+        && !matches!(error, nix::Error::ENOSYS | nix::Error::EPERM | nix::Error::EINVAL)
+    {
+        return Err(error.into());
+    }
+    // The sync writes the pages in any case.
+    let _ = fadvise(file, 0, NonZeroU64::new(written.end), Advice::DontNeed);
+    Ok(())
 }
 
 fn read_from(file: &File, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
