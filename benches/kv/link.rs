@@ -37,7 +37,8 @@ pub(crate) fn distant(target: String) -> Result<String> {
     let addr = listener.local_addr()?.to_string();
     thread::spawn(move || -> std::io::Result<()> {
         loop {
-            let (near, far) = (listener.accept()?.0, TcpStream::connect(&target)?);
+            let near = listener.accept()?.0;
+            let Ok(far) = TcpStream::connect(&target) else { continue };
             forward(near.try_clone()?, far.try_clone()?);
             forward(far, near);
         }
