@@ -14,6 +14,7 @@
                          [list :as list]
                          [lock :as lock]
                          [nemesis :as nemesis]
+                         [phase :as phase]
                          [recovery :as recovery]
                          [register :as register]
                          [security :as security]
@@ -23,7 +24,8 @@
 
 (def workloads
   "Each has a client, the permissions that it needs, a checker, and a generator: a function that returns
-  operations which write no key and no value below a number."
+  operations which write no key and no value below a number. With `:awaited?`, the faults go on until an
+  operation satisfies it."
   {:register register/workload
    :delete   register/delete-workload
    :cas      register/cas-workload
@@ -54,7 +56,7 @@
 (defn mokv-test
   "Returns the test that the options of the command line describe."
   [{:keys [workload nemesis nemesis-interval nodes time-limit rate shards secure] :as opts}]
-  (let [{:keys [client permissions checker generator final-generator]} ((workloads workload) opts)
+  (let [{:keys [client permissions checker generator final-generator awaited?]} ((workloads workload) opts)
         faults     (filter (comp (set nemesis) :name) nemesis/faults)
         operations #(gen/stagger (/ rate) (generator %))
         db         (db/->DB)]
@@ -83,7 +85,7 @@
                          (->> (operations 0)
                               (gen/nemesis (gen/phases (gen/sleep 5)
                                                        (nemesis/generator nodes nemesis-interval faults)))
-                              (gen/time-limit (+ 5 time-limit)))
+                              (phase/until-complete (+ 5 time-limit) faults awaited?))
                          (gen/nemesis (nemesis/heal faults))
                          (->> (operations 1000000)
                               (gen/nemesis recovery/generator)
@@ -137,6 +139,10 @@
     :default  200
     :parse-fn parse-long
     :validate [pos? "must be positive"]]
+   [nil "--time-limit SECONDS" "The least time under faults. They go on until each has had its turn."
+    :default  60
+    :parse-fn parse-long
+    :validate [pos? "must be positive"]]
    [nil "--skip-os" "Do not install Debian packages on the nodes."]])
 
 (defn- parse-faults [text]
@@ -164,6 +170,11 @@
 (def options-of-all-tests
   [[nil "--only-mixed" "Run only the workloads under mixed faults."]])
 
+(def options-of-serve
+  "Jepsen's own default is every address, and its server asks for no login."
+  [["-b" "--host HOST" "The address to listen on."
+    :default "127.0.0.1"]])
+
 (defn- summarize
   "Prints the result of each test in the store, and where its plots are."
   [_]
@@ -177,6 +188,6 @@
 (defn -main [& args]
   (cli/run! (merge (cli/single-test-cmd {:test-fn mokv-test, :opt-spec (into options options-of-one-test)})
                    (cli/test-all-cmd {:tests-fn all-tests, :opt-spec (into options options-of-all-tests)})
-                   (cli/serve-cmd)
+                   (update-in (cli/serve-cmd) ["serve" :opt-spec] cli/merge-opt-specs options-of-serve)
                    {"summary" {:opt-spec [], :usage "Prints the results in the store.", :run summarize}})
             args))

@@ -51,13 +51,18 @@
   (teardown! [_ _])
   (close! [_ _] (c/close! channel)))
 
+(defn- fenced?
+  "Returns whether an operation's write was refused because its lease had expired."
+  [op]
+  (= :holding (:lost op)))
+
 (defn- checker []
   (reify checker/Checker
     (check [_ _ history _]
       (let [ops     (h/client-ops history)
             written (group-by :value (h/oks ops))
             unknown (frequencies (map :value (h/infos ops)))
-            fenced  (filter #(= :holding (:lost %)) ops)
+            fenced  (filter fenced? ops)
             ; A forgotten lease would still block its lock after the recovery.
             healed  (:time (first (filter #(= :observe (:f %)) history)) 0)
             errors  {:unordered (for [holders (vals written)
@@ -83,6 +88,7 @@
   {:client      (Client. nil)
    :permissions [[:read-write "lock/"] [:read-write "counter/"]]
    :checker     (checker)
+   :awaited?    fenced?
    :generator   (fn [_]
                   (repeatedly (fn [] {:f      :increment
                                       :value  (rand-int locks)

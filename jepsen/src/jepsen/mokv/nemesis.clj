@@ -155,11 +155,11 @@
     {:type :info, :f heal, :value :all}))
 
 (defn- episode
-  "Begins some faults, one after the other, and heals all of them."
+  "Begins some faults, one after the other, and heals all of them. The pause after that has `:healed?`."
   [nodes interval faults]
   (concat (mapcat (fn [fault] [(begin nodes fault) (gen/sleep (rand (* 2 interval)))]) faults)
           (heal faults)
-          [(gen/sleep interval)]))
+          [(assoc (gen/sleep interval) :healed? true)]))
 
 (defn generator
   "Returns operations that begin and heal the chosen faults for ever, each as often as the others."
@@ -180,24 +180,30 @@
 
 (defn- took-effect?
   "Returns whether a completed operation of the nemesis changed anything."
-  [{:keys [value exception]}]
-  (and (not exception)
-       (or (vector? value)
-           (and (map? value) (some #(not (:error %)) (vals value))))))
+  [{:keys [f value exception]}]
+  (cond exception              false
+        ; Without a leader, the partition of the leader cuts no link.
+        (= :start-partition f) (some seq (vals (second value)))
+        :else                  (and (map? value) (some #(not (:error %)) (vals value)))))
+
+(defn without-effect
+  "Returns those of `faults` that never took effect in a history."
+  [faults history]
+  (let [effective (->> history
+                       (filter #(= :nemesis (:process %)))
+                       ; Each invocation is followed by its completion. Both have the same type.
+                       (partition 2)
+                       (map second)
+                       (filter took-effect?)
+                       (map :f)
+                       set)]
+    (filterv #(not (effective (:begin %))) faults)))
 
 (defn checker
   "Returns a checker that knows no answer unless each of the faults took effect."
   [faults]
   (reify checker/Checker
     (check [_ _ history _]
-      (let [effective (->> history
-                           (filter #(= :nemesis (:process %)))
-                           ; Each invocation is followed by its completion. Both have the type :info.
-                           (partition 2)
-                           (map second)
-                           (filter took-effect?)
-                           (map :f)
-                           set)
-            missing   (remove #(effective (:begin %)) faults)]
+      (let [missing (without-effect faults history)]
         {:valid?         (if (seq missing) :unknown true)
          :without-effect (map :name missing)}))))
