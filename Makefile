@@ -366,7 +366,7 @@ sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
 	tests/sanitizer/run target/sanitizer
 
 JEPSEN_ARGS ?=
-jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (50 minutes)
+jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (an hour)
 	jepsen/run $(RELEASE_SERVER) target/jepsen $(JEPSEN_ARGS)
 
 ##@ Measure
