@@ -105,9 +105,9 @@ interop-full release-check: export E2E_TEST_MINIMAL = false
 interop-full: $(FULL) ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
-release-check: export PGO = on
-release-check: export CHAOS_MINUTES = 15
-release-check: export JEPSEN_ARGS = test-all --only-mixed
+release-check: override export PGO = on
+release-check: override export CHAOS_MINUTES = 15
+release-check: override export JEPSEN_ARGS = test-all --only-mixed
 release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
 	@packaging/release-check target/release-check $(FULL) chaos power-loss kernels nodes kubeadm ghz jepsen
 

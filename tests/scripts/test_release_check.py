@@ -78,9 +78,19 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.check("good bad"), (77, []))
         second = self.commit("src", "2")
         self.assertEqual(self.check("good bad", CHECKS=""), (1, []))
-        self.assertEqual(self.check("good bad", CHECKS="good"), (1, ["dist", "good"]))
+        self.assertEqual(self.check("good bad", CHECKS="good"), (0, ["dist", "good"]))
         self.assertEqual(self.table["good"], (second, "passed"))
-        self.assertEqual(self.table["bad"][1], "passed (the sources have changed since)")
+        self.assertEqual(self.table["bad"][1], "passed (the release has changed since)")
+
+    def test_another_build_outdates_all_results(self):
+        self.assertEqual(self.check("good")[0], 0)
+        self.assertEqual(self.check("good", CHECKS=""), (0, []))
+        self.assertEqual(self.check("good", CHECKS="dist"), (0, ["dist"]))
+        (self.root / "target/dist/SHA256SUMS").write_text("another")
+        self.assertEqual(self.check("good"), (0, ["dist", "good"]))
+
+    def test_the_flags_of_make_hide_no_failure(self):
+        self.assertEqual(self.check("bad", MAKEFLAGS="i")[0], 1)
 
     def test_no_suite_runs_without_a_release(self):
         self.commit("Makefile", MAKEFILE.replace("cp src", "exit 1; cp src"))
