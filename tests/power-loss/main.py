@@ -180,6 +180,9 @@ def test(filesystem: str, io: str, cuts: int, random: Random) -> None:
         if (flushes := recording.flushes_of_lone_put()) != 1:
             raise Failed(f"the median lone put costs {flushes} flushes instead of 1")
         control("a device that ignores flushes", recording, random, deaf_from=recording.puts[0].acknowledged)
+    if b"INTERP" not in subprocess.check_output(["readelf", "--program-headers", os.environ["MOKV"]]):
+        print("  SKIPPED control: a server without the sync flag needs dynamic linking")
+        return
     with TemporaryDirectory(dir=IMAGES) as directory:
         recording = Recording(Device(Path(directory), filesystem), io, CONTROL_PUTS, LD_PRELOAD=f"{WORK}/no_sync.so")
         control("a server without the sync flag", recording, random)

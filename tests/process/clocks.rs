@@ -4,10 +4,10 @@ use std::process::Command;
 
 use crate::bad_input::http_get;
 use crate::binary::mokv;
-use crate::cli;
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
 use crate::process::Process;
+use crate::{cli, skip};
 
 /// A library that sets the wall clock of its process back by ten minutes.
 const LATE_CLOCK: &str = "
@@ -22,6 +22,8 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 #[tokio::test]
 async fn the_log_the_status_and_a_metric_show_clock_skew() {
+    let has_loader = format!("readelf --program-headers {:?} | grep INTERP", mokv());
+    skip::unless!(skip::succeeds("a dynamically linked server", &has_loader));
     let mut cluster = Cluster::start(1).await;
     let [source, library] = ["clock.c", "clock.so"].map(|name| cluster.directory().join(name));
     std::fs::write(&source, LATE_CLOCK).expect("the test's directory is writable");
