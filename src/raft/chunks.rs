@@ -16,7 +16,7 @@ use crate::types::{SnapshotMeta, Timing};
 /// The smallest chunk size, except for the last chunk.
 const MIN_CHUNK_BYTES: usize = 64 << 10;
 /// The most chunks in flight. Both members may have them in memory.
-const MAX_WINDOW: usize = 8;
+const MAX_WINDOW: usize = 32;
 /// The most times that the wait for the reply to a chunk doubles.
 const MAX_DOUBLINGS: u32 = 3;
 
@@ -170,6 +170,9 @@ impl Chunks {
 mod tests {
     use super::*;
 
+    /// The most that a server reads for a chunk.
+    const DRIVER_BYTES: usize = 256 << 10;
+
     /// Sends for ten seconds. Returns the bytes that have arrived, and the most chunks in flight during the
     /// last five.
     fn transfer(round_trip_ms: u64, bytes_per_ms: impl Fn(u64) -> u64) -> (u64, usize) {
@@ -183,6 +186,7 @@ mod tests {
             while let Some(Outgoing::Snapshot { offset, max_bytes, .. }) =
                 first.take().or_else(|| chunks.next())
             {
+                let max_bytes = max_bytes.min(DRIVER_BYTES);
                 let end = offset + max_bytes as u64;
                 free_ms = now_ms.max(free_ms) + max_bytes as u64 / bytes_per_ms(now_ms);
                 replies.push_back((free_ms + round_trip_ms, end));

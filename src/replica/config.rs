@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
 
@@ -173,7 +172,7 @@ pub struct SnapshotPolicy {
     /// The log that stays in memory, and on disk before a snapshot. For a follower that needs more, up to the log of
     /// two snapshots is retained.
     pub retained_bytes: u64,
-    /// The largest chunk of a snapshot that is sent to a follower.
+    /// The largest chunk of a snapshot that is sent to a follower. Writes of the log may queue behind its read.
     pub max_chunk_bytes: usize,
 }
 
@@ -183,7 +182,7 @@ impl Default for SnapshotPolicy {
             min_log_bytes: 32 << 20,
             short_log_bytes: 512 << 20,
             retained_bytes: 8 << 20,
-            max_chunk_bytes: MAX_SNAPSHOT_CHUNK_BYTES,
+            max_chunk_bytes: 256 << 10,
         }
     }
 }

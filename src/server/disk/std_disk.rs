@@ -18,6 +18,8 @@ use crate::storage::{Disk, FileName, UNREADABLE};
 
 /// The largest unit of the page cache.
 const CACHE_UNIT_BYTES: u64 = 2 << 20;
+/// The part of a large file that is written back at once.
+const WRITEBACK_BYTES: u64 = 1 << 20;
 /// The interval at which a start looks whether an earlier process still writes a file.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -134,7 +136,7 @@ pub(super) fn consume_range(path: &Path, offset: u64, len_bytes: usize) -> io::R
 /// Call it after each write of a large file. At intervals, it waits for the last writeback, begins the next, and
 /// drops the written pages from the cache. So a log on the same disk never queues behind much of the file.
 pub(crate) fn write_behind(file: &File, written: Range<u64>) -> io::Result<()> {
-    if written.start / CACHE_UNIT_BYTES == written.end / CACHE_UNIT_BYTES {
+    if written.start / WRITEBACK_BYTES == written.end / WRITEBACK_BYTES {
         return Ok(());
     }
     #[allow(unsafe_code, reason = "no dependency wraps this call")]

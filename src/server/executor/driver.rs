@@ -50,7 +50,7 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reads of a snapshot that are in flight while it is loaded.
-const READS_AHEAD: usize = 4;
+const READS_AHEAD: usize = 3;
 
 /// The replica, and everything that executes its actions.
 pub(super) struct Driver {
