@@ -25,6 +25,8 @@ pub(crate) struct Resident {
 
 impl Resident {
     pub(crate) fn open() -> Resident {
+        // The start has read whole segments, whose buffers would stay resident while the store loads.
+        purge();
         let statm = File::open("/proc/self/statm").inspect_err(|error| {
             tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
         });
