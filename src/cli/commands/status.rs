@@ -33,14 +33,15 @@ Output:
          unless another member's clock is a second or more ahead of its own, or behind (negative)
 
 WAY BACK is open while a member can be downgraded to 0.3.0; `mokv upgrade finish` closes it.
-A rollback to 0.4.0 is always possible.
+A rollback to 0.4.0 or later is always possible.
 
 Slow disks or links, clock skew and waiting restored members are only warnings on stderr.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
 NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need. \
-The same holds while members of a cluster that --force-new-cluster has replaced keep running.";
+The same holds while members of a cluster that --force-new-cluster has replaced keep running, \
+or a second cluster answers at the address of a seed or a member.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
