@@ -6,6 +6,7 @@ mod released;
 mod seams;
 mod upkeep;
 
+use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -17,6 +18,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::auth;
+use crate::binary::mokv;
 use crate::cli::{self, Ran};
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
@@ -24,8 +26,10 @@ use crate::ports::free_ports;
 use crate::process::Process;
 use crate::tls::{Files, trusting};
 
-/// The location of an archive, and the variables that lead to it.
+/// The location of an archive, the variables that lead to it, and the executable that uses it.
+#[derive(Clone)]
 struct Archive {
+    binary: OsString,
     url: String,
     env: Vec<(&'static str, String)>,
     scratch: PathBuf,
@@ -33,15 +37,24 @@ struct Archive {
 
 impl Archive {
     fn at(url: &Path, scratch: &Path) -> Archive {
-        Archive { url: url.display().to_string(), env: Vec::new(), scratch: scratch.to_owned() }
+        Archive {
+            binary: mokv(),
+            url: url.display().to_string(),
+            env: Vec::new(),
+            scratch: scratch.to_owned(),
+        }
     }
 
     /// Returns a command with `URL` in `line` replaced. A `~` stands for a space within a word.
     fn command(&self, line: &str) -> tokio::process::Command {
         let words = line.split(' ').map(|it| it.replace('~', " ").replace("URL", &self.url));
-        let words = Vec::from_iter(words);
-        let mut command = cli::command(&words[0]);
-        command.args(&words[1..]).envs(self.env.clone()).env("TZ", "XYZ-2");
+        let mut command = tokio::process::Command::new(&self.binary);
+        command
+            .args(words)
+            .env_clear()
+            .envs(self.env.clone())
+            .env("TZ", "XYZ-2")
+            .kill_on_drop(true);
         command.env("TMPDIR", &self.scratch).current_dir(&self.scratch);
         command
     }

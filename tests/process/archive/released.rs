@@ -1,22 +1,33 @@
-//! Continues an archive of 0.4.0, beside its archiver. `make upgrade` runs this.
+//! Shares an archive with the archivers of releases. `make upgrade` runs this.
 
+use std::ffi::{OsStr, OsString};
 use std::process::Command;
+use std::sync::Arc;
 
 use rustix::process::Signal;
 
 use super::{Archive, state, stop};
-use crate::cluster::{Cluster, READY_LIMIT};
+use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::poll::{self, ensure};
-use crate::process::Process;
+use crate::workload::{Writers, verify};
 
-async fn continue_beside(released: &str, is_paused: bool) {
+/// The writes between two steps of an upgrade.
+const ACKS: usize = 300;
+
+/// Returns the executable of the release under test, if it has this version.
+fn released(version: &str) -> Option<OsString> {
+    let released = std::env::var_os("RELEASED_BINARY").expect("`make upgrade` sets it");
+    let found = Command::new(&released).arg("--version").output().expect("it starts").stdout;
+    String::from_utf8_lossy(&found).contains(version).then_some(released)
+}
+
+async fn continue_beside(released: &OsStr, is_paused: bool) {
     let mut cluster = Cluster::start(1).await;
     let (client, dir) = (cluster.client(), cluster.directory().to_owned());
     let archive = Archive::at(&dir.join("archive"), &dir);
     let endpoints = format!("--endpoints={}", cluster.nodes[0].rpc_addr);
-    let mut command = Command::new(released);
-    command.args(["archive", "run", &archive.url, &endpoints]);
-    let mut old = Process::spawn(&mut command, &dir.join("old.log")).expect("it starts");
+    let mut old =
+        Archive { binary: released.into(), ..archive.clone() }.start("old.log", &endpoints);
     archive.until_has(1, 1).await;
     let mut states = Vec::new();
     let mut write = async |count: usize| {
@@ -50,11 +61,61 @@ async fn continue_beside(released: &str, is_paused: bool) {
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_running_or_paused_archiver_of_format_1_stops_and_costs_no_moment() {
-    let released = std::env::var("RELEASED_BINARY").expect("`make upgrade` sets it");
-    let version = Command::new(&released).arg("--version").output().expect("it starts").stdout;
     // Only this release writes format 1.
-    if String::from_utf8_lossy(&version).contains(" 0.4.0") {
+    if let Some(released) = released(" 0.4.0") {
         continue_beside(&released, false).await;
         continue_beside(&released, true).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs a released executable; `make upgrade` runs it"]
+async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
+    let Some(released) = released(" 0.5.0") else { return };
+    for signal in [Signal::TERM, Signal::KILL] {
+        let mut cluster = Cluster::empty();
+        cluster.binary = released.clone();
+        let mut cluster = cluster.grow(3).await;
+        let new = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+        let old = Archive { binary: released.clone(), ..new.clone() };
+        let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| node.rpc_addr.clone()));
+        let endpoints = format!("--endpoints={}", addrs.join(","));
+        let mut archiver = old.start("archiver.log", &endpoints);
+        old.until_has(1, 1).await;
+        let (ledger, client, mut states) = (Arc::default(), cluster.client(), Vec::new());
+        let writers = Writers::start(&ledger, &client, "key", 4);
+        // Each archiver follows members of both releases.
+        for archive in [&new, &old] {
+            cluster.binary = archive.binary.clone();
+            for number in 0..3 {
+                cluster.signal(number, signal);
+                poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
+                cluster.start_node(number);
+                cluster.wait_until_ready().await;
+                writers.wait_for_acks(ACKS).await;
+            }
+            archiver.signal(signal);
+            poll::until_exit(&mut archiver, STOP_LIMIT).await;
+            writers.wait_for_acks(ACKS).await;
+            states.push(state(&client).await.expect("it serves"));
+            archiver = archive.start("archiver.log", &endpoints);
+            archive.until_has(1, states[states.len() - 1].0).await;
+        }
+        writers.stop().await;
+        verify(&ledger, &cluster).await;
+        let last = state(&client).await.expect("it serves");
+        assert_eq!(old.until_has(1, last.0).await, [(1, last.0)]);
+        stop(&mut archiver).await;
+        states.push(last);
+        let mut restored = Cluster::start(1).await;
+        for archive in [&new, &old] {
+            archive.run("archive verify URL").await.ok();
+            restored.binary = archive.binary.clone();
+            for expected in &states {
+                archive.restore(&mut restored, &format!("--at {}", expected.0)).await;
+                let found = state(&restored.client()).await.expect("it serves");
+                assert!(found == *expected, "revision {} differs", expected.0);
+            }
+        }
     }
 }
