@@ -146,12 +146,26 @@ fn put(cluster: &mut Cluster, at: usize, key: u16) {
 
 #[test]
 fn a_transfer_resumes_after_its_window_is_lost() {
-    let (mut cluster, follower) = in_transfer();
-    cluster.cut_off(follower, true);
-    cluster.run_for(20_000);
-    cluster.cut_off(follower, false);
-    cluster.run_until("it has caught up", |it| it.replica(follower).is_serving());
-    assert_eq!(cluster.replica(follower).store().len(), 100);
+    for outage_ms in [50, 20_000] {
+        let (mut cluster, follower) = in_transfer();
+        cluster.cut_off(follower, true);
+        cluster.run_for(outage_ms);
+        cluster.cut_off(follower, false);
+        cluster.run_until("it has caught up", |it| it.replica(follower).is_serving());
+        assert_eq!(cluster.replica(follower).store().len(), 100);
+    }
+}
+
+#[test]
+fn a_snapshot_has_the_versions_that_are_compacted_while_it_is_written() {
+    let mut cluster = Cluster::planned(1, |plan| {
+        (plan.snapshot_log_bytes, plan.history_ms) = (64 << 10, 0);
+    })
+    .settle();
+    // The invariants compare each snapshot with the model.
+    (0..1_000).cycle().step_by(381).take(5_000).for_each(|key| put(&mut cluster, 0, key));
+    cluster.restart(0);
+    assert_eq!(first_contents(&mut cluster, 0).keys, 1_000);
 }
 
 #[test]
