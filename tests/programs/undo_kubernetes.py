@@ -32,7 +32,7 @@ class Undo(Phase):
 
     def _delete_and_undo(self, version: str, source: list[str]) -> None:
         """Without a source, the undo reads the cluster's history."""
-        expected = self._objects()
+        expected = self._objects(resource_version="")
         ranges = [f"{DIRECTORIES[collection]}/" for collection in (CONFIG_MAPS, DEPLOYMENTS)]
         base = self._store.call("KV", "Range", key=b"k").header.revision
         self._mokv("delete", "--prefix", *ranges)
@@ -58,12 +58,12 @@ class Undo(Phase):
         self._kubelets.sync()
         return self._api.get(PODS)["items"]
 
-    def _objects(self) -> dict[tuple[str, str], Any]:
-        """Reads the API server's cache, which follows the store by a watch."""
+    def _objects(self, resource_version: str = "0") -> dict[tuple[str, str], Any]:
+        """Reads the API server's cache, which follows the store by a watch. An empty version reads the latest state."""
         return {
             (collection, item["metadata"]["name"]): content(item)
             for collection in (CONFIG_MAPS, DEPLOYMENTS)
-            for item in self._api.get(f"{collection}?resourceVersion=0")["items"] or []
+            for item in self._api.get(f"{collection}?resourceVersion={resource_version}")["items"] or []
             # A controller creates this one again.
             if item["metadata"]["name"] != "kube-root-ca.crt"
         }
