@@ -107,13 +107,12 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
         assert_eq!(old.until_has(1, last.0).await, [(1, last.0)]);
         stop(&mut archiver).await;
         states.push(last);
-        let mut restored = Cluster::start(1).await;
         for archive in [&new, &old] {
             archive.run("archive verify URL").await.ok();
-            restored.binary = archive.binary.clone();
+            cluster.binary = archive.binary.clone();
             for expected in &states {
-                archive.restore(&mut restored, &format!("--at {}", expected.0)).await;
-                let found = state(&restored.client()).await.expect("it serves");
+                archive.restore(&mut cluster, &format!("--at {}", expected.0)).await;
+                let found = state(&cluster.client()).await.expect("it serves");
                 assert!(found == *expected, "revision {} differs", expected.0);
             }
         }
