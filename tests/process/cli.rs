@@ -1,5 +1,6 @@
 //! Runs one command of `mokv` to its end.
 
+use std::ffi::OsStr;
 use std::process::Stdio;
 
 use tokio::io::AsyncWriteExt;
@@ -32,8 +33,13 @@ impl Ran {
 
 /// Returns a command with the words of `line`, and without the variables of the test.
 pub(crate) fn command(line: &str) -> Command {
-    let mut command = Command::new(mokv());
-    command.args(line.split(' ')).env_clear().kill_on_drop(true);
+    command_of(&mokv(), line.split(' '))
+}
+
+/// Returns such a command for any executable.
+pub(crate) fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>>) -> Command {
+    let mut command = Command::new(binary);
+    command.args(words).env_clear().kill_on_drop(true);
     command
 }
 

@@ -186,6 +186,12 @@ impl Cluster {
         self.nodes[number].process.as_mut().expect("it runs").signal(signal);
     }
 
+    /// Sends a signal to a member, and waits until it has ended.
+    pub(crate) async fn stop(&mut self, number: usize, signal: Signal) {
+        self.signal(number, signal);
+        poll::until_exit(&mut self.take_process(number), STOP_LIMIT).await;
+    }
+
     /// Returns the process of a member. The cluster no longer stops it.
     pub(crate) fn take_process(&mut self, number: usize) -> Process {
         self.nodes[number].process.take().expect("it runs")

@@ -77,8 +77,7 @@ async fn a_follower_that_lost_the_end_of_its_log_and_the_mark_records_that_and_h
 async fn a_sole_member_stops_at_a_damaged_last_write_until_the_operator_accepts_the_loss() {
     let mut cluster = written(1, "heal-timeout: 0\n").await;
     cluster.client().set("last", "the last write").await.expect("it serves");
-    cluster.signal(0, Signal::TERM);
-    poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await;
+    cluster.stop(0, Signal::TERM).await;
     let dir = cluster.nodes[0].data_dir.clone();
     let log = fs::read(dir.join(FIRST_SEGMENT)).expect("it exists");
     let at = log.windows(14).position(|it| it == b"the last write").expect("the log has it");

@@ -18,7 +18,7 @@ use mokv_client::{
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use crate::cluster::{Cluster, READY_LIMIT};
 use crate::pipelines::pipelined;
 use crate::poll::{self, ensure};
 use crate::ports::free_ports;
@@ -189,8 +189,7 @@ async fn test(name: &str, has_tls: bool) {
         let mut pipelined_calls = 0;
         for member in 0..3 {
             pipelined_calls += pipelined(&cluster, member).await;
-            cluster.signal(member, Signal::TERM);
-            poll::until_exit(&mut cluster.take_process(member), STOP_LIMIT).await;
+            cluster.stop(member, Signal::TERM).await;
             clients.until_served("while a member is down").await;
             cluster.start_node(member);
             cluster.wait_until_ready().await;

@@ -48,13 +48,8 @@ impl Archive {
     /// Returns a command with `URL` in `line` replaced. A `~` stands for a space within a word.
     fn command(&self, line: &str) -> tokio::process::Command {
         let words = line.split(' ').map(|it| it.replace('~', " ").replace("URL", &self.url));
-        let mut command = tokio::process::Command::new(&self.binary);
-        command
-            .args(words)
-            .env_clear()
-            .envs(self.env.clone())
-            .env("TZ", "XYZ-2")
-            .kill_on_drop(true);
+        let mut command = cli::command_of(&self.binary, words);
+        command.envs(self.env.clone()).env("TZ", "XYZ-2");
         command.env("TMPDIR", &self.scratch).current_dir(&self.scratch);
         command
     }

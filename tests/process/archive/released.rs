@@ -88,8 +88,7 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
         for archive in [&new, &old] {
             cluster.binary = archive.binary.clone();
             for number in 0..3 {
-                cluster.signal(number, signal);
-                poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
+                cluster.stop(number, signal).await;
                 cluster.start_node(number);
                 cluster.wait_until_ready().await;
                 writers.wait_for_acks(ACKS).await;

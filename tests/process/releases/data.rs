@@ -353,8 +353,7 @@ pub(super) async fn record(release: &str) {
         if has_users {
             auth::enable(&cluster.nodes[0].rpc_addr).await;
         }
-        cluster.signal(0, if name == "killed" { Signal::KILL } else { Signal::TERM });
-        poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await;
+        cluster.stop(0, if name == "killed" { Signal::KILL } else { Signal::TERM }).await;
         if has_history && name == "snapshot" {
             run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
             run(tar(&cluster, "-czf", release, "backup").args([EXPECTED, BACKUP]));

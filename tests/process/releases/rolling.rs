@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use super::data::{count_snapshots, fill_log, write_leases};
 use super::{SAME_FORMATS, client_of, executable, locks, run};
 use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
 use crate::workload::{Ledger, Writers, verify};
 use crate::{auth, wire};
@@ -88,8 +88,7 @@ async fn members_are_upgraded_one_at_a_time() {
         auth::enable(addr).await;
         let alice = auth::login(addr, "alice").await;
         for number in 0..3 {
-            cluster.signal(number, signal);
-            poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
+            cluster.stop(number, signal).await;
             cluster.start_node(number);
             cluster.wait_until_ready().await;
             auth::assert_guarded(&cluster.nodes[number].rpc_addr, &alice).await;
@@ -225,8 +224,7 @@ async fn restart(
     admin: &Client,
     writers: &Writers,
 ) {
-    cluster.signal(number, signal);
-    poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
+    cluster.stop(number, signal).await;
     writers.wait_for_acks(ACKS).await;
     cluster.start_node(number);
     cluster.wait_until_ready().await;
