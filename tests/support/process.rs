@@ -18,6 +18,8 @@ impl Process {
     /// Starts `command` with its standard output and error appended to the file `log`.
     pub(crate) fn spawn(command: &mut Command, log: &Path) -> io::Result<Process> {
         let output = OpenOptions::new().create(true).append(true).open(log)?;
+        // A server would warn of this variable of the tests.
+        command.env_remove("MOKV_BINARY");
         let child =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
         Ok(Process { child, log: log.to_owned() })
