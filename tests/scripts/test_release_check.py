@@ -11,15 +11,18 @@ from stand_ins import DEADLINE_S, ROOT
 MAKEFILE = """
 .RECIPEPREFIX = >
 dist:
-> @echo $@ >>ran; mkdir -p target/dist release; cp src release/mokv; tar -czf target/dist/mokv-1-linux.tar.gz release
+> @echo $@ >>ran; mkdir -p target/dist release; $(MEANWHILE)
+> @echo "echo commit: $$(git rev-parse HEAD)" >release/mokv; chmod +x release/mokv
+> @tar -czf target/dist/mokv-1-linux.tar.gz release
 good: dist
-> @echo $@ >>ran; cmp src $(MOKV_BINARY)
+> @echo $@ >>ran; test "$$($(MOKV_BINARY))" = "commit: $(DIST_COMMIT)"
 bad:
 > @echo $@ >>ran; test -e fixed
 unable:
 > @echo it needs root >&2; exit 77
+# The leader of the session is release-check.
 interrupted:
-> @echo $@ >>ran; test -e fixed || kill -TERM 0
+> @echo $@ >>ran; test -e fixed || { read -r _ _ _ _ _ leader _ </proc/self/stat; kill -$(SIGNAL) $$leader; sleep 600; }
 """
 
 
@@ -27,6 +30,8 @@ class ReleaseCheck(unittest.TestCase):
     def setUp(self):
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.git("init")
+        self.git("config", "user.name", "test")
+        self.git("config", "user.email", "test@localhost")
         self.commit("Makefile", MAKEFILE)
         self.first = self.commit("src", "1")
 
@@ -37,7 +42,7 @@ class ReleaseCheck(unittest.TestCase):
         )  # fmt: skip
 
     def git(self, *arguments):
-        done = self.run_here("git", "-c", "user.name=test", "-c", "user.email=test@localhost", *arguments)
+        done = self.run_here("git", *arguments)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout
 
@@ -65,7 +70,8 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.check("bad good"), (0, []))
 
     def test_it_resumes_at_the_suite_that_was_interrupted(self):
-        self.assertEqual(self.check("good interrupted bad"), (143, ["dist", "good", "interrupted"]))
+        self.assertEqual(self.check("good interrupted bad", SIGNAL="TERM"), (143, ["dist", "good", "interrupted"]))
+        self.assertEqual(self.check("good interrupted bad", SIGNAL="HUP"), (129, ["interrupted"]))
         self.assertEqual(self.table["interrupted"][1], "not run: interrupted")
         self.assertEqual(self.table["bad"], ("-", "not run: not started"))
         self.commit("fixed", "")
@@ -89,9 +95,14 @@ class ReleaseCheck(unittest.TestCase):
         (self.root / "target/dist/SHA256SUMS").write_text("another")
         self.assertEqual(self.check("good"), (0, ["dist", "good"]))
 
+    def test_a_commit_during_the_build_is_that_of_the_results(self):
+        self.assertEqual(self.check("good", MEANWHILE="git commit --allow-empty -m later"), (0, ["dist", "good"]))
+        self.assertEqual(self.table["good"], (self.git("rev-parse", "HEAD")[:10], "passed"))
+        self.assertNotEqual(self.table["good"][0], self.first)
+
     def test_the_flags_of_make_hide_no_failure(self):
         self.assertEqual(self.check("bad", MAKEFLAGS="i")[0], 1)
 
     def test_no_suite_runs_without_a_release(self):
-        self.commit("Makefile", MAKEFILE.replace("cp src", "exit 1; cp src"))
+        self.commit("Makefile", MAKEFILE.replace("$(MEANWHILE)", "exit 1"))
         self.assertEqual(self.check("good"), (1, ["dist"]))
