@@ -9,6 +9,7 @@ import unittest
 from stand_ins import DEADLINE_S, ROOT
 
 MAKEFILE = """
+SHELL = /bin/bash
 .RECIPEPREFIX = >
 dist:
 > @echo $@ >>ran; mkdir -p target/dist release; $(MEANWHILE)
@@ -20,9 +21,16 @@ bad:
 > @echo $@ >>ran; test -e fixed
 unable:
 > @echo it needs root >&2; exit 77
-# The leader of the session is release-check.
 interrupted:
-> @echo $@ >>ran; test -e fixed || { read -r _ _ _ _ _ leader _ </proc/self/stat; kill -$(SIGNAL) $$leader; sleep 600; }
+> @echo $@ >>ran; test -e fixed || exec bash suite
+"""
+# Has release-check, the leader of its session, signalled. Its cleanup takes time, and forgets a process.
+SUITE = """
+trap 'sleep 0.2; echo cleanup >>ran' EXIT
+exec 9>lock; flock 9
+sleep 600 &
+read -r _ _ _ _ _ leader _ </proc/self/stat
+bash -c "kill -$SIGNAL $leader; exec sleep 600"
 """
 
 
@@ -70,8 +78,11 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.check("bad good"), (0, []))
 
     def test_it_resumes_at_the_suite_that_was_interrupted(self):
-        self.assertEqual(self.check("good interrupted bad", SIGNAL="TERM"), (143, ["dist", "good", "interrupted"]))
-        self.assertEqual(self.check("good interrupted bad", SIGNAL="HUP"), (129, ["interrupted"]))
+        self.commit("suite", SUITE)
+        self.assertEqual(self.check("good")[0], 0)
+        for signal, code in ("HUP", 129), ("TERM", 143):
+            self.assertEqual(self.check("good interrupted bad", SIGNAL=signal), (code, ["interrupted", "cleanup"]))
+            self.assertEqual(self.run_here("flock", "lock", "true").returncode, 0)
         self.assertEqual(self.table["interrupted"][1], "not run: interrupted")
         self.assertEqual(self.table["bad"], ("-", "not run: not started"))
         self.commit("fixed", "")
@@ -86,13 +97,13 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.check("good bad", CHECKS=""), (1, []))
         self.assertEqual(self.check("good bad", CHECKS="good"), (0, ["dist", "good"]))
         self.assertEqual(self.table["good"], (second, "passed"))
-        self.assertEqual(self.table["bad"][1], "passed (the release has changed since)")
+        self.assertEqual(self.table["bad"][1], "not run: the release has changed since")
 
     def test_another_build_outdates_all_results(self):
         self.assertEqual(self.check("good")[0], 0)
         self.assertEqual(self.check("good", CHECKS=""), (0, []))
         self.assertEqual(self.check("good", CHECKS="dist"), (0, ["dist"]))
-        (self.root / "target/dist/SHA256SUMS").write_text("another")
+        (self.root / "target/dist/mokv-1-linux.tar.gz").unlink()
         self.assertEqual(self.check("good"), (0, ["dist", "good"]))
 
     def test_a_commit_during_the_build_is_that_of_the_results(self):
@@ -100,8 +111,12 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.table["good"], (self.git("rev-parse", "HEAD")[:10], "passed"))
         self.assertNotEqual(self.table["good"][0], self.first)
 
+    def test_an_edit_during_the_build_fails_it_even_if_it_is_undone(self):
+        self.assertEqual(self.check("good", MEANWHILE="echo 2 >src; git checkout src"), (1, ["dist"]))
+        self.assertRegex(self.table["dist"][1], "^failed")
+
     def test_the_flags_of_make_hide_no_failure(self):
-        self.assertEqual(self.check("bad", MAKEFLAGS="i")[0], 1)
+        self.assertEqual(self.check("bad", MAKEFLAGS="i", GNUMAKEFLAGS="-i")[0], 1)
 
     def test_no_suite_runs_without_a_release(self):
         self.commit("Makefile", MAKEFILE.replace("$(MEANWHILE)", "exit 1"))
