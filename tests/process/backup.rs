@@ -30,9 +30,17 @@ async fn a_backup_under_load_holds_one_revision_and_is_restored_elsewhere() {
     let follower = (cluster.leader().await + 1) % 3;
     let (file, endpoint) = (backup_of(&cluster), cluster.nodes[follower].rpc_addr.clone());
     let file = file.to_str().expect("the path is text");
+    let latest = async || {
+        let response = client.range(RangeRequest { key: "any".into(), ..RangeRequest::default() });
+        response.await.expect("the cluster serves").header.expect("it has a header").revision
+    };
+    let filled = latest().await;
     let load = overwrite(&client, KEYS, Duration::from_secs(3));
     let save = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        poll::until("the load has begun", READY_LIMIT, async || {
+            ensure(latest().await > filled, "no write")
+        })
+        .await;
         run(&["snapshot", "save", file, "--endpoints", &endpoint]).await
     };
     let (_, saved) = tokio::join!(load, save);
