@@ -79,5 +79,7 @@ def with_table(readme):
 
 
 if __name__ == "__main__":
+    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
+        sys.exit(__doc__)
     path = pathlib.Path(sys.argv[1])
     path.write_text(with_table(path.read_text()))
