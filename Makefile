@@ -183,8 +183,8 @@ process-tests: ## Build target/checked/process, the tests of real server process
 		sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | xargs -I {} cp --link --force {} $(PROCESS)
 
 # These measure time or need all cores. The others mostly wait, so they share the machine.
-ALONE := back_end:: clocks:: crash:: endpoints:: flood:: large:: machine:: memory:: on_call::top pause:: room::full room::overwrites \
-	serving:: shutdown::
+ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: flood:: large:: machine:: memory:: on_call::top pause:: \
+	room::full room::overwrites serving:: shutdown::
 # Of the others, these give each server two executors. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
 # These need the machine for half a minute or more each, and have a quicker sibling. `make process-long` runs them.
