@@ -266,6 +266,15 @@ impl Cluster {
         panic!("not within a minute: {what}");
     }
 
+    /// Runs until `holds` returns true, in steps that are shorter than the latency of a message.
+    pub(super) fn step_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
+        let is_reached = (0..200_000).any(|_| {
+            self.world.run_for(100).expect("no invariant breaks");
+            holds(self)
+        });
+        assert!(is_reached);
+    }
+
     pub(super) fn run_for(&mut self, duration_ms: u64) {
         self.world.run_for(duration_ms * 1_000).unwrap_or_else(|violation| panic!("{violation}"));
     }

@@ -23,15 +23,6 @@ impl Cluster {
         (cluster, id)
     }
 
-    /// Runs until `holds` returns true, in steps that are shorter than the latency of a message.
-    fn step_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
-        let is_reached = (0..200_000).any(|_| {
-            self.world.run_for(100).expect("no invariant breaks");
-            holds(self)
-        });
-        assert!(is_reached);
-    }
-
     /// Sends SIGTERM to these servers, `gap_ms` apart. Returns the number of elections until all have exited.
     fn terminate(&mut self, hosts: &[usize], gap_ms: u64) -> u64 {
         let term = |it: &Cluster| {

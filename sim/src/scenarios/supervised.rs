@@ -102,20 +102,36 @@ fn a_copy_at_another_address_dials_no_member() {
     assert!(cluster.world.peers_of(copy).is_empty() && cluster.replica(copy).gossip().is_alone());
 }
 
+/// Lets copies serve twice beside their originals. The world checks each link.
+fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
+    cluster.world.watch.is_unattended = true;
+    let copies = cluster.world.clone_hosts(originals);
+    for _ in 0..2 {
+        copies.iter().for_each(|at| cluster.world.start_in(*at, 0));
+        cluster.run_for(12_000);
+        assert!(copies.iter().all(|at| cluster.replica(*at).is_serving()));
+        copies.iter().for_each(|at| cluster.world.kill(*at));
+    }
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+}
+
 #[test]
 fn copies_that_serve_dial_no_member_after_a_restart() {
     for founding in [Founding::Majority, Founding::Together] {
-        let mut cluster = Cluster::with_key(3, founding, 0);
-        cluster.world.watch.is_unattended = true;
-        let copies = cluster.world.clone_hosts(&[0, 1]);
-        for _ in 0..2 {
-            copies.iter().for_each(|at| cluster.world.start_in(*at, 0));
-            cluster.run_for(12_000);
-            assert!(copies.iter().all(|at| cluster.replica(*at).is_serving()));
-            copies.iter().for_each(|at| cluster.world.kill(*at));
-        }
-        assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+        rehearse(&mut Cluster::with_key(3, founding, 0), &[0, 1]);
     }
+}
+
+#[test]
+fn copies_of_all_voters_dial_no_learner_after_a_restart() {
+    let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+    let learner = cluster.add();
+    let has_learner = |it: &Cluster, at| !it.replica(at).raft().configuration().learners.is_empty();
+    cluster.step_until(|it| has_learner(it, it.leader()));
+    cluster.stop(learner);
+    cluster.run_for(500);
+    assert!(ALL.into_iter().all(|at| has_learner(&cluster, at)));
+    rehearse(&mut cluster, &ALL);
 }
 
 #[test]

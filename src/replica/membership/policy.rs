@@ -60,11 +60,17 @@ impl View<'_> {
     /// Returns whether this leader and its followers may be copies. With their new addresses in the log, they
     /// would no longer count as displaced after a restart, and would dial the original members.
     fn may_lead_copies(&self) -> bool {
-        let is_displaced =
-            |own: &&gossip::Member| self.configuration.has_elsewhere(own.id, &own.peer_addr);
+        let Configuration { voters, learners, .. } = self.configuration;
+        let is_displaced = |id: &NodeId| {
+            let known = self.gossip.get(id);
+            known.is_some_and(|it| self.configuration.has_elsewhere(*id, &it.peer_addr))
+        };
+        // A voter at its logged address is no copy. Beside one, a dead learner must not delay a move.
+        let awaits_learners = voters.iter().all(is_displaced);
+        let mut awaited = voters.iter().chain(learners.iter().filter(|_| awaits_learners));
         self.policy.confirms_moves
-            && self.gossip.get(&self.local).is_some_and(is_displaced)
-            && !self.configuration.voters.iter().all(|voter| self.located(*voter).is_some())
+            && is_displaced(&self.local)
+            && awaited.any(|id| self.located(*id).is_none())
     }
 
     /// Returns what gossip knows of a member, if that may go into the log.
@@ -610,6 +616,21 @@ mod tests {
         assert!(members.values().all(|member| member.peer_addr.starts_with("drill-")));
         scene.gossip[2].state = gossip::State::Suspect;
         assert_eq!(scene.change(), None);
+    }
+
+    #[test]
+    fn a_silent_learner_delays_new_addresses_only_if_all_voters_have_moved() {
+        for (voters, moved) in [(1, 1), (3, 1), (3, 2), (3, 3)] {
+            let mut scene = Scene::of_voters(&[1, 2, 3][..voters]);
+            scene.policy.confirms_moves = true;
+            scene.gossip[..moved].iter_mut().for_each(|it| it.peer_addr.insert_str(0, "new-"));
+            scene.learner(4, "n4");
+            scene.follower(4, 0, NOW_MS);
+            assert_eq!(scene.change().is_none(), moved == voters, "{moved} of {voters}");
+            scene.follower(4, 10, NOW_MS);
+            let members = scene.change().expect("the learner has answered").members;
+            assert_eq!(members[&NodeId(1)].peer_addr, "new-n1:8401");
+        }
     }
 
     #[test]
