@@ -19,6 +19,8 @@ good: dist
 > @echo $@ >>ran; test "$$($(MOKV_BINARY))" = "commit: $(DIST_COMMIT)"
 bad:
 > @echo $@ >>ran; test -e fixed
+replacing:
+> @echo other >target/dist/mokv-1-linux.tar.gz
 unable:
 > @echo it needs root >&2; exit 77
 interrupted:
@@ -63,7 +65,9 @@ class ReleaseCheck(unittest.TestCase):
     def check(self, suites, **variables):
         """Returns the exit code and the targets that ran, and sets the table."""
         (self.root / "ran").write_text("")
-        done = self.run_here(ROOT / "packaging/release-check", "results", *suites.split(), **variables)
+        # A shell cannot trap a signal that it inherits as ignored.
+        script = "env", "--default-signal", ROOT / "packaging/release-check"
+        done = self.run_here(*script, "results", *suites.split(), **variables)
         rows = [[cell.strip() for cell in line.split("|")] for line in done.stdout.splitlines() if line[:1] == "|"]
         self.table = {row[1]: (row[2], row[3]) for row in rows}
         return done.returncode, (self.root / "ran").read_text().split()
@@ -80,7 +84,7 @@ class ReleaseCheck(unittest.TestCase):
     def test_it_resumes_at_the_suite_that_was_interrupted(self):
         self.commit("suite", SUITE)
         self.assertEqual(self.check("good")[0], 0)
-        for signal, code in ("HUP", 129), ("TERM", 143):
+        for signal, code in ("HUP", 129), ("INT", 130), ("TERM", 143):
             self.assertEqual(self.check("good interrupted bad", SIGNAL=signal), (code, ["interrupted", "cleanup"]))
             self.assertEqual(self.run_here("flock", "lock", "true").returncode, 0)
         self.assertEqual(self.table["interrupted"][1], "not run: interrupted")
@@ -105,6 +109,10 @@ class ReleaseCheck(unittest.TestCase):
         self.assertEqual(self.check("good", CHECKS="dist"), (0, ["dist"]))
         (self.root / "target/dist/mokv-1-linux.tar.gz").unlink()
         self.assertEqual(self.check("good"), (0, ["dist", "good"]))
+
+    def test_files_that_are_replaced_during_a_suite_have_not_passed_it(self):
+        self.assertEqual(self.check("replacing", CHECKS="replacing")[0], 1)
+        self.assertEqual(self.table["replacing"][1], "not run: the release has changed since")
 
     def test_a_commit_during_the_build_is_that_of_the_results(self):
         self.assertEqual(self.check("good", MEANWHILE="git commit --allow-empty -m later"), (0, ["dist", "good"]))
