@@ -410,6 +410,9 @@ impl<S: Spool> Archiver<S> {
     }
 
     fn advance_log(&mut self, now: Now) {
+        // A timeline that is silent for its retention counts as ended, and can be pruned whole.
+        let due_ms = self.retention_ms().map_or(u64::MAX, |it| now.mono_ms + it / 2);
+        self.follower.probe_due_ms = self.follower.probe_due_ms.min(due_ms);
         // The first segment of an archive sets the steady clock.
         let steady_ms = Some(self.known.steady.at(now)).filter(|it| *it > 0);
         let stamps = (steady_ms.unwrap_or(now.wall_ms.max(1)), self.retention_ms());

@@ -6,7 +6,7 @@
 //! - **exact restore**: each moment that is offered has the keys and metadata of the model.
 //! - **complete restore**: each revision that is stored of one history, without a gap since a base, restores.
 //! - **retention**: no deletion costs a moment within the retention. For the last state of a lost cluster,
-//!   that counts from the start of its heir.
+//!   that counts from the start of its heir. An idle cluster does not look lost.
 //! - **lag**: what an archiver calls current can be restored, and it becomes current once the faults end.
 //!
 //! `SEED=N` runs one seed and prints its events. `SEEDS=N` runs more.
@@ -314,6 +314,10 @@ impl World {
             assert!(state.ok() == source.state(source.last()), "lag: the archive is outdated");
             let lag_ms = (end_ms - START_MS) as i64 - archiver.progress().lag_from_ms.unwrap_or(0);
             assert!(lag_ms < 35_000, "lag: it stays at {lag_ms} ms");
+            let tip = catalog.tip.expect("lag: the log is empty");
+            let silent_ms = model.now_ms.saturating_sub(tip.extent.to_ms);
+            let is_alive = tip.retention_ms.is_none_or(|it| silent_ms < it);
+            assert!(is_alive, "retention: an idle timeline is silent for {silent_ms} ms");
             assert!(plan.loses || catalog.losses.is_empty(), "retention: {:?}", catalog.losses);
         }
     }
