@@ -54,12 +54,18 @@ impl Catalog {
         let (before, after) = chains.find_map(|chain| {
             Some(chain.split_at(chain.iter().position(|run| has_state(run, revision))?))
         })?;
-        let [mut earlier, later] = [before, after].map(|runs| {
-            let is_within =
-                |base: &Base| self.run_of(base).is_some_and(|at| runs.contains(&self.runs[at]));
-            Vec::from_iter(self.bases.iter().copied().filter(is_within))
-        });
-        earlier.reverse();
+        let precedes = |base: &Base| match self.run_of(base) {
+            Some(at) => before.contains(&self.runs[at]),
+            // A base that has replaced the log has no run, so its seam is at its own revision.
+            None => {
+                let mut runs = before.iter().chain(after).filter(|run| run.era > base.era);
+                base.revision < revision && runs.any(|run| has_state(run, base.revision))
+            }
+        };
+        let follows =
+            |base: &Base| self.run_of(base).is_some_and(|at| after.contains(&self.runs[at]));
+        let earlier = Vec::from_iter(self.bases.iter().rev().copied().filter(precedes));
+        let later = Vec::from_iter(self.bases.iter().copied().filter(follows));
         let last = after.last().map(|run| Mark { revision: run.last(), time_ms: run.to_ms })?;
         (!earlier.is_empty()).then_some(Crossing { last, era: after[0].era, earlier, later })
     }

@@ -7,8 +7,8 @@
 //! Times need not rise with revisions, since a clock can be wrong. So only the evidence near the time
 //! counts, and a wrong date costs no moment outside of the period that it labelled.
 
-use super::catalog::{Catalog, Reason, Refusal};
-use super::layout::{Error, Link};
+use super::catalog::{Catalog, Reason, Refusal, Span};
+use super::layout::{Base, Error, Link};
 use super::segment::{Extent, Segment};
 
 /// The greatest uncertainty of a time that is accepted in silence.
@@ -90,10 +90,8 @@ struct Search<'a> {
 pub(super) fn find(catalog: &Catalog, time_ms: u64) -> Result<(u64, u64, Option<Doubt>), Refusal> {
     let links = catalog.links.iter().enumerate().filter(|(_, link)| link.is_known);
     let links = links.map(|(at, link)| Evidence::of_extent(&link.extent, Kind::Object(at)));
-    let bases = catalog
-        .bases
-        .iter()
-        .map(|it| Evidence::new(Kind::Reached, it.revision, it.era, it.time_ms));
+    let bases = catalog.bases.iter().filter(|it| !is_bypassed(catalog, it, time_ms));
+    let bases = bases.map(|it| Evidence::new(Kind::Reached, it.revision, it.era, it.time_ms));
     let (evidence, now_ms) = (links.chain(bases).collect(), catalog.timeline.bucket.now_ms());
     let mut search = Search { catalog, time_ms, now_ms, evidence, loss: None };
     search.bisect()?;
@@ -124,6 +122,18 @@ pub(super) fn find(catalog: &Catalog, time_ms: u64) -> Result<(u64, u64, Option<
             Doubt::Unwatched { revision, until_ms, is_brief }
         });
     Ok((revision, era, Some(doubt).filter(|_| !is_exact)))
+}
+
+/// Returns true if `base` has no log, and that of another era leads through its revision and past `time_ms`.
+/// A second archiver writes such a log if the seam before the base was lost.
+fn is_bypassed(catalog: &Catalog, base: &Base, time_ms: u64) -> bool {
+    let passes = |Span { first, last, .. }: &Span| {
+        (first.revision..=last.revision).contains(&base.revision)
+            && first.time_ms < base.time_ms
+            && base.time_ms < time_ms
+            && time_ms <= last.time_ms
+    };
+    catalog.run_of(base).is_none() && catalog.spans.iter().any(passes)
 }
 
 impl Search<'_> {
