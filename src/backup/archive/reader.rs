@@ -201,7 +201,7 @@ impl Catalog {
         let (file, progress) = (host.scratch().map_err(failed)?, host.progress());
         let mut replayed = Replayed { file, parts: Vec::new(), next: 0, read_bytes: 0, bytes: 0 };
         let (mut ttls, last) = (BTreeMap::new(), point.revision);
-        let eras = base.era..=point.crossing.as_ref().map_or(base.era, |it| it.era);
+        let eras = point.crossing.as_ref().map_or(base.era..=base.era, |it| it.eras.clone());
         let total = self.log(base.revision + 1, last).left_bytes;
         for part in self.changes(base.revision + 1, last) {
             let Part { segment, first, changes, leases } = part?;

@@ -9,6 +9,7 @@
 //! keys of the next base. That is no proof, since later writes may have replaced all that differed, so it warns.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use super::catalog::{Catalog, Mark, Reason, Refusal, has_state, is_seam};
 use super::events::Events;
@@ -23,8 +24,8 @@ use crate::proto::mvccpb::KeyValue;
 pub struct Crossing {
     /// The end of that log.
     pub last: Mark,
-    /// The era of the revision.
-    pub(super) era: u64,
+    /// The eras of that log, up to that of the revision.
+    pub(super) eras: RangeInclusive<u64>,
     /// The bases before the seams and those after the revision, each the nearest first.
     pub(super) earlier: Vec<Base>,
     pub(super) later: Vec<Base>,
@@ -51,23 +52,26 @@ impl Catalog {
             return None;
         }
         let mut chains = self.runs.chunk_by(|one, next| is_seam(one, next) && one.era < next.era);
-        let (before, after) = chains.find_map(|chain| {
-            Some(chain.split_at(chain.iter().position(|run| has_state(run, revision))?))
+        let (chain, at) = chains.find_map(|chain| {
+            Some((chain, chain.iter().position(|run| has_state(run, revision))?))
         })?;
-        let precedes = |base: &Base| match self.run_of(base) {
-            Some(at) => before.contains(&self.runs[at]),
-            // A base that has replaced the log has no run, so its seam is at its own revision.
-            None => {
-                let mut runs = before.iter().chain(after).filter(|run| run.era > base.era);
-                base.revision < revision && runs.any(|run| has_state(run, base.revision))
-            }
-        };
-        let follows =
-            |base: &Base| self.run_of(base).is_some_and(|at| after.contains(&self.runs[at]));
-        let earlier = Vec::from_iter(self.bases.iter().rev().copied().filter(precedes));
-        let later = Vec::from_iter(self.bases.iter().copied().filter(follows));
+        let (before, after) = chain.split_at(at);
+        let [mut earlier, later] = [before, after].map(|runs| {
+            let is_within =
+                |base: &Base| self.run_of(base).is_some_and(|at| runs.contains(&self.runs[at]));
+            Vec::from_iter(self.bases.iter().copied().filter(is_within))
+        });
+        if earlier.is_empty() {
+            // A base that has replaced the log has an era of its own, so a seam follows it at once.
+            let is_start = |base: &&Base| {
+                base.revision < revision && chain.iter().any(|run| has_state(run, base.revision))
+            };
+            earlier.extend(self.bases.iter().filter(is_start));
+        }
+        earlier.reverse();
         let last = after.last().map(|run| Mark { revision: run.last(), time_ms: run.to_ms })?;
-        (!earlier.is_empty()).then_some(Crossing { last, era: after[0].era, earlier, later })
+        let eras = chain[0].era..=after[0].era;
+        (!earlier.is_empty()).then_some(Crossing { last, eras, earlier, later })
     }
 
     /// Returns the crossing to a revision, if a base can confirm it or the user trusts it.
@@ -104,7 +108,9 @@ impl Catalog {
                          source is taken to be the same"
                     ));
                 }
-                Ok(()) if next.era == crossing.era => return Err(refused(Reason::Replaced)),
+                Ok(()) if next.era == *crossing.eras.end() => {
+                    return Err(refused(Reason::Replaced));
+                }
                 // The other history or the damage may begin after the revision.
                 Ok(()) => break,
                 Err(Refusal { reason: Reason::Unreadable(it), .. }) if it.is_loss() => break,

@@ -169,3 +169,24 @@ fn pruning_keeps_the_segment_that_joins_a_base_to_the_next_seam() {
     prune(&timeline.bucket, policy).expect("it is up");
     assert!(read(&timeline).crossing(11).is_some());
 }
+
+#[test]
+fn a_seam_joins_a_base_without_a_log_to_the_log_of_an_earlier_or_later_era() {
+    for (base_era, log_era) in [(1, 0), (1, 3)] {
+        let (_, [timeline, _]) = locked();
+        for revision in 9..=12 {
+            let mut segment = segment_of(event(revision), revision * 1000);
+            segment.head.extent.era = log_era;
+            timeline.store(&segment, None).expect("it is up");
+        }
+        let (time_ms, steady_ms) = (10_000, 10_000);
+        let base = Base { revision: 10, era: base_era, time_ms, steady_ms, ..Base::default() };
+        timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
+        let mut catalog = read(&timeline);
+        let wanted = Some(Moment::Revision(12));
+        assert!(catalog.locate(wanted).is_err_and(|it| matches!(it.reason, Reason::Seam)));
+        catalog.trusts_seams = true;
+        assert!(catalog.locate(wanted).is_ok_and(|it| it.crossing.is_some()));
+        assert!(catalog.locate(Some(Moment::Revision(9))).is_err());
+    }
+}
