@@ -335,6 +335,8 @@ pub enum Event {
     ChangeAsked(ChangeKind, u64),
     /// The server with this name wants to join at the address of a member that a tool has removed.
     Barred(String),
+    /// This leader has moved, and logs no new address until the member with this name answers.
+    MoveAwaits(String),
     /// A server wants to join with the name of a living member.
     NameTaken {
         /// The name.

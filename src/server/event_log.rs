@@ -45,6 +45,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             name,
             "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
         ),
+        Event::MoveAwaits(name) => record_awaited_member(name),
         Event::FormerMember { id, host } => record_former_member(*id, host),
         Event::Neighbour { name, at, cluster } => record_neighbour(name, at, *cluster),
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
@@ -83,6 +84,10 @@ fn record_removal() {
         "this server was removed from its cluster without a pending request to leave; its data \
          is set aside, and it joins as a new member when it is started again"
     );
+}
+
+fn record_awaited_member(name: &str) {
+    warn!(name, "new addresses are not recorded until this member answers or is removed");
 }
 
 fn record_former_member(id: NodeId, host: &str) {

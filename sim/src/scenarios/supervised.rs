@@ -110,6 +110,12 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
         copies.iter().for_each(|at| cluster.world.start_in(*at, 0));
         cluster.run_for(12_000);
         assert!(copies.iter().all(|at| cluster.replica(*at).is_serving()));
+        for (asked, copy) in copies.iter().flat_map(|at| copies.iter().map(|it| (*at, *it))) {
+            let own = cluster.replica(copy).gossip().member(cluster.id(copy)).expect("it gossips");
+            let listed = cluster.replica(asked).servers().into_iter().find(|it| it.id == own.id);
+            let addrs = (cluster.world.hosts[copy].peer_addr(), own.rpc_addr.clone());
+            assert_eq!(listed.map(|it| (it.peer_addr, it.rpc_addr)), Some(addrs));
+        }
         copies.iter().for_each(|at| cluster.world.kill(*at));
     }
     assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);

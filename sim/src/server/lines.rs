@@ -25,6 +25,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::RemovalUnfinished
         | Event::ChangeAsked(..)
         | Event::Barred(_)
+        | Event::MoveAwaits(_)
         | Event::FormerMember { .. }
         | Event::Neighbour { .. }
         | Event::DamagedSnapshot(_)

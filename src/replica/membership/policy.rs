@@ -32,13 +32,14 @@ impl View<'_> {
         let abandoned = abandoned.map(|id| Request::Remove(*id, Cause::Returned));
         let mut joins = self.non_members().map(|it| Request::Join(it.id, to_member(it)));
         let admitted = |request| admit(self, &request).ok();
+        let is_confirmed = |_: &Change| self.awaited().next().is_none();
         (leaves.chain(promotions).chain(dead).chain(abandoned).find_map(admitted))
-            .or_else(|| self.address_change().filter(|_| !self.may_lead_copies()))
+            .or_else(|| self.address_change().filter(is_confirmed))
             .or_else(|| joins.find_map(admitted))
-            .or_else(|| self.publication().filter(|_| !self.may_lead_copies()))
+            .or_else(|| self.publication().filter(is_confirmed))
     }
 
-    /// Returns an event for each server that cannot join, or change its name, until an operator acts.
+    /// Returns an event for each server that cannot join or change its name, or that delays a move.
     pub(crate) fn obstacles(&self) -> Vec<Event> {
         let refused = self.non_members().filter_map(|it| {
             admit(self, &Request::Join(it.id, to_member(it)))
@@ -46,7 +47,9 @@ impl View<'_> {
                 .to_event(it.id, it.name.clone())
         });
         let renamed = self.gossip.values().filter(|server| self.kept_name(server).is_some());
+        let awaited = self.awaited().filter(|id| !self.may_be_alive(*id));
         refused
+            .chain(awaited.map(|id| Event::MoveAwaits(self.name(id).to_owned())))
             .chain(renamed.map(|it| Event::NameTaken { name: it.name.clone(), id: it.id }))
             .collect()
     }
@@ -57,20 +60,19 @@ impl View<'_> {
             && self.namesakes(self.name(id), id).any(|old| self.keeps_up(old))
     }
 
-    /// Returns whether this leader and its followers may be copies. With their new addresses in the log, they
-    /// would no longer count as displaced after a restart, and would dial the original members.
-    fn may_lead_copies(&self) -> bool {
+    /// Returns the members that must answer before a moved leader logs new addresses. It and its followers
+    /// may be copies. With their addresses in the log, they would dial the original members after a restart.
+    fn awaited(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { voters, learners, .. } = self.configuration;
         let is_displaced = |id: &NodeId| {
             let known = self.gossip.get(id);
             known.is_some_and(|it| self.configuration.has_elsewhere(*id, &it.peer_addr))
         };
+        let may_be_copy = self.policy.confirms_moves && is_displaced(&self.local);
         // A voter at its logged address is no copy. Beside one, a dead learner must not delay a move.
         let awaits_learners = voters.iter().all(is_displaced);
-        let mut awaited = voters.iter().chain(learners.iter().filter(|_| awaits_learners));
-        self.policy.confirms_moves
-            && is_displaced(&self.local)
-            && awaited.any(|id| self.located(*id).is_none())
+        let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
+        members.copied().filter(move |id| may_be_copy && self.located(*id).is_none())
     }
 
     /// Returns what gossip knows of a member, if that may go into the log.
@@ -615,7 +617,9 @@ mod tests {
         let members = scene.change().expect("all have moved").members;
         assert!(members.values().all(|member| member.peer_addr.starts_with("drill-")));
         scene.gossip[2].state = gossip::State::Suspect;
-        assert_eq!(scene.change(), None);
+        assert_eq!((scene.change(), scene.view().obstacles()), (None, vec![]));
+        scene.follower(3, 100, NOW_MS - CONTACT_MS);
+        assert_eq!(scene.view().obstacles(), [Event::MoveAwaits("n3".to_owned())]);
     }
 
     #[test]

@@ -117,12 +117,23 @@ impl<R> Replica<R> {
     /// Returns the members of the latest configuration, by id.
     #[must_use]
     pub fn servers(&self) -> Vec<ServerView> {
-        let Configuration { voters, outgoing, members, .. } = self.raft.configuration();
+        let configuration @ Configuration { voters, outgoing, members, .. } =
+            self.raft.configuration();
+        // Until a move is confirmed, the log's addresses are dead, or lead from copies to their originals.
+        let mut witnesses = self
+            .leadership
+            .leader
+            .into_iter()
+            .chain([self.id])
+            .filter_map(|id| self.gossip.member(id));
+        let is_moving = self.config.membership.confirms_moves
+            && witnesses.any(|it| configuration.has_elsewhere(it.id, &it.peer_addr));
+        let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving);
         let view = |(id, member): (&NodeId, &Member)| ServerView {
             id: *id,
             name: member.name.clone(),
-            peer_addr: member.peer_addr.clone(),
-            rpc_addr: member.rpc_addr.clone(),
+            peer_addr: current(id).map_or(&member.peer_addr, |it| &it.peer_addr).clone(),
+            rpc_addr: current(id).map_or(&member.rpc_addr, |it| &it.rpc_addr).clone(),
             is_leader: self.leadership.leader == Some(*id),
             is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
         };
