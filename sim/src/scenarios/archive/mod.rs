@@ -29,9 +29,9 @@ use self::process::Process;
 use self::source::History;
 
 const SEEDS: u64 = 64;
-/// Seeds with rare events: in two, a pruning soon follows an empty heir; in the last, a base replaces a full
-/// volume's log.
-const RARE_SEEDS: [u64; 3] = [134, 164, 311];
+/// Seeds with rare events: in two, a pruning soon follows an empty heir; in the third, the seam before a base is
+/// lost; in the last two, a base replaces a full volume's log while another archiver continues that.
+const RARE_SEEDS: [u64; 5] = [134, 164, 331, 372, 544];
 const START_MS: u64 = 1_800_000_000_000;
 const FAULTS_MS: u64 = 200_000;
 const RETENTION_MS: u64 = 40_000;
