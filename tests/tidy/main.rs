@@ -8,11 +8,11 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use source::{Source, first_word, functions, in_crate, modules_named, names, root};
+use source::{Source, first_word, functions, has_code, in_crate, modules_named, names, root};
 
 /// The most lines of code in a file, without blank lines, comments and its tests.
 const MAX_FILE_LINES: usize = 500;
-/// The most lines a function may have, its signature included.
+/// The most lines of code in a function, with its signature, but without blank lines and comments.
 const MAX_FUNCTION_LINES: usize = 70;
 /// The most files with methods of `Replica`. They only connect its parts.
 const MAX_REPLICA_FILES: usize = 12;
@@ -349,7 +349,7 @@ fn every_file_says_what_it_is() {
 fn files_have_one_purpose() {
     let mut faults = Vec::new();
     for source in Source::all() {
-        let lines = source.code_lines().filter(|(_, line)| !line.trim().is_empty()).count();
+        let lines = source.code_lines().filter(|(_, line)| has_code(line)).count();
         if lines > MAX_FILE_LINES {
             faults.push(source.fault(
                 1,
@@ -371,7 +371,7 @@ fn functions_do_one_thing() {
                 faults.push(source.fault(
                     function.line,
                     &format!(
-                        "`{}` has {} lines, more than {MAX_FUNCTION_LINES}: name its parts",
+                        "`{}` has {} lines of code, more than {MAX_FUNCTION_LINES}: name its parts",
                         function.name, function.lines
                     ),
                 ));

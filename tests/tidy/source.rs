@@ -130,6 +130,11 @@ fn without_comment(line: &str) -> &str {
     outside.map_or(line, |at| &line[..at])
 }
 
+/// Returns whether a line has more than white space and a comment.
+pub(crate) fn has_code(line: &str) -> bool {
+    !without_comment(line).trim().is_empty()
+}
+
 /// Returns whether `line` has `name` as a whole word or path.
 pub(crate) fn names(line: &str, name: &str) -> bool {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
@@ -186,6 +191,7 @@ pub(crate) fn first_word(text: &str) -> &str {
 pub(crate) struct Function<'a> {
     pub(crate) name: &'a str,
     pub(crate) line: usize,
+    /// The number of lines from the signature to the closing brace, without blank lines and comments.
     pub(crate) lines: usize,
 }
 
@@ -206,7 +212,9 @@ pub(crate) fn functions(text: &str) -> Vec<Function<'_>> {
         } else {
             lines[at..].iter().position(|line| ends(line)).map_or(1, |n| n + 1)
         };
-        found.push(Function { name, line: at + 1, lines: length });
+
+        let code = lines[at..at + length].iter().filter(|line| has_code(line));
+        found.push(Function { name, line: at + 1, lines: code.count() });
     }
     found
 }
@@ -253,4 +261,10 @@ fn functions_are_measured_from_signature_to_brace() {
     let found = functions(text);
     assert_eq!(found[0], Function { name: "long", line: 2, lines: 6 });
     assert_eq!(found[1], Function { name: "short", line: 9, lines: 1 });
+}
+
+#[test]
+fn blank_lines_and_comments_do_not_lengthen_a_function() {
+    let text = "fn spaced() {\n    f();\n\n    // The reason.\n    g(); // Another.\n}\n";
+    assert_eq!(functions(text), [Function { name: "spaced", line: 1, lines: 4 }]);
 }
