@@ -7,9 +7,13 @@ SHELL := /bin/bash
 .NOTPARALLEL:
 
 CARGO ?= cargo
-TOOLS := target/tools
-# The build for tests under load. Any other selection of packages would change the features of dependencies.
-CHECKED := --locked --workspace --config .cargo/checked.toml
+# .ci/run keeps them in its cache.
+TOOLS := $(or $(CI_TOOLS),target/tools)
+# The unoptimised build of `make test`. Any other selection of packages would change the features of dependencies.
+PLAIN := --locked --workspace
+QUICK := target/quick
+# The build for tests under load.
+CHECKED := $(PLAIN) --features mokv-sim/searches --config .cargo/checked.toml
 BUILT := target/checked
 # The server of the suites, and that of those which measure or run long. MOKV_BINARY replaces both.
 SERVER := $(or $(MOKV_BINARY),$(BUILT)/mokv)
@@ -24,7 +28,7 @@ endif
 
 CARGO_DENY_VERSION := 0.19.0
 CARGO_FUZZ_VERSION := 0.13.2
-CARGO_FUZZ := $(CURDIR)/$(TOOLS)/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
+CARGO_FUZZ := $(abspath $(TOOLS))/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
 
 # Starts a step of a suite, with the seconds since make began. .ci/run sets BEGAN, and reads these lines.
 BEGAN := $(shell date +%s)
@@ -35,14 +39,20 @@ define need_compilers
 $(call need,cc,Debian package build-essential)
 $(call need,git,Debian package git)
 endef
+# Cargo writes the programs of both builds to target/debug, so each keeps its own: $(call programs,FLAGS,DIRECTORY)
+programs = $(CARGO) build $(1) --bin mokv --bin sim --example quickstart && \
+	mkdir -p $(2) && cp --remove-destination target/debug/{mokv,sim} $(2)
+# The same for the process tests. They run without cargo, whose lock a build in the background may have.
+process_program = mkdir -p $(2) && $(CARGO) test $(1) --test process --no-run --message-format json-render-diagnostics | \
+	sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | xargs -I {} cp --remove-destination {} $(2)/process
 # Begins a command that calls the functions of tests/tools.sh.
-with_tools := tools=$(CURDIR)/$(TOOLS); source tests/tools.sh;
+with_tools := tools=$(abspath $(TOOLS)); source tests/tools.sh;
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 ##@ Build and run
 
-FIRST_TARGETS := help-all dev build dist fmt clean check test interop interop-full release-check bench image image-etcd kind kind-clean
+FIRST_TARGETS := help-all dev build dist fmt clean check test test-all interop interop-full release-check bench image image-etcd kind kind-clean
 # Prints the targets whose names match a pattern, below their groups.
 list = @awk -F ':.*\#\# ' -v names='^($(1))$$' '/^\#\#@/ { group = "\n" substr($$0, 5) "\n" } \
 	/^[a-z0-9-]+:.*\#\# / && $$1 ~ names { printf "%s  make %-19s %s\n", group, $$1, $$2; group = "" }' $(MAKEFILE_LIST)
@@ -84,10 +94,18 @@ clean: ## Remove everything that was built, the downloaded tools too
 check: format-check lint unit ## After an edit: format, clippy, unit and tidy tests
 	$(call step,check passed)
 
-test: clear-skipped process sim unit scenarios doc-tests ## The Rust tests, with real processes; needs only Rust, git, make and cc
+define list_skipped
+@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
+@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
+endef
+
+test: clear-skipped unit quick-sim quick-process ## Unit tests, a few seeds and real clusters, unoptimised; needs only Rust, git, make and cc
 	$(call step,test passed)
-	@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
-	@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
+	$(list_skipped)
+
+test-all: test process sim scenarios doc-tests ## The same, and the other Rust tests on an optimised build
+	$(call step,test-all passed)
+	$(list_skipped)
 
 clear-skipped:
 	@mkdir -p target && : >$(SKIPPED_TESTS)
@@ -111,7 +129,7 @@ release-check: override export JEPSEN_ARGS = test-all --only-mixed
 release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
 	@packaging/release-check target/release-check $(FULL) chaos power-loss kernels nodes kubeadm ghz jepsen
 
-setup: ## Install the Debian packages without which `make test` skips tests
+setup: ## Install the Debian packages without which `make test-all` skips tests
 	tests/setup $(TOOLS)
 
 ##@ Static checks
@@ -124,7 +142,7 @@ format-check: ## Check the formatting
 
 lint: ## Run clippy over every target; a warning is an error
 	$(call step,$@)
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	$(CARGO) clippy $(PLAIN) --features mokv-sim/searches --all-targets -- -D warnings
 
 # clippy links nothing, so CUSTOM_LIBFUZZER_PATH spares it the build of libFuzzer, which needs C++.
 lint-fuzz: ## Run clippy over the fuzz targets
@@ -135,7 +153,7 @@ lint-fuzz: ## Run clippy over the fuzz targets
 # With an example, the dependencies are those of `make lint`.
 doc: ## Build the documentation; a warning is an error
 	$(call step,$@)
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --document-private-items \
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc $(PLAIN) --features mokv-sim/searches --no-deps --document-private-items \
 		--lib --bin sim --bin mutations --example quickstart
 
 package: ## Package the crates, and build the client from its package
@@ -149,17 +167,38 @@ lower-bounds: ## Check that the client compiles with the oldest direct dependenc
 
 ##@ Parts of `make test`
 
-# Cargo writes the programs of both builds to target/debug.
-binaries: ## Build the optimised server and simulator, in target/checked
-	$(call step,$@)
-	$(need_compilers)
-	$(CARGO) build $(CHECKED) --bin mokv --bin sim --example quickstart
-	@mkdir -p $(BUILT) && cp --link --force target/debug/{mokv,sim} $(BUILT)
-
 unit: ## Run unit, golden, property and tidy tests, unoptimised; TESTS selects by name
 	$(call step,$@)
 	$(need_compilers)
 	$(CARGO) test --locked --tests -- $(TESTS)
+
+quick-binaries: ## Build the unoptimised server, simulator and process tests, in target/quick
+	$(call step,$@)
+	$(need_compilers)
+	$(call programs,$(PLAIN),$(QUICK))
+	$(call process_program,$(PLAIN),$(QUICK))
+
+# `make sim` begins at seed 0.
+quick-sim: quick-binaries ## Run four seeds of the simulated cluster
+	$(call step,$@)
+	$(QUICK)/sim --start 1000 --seeds 4 --minutes 1
+
+# A cluster serves, fails over, restarts and restores.
+MAIN_JOB := commands::a_key_is_written_only commands::keys_with_a_prefix commands::a_transaction_is_read \
+	coordination::keys_end_with_their_leases coordination::a_lock_and_its_queue dev::dev_survives \
+	crash::no_acknowledged_write_is_lost crash::every_acknowledged_write_is_there \
+	membership::a_restart_changes membership::a_member_that_lost_its_disk \
+	backup::the_data_of_a_lost_cluster recovery::a_restore_on_every_member
+quick-process: quick-binaries ## Run the tests of real clusters that serve, fail over, restart and restore
+	$(call step,$@)
+	MOKV_BINARY=$(CURDIR)/$(QUICK)/mokv $(QUICK)/process $(MAIN_JOB)
+
+##@ Further parts of `make test-all`
+
+binaries: ## Build the optimised server and simulator, in target/checked
+	$(call step,$@)
+	$(need_compilers)
+	$(call programs,$(CHECKED),$(BUILT))
 
 doc-tests: ## Run the examples in the documentation
 	$(call step,$@)
@@ -174,18 +213,15 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 	$(call step,$@)
 	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
 
-# The program runs without cargo, whose lock a build in the background may have.
 PROCESS := $(BUILT)/process
 process-tests: ## Build target/checked/process, the tests of real server processes
 	$(call step,$@)
-	@mkdir -p $(BUILT)
-	$(CARGO) test $(CHECKED) --test process --no-run --message-format json-render-diagnostics | \
-		sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | xargs -I {} cp --link --force {} $(PROCESS)
+	$(call process_program,$(CHECKED),$(BUILT))
 
 # These measure time or need all cores. The others mostly wait, so they share the machine.
 ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: flood:: large:: machine:: memory:: on_call::top pause:: \
 	room::full room::overwrites serving:: shutdown::
-# Of the others, these give each server two executors. `make process-matrix` runs the other combinations.
+# Of the others, these give each server two executors on epoll. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
 # These need the machine for half a minute or more each, and have a quicker sibling. `make process-long` runs them.
 LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_that_is_full memory::the_gaps \
@@ -193,17 +229,20 @@ LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_t
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
 ONE_BY_ONE := $(PROCESS) $(ALONE)
 
+# After `make test`, these have passed with one executor and the default back end.
+test-all: SKIP_PASSED := $(addprefix --skip ,$(MAIN_JOB))
+
 process: server process-tests ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
 ifdef TESTS
 	$(PROCESS) $(TESTS)
 else
 	$(call step,$@: together)
-	$(TOGETHER) $(addprefix --skip ,$(SHARDED))
-	$(call step,$@: two executors)
-	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
+	$(TOGETHER) $(addprefix --skip ,$(SHARDED)) $(SKIP_PASSED)
+	$(call step,$@: two executors on epoll)
+	MOKV_SHARDS=2 MOKV_IO=epoll $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
-	$(ONE_BY_ONE) $(addprefix --skip ,$(LONG))
-	$(call step,$@: epoll)
+	$(ONE_BY_ONE) $(addprefix --skip ,$(LONG)) $(SKIP_PASSED)
+	$(call step,$@: crashes on epoll)
 	MOKV_IO=epoll $(PROCESS) crash::
 endif
 
@@ -241,14 +280,15 @@ chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas;
 
 ##@ Further parts of `make interop-full`
 
-process-long: server process-tests ## Run the long tests of memory and of large requests that `make test` leaves out
+process-long: server process-tests ## Run the long tests of memory and of large requests that `make process` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
 LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
-process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make test` does not give them
+process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make process` does not give them
 	$(call step,$@)
 	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
+	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
 	MOKV_SHARDS=2 $(TOGETHER) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
 	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
 	MOKV_IO=epoll $(PROCESS) snapshot::
