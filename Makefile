@@ -471,5 +471,10 @@ kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, bui
 redeploy: ## Build the image again and replace the pods of `make kind`
 	deploy/kind/local redeploy
 
+docker-build: image ## Build the image, as `make image` does
+
+kind-load: ## Load that image into the kind cluster; `kubectl rollout restart statefulset mokv` then runs it
+	deploy/kind/local load
+
 kind-clean: ## Remove the cluster of `make kind` and its data
 	deploy/kind/local clean

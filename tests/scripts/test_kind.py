@@ -5,8 +5,8 @@ import re
 
 from stand_ins import ROOT, ScriptTest
 
-TAG = "mokv:local-0123456789ab"
-DEFAULT_TAG = "mokv:" + re.findall(r"appVersion: \W?([\w.-]+)", (ROOT / "deploy/mokv/Chart.yaml").read_text())[0]
+VERSION = re.findall(r"appVersion: \W?([\w.-]+)", (ROOT / "deploy/mokv/Chart.yaml").read_text())[0]
+TAG = f"mokv:{VERSION}"
 
 
 class Kind(ScriptTest):
@@ -30,15 +30,13 @@ class Kind(ScriptTest):
                 "kind get clusters",
                 "kind create cluster --name mokv --config deploy/kind/cluster.yaml --wait 5m",
                 "kubectl --context kind-mokv wait --for=condition=Ready nodes --all --timeout 5m",
-                "make --no-print-directory image IMAGE=mokv:local",
-                "docker image inspect --format {{.Id}} mokv:local",
-                f"docker tag mokv:local {TAG}",
-                f"docker tag mokv:local {DEFAULT_TAG}",
+                f"make --no-print-directory image IMAGE={TAG}",
+                "docker image inspect --format {{.Id}} " + TAG,
                 f"kind load docker-image {TAG} --name mokv",
-                f"kind load docker-image {DEFAULT_TAG} --name mokv",
                 "helm upgrade --install mokv deploy/mokv --kube-context kind-mokv --namespace default --create-namespace"
                 " --reset-then-reuse-values"
-                " --set image.repository=mokv --set image.tag=local-0123456789ab --wait --timeout 5m --hide-notes",
+                f" --set image.repository=mokv --set image.tag={VERSION}"
+                " --set-string podAnnotations.image-id=sha256:0123456789abcdef --wait --timeout 5m --hide-notes",
                 "kubectl --context kind-mokv --namespace default rollout status statefulset/mokv --timeout 5m",
             ],
         )
@@ -65,9 +63,20 @@ class Kind(ScriptTest):
     def test_a_redeploy_brings_the_new_image_and_keeps_the_values(self):
         self.assert_done(self.run_script("redeploy", CLUSTERS="mokv"))
         tools = [call.split()[0] for call in self.made_calls()]
-        self.assertEqual(tools, ["docker", "kind", "make", *["docker"] * 3, "kind", "kind", "helm", "kubectl"])
-        self.assertIn(f"kind load docker-image {DEFAULT_TAG} --name mokv", self.made_calls())
+        self.assertEqual(tools, ["docker", "kind", "make", "docker", "kind", "helm", "kubectl"])
+        self.assertIn(f"kind load docker-image {TAG} --name mokv", self.made_calls())
         self.assertIn("--reset-then-reuse-values", self.made_calls()[-2].split())
+
+    def test_a_load_goes_to_the_named_cluster_or_ours_or_the_default_one(self):
+        for clusters, named, chosen in (("kind\nmokv", "", "mokv"), ("a\nkind", "", "kind"), ("a\nmokv", "a", "a")):
+            with self.subTest(chosen):
+                self.assert_done(self.run_script("load", CLUSTERS=clusters, KIND_CLUSTER=named))
+                self.assertEqual(self.made_calls()[-1], f"kind load docker-image {TAG} --name {chosen}")
+
+    def test_a_load_needs_the_image_and_the_cluster(self):
+        self.assert_fails(self.run_script("load", CLUSTERS="mokv", fails="docker image"), "make docker-build")
+        self.assert_fails(self.run_script("load", CLUSTERS="other"), 'there is no cluster "mokv"')
+        self.assert_fails(self.run_script("load", CLUSTERS="kind", KIND_CLUSTER="a"), 'there is no cluster "a"')
 
     def test_a_cleanup_removes_the_cluster_and_needs_no_client_tools(self):
         for tool in ("kubectl", "helm"):
@@ -91,7 +100,7 @@ class Kind(ScriptTest):
                 self.assert_fails(done, "the Docker daemon does not answer: start it")
 
     def test_nothing_goes_on_after_a_step_that_failed(self):
-        for step in ("kind get clusters", "kind create", "make", "docker tag", "kind load", "helm", "kubectl"):
+        for step in ("kind get clusters", "kind create", "make", "docker image", "kind load", "helm", "kubectl"):
             with self.subTest(step):
                 done = self.run_script("up", fails=step)
                 self.assertEqual(done.returncode, 1)
