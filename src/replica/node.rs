@@ -300,7 +300,7 @@ impl<R> Replica<R> {
             self.requests.start_writes(delivered, format, context!(self), now_ms);
             self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
         }
-        self.requests.report_patience(self.applier.store(), context!(self));
+        self.requests.report_patience(self.applier.store(), context!(self), now_ms);
         let has_more = self.take_readies(now_ms);
         self.evict_entries();
         self.pace.expect_call(self.housekeeping_ms().max(now_ms));

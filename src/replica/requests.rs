@@ -32,6 +32,8 @@ const MAX_BACKLOG_MS: u64 = 55_000;
 const MAX_ELECTION_MS: u64 = 20_000;
 /// The part of Raft's limit for unsettled bytes that only renewals and ticks may use.
 const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
+/// The time after a stale read in which a follower takes entries and commit notices at once.
+const STALE_READER_MS: u64 = 10_000;
 /// The number under which Raft reports the result of a read round. Only one runs at a time.
 const READ_ROUND: u64 = 0;
 
@@ -56,6 +58,8 @@ pub(crate) struct Requests<R> {
     is_handing_over: bool,
     /// The epoch in which the leader was told that commit notices may wait.
     patient_in: Option<Epoch>,
+    /// The time until which further stale reads are expected.
+    stale_readers_until_ms: u64,
 }
 
 impl<R> Requests<R> {
@@ -73,6 +77,7 @@ impl<R> Requests<R> {
             last_led: (term, now_ms),
             is_handing_over: false,
             patient_in: None,
+            stale_readers_until_ms: 0,
         }
     }
 
@@ -276,9 +281,17 @@ impl<R> Requests<R> {
         }
     }
 
-    /// Tells the leader whether entries and commit notices may wait, if that has changed. Watchers need them at once.
-    pub(crate) fn report_patience(&mut self, store: &Store, cx: &mut Context<'_, R>) {
-        let is_patient = store.format() >= Format::METERED && !store.is_watched();
+    /// Notes that a client has read the store without a ReadIndex round.
+    pub(crate) fn note_stale_read(&mut self, now_ms: u64) {
+        self.stale_readers_until_ms = now_ms + STALE_READER_MS;
+    }
+
+    /// Tells the leader whether entries and commit notices may wait, if that has changed.
+    pub(crate) fn report_patience(&mut self, store: &Store, cx: &mut Context<'_, R>, now_ms: u64) {
+        // Watchers and stale reads see a write only once the leader has sent it unasked.
+        let is_observed = store.is_watched() || now_ms < self.stale_readers_until_ms;
+        let is_patient = store.format() >= Format::METERED && !is_observed;
+
         if is_patient != (self.patient_in == Some(cx.leadership.epoch()))
             && let Some(leader) = cx.leadership.connected_leader(cx.peers)
         {

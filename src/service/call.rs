@@ -139,6 +139,7 @@ impl Call {
             drops_cancel_reasons: request.method() == Method::Watch && head.is_from("grpc-go/"),
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,
+            is_health_check: matches!(head.credential, Credential::Server),
             backup_format: head.backup_format,
             applied: None,
             executed_at: None,

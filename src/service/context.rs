@@ -172,6 +172,8 @@ pub(super) struct Progress {
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
     pub(super) is_pipelined: bool,
+    /// The server makes the call for a page such as `/readyz`, and ignores the keys that it finds.
+    pub(super) is_health_check: bool,
     /// The caller is etcd's Go client, which closes an established watch without the server's reason.
     pub(super) drops_cancel_reasons: bool,
     pub(super) backup_format: Option<Format>,
@@ -285,6 +287,9 @@ impl Context<'_> {
     /// Waits until the store may be read. A stale read does not wait, and needs no quorum.
     pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
         if is_stale {
+            if !self.progress.is_health_check {
+                self.replica.note_stale_read(self.now_ms);
+            }
             let reason = self.replica.sends_readers_away();
             return reason.map_or_else(|| self.inspect(), |it| Err(it.into()));
         }

@@ -1,8 +1,11 @@
-//! Scenarios in which a leader does not know yet that another one has taken over.
+//! Scenarios of reads: at a leader that another one has replaced, and serializable ones at followers.
 
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
+use mokv::proto::etcdserverpb::RangeRequest;
 use mokv::replica::Role;
+use mokv::service::Request;
+use mokv::types::Revision;
 
 /// Deposes the leader of five servers and overwrites a key, while it and one follower do not hear
 /// `unheard` of the others, the new leader first. Then `reader` chooses between these two, and the
@@ -51,4 +54,43 @@ fn a_leader_that_hears_no_majority_steps_down() {
     cluster.cut_off(leader, true);
     cluster.run_for(5_000);
     assert_ne!(cluster.replica(leader).status().role, Role::Leader, "it still leads");
+}
+
+/// Returns how many of 20 writes in a row have not reached each follower one round trip after their answer.
+fn late_writes(cluster: &mut Cluster) -> usize {
+    let leader = cluster.leader();
+    let mut late = 0;
+    for _ in 0..20 {
+        let revision = cluster.write_at_once(leader);
+        cluster.run_for(2);
+        let lacks = |at: &usize| cluster.replica(*at).store().revision() < revision;
+        late += usize::from(cluster.followers().iter().any(lacks));
+    }
+    late
+}
+
+impl Cluster {
+    /// Writes a key, and returns its revision at the moment of the answer.
+    fn write_at_once(&mut self, at: usize) -> Revision {
+        let request = self.set(at, 0);
+        self.step_until(|cluster| !cluster.world.workload.is_open(request));
+        self.replica(at).store().revision()
+    }
+}
+
+#[test]
+fn followers_with_serializable_readers_learn_each_write_at_once() {
+    let mut cluster = Cluster::planned(3, |plan| plan.latency_us = (100, 100)).settle();
+    cluster.run_for(1_000);
+    assert!(late_writes(&mut cluster) > 0, "without readers, followers save wake-ups");
+
+    for follower in cluster.followers() {
+        let read = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        cluster.call(follower, Request::Range(read));
+    }
+    cluster.run_for(2_000);
+    assert_eq!(late_writes(&mut cluster), 0);
+
+    cluster.run_for(10_000);
+    assert!(late_writes(&mut cluster) > 0, "the readers have left");
 }

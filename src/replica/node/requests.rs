@@ -43,6 +43,11 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Notes a client's stale read, so that its next ones find the latest writes.
+    pub fn note_stale_read(&mut self, now_ms: u64) {
+        self.requests.note_stale_read(now_ms);
+    }
+
     /// Returns the leader if it must answer this command.
     fn delegate_for(&self, command: &Command) -> Option<NodeId> {
         if self.storage().log_room() >= LogRoom::Deletes || self.is_stopping() {
