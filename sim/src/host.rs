@@ -317,7 +317,7 @@ impl Host {
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
         let free_bytes = if plan.has_long_logs { u64::MAX } else { 0 };
-        let disk_use = replica::DiskUse { free_bytes, ..<_>::default() };
+        let disk_use = replica::DiskUse { free_bytes, disk_bytes: free_bytes, data_bytes: 0 };
         replica.input(replica::Input::DiskUse(disk_use), now_ms);
         let mut copy = Table::new(2);
         let disk = self.disk.view();
@@ -399,6 +399,7 @@ impl Host {
                 is_managed: plan.is_managed(),
                 is_draining: false,
                 spared_bytes: 0,
+                generation: Profile::GENERATION,
             },
             presence: launch.advertised.presence,
             is_former_member: launch.is_former_member,

@@ -222,6 +222,12 @@ impl Peers {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
     }
 
+    /// Returns the lowest generation among the other members that have made a link, if any has.
+    pub(crate) fn oldest_generation(&self, configuration: &Configuration) -> Option<u32> {
+        let linked = self.other_members(configuration).filter(|id| self.format_of(*id).is_some());
+        linked.map(|id| self.profile_of(id).map_or(0, |profile| profile.generation)).min()
+    }
+
     /// Returns the peers that have announced their shutdown.
     pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
         self.ids(|peer| peer.profile.as_ref().is_some_and(|it| it.is_draining))

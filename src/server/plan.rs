@@ -145,7 +145,13 @@ pub(super) fn is_left_to_etcd(error: &ServeError) -> bool {
 fn profile(settings: &Settings, launch: &Launch) -> Profile {
     let (peer_urls, client_urls) =
         (launch.advertised.urls.clone(), listable(&settings.network.client_urls));
-    Profile { peer_urls, client_urls, is_managed: settings.is_managed, ..Profile::default() }
+    Profile {
+        peer_urls,
+        client_urls,
+        is_managed: settings.is_managed,
+        generation: Profile::GENERATION,
+        ..Profile::default()
+    }
 }
 
 fn member(settings: &Settings, launch: &Launch, addr: SocketAddr) -> gossip::Identity {

@@ -122,6 +122,10 @@ macro_rules! methods {
         }
 
         impl Encode for Response {
+            fn messages(&self) -> usize {
+                match self { $(Response::$name(response) => response.messages()),+ }
+            }
+
             fn len_bytes(&self) -> usize {
                 match self { $(Response::$name(response) => response.len_bytes()),+ }
             }

@@ -131,6 +131,12 @@ impl Page {
         self.results.iter().all(Result::is_ok)
     }
 
+    /// Returns whether the page is `/health`.
+    #[must_use]
+    pub fn is_health(&self) -> bool {
+        self.format == Format::Health
+    }
+
     /// Returns whether the content type is JSON. etcd sends the JSON of `/health` as plain text.
     #[must_use]
     pub fn is_json(&self) -> bool {

@@ -29,6 +29,11 @@ pub trait Encode {
     /// Returns the size of the encoding, without prefixes.
     fn len_bytes(&self) -> usize;
 
+    /// Returns the number of messages that begin in it.
+    fn messages(&self) -> usize {
+        1
+    }
+
     /// Appends the encoding, and calls `prefix` at the start of each message.
     fn put(&self, out: &mut BytesMut, prefix: Prefix);
 
@@ -59,6 +64,10 @@ impl<M: Message> Encode for M {
 pub struct Values(pub SmallVec<[Version; 1]>);
 
 impl Encode for Values {
+    fn messages(&self) -> usize {
+        self.0.len()
+    }
+
     fn len_bytes(&self) -> usize {
         self.0.iter().map(|version| len_of(&get_response(version))).sum()
     }
@@ -169,6 +178,10 @@ impl Fragment {
 }
 
 impl<M: Encode> Encode for Parted<M> {
+    fn messages(&self) -> usize {
+        usize::from(!matches!(self, Parted::Part(None, _)))
+    }
+
     fn len_bytes(&self) -> usize {
         match self {
             Parted::Whole(message) => message.len_bytes(),
@@ -192,6 +205,10 @@ impl<M: Encode> Encode for Parted<M> {
 pub struct Several<R>(pub Vec<R>);
 
 impl<R: Encode> Encode for Several<R> {
+    fn messages(&self) -> usize {
+        self.0.iter().map(Encode::messages).sum()
+    }
+
     fn len_bytes(&self) -> usize {
         self.0.iter().map(Encode::len_bytes).sum()
     }
@@ -256,6 +273,10 @@ impl WatchPart {
 }
 
 impl Encode for WatchPart {
+    fn messages(&self) -> usize {
+        usize::from(self.head.is_some())
+    }
+
     fn len_bytes(&self) -> usize {
         self.len_bytes
     }

@@ -47,6 +47,7 @@ impl Solo {
                 is_managed: false,
                 is_draining: false,
                 spared_bytes: 0,
+                generation: Profile::GENERATION,
             },
             is_former_member: false,
             is_healing: false,

@@ -324,3 +324,23 @@ fn an_unread_backup_delays_no_large_read() {
     solo.input(STREAM, Input::Open(HEAD, Request::Range(all_keys())));
     assert_eq!(solo.read::<RangeResponse>(0)[0].kvs.len(), 8);
 }
+
+#[test]
+fn the_fields_of_maintenance_are_filled_as_in_etcd() {
+    let mut solo = ready(Limits::default());
+    let hash_kv = || Request::HashKv(pb::HashKvRequest::default());
+
+    let empty: pb::HashKvResponse = solo.call(hash_kv()).unwrap();
+    let whole: pb::HashResponse = solo.call(Request::Hash(pb::HashRequest {})).unwrap();
+    assert_eq!((empty.hash, whole.hash, empty.compact_revision), (1, 1, -1));
+
+    solo.fill(2, 3);
+    let compaction = pb::CompactionRequest { revision: 2, physical: false };
+    solo.call::<()>(Request::Compact(compaction)).unwrap();
+    let filled: pb::HashKvResponse = solo.call(hash_kv()).unwrap();
+    // Release 0.6.0 answers with the same hash.
+    assert_eq!((filled.hash, filled.compact_revision), (1_848_274_107, 2));
+
+    let defragmented = solo.call(Request::Defragment(pb::DefragmentRequest {}));
+    assert_eq!(defragmented, Ok(pb::DefragmentResponse { header: None }));
+}

@@ -228,6 +228,7 @@ impl Store {
         });
         if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.is(event)) {
             self.history_bytes -= event.memory_bytes();
+            self.counts.freed_versions += 1;
             self.spared.values_mut().for_each(|it| it.version_freed(event, event.revision()));
             self.newest.remove(key);
             self.order.remove(key);
@@ -240,6 +241,7 @@ impl Store {
         let Some(older) = self.older.get_mut(key) else { return };
         while is_outdated(older.first()) {
             self.history_bytes -= older.first().memory_bytes();
+            self.counts.freed_versions += 1;
             self.spared.values_mut().for_each(|it| it.version_freed(older.first(), until));
             let Older::Many(versions, place) = older else { return drop(self.older.remove(key)) };
             versions.pop_front();

@@ -152,6 +152,20 @@ pub struct Store {
     /// The versions since the last call of [`take_changes`](Store::take_changes), if they are
     /// published.
     changes: Option<Vec<Version>>,
+    counts: Counts,
+}
+
+/// The operations that this process has applied, including those of a replayed log.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    /// The puts, alone or in transactions.
+    pub puts: u64,
+    /// The deletes of a key or a range, alone or in transactions.
+    pub deletes: u64,
+    /// The transactions with more than one compare or operation.
+    pub txns: u64,
+    /// The versions that were freed after a compaction.
+    pub freed_versions: u64,
 }
 
 /// A command that is partly applied.
@@ -284,6 +298,7 @@ impl Store {
             history_bytes: 0,
             recorded_bytes: 0,
             changes: publishes_changes.then(Vec::new),
+            counts: Counts::default(),
         }
     }
 
@@ -369,7 +384,13 @@ impl Store {
         self.work.total()
     }
 
-    fn begin_txn(&self, request: TxnRequest, responds: bool) -> Result<Transaction, StoreError> {
+    /// Returns the numbers for the metrics.
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    fn begin_txn(&mut self, request: TxnRequest, responds: bool) -> Result<Transaction, StoreError> {
         // A faulty peer may have logged it.
         self.work.charge(1 + check_txn(&request, TxnLimits::of(self.format))?);
         if self.format < Format::METERED
@@ -381,6 +402,11 @@ impl Store {
         for operations in request.success.chunks(PREFETCH_KEYS) {
             self.prefetch_writes(operations.iter().filter_map(txn::put_key));
         }
+
+        // A put or a delete with options is logged as a transaction, too.
+        let parts = request.compare.len() + request.success.len() + request.failure.len();
+        self.counts.txns += u64::from(parts > 1);
+
         Ok(Transaction::new(request, responds, self))
     }
 
@@ -409,6 +435,7 @@ impl Store {
     }
 
     fn apply_delete(&mut self, key: &[u8], next: Revision) -> Effect {
+        self.counts.deletes += 1;
         if self.get(key).is_some() {
             self.record(Version::new(&Item::deleted(key, next)));
         } else if self.format > Format::FIRST {
@@ -432,6 +459,8 @@ impl Store {
 
     /// Sets the value of a key at revision `at`.
     fn put(&mut self, key: &[u8], value: &[u8], lease: i64, at: Revision) {
+        self.counts.puts += 1;
+
         // Snapshots of the first format do not count writes.
         let is_counted = self.format > Format::FIRST;
         let (created, writes) = match self.get(key).filter(|_| is_counted).map(Version::item) {

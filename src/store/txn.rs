@@ -158,6 +158,7 @@ impl Store {
                 return Some(Response::ResponsePut(self.execute_put(&put, *revision, *responds)));
             }
             Step::Delete(delete) => {
+                self.counts.deletes += 1;
                 if !delete.range_end.is_empty() {
                     self.older.reserve(self.count(&delete.key, upper_bound(&delete.range_end)));
                 }

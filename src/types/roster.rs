@@ -127,6 +127,9 @@ pub struct Profile {
     /// The memory that its snapshot or backup keeps, for which a leader shortens the history. They ignore this too.
     #[prost(uint64, tag = "5")]
     pub spared_bytes: u64,
+    /// Tells apart releases that have the same formats. Those up to 0.6.0 send none, which reads as 0.
+    #[prost(uint32, tag = "6")]
+    pub generation: u32,
 }
 
 /// A tool's request to change a member. It may be repeated.
@@ -304,6 +307,9 @@ impl Seat {
 }
 
 impl Profile {
+    /// The [`generation`](Profile::generation) of this release.
+    pub const GENERATION: u32 = 1;
+
     /// Returns whether a roster can hold the URLs.
     #[must_use]
     pub fn is_valid(&self) -> bool {

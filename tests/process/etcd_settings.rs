@@ -3,6 +3,8 @@
 use std::fs;
 
 use jsonwebtoken::{EncodingKey, Header};
+use mokv_client::etcdserverpb::WatchCreateRequest;
+use mokv_client::{Client, Options};
 use serde_json::{Value, json};
 
 use crate::bad_input::http_get;
@@ -147,6 +149,57 @@ async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off()
     let server =
         site.machine.spawn(command.env("ETCD_DATA_DIR", "d").args(["--data-dir", "/dev/null/d"]));
     until_logged(&server, "ignored: ETCD_DATA_DIR").await;
+}
+
+#[tokio::test]
+async fn the_series_of_monitors_count_as_those_of_etcd() {
+    let site = Site::found("ab", "").await;
+    let client = Client::new([site.addr('a')], Options { discover: false, ..Options::default() });
+    let client = client.expect("the address is well formed");
+    let request = WatchCreateRequest { key: "key".into(), ..Default::default() };
+    let mut watch = client.watch(request).await.expect("it serves");
+
+    let key = json!({ "key": base64("key") });
+    site.put('a', "key", "old");
+    watch.next().await.expect("the put has an event");
+    site.ok('a', "kv/txn", &json!({ "compare": [key], "failure": [{ "request_put": key }] }));
+    watch.next().await.expect("the transaction has an event");
+    site.ok('b', "kv/deleterange", &json!({ "key": base64("other") }));
+    site.ok('b', "kv/compaction", &json!({ "revision": 3 }));
+    site.get('a', "key", 0);
+    http_get(&site.addr('a'), "/health").await;
+
+    let id = |name| site.member('a', name)["ID"].as_str().and_then(|id| id.parse::<u64>().ok());
+    let (local, remote) = (id('a').expect("it is listed"), id('b').expect("it is listed"));
+    let put = r#"{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    let watch =
+        r#"{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}"#;
+    let expected = format!(
+        r#"etcd_mvcc_put_total 2
+        etcd_mvcc_delete_total 1
+        etcd_mvcc_txn_total 1
+        etcd_mvcc_range_total 1
+        etcd_debugging_mvcc_db_compaction_keys_total 1
+        etcd_debugging_mvcc_events_total 2
+        etcd_debugging_mvcc_pending_events_total 0
+        etcd_server_health_success 1
+        etcd_server_health_failures 0
+        etcd_network_active_peers{{Local="{local:x}",Remote="{remote:x}"}} 1
+        grpc_server_msg_received_total{put} 1
+        grpc_server_msg_sent_total{put} 1
+        grpc_server_msg_received_total{watch} 1
+        grpc_server_msg_sent_total{watch} 3
+        # TYPE etcd_server_heartbeat_send_failures_total counter
+        # TYPE etcd_disk_wal_write_bytes_total gauge
+        # TYPE etcd_disk_backend_snapshot_duration_seconds histogram"#
+    );
+    poll::until("each series has its value", READY_LIMIT, async || {
+        let page = http_get(&site.addr('a'), "/metrics").await;
+        let is_missing = |wanted: &&str| !page.lines().any(|line| line == *wanted);
+        let missing = Vec::from_iter(expected.lines().map(str::trim).filter(is_missing));
+        ensure(missing.is_empty(), missing.join("\n"))
+    })
+    .await;
 }
 
 /// Allows three values of [`try_put`], and a fourth one exceeds it.

@@ -155,6 +155,7 @@ pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
         is_managed: false,
         is_draining: false,
         spared_bytes: 0,
+        generation: 0,
     }
 }
 

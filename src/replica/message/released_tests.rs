@@ -97,6 +97,7 @@ fn each_peer_message_has_its_released_bytes() {
         is_managed: true,
         is_draining: false,
         spared_bytes: 0,
+        generation: 0,
     };
     let change = MemberChange { kind: 2, id, peer_urls: texts("p"), number: 4, refusal: Some(5) };
     let rows = each_variant! { PeerMessage:

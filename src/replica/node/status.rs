@@ -229,6 +229,18 @@ impl<R> Replica<R> {
         self.config.latest_format
     }
 
+    /// Returns the other members, and whether the link to each is up.
+    pub fn links(&self) -> impl Iterator<Item = (NodeId, bool)> {
+        let members = self.peers.other_members(self.raft.configuration());
+        members.map(|id| (id, self.peers.is_connected(id)))
+    }
+
+    /// Returns whether a member is known to run release 0.6.0 or an earlier one.
+    #[must_use]
+    pub fn has_member_of_generation_0(&self) -> bool {
+        self.peers.oldest_generation(self.raft.configuration()) == Some(0)
+    }
+
     /// Returns the latest format to which the log may have an upgrade.
     pub(super) fn reachable_format(&self) -> Format {
         let expected = self.applier.expected_format(&self.requests);

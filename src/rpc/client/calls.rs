@@ -43,7 +43,7 @@ use super::route::{CallOptions, Route, route};
 use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
 use crate::service::{
-    Encode, Error, Method, Mode, Outcome, Output, Permit, Response, Shape, Source,
+    Encode, Error, Input, Method, Mode, Outcome, Output, Permit, Response, Shape, Source,
 };
 use dense_map::DenseMap;
 use pipeline::{Piped, Pipeline};
@@ -452,6 +452,12 @@ impl<B: Backend, R: Responder> Calls<B, R> {
 
     /// Queues an output for [`poll_sending`](Calls::poll_sending).
     fn queue(&mut self, mut sending: Box<Sending<R>>, output: Output) {
+        if let Output::More(response) | Output::Last(response) | Output::End(Ok(Some(response))) =
+            &output
+        {
+            self.port.observer.stream_responded(sending.call.options.method, response);
+        }
+
         let streaming = &mut sending.streaming;
         (streaming.response, streaming.then) = match output {
             Output::More(response) => (Some(response), NextStep::Credit),
@@ -486,6 +492,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             method => loop {
                 match streaming.poll(method, &mut self.budgets, cx) {
                     Poll::Ready(Ok(Some(input))) => {
+                        if let Input::Messages(messages) = &input {
+                            self.port.observer.stream_received(method, messages.len());
+                        }
                         self.port.backend.send(call.id.expect("the service has the call"), input)
                     }
                     polled => break polled.map_ok(drop),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use crate::service::{Code, Method};
+use crate::service::{Code, Method, Response};
 
 /// Counts connections and calls. Each executor has one. It is called for every call, so it must be
 /// cheap.
@@ -22,6 +22,15 @@ pub trait Observer: 'static {
 
     /// Notes that the call came in a pipeline.
     fn call_pipelined(&self) {}
+
+    /// Notes messages of the client in a two-way stream.
+    fn stream_received(&self, _method: Method, _messages: usize) {}
+
+    /// Notes a response that is not sent in one step with the end of its call.
+    fn stream_responded(&self, _method: Method, _response: &Response) {}
+
+    /// Notes the result of a request of `/health`.
+    fn health_checked(&self, _is_healthy: bool) {}
 
     /// Notes the bytes of requests and of responses.
     fn moved(&self, _received_bytes: usize, _sent_bytes: usize) {}

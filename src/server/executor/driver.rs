@@ -13,6 +13,7 @@ use futures_lite::future::{or, yield_now};
 use super::common::Common;
 use super::contact::Contact;
 use super::mesh::Mesh;
+use crate::raft;
 use crate::replica::startup::{self, Ending, Home};
 use crate::replica::{Action, DiskQueue, FileRead, Input, PeerMessage, Replica, Seeds};
 use crate::rpc::client::Router;
@@ -316,6 +317,13 @@ impl Driver {
         };
         if !is_queued {
             self.peer_tally.count(to, |counts| counts.failures += 1);
+        }
+
+        if let PeerMessage::Raft(raft::Message::Heartbeat { term, .. }) = message
+            && self.common.metrics.has_etcd_series()
+        {
+            let interval_ms = self.replica().timing().heartbeat_ms();
+            self.peer_tally.count(to, |counts| counts.heartbeat(*term, interval_ms, self.now_ms()));
         }
     }
 

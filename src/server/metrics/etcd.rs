@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use prometheus::proto::{LabelPair, Metric, MetricFamily};
 use strum::VariantArray;
 
+use super::replica::raise;
 use super::table::{EtcdMetrics, Metrics};
 use crate::replica::{Replica, Role};
 use crate::service::{Api, CallId, ETCD_VERSION, Method, Service, Shape};
-use crate::types::NodeId;
+use crate::types::{NodeId, Term};
 
 /// The series that are copied at each scrape, and etcd's name for each.
-pub(super) const COPIES: [(&str, &str); 13] = [
+pub(super) const COPIES: [(&str, &str); 17] = [
     ("mokv_raft_has_leader", "etcd_server_has_leader"),
     ("mokv_raft_leader_changes_total", "etcd_server_leader_changes_seen_total"),
     ("mokv_raft_commit_index", "etcd_server_proposals_committed_total"),
@@ -23,6 +24,10 @@ pub(super) const COPIES: [(&str, &str); 13] = [
     ("mokv_store_revision", "etcd_debugging_mvcc_current_revision"),
     ("mokv_store_compacted_revision", "etcd_debugging_mvcc_compact_revision"),
     ("mokv_watchers", "etcd_debugging_mvcc_watcher_total"),
+    ("mokv_watchers_behind", "etcd_debugging_mvcc_pending_events_total"),
+    ("mokv_watch_events_total", "etcd_debugging_mvcc_events_total"),
+    ("mokv_leases_expired_total", "etcd_debugging_server_lease_expired_total"),
+    ("mokv_snapshot_duration_seconds", "etcd_disk_backend_snapshot_duration_seconds"),
     ("mokv_wal_fsync_duration_seconds", "etcd_disk_wal_fsync_duration_seconds"),
     ("mokv_rpc_requests_total", "grpc_server_handled_total"),
     ("mokv_rpc_request_duration_seconds", "grpc_server_handling_seconds"),
@@ -40,10 +45,23 @@ impl EtcdMetrics {
         self.etcd_server_is_learner.set((role == Role::Learner).into());
         self.etcd_server_proposals_pending.set(service.pending_writes() as i64);
         self.etcd_server_quota_backend_bytes.set(service.replica().quota_bytes() as i64);
+
+        let replica = service.replica();
+        let local = format!("{:x}", replica.header().member_id);
         self.etcd_server_id.reset();
-        self.etcd_server_id
-            .with_label_values(&[format!("{:x}", service.replica().header().member_id)])
-            .set(1);
+        self.etcd_server_id.with_label_values(&[&local]).set(1);
+
+        self.etcd_network_active_peers.reset();
+        for (peer, is_up) in replica.links() {
+            let remote = format!("{:x}", replica.member_id(peer));
+            self.etcd_network_active_peers.with_label_values(&[&local, &remote]).set(is_up.into());
+        }
+
+        let counts = replica.store().counts();
+        raise(&self.etcd_mvcc_put_total, counts.puts);
+        raise(&self.etcd_mvcc_delete_total, counts.deletes);
+        raise(&self.etcd_mvcc_txn_total, counts.txns);
+        raise(&self.etcd_debugging_mvcc_db_compaction_keys_total, counts.freed_versions);
     }
 
     /// Returns all series of etcd, given those of mökv.
@@ -114,6 +132,21 @@ pub(in crate::server) struct PeerCounts {
     label: String,
     /// The number of the last probe whose round trip was counted.
     probe: Option<u32>,
+    /// The term and the time of the last heartbeat.
+    heartbeat: Option<(Term, u64)>,
+    late_heartbeats: u64,
+}
+
+impl PeerCounts {
+    /// Notes a heartbeat to the peer. As in etcd, it is late two intervals after the last one.
+    pub(in crate::server) fn heartbeat(&mut self, term: Term, interval_ms: u64, now_ms: u64) {
+        if let Some((last_term, last_ms)) = self.heartbeat.replace((term, now_ms))
+            && last_term == term
+            && now_ms > last_ms + 2 * interval_ms
+        {
+            self.late_heartbeats += 1;
+        }
+    }
 }
 
 impl PeerTally {
@@ -130,6 +163,9 @@ impl PeerTally {
             if is_member && counts.label.is_empty() {
                 counts.label = format!("{:x}", replica.member_id(*peer));
             }
+            let late_heartbeats = std::mem::take(&mut counts.late_heartbeats);
+            etcd.etcd_server_heartbeat_send_failures_total.inc_by(late_heartbeats);
+
             let label = [&counts.label];
             for (series, count) in [
                 (&etcd.etcd_network_peer_received_bytes_total, &mut counts.received_bytes),
@@ -150,5 +186,19 @@ impl PeerTally {
             }
             is_member
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_gap_within_one_term_makes_a_heartbeat_late() {
+        let mut counts = PeerCounts::default();
+        for (term, now_ms) in [(1, 1_000), (1, 1_200), (1, 1_401), (2, 9_000)] {
+            counts.heartbeat(Term(term), 100, now_ms);
+        }
+        assert_eq!(counts.late_heartbeats, 1);
     }
 }

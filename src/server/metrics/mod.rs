@@ -52,6 +52,10 @@ impl Metrics {
         metrics
     }
 
+    pub(super) fn has_etcd_series(&self) -> bool {
+        self.etcd.is_some()
+    }
+
     /// Returns the present values of all metrics in the text format.
     fn text(&self) -> Result<String, prometheus::Error> {
         self.measure_system();

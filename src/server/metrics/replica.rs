@@ -95,7 +95,11 @@ impl Metrics {
         for role in Role::VARIANTS {
             self.mokv_raft_role.with_label_values(&[role]).set(i64::from(*role == status.role));
         }
-        self.etcd.iter().for_each(|etcd| etcd.observe(service, status.role));
+        if let Some(etcd) = &self.etcd {
+            etcd.observe(service, status.role);
+            let written_bytes = self.mokv_wal_written_bytes_total.get();
+            etcd.etcd_disk_wal_write_bytes_total.set(written_bytes as i64);
+        }
         self.observe_term(status.term.0 as i64);
         self.mokv_raft_has_leader.set(i64::from(status.leader.is_some()));
         show(&self.mokv_raft_last_index, status.last_index.0);
@@ -202,7 +206,7 @@ fn show(gauge: &IntGaugeVec, value: u64) {
 }
 
 /// Raises a counter to a count that is kept elsewhere.
-fn raise(counter: &IntCounter, count: u64) {
+pub(super) fn raise(counter: &IntCounter, count: u64) {
     counter.inc_by(count - counter.get());
 }
 

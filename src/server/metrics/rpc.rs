@@ -12,10 +12,10 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
 use super::etcd::call_labels;
-use super::table::{CALL_BOUNDS, Metrics};
+use super::table::{CALL_BOUNDS, EtcdMetrics, Metrics};
 use crate::replica::{Bucket, Traffic};
 use crate::rpc::client::{CallEnd, Observer};
-use crate::service::Method;
+use crate::service::{Encode, Method, Response, Shape};
 
 /// The calls that the console plots as reads, and as writes.
 const READS: [Method; 4] = [Method::Get, Method::List, Method::Range, Method::RangeStream];
@@ -30,12 +30,38 @@ pub(in crate::server) struct RpcTally {
     /// Indexed by the method. `None` for calls that last as long as the client wants.
     durations: Vec<Option<LocalHistogram>>,
     /// Indexed by the method. `None` without etcd's series for it.
-    started: Vec<Option<LocalIntCounter>>,
+    of_etcd: Vec<Option<EtcdCounts>>,
+    /// `None` without etcd's series.
+    ranges: Option<LocalIntCounter>,
     /// The bytes that were received and sent since the last publication.
     moved_bytes: Cell<(u64, u64)>,
     /// The change of the calls in flight since the last publication.
     in_flight: Cell<i64>,
     pipelined: LocalIntCounter,
+}
+
+/// The counts of one method in etcd's series.
+struct EtcdCounts {
+    started: LocalIntCounter,
+    received: LocalIntCounter,
+    sent: LocalIntCounter,
+}
+
+impl EtcdCounts {
+    fn new(etcd: &EtcdMetrics, method: Method) -> Option<EtcdCounts> {
+        let labels = call_labels(method)?;
+        Some(EtcdCounts {
+            started: etcd.grpc_server_started_total.with_label_values(&labels).local(),
+            received: etcd.grpc_server_msg_received_total.with_label_values(&labels).local(),
+            sent: etcd.grpc_server_msg_sent_total.with_label_values(&labels).local(),
+        })
+    }
+
+    fn flush(&self) {
+        self.started.flush();
+        self.received.flush();
+        self.sent.flush();
+    }
 }
 
 impl RpcTally {
@@ -53,18 +79,10 @@ impl RpcTally {
                 || metrics.mokv_rpc_request_duration_seconds.with_label_values(&[method]);
             (!method.is_endless()).then(|| histogram().local())
         };
-        let started = |method: &Method| {
-            Some(
-                metrics
-                    .etcd
-                    .as_ref()?
-                    .grpc_server_started_total
-                    .with_label_values(&call_labels(*method)?)
-                    .local(),
-            )
-        };
+        let of_etcd = |method: &Method| EtcdCounts::new(metrics.etcd.as_ref()?, *method);
         RpcTally {
-            started: Method::VARIANTS.iter().map(started).collect(),
+            of_etcd: Method::VARIANTS.iter().map(of_etcd).collect(),
+            ranges: metrics.etcd.as_ref().map(|etcd| etcd.etcd_mvcc_range_total.local()),
             moved_bytes: Cell::default(),
             metrics: Arc::clone(metrics),
             requests: Method::VARIANTS.iter().map(requests).collect(),
@@ -80,7 +98,8 @@ impl RpcTally {
         self.requests.iter().flatten().for_each(|(_, counter)| counter.flush());
         self.durations.iter().flatten().for_each(LocalHistogram::flush);
         self.metrics.mokv_rpc_in_flight.add(self.in_flight.take());
-        self.started.iter().flatten().for_each(LocalIntCounter::flush);
+        self.of_etcd.iter().flatten().for_each(EtcdCounts::flush);
+        self.ranges.iter().for_each(LocalIntCounter::flush);
         if let (Some(etcd), (received, sent)) = (&self.metrics.etcd, self.moved_bytes.take()) {
             etcd.etcd_network_client_grpc_received_bytes_total.inc_by(received);
             etcd.etcd_network_client_grpc_sent_bytes_total.inc_by(sent);
@@ -130,7 +149,24 @@ impl Observer for RpcTally {
 
     fn call_began(&self, method: Method) {
         self.in_flight.update(|calls| calls + 1);
-        self.started[method as usize].iter().for_each(LocalIntCounter::inc);
+        if let Some(counts) = &self.of_etcd[method as usize] {
+            counts.started.inc();
+            counts.received.inc_by(u64::from(method.row().shape != Shape::Duplex));
+        }
+    }
+
+    fn stream_received(&self, method: Method, messages: usize) {
+        if let Some(counts) = &self.of_etcd[method as usize] {
+            counts.received.inc_by(messages as u64);
+        }
+    }
+
+    fn stream_responded(&self, method: Method, response: &Response) {
+        if let Some(counts) = &self.of_etcd[method as usize]
+            && !has_one_response(method)
+        {
+            counts.sent.inc_by(response.messages() as u64);
+        }
     }
 
     fn call_ended(&self, method: Method, end: CallEnd, took: Duration) {
@@ -140,6 +176,23 @@ impl Observer for RpcTally {
         counter.inc();
         if let Some(duration) = &self.durations[method as usize] {
             duration.observe(took.as_secs_f64());
+        }
+
+        if let Some(ranges) = &self.ranges
+            && end == CallEnd::Succeeded
+        {
+            ranges.inc_by(u64::from(READS.contains(&method)));
+            if let Some(counts) = &self.of_etcd[method as usize] {
+                counts.sent.inc_by(u64::from(has_one_response(method)));
+            }
+        }
+    }
+
+    fn health_checked(&self, is_healthy: bool) {
+        match &self.metrics.etcd {
+            Some(etcd) if is_healthy => etcd.etcd_server_health_success.inc(),
+            Some(etcd) => etcd.etcd_server_health_failures.inc(),
+            None => {}
         }
     }
 
@@ -154,6 +207,10 @@ impl Observer for RpcTally {
     fn metrics_text(&self) -> String {
         self.metrics.text().unwrap_or_default()
     }
+}
+
+fn has_one_response(method: Method) -> bool {
+    matches!(method.row().shape, Shape::Unary | Shape::Wait)
 }
 
 #[cfg(test)]

@@ -241,6 +241,24 @@ metrics! {
     etcd_server_proposals_pending: IntGauge,
     /// The quota, or the memory limit if that is lower
     etcd_server_quota_backend_bytes: IntGauge,
+    /// Requests of /health that passed
+    etcd_server_health_success: IntCounter,
+    /// Requests of /health that failed
+    etcd_server_health_failures: IntCounter,
+    /// Heartbeats that this leader sent more than an interval late
+    etcd_server_heartbeat_send_failures_total: IntCounter,
+    /// Puts that this member has applied, alone or in transactions
+    etcd_mvcc_put_total: IntCounter,
+    /// Deletes of a key or a range that this member has applied, alone or in transactions
+    etcd_mvcc_delete_total: IntCounter,
+    /// Transactions that this member has applied, with more than one compare or operation
+    etcd_mvcc_txn_total: IntCounter,
+    /// Reads of a key or a range that this member has served, outside transactions
+    etcd_mvcc_range_total: IntCounter,
+    /// Versions of keys that were freed after a compaction
+    etcd_debugging_mvcc_db_compaction_keys_total: IntCounter,
+    /// Bytes written durably to the log, term and vote, with padding
+    etcd_disk_wal_write_bytes_total: IntGauge,
     /// Duration of each write of a piece of a snapshot
     etcd_disk_backend_commit_duration_seconds: Histogram in FSYNC_BOUNDS,
     /// Bytes of the requests of clients
@@ -253,8 +271,14 @@ metrics! {
     etcd_network_peer_sent_bytes_total: IntCounterVec["To"],
     /// Messages that were dropped because the link to a member was down or full
     etcd_network_peer_sent_failures_total: IntCounterVec["To"],
+    /// 1 if the link to a member is up
+    etcd_network_active_peers: IntGaugeVec["Local", "Remote"],
     /// Round trips of gossip's probes
     etcd_network_peer_round_trip_time_seconds: HistogramVec["To"] in ROUND_TRIP_BOUNDS,
     /// Calls that have begun
     grpc_server_started_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
+    /// Messages from clients
+    grpc_server_msg_received_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
+    /// Messages to clients
+    grpc_server_msg_sent_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
 }

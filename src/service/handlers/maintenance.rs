@@ -61,13 +61,13 @@ pub(crate) fn status(
     }))
 }
 
-/// Does nothing: there is no database file.
+/// Does nothing: there is no database file. As in etcd, the response has no header.
 pub(crate) fn defragment(
     _: &pb::DefragmentRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::DefragmentResponse> {
     recovered(cx)?;
-    Ok(pb::DefragmentResponse { header: Some(cx.replica.header()) })
+    Ok(pb::DefragmentResponse { header: None })
 }
 
 /// Waits as a linearizable read does while the store is being recovered. Needs no leader otherwise.
@@ -129,10 +129,22 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
         if !page.is_last {
             return Err(Halt::Turn);
         }
+
+        let mut hash = (self.hash.0 ^ self.hash.0 >> 32) as u32;
+        let mut compact_revision = cx.replica.store().compacted().0.cast_signed();
+
+        // etcd has no 0 in these fields. Earlier releases do, and tools compare the members' answers.
+        if !cx.replica.has_member_of_generation_0() {
+            hash = hash.max(1);
+            if compact_revision == 0 {
+                compact_revision = -1;
+            }
+        }
+
         Ok(Next::Last((self.respond)(pb::HashKvResponse {
             header: Some(cx.replica.header()),
-            hash: (self.hash.0 ^ self.hash.0 >> 32) as u32,
-            compact_revision: cx.replica.store().compacted().0.cast_signed(),
+            hash,
+            compact_revision,
             hash_revision: self.view.revision().0.cast_signed(),
         })))
     }

@@ -23,6 +23,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 true => (StatusCode::OK, CallEnd::Succeeded),
                 false => (StatusCode::SERVICE_UNAVAILABLE, CallEnd::Failed(Code::Unavailable)),
             };
+            if page.is_health() {
+                self.port.observer.health_checked(page.is_healthy());
+            }
             let content_type = if page.is_json() { reply::JSON } else { reply::TEXT };
             let sent = self.reply(responder, reply::whole(status, content_type, page.body()));
             return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| end));
