@@ -2,11 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-/// Selects the failures to log: the first of each cause, then one in each interval.
+/// The most causes that are logged in one interval. A further one waits until an earlier one expires.
+const MAX_CAUSES: usize = 8;
+
+/// Selects the failures to log: the first of each cause, then one of that cause in each interval.
 #[derive(Debug)]
 pub(super) struct FailureLog {
     interval: Duration,
-    last: Option<(String, Instant)>,
+    /// The causes that were logged within the last interval, each with the time of its line.
+    recent: Vec<(String, Instant)>,
     suppressed: u64,
 }
 
@@ -18,19 +22,20 @@ impl Default for FailureLog {
 
 impl FailureLog {
     pub(super) fn new(interval: Duration) -> FailureLog {
-        FailureLog { interval, last: None, suppressed: 0 }
+        FailureLog { interval, recent: Vec::new(), suppressed: 0 }
     }
 
     /// Returns true if a failure for `cause` at `now` should be logged.
     pub(super) fn is_news(&mut self, cause: &str, now: Instant) -> bool {
-        if let Some((last, at)) = &self.last
-            && last == cause
-            && now.duration_since(*at) < self.interval
-        {
+        self.recent.retain(|(_, logged_at)| now.duration_since(*logged_at) < self.interval);
+
+        let is_known = self.recent.iter().any(|(known, _)| known == cause);
+        if is_known || self.recent.len() == MAX_CAUSES {
             self.suppressed += 1;
             return false;
         }
-        self.last = Some((cause.to_owned(), now));
+
+        self.recent.push((cause.to_owned(), now));
         true
     }
 
@@ -39,9 +44,9 @@ impl FailureLog {
         std::mem::take(&mut self.suppressed)
     }
 
-    /// Forgets the last cause, so that the next failure is logged.
+    /// Forgets all causes, so that the next failure is logged.
     pub(super) fn clear(&mut self) {
-        self.last = None;
+        self.recent.clear();
     }
 }
 
@@ -59,8 +64,23 @@ mod tests {
         assert!(log.is_news("refused", at(30)));
         assert_eq!(log.take_suppressed(), 1);
         assert!(log.is_news("timed out", at(31)));
-        assert!(log.is_news("refused", at(32)));
+        assert!(!log.is_news("refused", at(32)));
         log.clear();
         assert!(log.is_news("refused", at(33)));
+    }
+
+    #[test]
+    fn causes_that_alternate_or_never_repeat_do_not_fill_the_log() {
+        for (causes, lines) in [(2, 4), (3, 6), (usize::MAX, 2 * MAX_CAUSES)] {
+            let mut log = FailureLog::default();
+            let start = Instant::now();
+
+            let logged = (0..60).filter(|second| {
+                let now = start + Duration::from_secs(*second as u64);
+                log.is_news(&format!("cause {}", second % causes), now)
+            });
+
+            assert_eq!(logged.count(), lines, "{causes} causes");
+        }
     }
 }

@@ -117,3 +117,96 @@ impl Write for Writer {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::{Path, PathBuf};
+
+    /// The names that the JSON formatter writes beside the fields of an event.
+    const FORMATTER_NAMES: [&str; 6] = ["timestamp", "level", "target", "message", "span", "spans"];
+    /// The names that [`with_etcd_fields`](super::with_etcd_fields) adds.
+    const ETCD_NAMES: [&str; 3] = ["ts", "caller", "msg"];
+    const MACROS: [&str; 6] = ["trace", "debug", "info", "warn", "error", "event"];
+
+    fn rust_files(path: PathBuf) -> Vec<PathBuf> {
+        match fs::read_dir(&path) {
+            Ok(entries) => entries.flatten().flat_map(|entry| rust_files(entry.path())).collect(),
+            Err(_) if path.extension().is_some_and(|extension| extension == "rs") => vec![path],
+            Err(_) => Vec::new(),
+        }
+    }
+
+    /// Returns the arguments of a macro, from the text after its opening parenthesis.
+    fn arguments(text: &str) -> Vec<&str> {
+        let mut arguments = Vec::new();
+        let mut start = 0;
+        let mut depth = 0;
+        let mut is_in_string = false;
+
+        let mut characters = text.char_indices();
+        while let Some((at, character)) = characters.next() {
+            match character {
+                '\\' => _ = characters.next(),
+                '"' => is_in_string = !is_in_string,
+                _ if is_in_string => {}
+                ',' | ')' if depth == 0 => {
+                    arguments.push(text[start..at].trim());
+                    start = at + 1;
+                    if character == ')' {
+                        break;
+                    }
+                }
+                '(' | '[' | '{' => depth += 1,
+                ')' | ']' | '}' => depth -= 1,
+                _ => {}
+            }
+        }
+        arguments
+    }
+
+    /// Returns the names of the fields of all events in a source text.
+    fn field_names(source: &str) -> Vec<&str> {
+        let mut names = Vec::new();
+        for (at, opening) in source.match_indices("!(") {
+            if !MACROS.iter().any(|name| source[..at].ends_with(name)) {
+                continue;
+            }
+
+            // The arguments after the message are its values.
+            let is_message =
+                |argument: &str| argument.starts_with('"') && !argument.contains("\" =");
+            let arguments = arguments(&source[at + opening.len()..]);
+            for field in arguments.into_iter().take_while(|argument| !is_message(argument)) {
+                let name = field.split_once('=').map_or(field, |(name, _)| name);
+                names.push(name.trim_matches(['%', '?', '"', ' ']));
+            }
+        }
+        names
+    }
+
+    #[test]
+    fn fields_are_found_in_each_form() {
+        // The bang is added here, so that the next test finds no event in this text.
+        let event = r#"warn(%a, b = f(c, ",)"), ?d, "e" = 1, g, "text, {}", h); other(i)"#;
+        let source = event.replace("warn", "warn!").replace("other", "other!");
+
+        assert_eq!(field_names(&source), ["a", "b", "d", "e", "g"]);
+    }
+
+    #[test]
+    fn no_event_has_a_field_that_json_would_have_twice() {
+        let mut checked = 0;
+        for path in rust_files(Path::new(env!("CARGO_MANIFEST_DIR")).join("src")) {
+            let source = fs::read_to_string(&path).expect("a source is text");
+
+            for name in field_names(&source) {
+                let is_taken = FORMATTER_NAMES.contains(&name) || ETCD_NAMES.contains(&name);
+                assert!(!is_taken, "{}: rename the field `{name}`", path.display());
+                checked += 1;
+            }
+        }
+
+        assert!(checked > 100, "only {checked} fields were found");
+    }
+}

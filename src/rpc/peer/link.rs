@@ -123,7 +123,7 @@ impl Link {
                     }
                     let (peer, cause) = (self.peer, broken.to_string());
                     if failures.is_news(&cause, Instant::now()) {
-                        tracing::warn!(%peer, %target, %cause, "cannot reach a peer; retrying");
+                        tracing::warn!(%peer, addr = %target, %cause, "cannot reach a peer; retrying");
                     }
                     Some(())
                 }
