@@ -5,7 +5,9 @@ use std::fs;
 use mokv_client::{PutRequest, RangeRequest};
 
 use crate::cli::{self, at, command};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll;
+use crate::site::Site;
 
 /// The exit code for a failed command.
 const FAILED: i32 = 1;
@@ -196,6 +198,24 @@ async fn an_import_takes_the_values_that_the_server_takes() {
     assert_eq!(at(addr, "export").await.ok(), "");
     std::fs::write(&file, &exported).expect("it can be written");
     assert_eq!(import(&format!("{line} --if-absent"), "").await.ok(), "2\n");
+}
+
+#[tokio::test]
+async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
+    let site = Site::found("a", "--quota-backend-bytes 1000").await;
+    let addr = site.addr('a');
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let line = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat(300_000));
+    fs::write(&file, line).expect("it can be written");
+
+    let refused = poll::until("the store is full", READY_LIMIT, async || {
+        let ran = at(&addr, &format!("import {}", file.path().display())).await;
+        if ran.code == Some(0) { Err(ran) } else { Ok(ran) }
+    })
+    .await;
+
+    refused.says(FAILED, "space exceeded");
+    assert!(!refused.stderr.contains("max-request-bytes"), "{refused:?}");
 }
 
 /// Runs a command. Returns its exit code and what it prints.

@@ -25,6 +25,10 @@ const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
 pub(super) const BATCH_KEYS: usize = 127;
 /// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
 pub(super) const BATCH_BYTES: usize = 192 << 10;
+/// The texts of `REQUEST_TOO_LARGE` and `MESSAGE_TOO_LARGE` in etcd's API, which never change. etcd sends
+/// no reason code, and appends the sizes to the second text.
+const TOO_LARGE: [&str; 2] =
+    ["etcdserver: request is too large", "grpc: received message larger than max"];
 
 const EXPORT_HELP: &str = "\
 Writes the keys of one revision, a line each, whatever --output says:
@@ -245,13 +249,20 @@ async fn check_size(client: &Client, pair: (Bytes, Bytes), if_absent: bool) -> R
     let failure = transaction(&[pair].into(), if_absent).success;
     let tried = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
     tried.map(drop).inspect_err(|error| {
-        if matches!(error, Error::Invalid { .. })
-            || matches!(error, Error::Other { code, .. } if code == "RESOURCE_EXHAUSTED")
-        {
+        if is_too_large(error) {
             let limit = "its request must fit the servers' max-request-bytes";
             tell(&format!("mokv: the value of {key} has {bytes} bytes; {limit}"));
         }
     })
+}
+
+/// Returns whether a server has refused a request for its size. The code does not tell: a full store
+/// has that of a large message, and every invalid request that of a large request.
+fn is_too_large(error: &Error) -> bool {
+    let (Error::Invalid { message } | Error::Other { message, .. }) = error else { return false };
+    let Some((_addr, text)) = message.split_once(": ") else { return false };
+
+    TOO_LARGE.iter().any(|reason| text.starts_with(reason))
 }
 
 /// Returns the keys and values in `input`. An error names the line.
@@ -350,6 +361,31 @@ mod tests {
             assert!(error.starts_with("x: line 2: ") && error.contains(cause), "{error}");
         }
         assert!(read(io::repeat(b' ')).is_err_and(|error| error.contains("bytes or more")));
+    }
+
+    #[test]
+    fn only_a_refusal_of_the_size_blames_the_size() {
+        use mokv::service::{Api, Error as Refusal};
+
+        let of_mokv = |refusal: Refusal| refusal.status(Api::Etcd).message;
+        for (text, is_size) in [
+            (of_mokv(Refusal::RequestTooLarge), true),
+            (of_mokv(Refusal::MessageTooLarge(2, 1)), true),
+            ("grpc: received message larger than max (3000000 vs. 2097152)".to_owned(), true),
+            (of_mokv(Refusal::MemoryFull), false),
+            (of_mokv(Refusal::Overloaded("busy")), false),
+            (of_mokv(mokv::store::StoreError::TooManyOperations.into()), false),
+        ] {
+            let message = format!("[::1]:8400: {text}");
+            let code = "RESOURCE_EXHAUSTED".to_owned();
+
+            assert_eq!(
+                is_too_large(&Error::Invalid { message: message.clone() }),
+                is_size,
+                "{text}"
+            );
+            assert_eq!(is_too_large(&Error::Other { code, message }), is_size, "{text}");
+        }
     }
 
     #[test]
