@@ -13,7 +13,7 @@ use super::client::{self, ClientArgs};
 use super::commands::lock;
 use super::config::{self, SETTINGS, etcd};
 use super::exit::{self, Exit};
-use super::process::child;
+use super::process::job;
 use crate::server::{Code, EXIT_DISK_FAILED, EXIT_DUPLICATE};
 
 /// The line of a page after which everything is generated.
@@ -67,7 +67,7 @@ fn the_page_of_errors_is_current() {
 fn the_help_lists_every_exit_code() {
     let mut used: Vec<i32> = Exit::VARIANTS.iter().map(|it| *it as i32).collect();
     used.extend([EXIT_DISK_FAILED, EXIT_DUPLICATE]);
-    used.extend([lock::EXIT_LOST, lock::EXIT_BUSY, child::EXIT_CANNOT_RUN, child::EXIT_NO_COMMAND]);
+    used.extend([lock::EXIT_LOST, lock::EXIT_BUSY, job::EXIT_CANNOT_RUN, job::EXIT_NO_COMMAND]);
     used.sort_unstable();
     assert_eq!(exit_codes().map(|(code, _)| code).collect::<Vec<_>>(), used);
 }

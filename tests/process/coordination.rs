@@ -287,6 +287,8 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
     assert_eq!(watch("-- -$(k)").await.ok(), "5\tDELETE\t-$(k)\t\n");
     assert!(watch("-o json -- -$(k) -- /bin/echo a").await.ok().ends_with("}\na\n"));
     assert_eq!(watch("large -- /bin/echo $MOKV_WATCH_KEY;").await.ok(), "$MOKV_WATCH_KEY;\n");
+    let mode = watch("large -- /usr/bin/stat --dereference --format=%a /dev/stdin").await;
+    assert_eq!(mode.ok(), "600\n");
     watch("large -- /bin/false").await.says(1, "resume with --revision 6");
     watch("large -- /missing").await.says(127, "cannot run");
     watch("large -- /").await.says(126, "cannot run");

@@ -79,6 +79,7 @@ async fn signals_end_a_command_that_is_pid_1() {
     for (arguments, signal, code) in [
         ("watch k --revision 1", Signal::TERM, 128 + 15),
         ("watch k --revision 1", Signal::INT, 128 + 2),
+        ("watch k --revision 1 -- sh -c 'echo ready; exec sleep 60'", Signal::INT, 128 + 2),
         ("elect l ready", Signal::INT, 0),
         ("lock l -- sh -c 'trap \"exit 7\" TERM; echo ready; sleep 60 & wait'", Signal::TERM, 7),
     ] {
@@ -97,6 +98,24 @@ async fn a_lock_that_is_pid_1_collects_orphans() {
                    while test -e /proc/$id; do sleep 0.01; done; exit 7";
     let script = Script::as_init(&cluster, &format!("lock l -- sh -c '{command}'"));
     assert_eq!(script.code().await, Some(7));
+}
+
+#[tokio::test]
+async fn a_watch_that_is_pid_1_collects_orphans_during_and_between_its_commands() {
+    skip::unless!(namespaces());
+    let cluster = Cluster::start(1).await;
+    cluster.client().set("k", "v").await.expect("the server serves");
+
+    let orphan = "id=$(sleep 60 >/dev/null & echo $!); kill $id; \
+                  while test -e /proc/$id; do sleep 0.01; done; echo collected";
+    let later = format!("(while test -e /proc/$$; do sleep 0.01; done; {orphan}) &");
+    for command in [orphan, &later] {
+        let arguments = format!("watch k --revision 1 -- sh -c '{command}'");
+        let mut script = Script::as_init(&cluster, &arguments);
+
+        script.until("collected").await;
+        assert_eq!(script.stop(Signal::TERM).await, Some(128 + 15));
+    }
 }
 
 #[tokio::test]
@@ -131,5 +150,45 @@ async fn the_command_of_a_lock_uses_the_terminal_and_leaves_it_to_the_caller() {
             script.until(end).await;
         }
         assert_eq!(script.code().await, Some(0));
+    }
+}
+
+#[tokio::test]
+async fn a_keystroke_reaches_the_command_of_a_watch_once_and_ends_the_watch() {
+    skip::unless!(namespaces(), skip::succeeds("script", "script -qec true /dev/null </dev/null"));
+    let cluster = Cluster::start(1).await;
+    cluster.client().set("k", "v").await.expect("the server serves");
+
+    // Two signals that arrive together merge. So the watch is stopped until the command has handled
+    // the terminal's signal. It then forwards SIGINT and SIGQUIT before SIGUSR1.
+    let command = r#"count=0; trap 'count=$((count + 1))' INT QUIT; trap 'is_done=1' USR1
+        kill -STOP $PPID; read line </dev/tty; echo "command: $line"
+        until [ $count = 1 ]; do sleep 0.01; done; kill -USR1 $PPID; kill -CONT $PPID
+        until [ "$is_done" ]; do sleep 0.01; done; echo "signals: $count""#;
+    fs::write(cluster.directory().join("count"), command).expect("it is writable");
+    let trap = r#"trap 'kill $!; exit 0' INT; sleep 60 & echo ready; wait"#;
+    fs::write(cluster.directory().join("trap"), trap).expect("it is writable");
+
+    let start = |wrapper: &str, command: &str| {
+        let text = format!(
+            "trap : INT QUIT; {wrapper} \"$MOKV\" watch k --revision 1 -- {command}; echo \"code: $?\""
+        );
+        Script::start(&cluster, &["script", "/dev/null", "-qec"], &text)
+    };
+
+    for key in ["\x03", "\x1c"] {
+        let mut script = start("", "sh count");
+        for (keys, end) in [("a\n", "command: a"), (key, "signals: 1")] {
+            script.enter(keys).await;
+            script.until(end).await;
+        }
+    }
+
+    // The last command leaves the foreground group, so only the watch can pass the signal on.
+    for (wrapper, command) in [("", "sh trap"), (UNSHARE, "sh trap"), ("", "setsid sh trap")] {
+        let mut script = start(wrapper, command);
+        script.until("ready").await;
+        script.enter("\x03").await;
+        script.until("code: 130").await;
     }
 }

@@ -6,19 +6,18 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use mokv_client::{Client, RangeRequest};
-use rustix::process::Signal;
 use tempfile::TempDir;
-use tokio::process::Command;
 
 use super::kv::{MAX_STORED_BYTES, print_written};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{about, in_temporary_directory};
 use crate::cli::output::{Printer, escape};
-use crate::cli::process::child;
-use crate::cli::process::signals::Signals;
+use crate::cli::process::job::{Group, Job};
+use crate::cli::process::signals::{KEYSTROKES, Signals};
 
 /// The longest extension of a key that its file gets, for the editor's syntax highlighting.
 const MAX_EXTENSION_BYTES: usize = 16;
@@ -129,11 +128,17 @@ impl Draft {
     async fn edit(&self, editor: &[OsString], signals: &mut Signals) -> Result<(), String> {
         let mut command = Command::new(&editor[0]);
         command.args(&editor[1..]).arg(&self.path);
+
         // The terminal sends these to the editor too, where they may only cancel a search.
-        match child::run(&mut command, signals, &[Signal::INT, Signal::QUIT]).await {
-            Ok(0) => Ok(()),
-            Ok(code) => Err(format!("the editor ended with code {code}")),
-            Err(error) => Err(format!("cannot run the editor {:?}: {error}", editor[0])),
+        signals.ignore(&KEYSTROKES);
+
+        let mut job = Job::start(command, Group::Shared)
+            .map_err(|error| format!("cannot run the editor {:?}: {error}", editor[0]))?;
+        let code = job.wait(signals).await;
+
+        match job.interruption_code().unwrap_or(code) {
+            0 => Ok(()),
+            code => Err(format!("the editor ended with code {code}")),
         }
     }
 

@@ -6,6 +6,7 @@
 //! ```
 
 use std::ffi::OsString;
+use std::process::Command;
 use std::time::Duration;
 
 use mokv_client::mvccpb::KeyValue;
@@ -19,8 +20,7 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
 use crate::cli::output::{Printer, escape};
-use crate::cli::process::child::cannot_run;
-use crate::cli::process::job::Job;
+use crate::cli::process::job::{Group, Job, cannot_run};
 use crate::cli::process::signals::{Signals, killed_by};
 
 /// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
@@ -223,17 +223,21 @@ async fn supervise(
     holder: &Holder,
     signals: &mut Signals,
 ) -> i32 {
-    let (command, mut variables) = (&holder.command, holder.client.variables_for_command());
+    let mut variables = holder.client.variables_for_command();
     variables.extend([
         (LOCK_KEY_ENV, candidate.key().into()),
         (LOCK_REVISION_ENV, candidate.revision().to_string().into()),
         ("ETCD_LOCK_KEY", candidate.key().into()),
         ("ETCD_LOCK_REV", held_at.to_string().into()),
     ]);
-    let mut job = match Job::start(command, &variables) {
+
+    let mut command = Command::new(&holder.command[0]);
+    command.args(&holder.command[1..]).envs(variables);
+    let mut job = match Job::start(command, Group::Own) {
         Ok(job) => job,
-        Err(error) => return cannot_run(&command[0], &error),
+        Err(error) => return cannot_run(&holder.command[0], &error),
     };
+
     let ttl = candidate.lease().ttl;
     tokio::select! {
         // After a pause of this process, the command may have ended without the lock.

@@ -4,21 +4,21 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use mokv_client::{Event, KeyValue, Watch, WatchCreateRequest, WatchError};
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 use serde_json::json;
-use tokio::process::Command;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::environment::WATCH_ENVS;
 use crate::cli::input::values;
 use crate::cli::output::{Printer, escape, json_value};
-use crate::cli::process::child;
-use crate::cli::process::signals::{Signals, killed_by};
+use crate::cli::process::job::{self, Group, Job};
+use crate::cli::process::signals::Signals;
 
 const HELP: &str = "\
 Reports each change once and in order, through any outage after its start. Exits with 1 if the next \
@@ -143,7 +143,7 @@ async fn run_for_each(
     loop {
         let events = tokio::select! {
             biased;
-            signal = signals.next() => return Ok(killed_by(signal.as_raw())),
+            code = job::wait_between_jobs(&mut signals) => return code,
             events = changes.next() => events?,
         };
         let Some(events) = events else { return Ok(0) };
@@ -153,9 +153,7 @@ async fn run_for_each(
                 print(&mut printer, event.clone(), is_json, args.prev_kv)?;
                 printer.finish()?;
             }
-            let ran =
-                async { child::run(&mut command_for(&event, args)?, &mut signals, &[]).await };
-            let code = ran.await.unwrap_or_else(|error| child::cannot_run(program, &error));
+            let code = run_command(&event, args, &mut signals).await;
             if code != 0 {
                 let resume = format!("resume with --revision {}", event.revision());
                 tell(&format!("mokv: {program:?} ended with code {code}; {resume}"));
@@ -165,10 +163,26 @@ async fn run_for_each(
     }
 }
 
+/// Runs the command for one change. Returns its exit code, or that of a signal which ends the watch.
+async fn run_command(event: &Event, args: &WatchArgs, signals: &mut Signals) -> i32 {
+    let started = command_for(event, args).and_then(|command| Job::start(command, Group::Shared));
+    let mut job = match started {
+        Ok(job) => job,
+        Err(error) => return job::cannot_run(&args.command[0], &error),
+    };
+
+    let code = job.wait(signals).await;
+    job.interruption_code().unwrap_or(code)
+}
+
 fn command_for(event: &Event, args: &WatchArgs) -> io::Result<Command> {
     // A pipe would block on a command that does not read a large value.
     let value = File::from(memfd_create("value", MemfdFlags::CLOEXEC)?);
     value.write_all_at(event.value().map_or(&[], |value| value), 0)?;
+
+    // `cp /dev/stdin FILE` takes over this mode, and the value may be a secret.
+    fchmod(&value, Mode::RUSR | Mode::WUSR)?;
+
     let (key, encoding) = match event.key() {
         // No variable can hold this byte.
         key if key.contains(&0) => (BASE64.encode(key).into(), "base64"),

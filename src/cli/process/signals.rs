@@ -4,8 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::task::Poll;
 
+use nix::libc::SI_KERNEL;
 use rustix::process::Signal;
 use signal_hook::flag::register_conditional_shutdown;
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::cli::exit::CliError;
@@ -13,6 +16,9 @@ use crate::cli::exit::CliError;
 /// The signals that a wrapper passes on to its command.
 const FORWARDED: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+
+/// The signals that a terminal sends for Ctrl-C and Ctrl-\.
+pub(crate) const KEYSTROKES: [Signal; 2] = [Signal::INT, Signal::QUIT];
 
 /// True until the command receives signals itself.
 static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
@@ -66,6 +72,11 @@ impl Signals {
         Signals::new(&FORWARDED.into_iter().filter(is_wanted).collect::<Vec<_>>())
     }
 
+    /// Stops receiving these signals. Their default action does not return.
+    pub(crate) fn ignore(&mut self, ignored: &[Signal]) {
+        self.0.retain(|(signal, _)| !ignored.contains(signal));
+    }
+
     pub(crate) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
             let mut streams = self.0.iter_mut();
@@ -74,5 +85,26 @@ impl Signals {
             ready.map_or(Poll::Pending, Poll::Ready)
         })
         .await
+    }
+}
+
+/// Records the senders of [`KEYSTROKES`], which [`Signals`] does not tell.
+pub(super) struct Keystrokes(SignalsInfo<WithRawSiginfo>);
+
+impl Keystrokes {
+    pub(super) fn record() -> std::io::Result<Keystrokes> {
+        SignalsInfo::new(KEYSTROKES.map(Signal::as_raw)).map(Keystrokes)
+    }
+
+    /// Returns whether a signal that has just arrived came from the terminal, and not from a process.
+    pub(super) fn take(&mut self, signal: Signal) -> bool {
+        if !KEYSTROKES.contains(&signal) {
+            return false;
+        }
+
+        // `Signals` merges repeated signals, so all their records must go.
+        let records = self.0.pending();
+        records.filter(|info| info.si_signo == signal.as_raw() && info.si_code == SI_KERNEL).count()
+            > 0
     }
 }
