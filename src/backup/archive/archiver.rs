@@ -410,7 +410,7 @@ impl<S: Spool> Archiver<S> {
     }
 
     fn advance_log(&mut self, now: Now) {
-        // A timeline that is silent for its retention counts as ended, and can be pruned whole.
+        // A timeline that is silent for its retention counts as ended, and the operator can delete it.
         let due_ms = self.retention_ms().map_or(u64::MAX, |it| now.mono_ms + it / 2);
         self.follower.probe_due_ms = self.follower.probe_due_ms.min(due_ms);
         // The first segment of an archive sets the steady clock.

@@ -159,14 +159,29 @@ impl Catalog {
         Catalog::list(timeline, since)
     }
 
-    /// Lists all timelines that have an object, the oldest first.
+    /// Lists the timelines that have an object, the oldest first.
+    ///
+    /// Passes over a timeline without a base if a newer one `suffices`. Its listing would begin at the start
+    /// of the log, and with object lock scan a marker for each object that a deleted timeline ever had.
     pub(super) fn read_all(
         timelines: &[Timeline],
         since: Option<Moment>,
+        suffices: impl Fn(&Catalog) -> bool,
     ) -> Result<Vec<Catalog>, Error> {
-        let is_empty = |it: &Catalog| it.size().0 == 0 && it.losses.is_empty();
-        let all = timelines.iter().map(|it| Catalog::read(it, since));
-        all.filter(|it| !it.as_ref().is_ok_and(is_empty)).collect()
+        let mut catalogs = Vec::new();
+        for timeline in timelines.iter().rev() {
+            if catalogs.iter().any(&suffices) && timeline.bases()?.is_empty() {
+                continue;
+            }
+
+            let catalog = Catalog::read(timeline, since)?;
+            if catalog.size().0 > 0 || !catalog.losses.is_empty() {
+                catalogs.push(catalog);
+            }
+        }
+
+        catalogs.reverse();
+        Ok(catalogs)
     }
 
     fn list(timeline: &Timeline, since: Option<Moment>) -> Result<Catalog, Error> {

@@ -53,7 +53,7 @@ pub use job::{Done, Job};
 pub use layout::{Base, Bucket, Error, MARKER, Timeline, marked_format, marker};
 pub use log::{Log, Part};
 pub use merge::{FAN_IN, Merged, merge};
-pub use prune::{Policy, Pruned, Pruner, prune};
+pub use prune::{Outlived, Policy, Pruned, Pruner, prune};
 pub use reader::{Host, Reader, Verified};
 pub use seams::Crossing;
 pub use segment::{Change, Content, DecodeError, Head, Position, Probe, Segment, VERSION};

@@ -1,4 +1,9 @@
 //! Deletes what no restore within the retention needs. It writes nothing, and asks no cluster.
+//!
+//! The *last state* of a timeline is its newest base and the log after it. It stays, however old it is, until
+//! the operator names the timeline. No listing shows that a cluster was replaced: a later timeline may be
+//! that of an empty cluster, a drill or a neighbour, and the ended one the only backup. So pruning only
+//! reports such a timeline, as [`Outlived`].
 
 use std::io::{self, Read, Seek};
 use std::sync::Arc;
@@ -7,6 +12,9 @@ use super::catalog::{Catalog, Moment};
 use super::clock::is_before;
 use super::layout::{Base, Bucket, Error, Link, Timeline, fence, gzipped};
 use super::segment::{Head, Position};
+
+/// Some bases of a timeline, and a part of its log.
+type Objects = (Vec<Base>, Vec<Link>);
 
 /// The origin of a pruning.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +27,7 @@ pub enum Pruner {
         steady_ms: u64,
     },
     /// A command, for one timeline or for all. The time in which no archiver ran counts too, up to the
-    /// archive's last time.
+    /// archive's last time. Only a timeline that is named here can lose its last state.
     Operator(Option<u32>),
 }
 
@@ -60,6 +68,39 @@ pub struct Pruned {
     pub kept: Option<Base>,
     /// A base that is damaged, for which earlier ones were kept.
     pub damage: Option<Error>,
+    /// The rest of the timeline, if it awaits the operator.
+    pub outlived: Option<Outlived>,
+}
+
+/// An ended timeline that has outlived its stored retention. A pruning that names it deletes it whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outlived {
+    /// The number of the timeline.
+    pub timeline: u32,
+    /// The stored retention.
+    pub retention_ms: u64,
+    /// The last time in the timeline.
+    pub ended_ms: u64,
+    /// The size of its objects.
+    pub bytes: u64,
+    /// False if nothing can be restored from it, as after an interrupted deletion.
+    pub has_base: bool,
+}
+
+impl Outlived {
+    /// Judges a timeline by its whole listing. `all` has at least the ends of the other timelines.
+    #[must_use]
+    pub fn of(whole: &Catalog, all: &[Catalog]) -> Option<Outlived> {
+        let retention_ms = whole.tip?.retention_ms?;
+
+        can_remove(whole, all, retention_ms).then(|| Outlived {
+            timeline: whole.timeline.number,
+            retention_ms,
+            ended_ms: last_ms(whole),
+            bytes: whole.size().1,
+            has_base: !whole.bases.is_empty(),
+        })
+    }
 }
 
 /// The times up to which objects have expired.
@@ -72,6 +113,23 @@ struct Horizon {
 }
 
 impl Horizon {
+    fn new(by: Pruner, all: &[Catalog], now_ms: u64, retention_ms: u64) -> Horizon {
+        let (steady_ms, manual_ms) = match by {
+            Pruner::Archiver { steady_ms, .. } => (steady_ms, 0),
+            Pruner::Operator(_) => {
+                let tips = all.iter().filter_map(|catalog| catalog.tip);
+                let last_ms = tips.map(|tip| tip.extent.to_ms).max();
+                (super::start::steady_ms(all).unwrap_or(0), last_ms.unwrap_or(0))
+            }
+        };
+
+        Horizon {
+            wall_ms: now_ms.saturating_sub(retention_ms),
+            steady_ms: steady_ms.saturating_sub(retention_ms),
+            manual_ms: manual_ms.saturating_sub(retention_ms),
+        }
+    }
+
     /// `latest_ms` is the greatest time up to the object. An earlier time is that of a wrong clock.
     fn has_passed(self, time_ms: u64, steady_ms: u64, latest_ms: u64) -> bool {
         let is_in_order = time_ms >= latest_ms;
@@ -84,104 +142,118 @@ impl Horizon {
 }
 
 /// Deletes all that precedes the newest expired base of each timeline, once that base is read back intact.
-/// Deletes a whole timeline that has expired, once another has followed it for a whole retention. For a
-/// timeline that the operator names, any later moment suffices.
+/// Deletes a timeline that the operator names whole, if all of it has expired and another has a later state.
 ///
 /// # Errors
 /// When the bucket fails. The next pruning continues the work.
 pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Error> {
-    let catalogs = Catalog::read_all(&Timeline::all(bucket)?, Some(Moment::END))?;
-    let tips = catalogs.iter().filter_map(|it| it.tip);
-    let restorable = catalogs.iter().filter(|it| !it.spans.is_empty());
-    let (steady_ms, manual_ms, only, heir) = match policy.by {
-        Pruner::Archiver { own, steady_ms } => {
-            (steady_ms, 0, None, { restorable }.find(|it| Some(it.timeline.number) == own))
-        }
-        Pruner::Operator(only) => {
-            let last_ms = tips.map(|it| it.extent.to_ms).max().unwrap_or(0);
-            let heir =
-                restorable.max_by_key(|it| it.tip.map(|tip| (tip.steady_ms, tip.extent.to_ms)));
-            (super::start::steady_ms(&catalogs).unwrap_or(0), last_ms, only, heir)
-        }
+    // An interrupted deletion leaves a log without a base, so no timeline is passed over.
+    let all = Catalog::read_all(&Timeline::all(bucket)?, Some(Moment::END), |_| false)?;
+    let named = match policy.by {
+        Pruner::Operator(named) => named,
+        Pruner::Archiver { .. } => None,
     };
-    let mut all = Vec::new();
-    for catalog in catalogs.iter().filter(|it| only.is_none_or(|only| only == it.timeline.number)) {
-        let (timeline, retention_ms) = (catalog.timeline.number, policy.retention_of(catalog));
-        let mut pruned = Pruned { timeline, retention_ms, ..Pruned::default() };
+
+    let mut results = Vec::new();
+    for catalog in &all {
+        let timeline = &catalog.timeline;
+        if named.is_some_and(|number| number != timeline.number) {
+            continue;
+        }
+
+        let retention_ms = policy.retention_of(catalog);
+        let mut pruned = Pruned { timeline: timeline.number, retention_ms, ..Pruned::default() };
         if let Some(retention_ms) = retention_ms {
-            let [wall_ms, steady_ms, manual_ms] =
-                [bucket.now_ms(), steady_ms, manual_ms].map(|it| it.saturating_sub(retention_ms));
-            let horizon = Horizon { wall_ms, steady_ms, manual_ms };
-            let heir = heir.filter(|it| it.timeline.number != timeline);
-            let heir = match heir {
-                Some(it) if only.is_some() || has_replaced(it, catalog, horizon, policy)? => heir,
-                _ => None,
+            let horizon = Horizon::new(policy.by, &all, bucket.now_ms(), retention_ms);
+            let (bases, links) = if named.is_some()
+                && let Some(objects) = removable(timeline, &all, retention_ms, &mut pruned)?
+            {
+                objects
+            } else {
+                expired(timeline, horizon, &mut pruned)?
             };
-            let (bases, links) = expired(catalog, horizon, heir, &mut pruned)?;
+
+            let sizes = bases.iter().map(|base| base.bytes);
+            pruned.bytes = sizes.chain(links.iter().map(|link| link.bytes)).sum();
             pruned.objects = bases.len() + links.len();
-            pruned.bytes =
-                bases.iter().map(|it| it.bytes).chain(links.iter().map(|it| it.bytes)).sum();
             if !policy.is_dry {
-                catalog.timeline.delete(&bases, &links)?;
+                timeline.delete(&bases, &links)?;
             }
         }
-        all.push(pruned);
-    }
-    Ok(all)
-}
 
-/// Returns true if `heir` has followed `lost` since the horizon. An outage does not count: the heir may be
-/// an empty cluster, and `lost` the only backup.
-fn has_replaced(
-    heir: &Catalog,
-    lost: &Catalog,
-    horizon: Horizon,
-    policy: Policy,
-) -> io::Result<bool> {
-    // A drill does not replace the cluster beside which it ran.
-    if lost.overlaps(heir) {
-        return Ok(false);
-    }
-    let last = lost.tip.map(|it| (it.extent.to_ms, it.stamp_ms()));
-    let last = last.max(lost.bases.last().map(|it| (it.time_ms, it.stamp_ms())));
-    let (last_ms, stamp_ms) = last.unwrap_or_default();
-    let horizon = Horizon { manual_ms: 0, ..horizon };
-    let has_expired =
-        |time_ms, steady_ms| time_ms > last_ms && horizon.has_passed(time_ms, steady_ms, 0);
-    // An heir with a shorter retention keeps no base for that long, so its start counts. The steady clock
-    // has advanced until then by no more than the wall clock.
-    let begin_steady_ms = stamp_ms.saturating_add(heir.begin_ms.saturating_sub(last_ms));
-    let is_shorter = policy.retention_of(heir) < policy.retention_of(lost);
-    Ok(is_shorter && has_expired(heir.begin_ms, begin_steady_ms)
-        || heir.timeline.bases()?.iter().any(|it| has_expired(it.time_ms, it.steady_ms)))
-}
-
-/// Returns the objects of a timeline that can be deleted.
-fn expired(
-    Catalog { timeline, tip, .. }: &Catalog,
-    horizon: Horizon,
-    heir: Option<&Catalog>,
-    pruned: &mut Pruned,
-) -> Result<(Vec<Base>, Vec<Link>), Error> {
-    let (mut bases, mut latest_ms) = (timeline.bases()?, 0);
-    let mut has_passed = |time_ms, steady_ms| {
-        latest_ms = latest_ms.max(time_ms);
-        horizon.has_passed(time_ms, steady_ms, latest_ms)
-    };
-    let passed = Vec::from_iter(bases.iter().map(|it| has_passed(it.time_ms, it.steady_ms)));
-    let last_ms = tip.map(|it| it.extent.to_ms).max(bases.last().map(|it| it.time_ms)).unwrap_or(0);
-    let has_ended =
-        passed.last() != Some(&false) && tip.is_none_or(|it| has_passed(last_ms, it.steady_ms));
-    if let Some(heir) = heir.filter(|_| has_ended)
-        && heir.spans.iter().any(|span| span.current_ms > last_ms)
-        && is_intact(&heir.timeline, &heir.bases[0], pruned)?
-    {
-        let links = timeline.list(Position::default())?;
-        // An archiver may have continued the timeline meanwhile.
-        if Catalog::read(timeline, Some(Moment::END))?.tip == *tip {
-            return Ok((bases, links));
+        // A timeline without an heir is spared the whole listing.
+        if named.is_none() && heir(catalog, &all).is_some() {
+            pruned.outlived = Outlived::of(&Catalog::read(timeline, None)?, &all);
         }
+        results.push(pruned);
     }
+
+    Ok(results)
+}
+
+/// Returns the last time in a timeline.
+fn last_ms(catalog: &Catalog) -> u64 {
+    let tip_ms = catalog.tip.map(|tip| tip.extent.to_ms);
+    let base_ms = catalog.bases.last().map(|base| base.time_ms);
+
+    tip_ms.max(base_ms).unwrap_or(0)
+}
+
+/// Returns the restorable timeline that was written last, if it has a later state than all of `ended`.
+fn heir<'a>(ended: &Catalog, all: &'a [Catalog]) -> Option<&'a Catalog> {
+    let restorable = all.iter().filter(|catalog| !catalog.spans.is_empty());
+    let latest = restorable
+        .max_by_key(|catalog| catalog.tip.map(|tip| (tip.steady_ms, tip.extent.to_ms)))?;
+
+    let is_other = latest.timeline.number != ended.timeline.number;
+    let is_later = latest.spans.last()?.current_ms > last_ms(ended);
+    (is_other && is_later).then_some(latest)
+}
+
+/// Returns true if the operator may delete a timeline: all of it has expired, and it has an heir.
+fn can_remove(whole: &Catalog, all: &[Catalog], retention_ms: u64) -> bool {
+    let Catalog { timeline, bases, tip, .. } = whole;
+    let by = Pruner::Operator(Some(timeline.number));
+    let horizon = Horizon::new(by, all, timeline.bucket.now_ms(), retention_ms);
+
+    let latest_ms = bases.iter().map(|base| base.time_ms).max().unwrap_or(0);
+    let has_passed = |time_ms, steady_ms| horizon.has_passed(time_ms, steady_ms, latest_ms);
+
+    bases.last().is_none_or(|base| has_passed(base.time_ms, base.steady_ms))
+        && tip.is_none_or(|tip| has_passed(last_ms(whole), tip.steady_ms))
+        && heir(whole, all).is_some()
+}
+
+/// Returns all objects of a timeline, if the operator may delete it and its heir's newest base is intact.
+fn removable(
+    timeline: &Timeline,
+    all: &[Catalog],
+    retention_ms: u64,
+    pruned: &mut Pruned,
+) -> Result<Option<Objects>, Error> {
+    let whole = Catalog::read(timeline, None)?;
+    let Some(heir) = heir(&whole, all) else { return Ok(None) };
+    let newest = heir.bases.last().expect("an heir is restorable");
+    if !can_remove(&whole, all, retention_ms) || !is_intact(&heir.timeline, newest, pruned)? {
+        return Ok(None);
+    }
+
+    // An archiver may have continued the timeline meanwhile.
+    let links = timeline.list(Position::default())?;
+    let is_unchanged = Catalog::read(timeline, Some(Moment::END))?.tip == whole.tip;
+
+    Ok(is_unchanged.then_some((whole.bases, links)))
+}
+
+/// Returns the objects that precede the newest base that has expired and is intact.
+fn expired(timeline: &Timeline, horizon: Horizon, pruned: &mut Pruned) -> Result<Objects, Error> {
+    let mut bases = timeline.bases()?;
+    let mut latest_ms = 0;
+    let passed = Vec::from_iter(bases.iter().map(|base| {
+        latest_ms = latest_ms.max(base.time_ms);
+        horizon.has_passed(base.time_ms, base.steady_ms, latest_ms)
+    }));
+
     pruned.kept = bases.first().copied();
     for at in (0..bases.len()).rev().filter(|at| passed[*at]) {
         let Some(links) = log_before(timeline, &bases[at])? else { continue };
@@ -235,7 +307,10 @@ fn listed_before(timeline: &Timeline, first: Position) -> io::Result<Vec<Link>> 
 }
 
 /// Replaces a timeline's objects by `backup`, because the volume is full and all of them have expired.
-/// The log goes first if the base needs its space. `tip` and `newest` must still be the last objects.
+/// `tip` and `newest` must still be the last objects.
+///
+/// The log goes first if the base needs its space. Until the upload ends, only the old bases can be restored.
+/// That is the one step back that an archiver takes, and only with a later state of its source in hand.
 pub(super) fn replace(
     timeline: &Timeline,
     (tip, newest): (Head, Option<Base>),

@@ -52,7 +52,9 @@ impl Reader {
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
     pub fn open(timelines: &[Timeline], since: Option<Moment>) -> Result<Reader, Error> {
-        Ok(Reader { catalogs: Catalog::read_all(timelines, since)? })
+        let has_latest = |newer: &Catalog| since == Some(Moment::END) && !newer.bases.is_empty();
+
+        Ok(Reader { catalogs: Catalog::read_all(timelines, since, has_latest)? })
     }
 
     /// Returns the listing of a timeline.
@@ -275,8 +277,6 @@ impl Catalog {
             lost_bases.retain(|(base, _)| kept.is_some_and(|kept| **base >= kept));
         }
         verified.losses.extend(losses.into_values().chain(lost_bases.into_iter().map(|it| it.1)));
-        let base_for = |revision| format!("a base for the log up to revision {revision}");
-        verified.losses.extend(self.stranded().map(|end| Error::Missing(base_for(end.revision))));
         Ok(())
     }
 }

@@ -54,10 +54,11 @@ impl Start {
     /// # Errors
     /// When the bucket fails, or a later release has written to it.
     pub fn read(bucket: &Arc<dyn Bucket>, known: Known) -> Result<Start, Error> {
-        let catalogs = Catalog::read_all(&Timeline::all(bucket)?, Some(Moment::END))?;
         let is_open = |it: &Catalog| {
             it.tip.is_some() && it.blocked.is_none() && !known.left.contains(&it.timeline.number)
         };
+        let catalogs = Catalog::read_all(&Timeline::all(bucket)?, Some(Moment::END), is_open)?;
+
         let (timeline, checked, needs_match) = match catalogs.iter().rposition(is_open) {
             Some(at) => {
                 let (own, newer) = (&catalogs[at], &catalogs[at + 1..]);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 
+use super::reader::Archive;
 use crate::backup::archive::{
-    Catalog, Doubt, Moment, Notice, Point, Pruned, Reader, Reason, Refusal, TOLERANCE_MS,
+    Catalog, Doubt, Moment, Notice, Outlived, Point, Pruned, Reader, Reason, Refusal, TOLERANCE_MS,
 };
 use crate::cli::input::moment::show_time;
 
@@ -158,6 +159,31 @@ pub(crate) fn pruned(pruned: &Pruned, is_dry: bool) -> String {
     let size = HumanBytes(bytes);
     format!(
         "timeline {timeline}: {verb} {objects} objects ({size}) beyond the retention of {retention}; {rest}"
+    )
+}
+
+/// Returns the command that deletes an ended timeline.
+pub(crate) fn removal(archive: &Archive, timeline: u32) -> String {
+    let url = shlex::try_quote(&archive.name).unwrap_or_else(|_| archive.name.as_str().into());
+
+    format!("mokv archive prune {url} --timeline {timeline}")
+}
+
+/// Returns the warning for a timeline that awaits the operator.
+pub(crate) fn outlived(archive: &Archive, outlived: &Outlived) -> String {
+    let Outlived { timeline, retention_ms, ended_ms, bytes, has_base } = *outlived;
+    let advice = match has_base {
+        true => "it may be the only backup of its cluster; if it is not needed, delete it",
+        false => "it has no base, so it cannot be restored; delete it",
+    };
+
+    format!(
+        "warning: timeline {timeline} ({}) ended at {}, and has outlived its retention of {}; {advice} \
+         with `{}`",
+        HumanBytes(bytes),
+        show_time(ended_ms),
+        duration(retention_ms),
+        removal(archive, timeline)
     )
 }
 

@@ -2,12 +2,15 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prometheus::core::Collector;
-use prometheus::{Gauge, IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
+use prometheus::{
+    Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+};
 
 use super::clock::mono_ms;
+use crate::backup::archive::Outlived;
 
 pub(super) struct Metrics {
     registry: Registry,
@@ -19,6 +22,9 @@ pub(super) struct Metrics {
     pub(super) timeline: IntGauge,
     pub(super) spool_bytes: IntGauge,
     pub(super) without_retention: IntGauge,
+    /// The findings of the last pruning. Each scrape copies them to `outlived_bytes`.
+    outlived: Mutex<Vec<Outlived>>,
+    outlived_bytes: IntGaugeVec,
     pub(super) holes: IntCounter,
     pub(super) bases: IntCounter,
     pub(super) failures: IntCounterVec,
@@ -51,6 +57,11 @@ impl Metrics {
         let counter = |name, help| add(&registry, IntCounter::with_opts(opts(name, help)));
         let lag = opts("lag_seconds", "The age of the newest state that can be restored");
         let failures = opts("failures_total", "Failed attempts, which are repeated");
+        let outlived = opts(
+            "outlived_timeline_bytes",
+            "The size of an ended timeline beyond its retention; `mokv archive prune URL --timeline N` \
+             deletes it",
+        );
         let metrics = Metrics {
             current_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
             lag: add(&registry, Gauge::with_opts(lag)),
@@ -65,6 +76,8 @@ impl Metrics {
                 "timelines_without_retention",
                 "Timelines that are never pruned",
             ),
+            outlived: Mutex::default(),
+            outlived_bytes: add(&registry, IntGaugeVec::new(outlived, &["timeline"])),
             holes: counter("holes_total", "Holes that were recorded in the log"),
             bases: counter("bases_total", "Bases that were stored"),
             failures: add(&registry, IntCounterVec::new(failures, &["task"])),
@@ -77,11 +90,29 @@ impl Metrics {
         metrics
     }
 
+    /// Returns the timelines that await the operator.
+    pub(super) fn outlived(&self) -> MutexGuard<'_, Vec<Outlived>> {
+        self.outlived.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn measure_outlived(&self) {
+        let series = |timeline: i64| self.outlived_bytes.with_label_values(&[timeline.to_string()]);
+
+        // A deleted timeline loses its series. That of the written timeline keeps the metric present.
+        self.outlived_bytes.reset();
+        series(self.timeline.get()).set(0);
+
+        for outlived in self.outlived().iter() {
+            series(outlived.timeline.into()).set(outlived.bytes.cast_signed());
+        }
+    }
+
     /// Serves the metrics on a thread of their own, so that the lag also grows if the archiver hangs.
     pub(super) fn serve(self: Arc<Self>, addr: SocketAddr) -> io::Result<()> {
         crate::server::serve_metrics(addr, move || {
             let lag_ms = mono_ms().cast_signed() - self.current_ms.get();
             self.lag.set(lag_ms.max(0) as f64 / 1000.0);
+            self.measure_outlived();
             TextEncoder::new().encode_to_string(&self.registry.gather())
         })
     }

@@ -320,6 +320,7 @@ impl Driver<'_> {
             Done::Uploaded(Err(error)) => (Task::Base, Some(error)),
             Done::Pruned(Ok(all)) => {
                 self.report_pruned(all, work.timeline.number);
+                self.report_outlived(all, work.timeline.number);
                 (Task::Prune, all.iter().find_map(|it| it.damage.as_ref()))
             }
             Done::Pruned(Err(error)) => (Task::Prune, Some(error)),
@@ -341,6 +342,20 @@ impl Driver<'_> {
         }
         for pruned in all.iter().filter(|it| it.objects > 0) {
             tell(&format!("mokv: {}", messages::pruned(pruned, false)));
+        }
+    }
+
+    /// Warns once of each timeline that awaits the operator.
+    fn report_outlived(&self, all: &[Pruned], own: u32) {
+        // The own timeline looks ended until this archiver has continued it.
+        let others = all.iter().filter(|pruned| pruned.timeline != own);
+        let found = Vec::from_iter(others.filter_map(|pruned| pruned.outlived));
+        let reported = std::mem::replace(&mut *self.metrics.outlived(), found.clone());
+
+        for outlived in found {
+            if reported.iter().all(|earlier| earlier.timeline != outlived.timeline) {
+                tell(&format!("mokv: {}", messages::outlived(&self.archive, &outlived)));
+            }
         }
     }
 

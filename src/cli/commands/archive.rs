@@ -1,5 +1,6 @@
 //! Keeps and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and `prune`.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use serde_json::{Value, json};
 
 use super::watch::json_pair;
 use crate::backup::archive::{
-    Catalog, Change, KeyValue, Mark, Moment, Part, Policy, Pruner, Reader, Verified,
+    Catalog, Change, Error, KeyValue, Mark, Moment, Outlived, Part, Policy, Pruner, Reader,
+    Verified,
 };
 use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{Archive, ThisMachine, for_client, messages};
@@ -43,8 +45,9 @@ Output, a line a change:
 A time is that of the arrival at the archiver. It is late, and marked with <, if none was watching.";
 
 const PRUNE_HELP: &str = "\
-The retention counts back from the last time in the archive, so the latest state always stays. An archiver \
-prunes by itself, and may run meanwhile.";
+The retention counts back from the last time in the archive. An archiver prunes by itself, and may run \
+meanwhile. Both keep the last state of each timeline. Only --timeline deletes one, once it has expired and \
+another timeline has a later state.";
 
 /// The commands for archives.
 #[derive(Debug, Subcommand)]
@@ -95,7 +98,7 @@ pub(crate) struct PruneArgs {
     /// Use this retention once [default: the one that each timeline stores]
     #[arg(long, value_name = "TIME", value_parser = run::retention)]
     retention: Option<u64>,
-    /// Prune only this timeline
+    /// Prune only this timeline; delete all of it if it has ended and expired
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
     /// Print what would be deleted, and delete nothing
@@ -140,7 +143,13 @@ pub(crate) fn run(command: &ArchiveCommand) -> Result<(), CliError> {
 fn status(args: &StatusArgs) -> Result<(), CliError> {
     let archive = Archive::open(&args.url)?;
     let reader = archive.list(args.timeline, None)?.reader;
-    print_status(&reader.catalogs, args.output.unwrap_or(Format::Table))?;
+    let outlived = match args.timeline {
+        None => find_outlived(&reader, &reader),
+        Some(_) => find_outlived(&reader, &archive.list(None, Some(Moment::END))?.reader),
+    };
+
+    print_status(&archive, &reader.catalogs, &outlived, args.output.unwrap_or(Format::Table))?;
+    warn_of_outlived(&archive, outlived.values());
     if let Some(newest) = reader.choose(None)
         && let Some(other) = reader.overlapping(newest)
     {
@@ -152,10 +161,19 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
     if let Some(warning) = reader.choose(None).and_then(|it| messages::outlasted(&reader, it)) {
         tell(&format!("mokv: {warning}"));
     }
-    let loss = reader.catalogs.iter().flat_map(|it| it.losses.values()).next();
-    let loss = loss.map(|loss| archive.failed(format!("{loss}; run `mokv archive verify`")));
-    let Some(max_age) = args.max_age else { return loss.map_or(has_base(&archive, &reader), Err) };
-    loss.inspect(|loss| tell(&format!("mokv: warning: {loss}")));
+
+    for catalog in &reader.catalogs {
+        let Some(loss) = catalog.losses.values().next() else { continue };
+        let loss = archive.failed(format!("{loss}; run `mokv archive verify`"));
+
+        // An outlived timeline stays indefinitely, and must not fail the check of the present one.
+        if args.max_age.is_none() && !outlived.contains_key(&catalog.timeline.number) {
+            return Err(loss);
+        }
+        tell(&format!("mokv: warning: {loss}"));
+    }
+
+    let Some(max_age) = args.max_age else { return has_base(&archive, &reader) };
     let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE))?;
     let problem = match age_ms {
         Some(age_ms) if Duration::from_millis(age_ms) <= max_age => return Ok(()),
@@ -168,6 +186,19 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
     Err(archive.failed(format!(
         "the newest restorable moment of timeline {timeline} is {time}, {problem}"
     )))
+}
+
+/// Returns the timelines of `listed` that await the operator, by number. `all` has the ends of the others.
+fn find_outlived(listed: &Reader, all: &Reader) -> BTreeMap<u32, Outlived> {
+    let found = listed.catalogs.iter().filter_map(|whole| Outlived::of(whole, &all.catalogs));
+
+    found.map(|outlived| (outlived.timeline, outlived)).collect()
+}
+
+fn warn_of_outlived<'a>(archive: &Archive, all: impl Iterator<Item = &'a Outlived>) {
+    for outlived in all {
+        tell(&format!("mokv: {}", messages::outlived(archive, outlived)));
+    }
 }
 
 /// Returns the spans of a timeline and the revisions between them, each with its state and its two ends.
@@ -188,7 +219,12 @@ fn stretches(catalog: &Catalog) -> Vec<(&'static str, Mark, Mark)> {
     all
 }
 
-fn print_status(catalogs: &[Catalog], format: Format) -> Result<(), CliError> {
+fn print_status(
+    archive: &Archive,
+    catalogs: &[Catalog],
+    outlived: &BTreeMap<u32, Outlived>,
+    format: Format,
+) -> Result<(), CliError> {
     let retention_ms = |catalog: &Catalog| catalog.tip?.retention_ms;
     let (mut rows, mut timelines) = (Vec::new(), Vec::new());
     for catalog in catalogs {
@@ -203,11 +239,14 @@ fn print_status(catalogs: &[Catalog], format: Format) -> Result<(), CliError> {
             let [number, first, last] = [number.into(), first, last].map(|it| it.to_string());
             rows.push([number, state.to_owned(), first, last, show_time(from), show_time(to)]);
         }
+        let is_outlived = outlived.contains_key(&number);
         timelines.push(json!({
             "timeline": number, "cluster": format!("{:016x}", catalog.cluster()), "spans": spans,
             "bases": catalog.bases.len(), "objects": objects, "bytes": bytes,
             "retention_seconds": retention_ms(catalog).map(|ms| ms / 1000),
             "current": catalog.spans.last().map(|span| rfc_3339(span.current_ms)),
+            "outlived": is_outlived,
+            "prune_command": is_outlived.then(|| messages::removal(archive, number)),
         }));
     }
     let mut printer = Printer::stdout();
@@ -246,14 +285,32 @@ fn prune(args: &PruneArgs) -> Result<(), CliError> {
         }
     }
     printer.finish()?;
+    warn_of_outlived(&archive, all.iter().filter_map(|pruned| pruned.outlived.as_ref()));
+
     let damage = all.into_iter().find_map(|it| it.damage);
     damage.map_or(Ok(()), |it| Err(archive.failed(format!("{it}; earlier objects were kept"))))
 }
 
 fn verify(archive: &Archive) -> Result<(), CliError> {
     let (listing, mut verified) = (archive.list(None, None)?, Verified::default());
+    let outlived = find_outlived(&listing.reader, &listing.reader);
+    warn_of_outlived(archive, outlived.values());
+
     for catalog in &listing.reader.catalogs {
+        let is_outlived = outlived.contains_key(&catalog.timeline.number);
+        if is_outlived && catalog.bases.is_empty() {
+            continue;
+        }
         catalog.verify(&ThisMachine, &mut verified).map_err(|error| archive.failed(error))?;
+
+        // No archiver will store the base that the log of an outlived timeline still awaits.
+        if let Some(end) = catalog.stranded()
+            && !is_outlived
+        {
+            let base = format!("a base for the log up to revision {}", end.revision);
+            verified.losses.push(Error::Missing(base));
+        }
+
         for (_, _, last) in stretches(catalog).into_iter().filter(|it| it.0 == SEAM) {
             let at = Some(Moment::Revision(last.revision));
             if let Err(why) = catalog.locate(at).and_then(|it| catalog.backup(&it, &ThisMachine)) {

@@ -1,6 +1,8 @@
-//! Tests what keeps an archive trustworthy: its age, its retention, and drills.
+//! Tests what keeps an archive trustworthy: its age, its retention, ended timelines, and drills.
 
 use std::fs;
+
+use serde_json::Value;
 
 use super::{Archive, fixture, state, stop};
 use crate::bad_input::http_get;
@@ -66,6 +68,65 @@ async fn the_age_of_an_archive_shows_without_a_cluster() {
         metrics.lines().find_map(|it| it.strip_prefix("mokv_archive_lag_seconds ")?.parse().ok());
     assert!(lag > Some(86_400.0), "{metrics}");
     assert!(metrics.contains("mokv_archive_timelines_without_retention 1"), "{metrics}");
+}
+
+#[tokio::test]
+async fn an_ended_timeline_is_named_and_stays_until_the_operator_deletes_it() {
+    let mut cluster = Cluster::start(1).await;
+    let archive = Archive::at(&cluster.directory().join("an archive"), cluster.directory());
+    let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let endpoint = &cluster.nodes[0].rpc_addr;
+    let flags = format!("--retention 2s --metrics-addr {addr} --endpoints {endpoint}");
+    let archiver = archive.start("a.log", &flags);
+    let last = cluster.client().set("k", "v").await.expect("it serves");
+    archive.until_has(1, last).await;
+
+    // A supervisor starts the member on an empty volume.
+    cluster.kill_all();
+    fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it exists");
+    cluster.start_node(0);
+
+    let command = format!("mokv archive prune '{}' --timeline 1", archive.url);
+    let warns = async || ensure(archiver.output().contains(&command), archiver.output());
+    poll::until("the archiver names the timeline", READY_LIMIT, warns).await;
+    for line in ["status URL", "status URL --timeline 1", "status URL --max-age 5m", "prune URL"] {
+        archive.run(&format!("archive {line}")).await.says(0, &command);
+    }
+    let restored = archive.run("snapshot status URL --timeline 1").await.ok();
+    assert!(restored.starts_with(&format!("revision {last},")), "{restored}");
+
+    let status: Value = archive.run("archive status URL -o json").await.ok().parse().expect("JSON");
+    let (ended, written) = (&status["timelines"][0], &status["timelines"][1]);
+    assert!(ended["outlived"] == true && ended["prune_command"] == command, "{status}");
+    assert!(written["outlived"] == false && written["prune_command"].is_null(), "{status}");
+
+    let series = r#"mokv_archive_outlived_timeline_bytes{timeline="1"}"#;
+    poll::until("the metric has the size", READY_LIMIT, async || {
+        let metrics = http_get(&addr, "/metrics").await;
+        ensure(metrics.contains(&format!("{series} {}\n", ended["bytes"])), metrics)
+    })
+    .await;
+
+    // Damage fails only `verify`.
+    let bases = archive.objects("base");
+    let logs = archive.objects("log");
+    fs::write(&bases[0], "").expect("it is writable");
+    fs::write(logs[logs.len() - 1].with_file_name("0000000000000009"), "").expect("it is writable");
+    archive.run("archive status URL").await.says(0, "is damaged");
+    archive.run("archive verify URL").await.says(1, "damaged or missing objects");
+
+    // An interrupted deletion leaves the log.
+    bases.iter().for_each(|base| fs::remove_file(base).expect("it exists"));
+    archive.run("archive verify URL").await.says(0, "it has no base");
+
+    archive.run("archive prune URL --timeline 1").await.ok();
+    assert!(archive.objects("log").is_empty());
+    poll::until("the metric forgets the timeline", READY_LIMIT, async || {
+        let metrics = http_get(&addr, "/metrics").await;
+        ensure(!metrics.contains(series), metrics)
+    })
+    .await;
+    assert_eq!(archiver.output().matches("may be the only backup").count(), 1);
 }
 
 #[tokio::test]

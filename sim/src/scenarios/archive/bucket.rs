@@ -16,6 +16,8 @@ pub(super) enum User {
     Archiver(usize),
     /// Its calls take time.
     Operator,
+    /// The operator, in a pruning that names this timeline.
+    Remover(u32),
     Checker,
 }
 
@@ -37,7 +39,8 @@ impl Connection {
         }
         let model = &mut *world.model();
         let fails = model.prng.below(300) == 0 || model.now_ms < model.down_until_ms;
-        if fails && *user != User::Operator { Err(io::Error::other("it is down")) } else { Ok(()) }
+        let is_archiver = matches!(user, User::Archiver(_));
+        if fails && is_archiver { Err(io::Error::other("it is down")) } else { Ok(()) }
     }
 
     fn call<T>(&self, effect: impl FnOnce(&mut Model) -> io::Result<T>) -> io::Result<T> {
@@ -63,7 +66,7 @@ impl Bucket for Connection {
     fn now_ms(&self) -> u64 {
         match self.1 {
             User::Archiver(number) => self.0.model().now(number).wall_ms,
-            User::Operator | User::Checker => self.0.model().now_ms,
+            User::Operator | User::Remover(_) | User::Checker => self.0.model().now_ms,
         }
     }
 
@@ -123,7 +126,7 @@ impl Bucket for Connection {
     fn delete(&self, names: &[String]) -> io::Result<()> {
         self.wait()?;
         let is_partial = !self.0.model().is_calm && self.0.below(20) == 0;
-        checks::deletion(&self.0, || {
+        checks::deletion(&self.0, self.1, || {
             for name in names.iter().filter(|_| !is_partial || self.0.below(2) == 0) {
                 self.0.model().trace(format_args!("delete {name}"));
                 self.0.model().objects.remove(name);

@@ -1,6 +1,6 @@
 //! Compares what an archive offers with the model.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor};
 
 use mokv::backup::archive::{
@@ -195,15 +195,64 @@ fn revisions(reader: &Reader) -> BTreeSet<(u32, u64)> {
         .collect()
 }
 
-/// Checks that `delete` costs no revision that the source still had within the retention, by the true time.
-pub(super) fn deletion(world: &World, delete: impl FnOnce()) {
-    let reader = status(world, User::Checker);
+/// Returns the latest revision that each timeline restores, without and with `--cross-seams`.
+fn last_states(reader: &mut Reader) -> BTreeMap<(u32, bool), u64> {
+    let mut states = BTreeMap::new();
+    for catalog in &mut reader.catalogs {
+        for trusts_seams in [false, true] {
+            catalog.trusts_seams = trusts_seams;
+            if let Ok(point) = catalog.locate(None) {
+                states.insert((point.timeline, trusts_seams), point.revision);
+            }
+        }
+    }
+
+    states
+}
+
+/// Checks that a deletion by `user` has left each timeline its last state.
+fn keeps_last_states(
+    model: &mut Model,
+    user: User,
+    before: &BTreeMap<(u32, bool), u64>,
+    after: &BTreeMap<(u32, bool), u64>,
+) {
+    for (key @ &(timeline, _), revision) in before {
+        let left = after.get(key);
+        if left >= Some(revision) {
+            continue;
+        }
+
+        match user {
+            User::Remover(named) if named == timeline => drop(model.seen.insert("removal")),
+            User::Archiver(number)
+                if left.is_some()
+                    && model.replacements[number]
+                        .is_some_and(|(own, held)| own == timeline && held >= *revision) => {}
+            _ => {
+                panic!("last state: timeline {timeline} goes from revision {revision} to {left:?}")
+            }
+        }
+    }
+}
+
+/// Checks that `delete` costs no last state, and no revision that the source still had within the retention,
+/// by the true time.
+pub(super) fn deletion(world: &World, user: User, delete: impl FnOnce()) {
+    let mut reader = status(world, User::Checker);
+    let last_before = last_states(&mut reader);
     delete();
-    let (before, after, model) = (revisions(&reader), offered(world), &mut *world.model());
+    let mut rest = status(world, User::Checker);
+    let last_after = last_states(&mut rest);
+
     // An object that was read back can be lost before its parts or its predecessors are deleted.
+    let model = &mut *world.model();
     if model.lost_ms >= model.step_began_ms {
         return;
     }
+    keeps_last_states(model, user, &last_before, &last_after);
+
+    let (before, after) = (revisions(&reader), revisions(&rest));
     assert!(before.is_empty() || !after.is_empty(), "retention: nothing is left");
     // An error of seconds in the wall clock can coincide with that of the steady clock after a restart.
     let error_ms = model.plan.shift_ms % YEAR_MS;
@@ -222,18 +271,5 @@ pub(super) fn deletion(world: &World, delete: impl FnOnce()) {
             "retention: revision {revision} of timeline {timeline} is deleted"
         );
         model.seen.insert("pruning");
-        if !model.plan.loses && after.iter().all(|it| it.0 != timeline) {
-            let is_due = has_heir(model, cluster, model.now_ms + error_ms - RETENTION_MS);
-            assert!(is_due, "retention: the last state of timeline {timeline} is deleted");
-            model.seen.insert("last state");
-        }
     }
-}
-
-/// Returns true if a cluster was a drill, or another one ran between its start and `time_ms`.
-fn has_heir(model: &Model, cluster: u64, time_ms: u64) -> bool {
-    model.histories.iter().filter(|it| it.cluster == cluster).any(|lost| {
-        let mut others = model.histories.iter().filter(|it| it.began_ms != lost.began_ms);
-        lost.is_drill || others.any(|it| it.began_ms <= time_ms && it.ended_ms > lost.began_ms)
-    })
 }

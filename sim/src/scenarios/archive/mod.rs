@@ -5,8 +5,9 @@
 //!
 //! - **exact restore**: each moment that is offered has the keys and metadata of the model.
 //! - **complete restore**: each revision that is stored of one history, without a gap since a base, restores.
-//! - **retention**: no deletion costs a moment within the retention. For the last state of a lost cluster,
-//!   that counts from the start of its heir. An idle cluster does not look lost.
+//! - **retention**: no deletion costs a moment within the retention. An idle cluster does not look lost.
+//! - **last state**: no deletion costs the latest moment of a timeline, unless the operator has named that
+//!   timeline. On a full volume, an archiver that holds a later backup may fall back to the old base.
 //! - **lag**: what an archiver calls current can be restored, and it becomes current once the faults end.
 //!
 //! `SEED=N` runs one seed and prints its events. `SEEDS=N` runs more.
@@ -43,7 +44,7 @@ const FAN_IN: usize = 5;
 struct Plan {
     kind: Kind,
     compacts: bool,
-    /// The source is restored or rebuilt, and drills write to its archive.
+    /// The source is restored or rebuilt, and drills and other clusters write to its archive.
     replaces: bool,
     /// The bucket loses objects.
     loses: bool,
@@ -51,7 +52,8 @@ struct Plan {
     shift_ms: u64,
     /// The volume is full for a while.
     fills: bool,
-    /// The source restarts, or is down beyond the retention. With `replaces`, it then returns empty.
+    /// The source restarts, or is down beyond the retention. With `replaces`, it then returns empty,
+    /// possibly for only a few seconds.
     stops: bool,
 }
 
@@ -70,6 +72,10 @@ struct Model {
     idle_until_ms: u64,
     /// The end of production's outage, and whether its data is lost.
     outage: Option<(u64, bool)>,
+    /// The time at which an empty heir is lost too.
+    heir_dies_ms: Option<u64>,
+    /// For each archiver that is replacing a full volume's log, its timeline and its backup's revision.
+    replacements: [Option<(u32, u64)>; 2],
     objects: BTreeMap<String, Bytes>,
     down_until_ms: u64,
     /// The end of a limit on the size of the objects, and that limit.
@@ -115,6 +121,9 @@ impl Model {
             };
             self.replace_source(History { cluster, ..History::new(self.now_ms) });
             self.seen.insert("empty heir");
+
+            let life_ms = 1000 + self.prng.below(RETENTION_MS / 4);
+            self.heir_dies_ms = (self.prng.below(2) == 0).then_some(self.now_ms + life_ms);
         }
     }
 
@@ -127,6 +136,11 @@ impl Model {
             1 => self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2),
             2 if plan.fills => self.capacity = Some((now_ms + 2 * RETENTION_MS, self.used_bytes())),
             _ if self.outage.is_some() => {}
+            _ if self.heir_dies_ms.is_some_and(|dies_ms| dies_ms <= now_ms) => {
+                self.heir_dies_ms = None;
+                self.stop_source(now_ms + 2 * RETENTION_MS, true);
+                self.seen.insert("dead heir");
+            }
             3..=4 if plan.replaces => {
                 let next =
                     source.replaced(now_ms, plan.kind == Kind::Etcd && prng.below(4) > 0, prng);
@@ -186,6 +200,14 @@ impl Model {
                 self.trace(format_args!("1: a drill with cluster {}", copy.cluster));
                 self.histories.push(History { is_drill: true, ..copy });
             }
+            // The neighbour is lost with the next crash of its archiver.
+            18 if plan.replaces && number == 1 && process.drill.is_none() => {
+                let cluster = self.prng.next_u64();
+                *process = Process::new(Some(RETENTION_MS), Some(self.histories.len()));
+                self.trace(format_args!("1: cluster {cluster} shares the path"));
+                self.histories.push(History { cluster, ..History::new(now_ms) });
+                self.seen.insert("shared path");
+            }
             _ => {}
         }
     }
@@ -213,6 +235,8 @@ impl World {
             production: 0,
             idle_until_ms: 0,
             outage: None,
+            heir_dies_ms: None,
+            replacements: [None; 2],
             objects: BTreeMap::new(),
             down_until_ms: 0,
             capacity: None,
@@ -262,11 +286,11 @@ impl World {
             match self.below(1000) {
                 0 | 17..=18 => checks::moments(self, 20),
                 1 => checks::concurrent_restore(self),
-                2 if self.model().plan.shift_ms == 0 => {
-                    let _ = prune(
-                        &bucket,
-                        Policy { by: Pruner::Operator(None), retention_ms: None, is_dry: false },
-                    );
+                2 if self.model().plan.shift_ms == 0 => self.prune(None),
+                19 if self.model().plan.shift_ms == 0 => {
+                    let timelines = Timeline::all(&bucket).expect("it is up");
+                    let chosen = self.below(timelines.len() as u64 + 1) as usize;
+                    self.prune(timelines.get(chosen).map(|timeline| timeline.number));
                 }
                 // A merge of an archiver's earlier start may still run.
                 3..=6 => Timeline::all(&bucket)
@@ -276,6 +300,18 @@ impl World {
                 7..=16 => self.check_lags(),
                 _ => self.step(),
             }
+        }
+    }
+
+    /// Runs `mokv archive prune`, for one timeline or for all.
+    fn prune(&self, named: Option<u32>) {
+        self.model().trace(format_args!("the operator prunes {named:?}"));
+        let bucket = Connection::open(self, named.map_or(User::Operator, User::Remover));
+        let policy = Policy { by: Pruner::Operator(named), retention_ms: None, is_dry: false };
+
+        let results = prune(&bucket, policy).unwrap_or_default();
+        if results.iter().any(|pruned| pruned.outlived.is_some()) {
+            self.model().seen.insert("outlived");
         }
     }
 
@@ -345,15 +381,18 @@ fn offered_moments_restore_exactly_and_the_retention_holds() {
     }
     assert!(failed.is_empty(), "SEED={failed:?}");
     let all = [
+        "dead heir",
         "empty heir",
         "exact time",
         "full volume",
         "hole",
-        "last state",
         "loss",
+        "outlived",
         "overlap",
         "pruning",
+        "removal",
         "seam",
+        "shared path",
         "warning",
     ];
     assert!(one.is_some() || seen == all.into(), "the seeds reach only {seen:?}");

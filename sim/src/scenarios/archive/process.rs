@@ -34,7 +34,7 @@ pub(super) struct Process {
     pub(super) archiver: Option<(Archiver<Queue>, Timeline)>,
     known: Known,
     retention_ms: Option<u64>,
-    /// The history of a drill, if that is the source.
+    /// The history of a drill or of a neighbour, if that is the source.
     pub(super) drill: Option<usize>,
     /// The history and the next revision of the open watch.
     pub(super) watch: Option<(usize, u64)>,
@@ -101,7 +101,11 @@ impl Process {
             Some((Action::Run(job), _)) => {
                 let job =
                     if let Job::Merge(_, from) = job { Job::Merge(FAN_IN, from) } else { job };
+                if let Job::Replace(base, _) = &job {
+                    world.model().replacements[number] = Some((timeline.number, base.revision));
+                }
                 let done = job.run(timeline, self.backup.clone().map(Cursor::new));
+                world.model().replacements[number] = None;
                 archiver.finished(now(), done);
             }
             action => self.ask_source(&mut world.model(), number, action),

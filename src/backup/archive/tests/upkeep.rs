@@ -13,8 +13,6 @@ use super::*;
 #[derive(Default)]
 struct Locked {
     memory: Memory,
-    /// The wall clock. Without one, it is far in the future.
-    now_ms: Mutex<Option<u64>>,
     markers: Mutex<BTreeSet<String>>,
     scanned: AtomicUsize,
     refuses_deletes: AtomicBool,
@@ -22,11 +20,15 @@ struct Locked {
 
 impl Bucket for Locked {
     fn now_ms(&self) -> u64 {
-        self.now_ms.lock().expect("no panic").unwrap_or(self.memory.now_ms())
+        self.memory.now_ms()
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {
-        self.memory.folders()
+        // MinIO also lists a folder that has only markers.
+        let markers = self.markers.lock().expect("no panic");
+        let hidden = markers.iter().filter_map(|name| Some(name.split_once('/')?.0.to_owned()));
+
+        Ok(Vec::from_iter(BTreeSet::from_iter(hidden.chain(self.memory.folders()?))))
     }
 
     fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
@@ -77,32 +79,102 @@ fn extend(timeline: &Timeline, begin_s: u64, seconds: RangeInclusive<u64>, reten
     }
 }
 
+/// Prunes with the stored retentions. Returns the timelines that await the operator.
+fn prune_by(timeline: &Timeline, by: Pruner) -> Vec<Outlived> {
+    let policy = Policy { by, retention_ms: None, is_dry: false };
+    let results = prune(&timeline.bucket, policy).expect("it is up");
+
+    results.into_iter().filter_map(|pruned| pruned.outlived).collect()
+}
+
+/// Returns each origin of a pruning that does not name a timeline, long after all of them have ended.
+fn unnamed() -> [Pruner; 4] {
+    let archiver = |own| Pruner::Archiver { own, steady_ms: 1 << 40 };
+
+    [archiver(None), archiver(Some(1)), archiver(Some(2)), Pruner::Operator(None)]
+}
+
 #[test]
-fn the_last_state_of_a_lost_cluster_stays_for_a_retention_after_its_heir_began() {
-    let policy = Policy { by: Pruner::Operator(None), retention_ms: None, is_dry: false };
-    for heir_retention_s in [5, 30, 90] {
-        let (bucket, [lost, heir]) = locked();
-        extend(&lost, 10, 10..=15, 30);
-        for (seconds, left) in [(100..=101, 1), (102..=129, 1), (130..=131, 0)] {
-            *bucket.now_ms.lock().expect("no panic") = Some(seconds.end() * 1000 + 200);
-            extend(&heir, 100, seconds, heir_retention_s);
-            prune(&heir.bucket, policy).expect("it is up");
-            assert_eq!(spans(&lost), [(10, 15)].repeat(left), "{heir_retention_s}");
+fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
+    // The other cluster is an heir that dies at once, one that lives, or a neighbour that began first.
+    for (number, other_seconds, is_outlived) in
+        [(1, 40..=41, false), (1, 40..=200, true), (2, 10..=200, true)]
+    {
+        let (_, both) = locked();
+        let (lost, other) = (&both[number - 1], &both[2 - number]);
+        extend(lost, 20, 20..=35, 30);
+        extend(other, *other_seconds.start(), other_seconds, 30);
+
+        for by in unnamed() {
+            let found = prune_by(lost, by);
+            let expected = is_outlived.then(|| Outlived {
+                timeline: lost.number,
+                retention_ms: 30_000,
+                ended_ms: 35_151,
+                bytes: read(lost).size().1,
+                has_base: true,
+            });
+            assert_eq!(found, Vec::from_iter(expected), "{by:?}");
+            assert_eq!(spans(lost), [(30, 35)], "{by:?}");
         }
+
+        prune_by(lost, Pruner::Operator(Some(other.number)));
+        assert_eq!(spans(other).len(), 1);
+
+        prune_by(lost, Pruner::Operator(Some(lost.number)));
+        assert_eq!(read(lost).size().0 == 0, is_outlived);
     }
 }
 
 #[test]
-fn an_outage_of_the_heir_does_not_count_for_its_retention() {
+fn an_ended_timeline_stays_while_the_base_of_its_heir_is_damaged() {
+    let (bucket, [lost, heir]) = locked();
+    extend(&lost, 10, 10..=15, 30);
+    extend(&heir, 100, 100..=101, 30);
+    damage(&bucket.memory, &add_base(&heir, 100));
+
+    let policy = Policy { by: Pruner::Operator(Some(1)), retention_ms: None, is_dry: false };
+    let results = prune(&lost.bucket, policy).expect("it is up");
+
+    assert!(results[0].damage.is_some());
+    assert_eq!(spans(&lost), [(10, 15)]);
+}
+
+#[test]
+fn a_half_deleted_timeline_is_reported_and_the_operator_finishes_it() {
     let (_, [lost, heir]) = locked();
     extend(&lost, 10, 10..=15, 30);
-    extend(&heir, 20, 20..=21, 30);
-    let mut late = segment_of(event(22), 500_000);
-    (late.head.begin_ms, late.head.retention_ms) = (20_000, Some(30_000));
-    heir.store(&late, None).expect("it is up");
-    let policy = Policy { by: Pruner::Operator(None), retention_ms: None, is_dry: false };
-    prune(&heir.bucket, policy).expect("it is up");
-    assert_eq!(spans(&lost), [(10, 15)]);
+    extend(&heir, 100, 100..=101, 30);
+    let Catalog { bases, links, .. } = read(&lost);
+    lost.delete(&bases, &links[..2]).expect("it is up");
+
+    for by in unnamed() {
+        let found = prune_by(&lost, by);
+        assert!(matches!(found[..], [Outlived { timeline: 1, has_base: false, .. }]), "{found:?}");
+        assert_eq!(read(&lost).links, links[2..]);
+    }
+
+    prune_by(&lost, Pruner::Operator(Some(1)));
+    assert_eq!(read(&lost).size(), (0, 0));
+}
+
+#[test]
+fn the_latest_restore_and_a_start_scan_no_log_of_a_deleted_timeline() {
+    let (bucket, both) = locked();
+    let [lost, heir] = &both;
+    extend(lost, 10, 10..=19, 30);
+    extend(heir, 100, 100..=101, 30);
+    prune_by(lost, Pruner::Operator(Some(1)));
+
+    // Each scans the marker of the one base.
+    bucket.scanned.store(0, Relaxed);
+    let latest = Reader::open(&both, Some(Moment::END)).expect("it is up").locate(None);
+    assert!(latest.is_ok_and(|point| (point.timeline, point.revision) == (2, 101)));
+    assert_eq!(bucket.scanned.swap(0, Relaxed), 1);
+
+    let start = Start::read(&heir.bucket, Known::default()).expect("it is up");
+    assert_eq!(start.timeline.number, 2);
+    assert_eq!(bucket.scanned.load(Relaxed), 1);
 }
 
 #[test]
