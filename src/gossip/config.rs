@@ -37,6 +37,8 @@ pub struct Config {
     /// Hides this node from nodes without a cluster until it has one, so that they cannot make it a
     /// founder of theirs.
     pub is_hidden: bool,
+    /// The driver sends this node's packets over TCP, so a missing ack says nothing about UDP.
+    pub is_tunnelled: bool,
     /// The protocol period of SWIM §3.1. This member probes one other member in each period.
     pub probe_interval_ms: u64,
     /// The timeout of a direct probe, after which other members are asked to probe. It must be
@@ -73,6 +75,7 @@ impl Config {
         Config {
             identity,
             is_hidden: false,
+            is_tunnelled: false,
             probe_interval_ms: MIN_PROBE_TIMEOUT_MS * 5 / 2,
             probe_timeout_ms: MIN_PROBE_TIMEOUT_MS,
             indirect_probes: 3,

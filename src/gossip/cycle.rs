@@ -33,6 +33,7 @@ impl Gossip {
             self.probe_failed(failure, now_ms);
         }
         self.round_trips.retain(|id| self.table.get(id).is_some_and(|it| it.state.is_live()));
+        self.silences.retain(|id| self.table.get(id).is_some());
         let is_member = self.table.own().state.is_live();
         let probe = if is_member { self.next_probe() } else { None };
         let timeout_ms = self.health.stretch(self.config.probe_timeout_ms);

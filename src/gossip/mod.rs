@@ -62,6 +62,7 @@ mod relay;
 mod round_trips;
 #[cfg(test)]
 mod scripts;
+mod silence;
 mod suspicion;
 mod table;
 #[cfg(test)]
@@ -75,6 +76,7 @@ pub use config::{Config, Identity};
 pub use effect::Effect;
 pub use member::{Member, State};
 pub use message::PacketError;
+pub use silence::Silence;
 pub use wire::MAX_PUSH_PULL_BYTES;
 
 use dissemination::Rumours;
@@ -85,6 +87,7 @@ use message::{Body, Packet, Sender};
 use probe::Prober;
 use relay::{Origin, Relays};
 use round_trips::RoundTrips;
+use silence::Silences;
 use table::Table;
 
 /// The gossip state machine of one member.
@@ -102,6 +105,7 @@ pub struct Gossip {
     relays: Relays,
     health: Health,
     round_trips: RoundTrips,
+    silences: Silences,
     outbox: Outbox,
     /// The sequence number of the next ping, for this node's own probes and relayed ones.
     next_seq: u32,
@@ -143,6 +147,7 @@ impl Gossip {
             relays: Relays::default(),
             health: Health::default(),
             round_trips: RoundTrips::default(),
+            silences: Silences::default(),
             outbox: Outbox::default(),
             next_seq: prng.next_u64() as u32,
             next_gossip_ms,
@@ -295,6 +300,17 @@ impl Gossip {
         self.round_trips.last(id)
     }
 
+    /// Returns the pings over UDP that a member has not answered, or `None` if there are none.
+    #[must_use]
+    pub fn udp_silence(&self, id: NodeId) -> Option<Silence> {
+        if self.config.is_tunnelled { None } else { self.silences.get(id) }
+    }
+
+    /// Forgets those pings, because the member may have been down. Changes no probe and no suspicion.
+    pub fn excuse_silence(&mut self, id: NodeId) {
+        self.silences.end(id);
+    }
+
     /// Sets the timeouts of later probes and suspicions.
     pub fn set_timing(&mut self, timing: &Timing) {
         self.config.set_timing(timing);
@@ -350,6 +366,7 @@ impl Gossip {
                 self.relay(origin, target, known.unwrap_or_else(|| addr.to_string()), now_ms);
             }
             Body::Ack { seq } => {
+                self.silences.end(sender);
                 self.round_trips.acked(seq, sender, now_ms);
                 if self.prober.ack(seq, sender) {
                     self.health.improve();
@@ -368,8 +385,13 @@ impl Gossip {
             // Another member had this node's address before, and is not reachable there.
             return;
         }
-        let mut writer = wire::Writer::packet(self.as_sender(), body, self.config.packet_bytes);
+
         let receiver = self.table.get(whom);
+        if receiver.is_some() && matches!(body, Body::Ping { .. }) {
+            self.silences.pinged(whom, now_ms);
+        }
+
+        let mut writer = wire::Writer::packet(self.as_sender(), body, self.config.packet_bytes);
         let cluster = receiver.and_then(|member| member.cluster);
         let mut told = self.always_told(receiver, body);
         told.retain(|id| self.table.update(*id, now_ms).is_some_and(|update| writer.push(&update)));

@@ -290,6 +290,13 @@ pub enum Event {
     SlowLink(Option<(u64, NodeId)>),
     /// The clock of the member with this name is ahead by this many ms, or behind; or it agrees again.
     ClockSkew(String, Option<i64>),
+    /// A member answers over its link, but has answered no probe over UDP for long.
+    UdpBlocked {
+        /// Its name.
+        name: String,
+        /// The address to which the probes go.
+        addr: String,
+    },
     /// The room left in the log changed.
     LogRoom(LogRoom),
     /// A server cannot join, because it does not know the cluster's format.

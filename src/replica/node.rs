@@ -192,6 +192,7 @@ impl<R> Replica<R> {
         let (configuration, format) = (self.raft.configuration(), self.store().format());
         self.peers.poll_reports(configuration, format, &mut self.output, now_ms);
         self.peers.report_skews(configuration, &mut self.output);
+        self.peers.report_blocked_udp(&mut self.gossip, &mut self.output, now_ms);
         self.make_room(now_ms);
         let room = self.storage().log_room();
         self.applier.maintain(room, &self.capacity, &mut self.requests, context!(self), now_ms);

@@ -6,6 +6,7 @@
 
 mod clocks;
 mod reports;
+mod udp;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use super::output::Output;
 use super::report::Report;
 use crate::types::{Configuration, Format, LogRoom, NodeId, Profile, addresses};
 use reports::Questions;
+use udp::UdpWarning;
 use usage::Usage;
 
 /// The most strangers that keep their records.
@@ -56,6 +58,7 @@ struct Peer {
     clock: Option<(u64, u64)>,
     /// The log has reported its clock.
     is_skewed: bool,
+    udp_warning: UdpWarning,
     /// Its last count of calls, and the time of arrival.
     usage: Option<(Bytes, u64)>,
 }

@@ -61,6 +61,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::ClockSkew(peer, ahead_ms) => record_clock(peer, *ahead_ms),
+        Event::UdpBlocked { name, addr } => record_blocked_udp(name, addr),
         Event::Integrity(event) => record_integrity(*event),
         Event::LogRoom(room) => record_room(*room),
         Event::TooOld { name, known, required } => record_too_old(name, *known, *required),
@@ -174,6 +175,16 @@ fn record_link(link: Option<(u64, NodeId)>) {
 fn record_clock(peer: &str, ahead_ms: Option<i64>) {
     let Some(ahead_ms) = ahead_ms else { return info!(peer, "the clock of a peer agrees again") };
     warn!(peer, ahead_ms, "clock skew: tokens may expire early or late; synchronize the clocks");
+}
+
+fn record_blocked_udp(peer: &str, addr: &str) {
+    warn!(
+        peer,
+        addr,
+        "a peer answers over TCP, but answers no gossip probe over UDP; allow UDP between the members' peer \
+         ports in both directions. With TLS, also compare their gossip keys and clocks \
+         (docs/runbook.md#udp-is-blocked)"
+    );
 }
 
 fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {

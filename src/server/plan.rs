@@ -182,7 +182,10 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
             timing: Timing::new(settings.heartbeat_interval_ms, settings.election_timeout_ms),
             ..raft::Config::lan(identity.node, random_u64())
         },
-        gossip: gossip::Config::lan(member, random_u64()),
+        gossip: gossip::Config {
+            is_tunnelled: settings.network.tunnels_gossip,
+            ..gossip::Config::lan(member, random_u64())
+        },
         bootstrap: match settings.bootstrap_expect {
             _ if launch.restored.is_some() && settings.restore_expect > 0 => {
                 Bootstrap::Together(settings.restore_expect)

@@ -39,6 +39,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::SlowDisk(_)
         | Event::SlowLink(_)
         | Event::ClockSkew(..)
+        | Event::UdpBlocked { .. }
         | Event::TooOld { .. }
         | Event::UnfinishedUpgrade { .. }
         | Event::FinishingUpgrade(_)

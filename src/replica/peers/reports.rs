@@ -22,7 +22,7 @@ const FRESH_MS: u64 = 100;
 /// The time for which the last report of a slow member is still shown.
 pub(super) const KEEP_MS: u64 = 3_000;
 /// The interval between two reports that no client has asked for.
-const POLL_MS: u64 = 5_000;
+pub(super) const POLL_MS: u64 = 5_000;
 /// The time after which such a question is repeated, if it has no answer.
 const POLL_RETRY_MS: u64 = 1_000;
 

@@ -36,6 +36,8 @@ pub(super) struct Link {
     pub(super) loss_percent: u64,
     /// The members from which it receives no full-size packets.
     pub(super) narrow: Vec<usize>,
+    /// The members from which it receives no UDP.
+    pub(super) without_udp: Vec<usize>,
     /// The limit of the rate at which it sends.
     pub(super) mbits: Option<u64>,
 }
@@ -156,6 +158,9 @@ pub(super) fn set_link(name: &str, link: &Link) {
     }
     for number in &link.narrow {
         rules += &format!("ip saddr {} meta length > 1450 drop\n", host(*number));
+    }
+    for number in &link.without_udp {
+        rules += &format!("ip saddr {} meta l4proto udp drop\n", host(*number));
     }
     if link.loss_percent > 0 {
         let share = link.loss_percent;

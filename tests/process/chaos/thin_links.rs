@@ -1,5 +1,5 @@
 //! Writes the largest values over links of 10 Mbit/s, each of which needs a second for one, and over
-//! links that drop full-size packets.
+//! links that drop full-size packets. Also tests the warning about a path that drops UDP.
 
 use std::path::PathBuf;
 
@@ -75,6 +75,35 @@ async fn with_a_black_hole() {
     client_of(&cluster, (leader + 1) % 3).set("small", "").await.expect("the others serve");
     assert_ne!(cluster.leader().await, leader);
     stuck.abort();
+}
+
+#[test]
+fn only_the_members_between_which_udp_is_blocked_warn_of_it() {
+    skip::unless!(network::available());
+    passes_isolated("chaos::thin_links::without_udp");
+}
+
+#[tokio::test]
+#[ignore = "runs within namespaces of its own, which the test above makes"]
+async fn without_udp() {
+    let (cluster, _logs) = start().await;
+    let warnings = |number: usize| {
+        let output = cluster.nodes[number].output();
+        Vec::from_iter(output.lines().filter(|line| line.contains("UDP")).map(str::to_owned))
+    };
+
+    network::set_link(&cluster.nodes[0].name, &Link { without_udp: vec![1], ..Link::default() });
+    poll::until("both ends warn", 3 * READY_LIMIT, async || {
+        ensure(!warnings(0).is_empty() && !warnings(1).is_empty(), [warnings(0), warnings(1)])
+    })
+    .await;
+
+    for (number, peer) in [(0, &cluster.nodes[1]), (1, &cluster.nodes[0])] {
+        let lines = warnings(number);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].contains(&peer.name) && lines[0].contains(&peer.gossip_addr), "{lines:?}");
+    }
+    assert_eq!(warnings(2), [""; 0]);
 }
 
 async fn start() -> (Cluster, TempDir) {

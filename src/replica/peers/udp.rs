@@ -1,0 +1,214 @@
+//! Warns if UDP is blocked: a peer keeps answering over its link, and answers no ping of gossip.
+//!
+//! An open link proves too little, because that of a frozen or partitioned peer lasts until its timeout.
+//! The proof of life is the [report](super::reports) that each member sends every few seconds.
+
+use super::reports::POLL_MS;
+use super::{Peer, Peers};
+use crate::gossip::{Gossip, Silence};
+use crate::replica::action::Event;
+use crate::replica::output::Output;
+
+/// The time for which a report proves that its sender runs.
+const PROOF_MS: u64 = 2 * POLL_MS;
+/// The least time from the first unanswered ping to the last one. A shorter loss is not reported.
+const MIN_SILENCE_MS: u64 = 2 * PROOF_MS;
+/// The least number of unanswered pings. A node whose probes fail pings a member only every few seconds.
+const MIN_PINGS: u64 = 5;
+/// The wait for the ack of the last of these pings.
+const ACK_WAIT_MS: u64 = 3_000;
+/// The least interval between two warnings about one peer.
+const REPEAT_MS: u64 = 300_000;
+
+/// The timers of the warning about one peer.
+#[derive(Debug, Default)]
+pub(super) struct UdpWarning {
+    /// The time at which the wait for an ack ends, while the silence is long enough.
+    due_ms: Option<u64>,
+    /// The time before which the warning is not repeated.
+    muted_until_ms: u64,
+}
+
+impl UdpWarning {
+    /// Returns true if the warning must be logged now.
+    fn take_turn(&mut self, silence: Option<Silence>, now_ms: u64) -> bool {
+        let is_long = silence.is_some_and(|silence| {
+            silence.pings >= MIN_PINGS && silence.last_ms >= silence.first_ms + MIN_SILENCE_MS
+        });
+        if !is_long {
+            self.due_ms = None;
+            return false;
+        }
+
+        let due_ms = *self.due_ms.get_or_insert(now_ms + ACK_WAIT_MS);
+        if now_ms < due_ms.max(self.muted_until_ms) {
+            return false;
+        }
+
+        self.muted_until_ms = now_ms + REPEAT_MS;
+        true
+    }
+}
+
+impl Peer {
+    fn answers_over_link(&self, now_ms: u64) -> bool {
+        let has_proof = self.report.as_ref().is_some_and(|(_, at_ms)| now_ms < at_ms + PROOF_MS);
+        self.is_connected && has_proof
+    }
+}
+
+impl Peers {
+    /// Logs the members that answer over their links, but not over UDP.
+    pub(crate) fn report_blocked_udp<R>(
+        &mut self,
+        gossip: &mut Gossip,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) {
+        for (&id, peer) in &mut self.records {
+            // Only pings to a peer that provably runs are evidence against UDP.
+            if !peer.answers_over_link(now_ms) {
+                gossip.excuse_silence(id);
+            }
+
+            if peer.udp_warning.take_turn(gossip.udp_silence(id), now_ms)
+                && let Some(member) = gossip.member(id)
+            {
+                let name = member.name.clone();
+                output.event(Event::UdpBlocked { name, addr: member.peer_addr.clone() });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gossip::{Config, Effect, Identity};
+    use crate::replica::action::Action;
+    use crate::replica::report::{Report, Traffic};
+    use crate::replica::{Alarms, Role};
+    use crate::types::{Format, Index, NodeId};
+
+    const PEER: NodeId = NodeId(2);
+    const STEP_MS: u64 = 50;
+
+    /// The state of the peer, and of the path to it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    enum Phase {
+        Healthy,
+        WithoutUdp,
+        /// Nothing answers, but the link has not timed out: the peer is frozen, or partitioned.
+        Frozen,
+        Down,
+    }
+
+    fn node(id: u64, is_tunnelled: bool) -> Gossip {
+        let addr = format!("10.0.0.{id}:8401");
+        let identity = Identity {
+            id: NodeId(id),
+            name: format!("n{id}"),
+            cluster: None,
+            addr: addr.parse().expect("it is an address"),
+            peer_addr: addr,
+            rpc_addr: String::new(),
+            incarnation: 1,
+        };
+        Gossip::new(Config { is_tunnelled, ..Config::lan(identity, id) }, 0)
+    }
+
+    fn report() -> Report {
+        Report {
+            role: Role::Follower,
+            alarms: Alarms::default(),
+            applied: Index(0),
+            memory_bytes: 0,
+            max_memory_bytes: 0,
+            traffic: Traffic::default(),
+            version: String::new(),
+        }
+    }
+
+    /// Delivers the messages of `from` that pass in this phase.
+    fn deliver(from: &mut Gossip, to: &mut Gossip, phase: Phase, now_ms: u64) {
+        while let Some(effect) = from.poll() {
+            match (effect, phase) {
+                (Effect::SendPacket { bytes, .. }, Phase::Healthy) => {
+                    to.packet("sender", &bytes, now_ms).expect("it is sound");
+                }
+                (Effect::PushPull { bytes, .. }, Phase::Healthy | Phase::WithoutUdp) => {
+                    let reply = to.push_pull_request(&bytes, now_ms).expect("it is sound");
+                    from.push_pull_reply(&reply, now_ms).expect("it is sound");
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Runs two nodes through phases, each for some seconds. Returns the seconds of the first node's warnings.
+    fn warnings(phases: &[(Phase, u64)], is_tunnelled: bool) -> Vec<u64> {
+        let mut local = node(1, is_tunnelled);
+        let mut remote = node(PEER.0, is_tunnelled);
+        local.join(&["10.0.0.2:8401".to_owned()], 0);
+
+        let mut peers = Peers::new(NodeId(1), Format::LATEST);
+        let mut output = Output::<()>::new(false);
+        let mut seconds = Vec::new();
+        let steps = phases
+            .iter()
+            .flat_map(|(phase, seconds)| (0..seconds * 1_000 / STEP_MS).map(move |_| *phase));
+
+        for (now_ms, phase) in (0..).step_by(STEP_MS as usize).zip(steps) {
+            peers.set_connected(PEER, phase != Phase::Down);
+            if matches!(phase, Phase::Healthy | Phase::WithoutUdp) && now_ms % POLL_MS == 0 {
+                peers.report_received(PEER, report(), now_ms);
+            }
+
+            // As in a replica, the check runs between a ping and its ack.
+            local.tick(now_ms);
+            remote.tick(now_ms);
+            peers.report_blocked_udp(&mut local, &mut output, now_ms);
+            deliver(&mut local, &mut remote, phase, now_ms);
+            deliver(&mut remote, &mut local, phase, now_ms);
+
+            while let Some(Action::Event(event)) = output.next_action() {
+                let (name, addr) = ("n2".to_owned(), "10.0.0.2:8401".to_owned());
+                assert_eq!(event, Event::UdpBlocked { name, addr });
+                seconds.push(now_ms / 1_000);
+            }
+        }
+        seconds
+    }
+
+    #[test]
+    fn blocked_udp_is_reported_within_a_minute_and_every_five_minutes_until_it_passes() {
+        let seconds = warnings(&[(Phase::WithoutUdp, 500), (Phase::Healthy, 500)], false);
+
+        assert!(seconds.first().is_some_and(|first| (20..60).contains(first)), "{seconds:?}");
+        assert_eq!(seconds, [seconds[0], seconds[0] + 300]);
+    }
+
+    #[test]
+    fn a_firewall_that_comes_and_goes_does_not_repeat_the_warning() {
+        let phases = [(Phase::Healthy, 10), (Phase::WithoutUdp, 60)].repeat(4);
+
+        assert_eq!(warnings(&phases, false).len(), 1);
+    }
+
+    #[test]
+    fn an_outage_of_a_peer_or_a_brief_loss_is_not_blamed_on_udp() {
+        let outages =
+            [1, 9, 25, 120].map(|seconds| [(Phase::Down, seconds), (Phase::Frozen, seconds)]);
+        let losses = [1, 5, 15].map(|seconds| (Phase::WithoutUdp, seconds));
+
+        for fault in outages.into_iter().flatten().chain(losses) {
+            let phases = [(Phase::Healthy, 12), fault].repeat(5);
+            assert_eq!(warnings(&phases, false), [0; 0], "{fault:?}");
+        }
+    }
+
+    #[test]
+    fn a_server_that_tunnels_its_gossip_never_blames_udp() {
+        assert_eq!(warnings(&[(Phase::WithoutUdp, 120)], true), [0; 0]);
+    }
+}
