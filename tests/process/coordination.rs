@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
-use mokv_client::{Client, Error, PutRequest};
+use mokv_client::{Client, Error, PutRequest, TxnRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
@@ -300,4 +300,111 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
         running.signal(Signal::TERM);
         assert_eq!(running.code().await, Some(128 + 15));
     }
+}
+
+#[tokio::test]
+async fn an_initial_watch_begins_with_the_present_values_or_their_absence() {
+    let cluster = Cluster::start(1).await;
+    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    for key in ["app/b", "app/a", "other"] {
+        client.set(key, "v").await.expect("the server serves");
+    }
+
+    for (arguments, lines) in [
+        ("app/b --limit 1", "2\tPUT\tapp/b\tv\n"),
+        ("app/b --limit 1 --prev-kv", "2\tPUT\tapp/b\tv\t\n"),
+        ("app/ --prefix --limit 2", "3\tPUT\tapp/a\tv\n2\tPUT\tapp/b\tv\n"),
+        ("app/b --range-end p --limit 2", "2\tPUT\tapp/b\tv\n4\tPUT\tother\tv\n"),
+        (" --prefix --limit 1", "3\tPUT\tapp/a\tv\n"),
+        ("missing --limit 1", "4\tDELETE\tmissing\t\n"),
+        ("none/ --prefix --limit 1", "4\tDELETE\tnone/\t\n"),
+    ] {
+        assert_eq!(at(addr, &format!("watch --initial {arguments}")).await.ok(), lines);
+    }
+    for (arguments, problem) in [
+        ("--initial --revision 2", "cannot be used with"),
+        ("--prefix --range-end z", "cannot be used with"),
+        ("--range-end k", "the range is empty"),
+        ("--initial -o table", "no table"),
+    ] {
+        at(addr, &format!("watch k {arguments}")).await.says(2, problem);
+    }
+
+    let script = "echo $MOKV_WATCH_INITIAL $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY $(cat)";
+    let mut running = Running::start(&cluster, 0, "watch app/ --range-end b --initial", script);
+    let mut json = Running::start(&cluster, 0, "watch app/a --initial -o json", "");
+    assert_eq!(running.line().await, "2 PUT app/a v");
+    assert_eq!(running.line().await, "1 PUT app/b v");
+    assert!(json.line().await.contains(r#""initial":1"#));
+
+    for key in ["other", "app/a"] {
+        client.delete(key).await.expect("the server serves");
+    }
+    assert_eq!(running.line().await, "0 DELETE app/a");
+    let deleted = json.line().await;
+    assert!(deleted.contains("DELETE") && !deleted.contains("initial"), "{deleted}");
+
+    let failing = format!("watch app/b --initial --endpoints {addr} -- /bin/false");
+    cli::run(&mut command(&failing), b"").await.says(1, "start the watch again");
+}
+
+#[tokio::test]
+async fn an_initial_watch_of_many_pages_has_each_write_once_and_survives_its_member() {
+    const KEYS: usize = 1_000;
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let client = cluster.client();
+    let mut expected = Vec::new();
+    for hundred in 0..KEYS / 100 {
+        let keys = Vec::from_iter((0..100).map(|number| format!("k/{hundred}{number:02}")));
+        let puts = keys.iter().map(|key| PutRequest::new(key, "v"));
+        let written = client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await;
+        let revision = written.expect("the cluster serves").revision();
+        expected.extend(keys.iter().map(|key| format!("{revision}\tPUT\t{key}\tv")));
+    }
+
+    // These keys sort as they are created, so the lines do not depend on which of them the list has.
+    let mut watch = Running::start(&cluster, leader, "watch k/ --prefix --initial", "");
+    for number in 0..100 {
+        expected.push(create(&client, &format!("k/new{number:02}")).await);
+    }
+    for line in expected {
+        assert_eq!(watch.line().await, line);
+    }
+
+    cluster.kill(leader);
+    let line = create(&cluster.client(), "k/0").await;
+    assert_eq!(watch.line().await, line);
+}
+
+#[tokio::test]
+async fn an_initial_watch_reports_the_difference_after_a_compaction() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for key in ["k/changed", "k/deleted", "k/kept"] {
+        client.set(key, "old").await.expect("the server serves");
+    }
+    let script = "echo $MOKV_WATCH_INITIAL $MOKV_WATCH_EVENT_TYPE $MOKV_WATCH_KEY $(cat)";
+    let mut watch = Running::start(&cluster, 0, "watch k/ --prefix --initial", script);
+    assert_eq!(watch.line().await, "3 PUT k/changed old");
+
+    // The restart ends the stream, which could otherwise still deliver compacted events.
+    watch.signal(Signal::STOP);
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    let client = cluster.client();
+    client.delete("k/deleted").await.expect("the server serves");
+    client.set("k/changed", "skipped").await.expect("the server serves");
+    let revision = client.set("k/changed", "new").await.expect("the server serves");
+    client.compact(revision).await.expect("the server serves");
+    watch.signal(Signal::CONT);
+
+    for line in
+        ["2 PUT k/deleted old", "1 PUT k/kept old", "0 PUT k/changed new", "0 DELETE k/deleted"]
+    {
+        assert_eq!(watch.line().await, line);
+    }
+    client.set("k/later", "new").await.expect("the server serves");
+    assert_eq!(watch.line().await, "0 PUT k/later new");
 }

@@ -1,5 +1,7 @@
 //! Prints the changes of keys, or runs a command for each: `mokv watch`.
 
+mod changes;
+
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,7 +10,7 @@ use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use mokv_client::{Event, KeyValue, Watch, WatchCreateRequest, WatchError};
+use mokv_client::{Event, KeyValue, Keys, WatchCreateRequest};
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 use serde_json::json;
 
@@ -19,20 +21,24 @@ use crate::cli::input::values;
 use crate::cli::output::{Printer, escape, json_value};
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
+use changes::{Change, Changes};
 
 const HELP: &str = "\
 Reports each change once and in order, through any outage after its start. Exits with 1 if the next \
 changes were compacted, or the cluster was rolled back.
 
+With --initial, first reports a PUT for each present value, or one DELETE of KEY if there is none. \
+After a compaction or a rollback, it then reports the keys that differ, and goes on.
+
 COMMAND runs for one change at a time, without a shell. It gets the value on stdin, \
 MOKV_WATCH_EVENT_TYPE (PUT or DELETE), MOKV_WATCH_REVISION, MOKV_WATCH_KEY, MOKV_WATCH_KEY_ENCODING \
-(utf8, or base64 for a binary key), and the client options as under `mokv lock`. If it fails, the \
-watch exits with its code.
+(utf8, or base64 for a binary key), MOKV_WATCH_INITIAL (counts the present values down to 1; 0 for a \
+later change), and the client options as under `mokv lock`. If it fails, the watch exits with its code.
 
 Output, a line a change; with COMMAND, only given -o or --prev-kv:
   plain  REVISION, PUT or DELETE, KEY, VALUE and with --prev-kv the old value, between tabs (the default)
   json   {\"type\", \"key\", \"value\", \"encoding\", \"revision\"}, and with --prev-kv \"previous\";
-         a key that is not UTF-8 has \"key_encoding\":\"base64\"";
+         a key that is not UTF-8 has \"key_encoding\":\"base64\", and a present value \"initial\"";
 
 /// Prints the changes of keys.
 #[derive(Debug, clap::Args)]
@@ -47,13 +53,19 @@ pub(crate) struct WatchArgs {
     /// Watch all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
+    /// Watch all keys from KEY to just before END
+    #[arg(long, value_name = "END", conflicts_with = "prefix")]
+    range_end: Option<String>,
+    /// Begin with the present values, and miss no change after them
+    #[arg(long, conflicts_with = "revision")]
+    initial: bool,
     /// Begin at this revision instead of the next
     #[arg(long, alias = "rev", value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
     /// Also print each replaced value
     #[arg(long)]
     prev_kv: bool,
-    /// End after this many changes; 0 is never
+    /// End after this many changes and present values; 0 is never
     #[arg(long, value_name = "N", default_value_t = 0)]
     limit: usize,
     #[command(flatten)]
@@ -74,63 +86,70 @@ impl WatchArgs {
                 key.unwrap_or_default().into_string().map_err(|_| usage("the key is not UTF-8"))?
             }
         };
-        if key.is_empty() && !self.prefix {
+        if key.is_empty() && !self.prefix && self.range_end.is_none() {
             return Err(usage("the key is empty; add --prefix to watch all keys"));
         }
         Ok(key)
+    }
+
+    fn request(&self, key: &str) -> Result<WatchCreateRequest, CliError> {
+        let keys = match &self.range_end {
+            Some(end) if end.as_str() <= key => {
+                let problem = format!("the range is empty; give a --range-end after {key:?}");
+                return Err(CliError::Usage(problem));
+            }
+            Some(end) => Keys::between(key, end),
+            None => values::keys(key, self.prefix),
+        };
+
+        let start = self.revision.unwrap_or(0).cast_unsigned();
+        let request = WatchCreateRequest::new(keys).start_revision(start);
+        Ok(if self.prev_kv { request.with_previous() } else { request })
+    }
+
+    /// Returns the number of changes after which the watch ends.
+    fn count(&self) -> usize {
+        if self.limit == 0 { usize::MAX } else { self.limit }
     }
 }
 
 pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     let key = args.take_key()?;
+    let request = args.request(&key)?;
+
     // A command inherits the cluster, and may write to it.
     if args.command.is_empty() {
         args.client.or_of_etcd_if_no_default();
     }
+
     let args = &args;
     let is_json = args.client.streams_json()?;
-    let request = WatchCreateRequest::new(values::keys(&key, args.prefix))
-        .start_revision(args.revision.unwrap_or(0).cast_unsigned());
-    let request = if args.prev_kv { request.with_previous() } else { request };
     args.client.run(|client| async move {
-        let left = if args.limit == 0 { usize::MAX } else { args.limit };
-        let mut changes = Changes { watch: client.watch(request).await?, left };
-        if !args.command.is_empty() {
-            std::process::exit(run_for_each(changes, args, is_json).await?);
+        let changes = if args.initial {
+            Changes::list_and_watch(client, request, &key).await?
+        } else {
+            Changes::watch(client, request).await?
+        };
+
+        if args.command.is_empty() {
+            return print_each(changes, args, is_json).await;
         }
-        while let Some(events) = changes.next().await? {
-            let mut printer = Printer::stdout();
-            for event in events {
-                print(&mut printer, event, is_json, args.prev_kv)?;
-            }
-            printer.finish()?;
-        }
-        Ok(())
+        std::process::exit(run_for_each(changes, args, is_json).await?)
     })
 }
 
-/// A watch that ends after `left` more events.
-struct Changes {
-    watch: Watch,
-    left: usize,
-}
+async fn print_each(mut changes: Changes, args: &WatchArgs, is_json: bool) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    for _ in 0..args.count() {
+        print(&mut printer, &changes.next().await?, is_json, args.prev_kv)?;
 
-impl Changes {
-    async fn next(&mut self) -> Result<Option<Vec<Event>>, CliError> {
-        while self.left > 0 {
-            match self.watch.next().await {
-                Ok(mut events) => {
-                    events.truncate(self.left);
-                    self.left -= events.len();
-                    return Ok(Some(events));
-                }
-                Err(WatchError::Interrupted(error)) => tell(&format!("mokv: {error}; retrying")),
-                Err(WatchError::Refused(error)) => return Err(error.into()),
-                Err(end) => return Err(CliError::Failed(end.to_string())),
-            }
+        // A reader must have all lines before the watch waits.
+        if changes.is_drained() {
+            printer.finish()?;
+            printer = Printer::stdout();
         }
-        Ok(None)
     }
+    printer.finish()
 }
 
 /// Runs the command for each change, until it fails or a signal arrives. Returns the exit code.
@@ -139,33 +158,37 @@ async fn run_for_each(
     args: &WatchArgs,
     is_json: bool,
 ) -> Result<i32, CliError> {
-    let (program, mut signals) = (&args.command[0], Signals::forwarded()?);
-    loop {
-        let events = tokio::select! {
+    let mut signals = Signals::forwarded()?;
+    for _ in 0..args.count() {
+        let change = tokio::select! {
             biased;
             code = job::wait_between_jobs(&mut signals) => return code,
-            events = changes.next() => events?,
+            change = changes.next() => change?,
         };
-        let Some(events) = events else { return Ok(0) };
-        for event in events {
-            if args.client.output.is_some() || args.prev_kv {
-                let mut printer = Printer::stdout();
-                print(&mut printer, event.clone(), is_json, args.prev_kv)?;
-                printer.finish()?;
-            }
-            let code = run_command(&event, args, &mut signals).await;
-            if code != 0 {
-                let resume = format!("resume with --revision {}", event.revision());
-                tell(&format!("mokv: {program:?} ended with code {code}; {resume}"));
-                return Ok(code);
-            }
+
+        if args.client.output.is_some() || args.prev_kv {
+            let mut printer = Printer::stdout();
+            print(&mut printer, &change, is_json, args.prev_kv)?;
+            printer.finish()?;
+        }
+
+        let code = run_command(&change, args, &mut signals).await;
+        if code != 0 {
+            let resume = if args.initial {
+                "start the watch again to begin with the present values".to_owned()
+            } else {
+                format!("resume with --revision {}", change.event.revision())
+            };
+            tell(&format!("mokv: {:?} ended with code {code}; {resume}", args.command[0]));
+            return Ok(code);
         }
     }
+    Ok(0)
 }
 
 /// Runs the command for one change. Returns its exit code, or that of a signal which ends the watch.
-async fn run_command(event: &Event, args: &WatchArgs, signals: &mut Signals) -> i32 {
-    let started = command_for(event, args).and_then(|command| Job::start(command, Group::Shared));
+async fn run_command(change: &Change, args: &WatchArgs, signals: &mut Signals) -> i32 {
+    let started = command_for(change, args).and_then(|command| Job::start(command, Group::Shared));
     let mut job = match started {
         Ok(job) => job,
         Err(error) => return job::cannot_run(&args.command[0], &error),
@@ -175,7 +198,9 @@ async fn run_command(event: &Event, args: &WatchArgs, signals: &mut Signals) -> 
     job.interruption_code().unwrap_or(code)
 }
 
-fn command_for(event: &Event, args: &WatchArgs) -> io::Result<Command> {
+fn command_for(change: &Change, args: &WatchArgs) -> io::Result<Command> {
+    let event = &change.event;
+
     // A pipe would block on a command that does not read a large value.
     let value = File::from(memfd_create("value", MemfdFlags::CLOEXEC)?);
     value.write_all_at(event.value().map_or(&[], |value| value), 0)?;
@@ -188,10 +213,12 @@ fn command_for(event: &Event, args: &WatchArgs) -> io::Result<Command> {
         key if key.contains(&0) => (BASE64.encode(key).into(), "base64"),
         key => json_value(key),
     };
-    let change = [kind(event), &event.revision().to_string(), &key, encoding];
+    let revision = event.revision().to_string();
+    let variables = [kind(event), &revision, &key, encoding, &change.initial.to_string()];
+
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]).stdin(value);
-    command.envs(args.client.variables_for_command()).envs(WATCH_ENVS.into_iter().zip(change));
+    command.envs(args.client.variables_for_command()).envs(WATCH_ENVS.into_iter().zip(variables));
     Ok(command)
 }
 
@@ -201,23 +228,33 @@ fn kind(event: &Event) -> &'static str {
 
 fn print(
     printer: &mut Printer<impl Write>,
-    event: Event,
+    change: &Change,
     is_json: bool,
     with_previous: bool,
 ) -> Result<(), CliError> {
-    let kind = kind(&event);
-    let pair = event.kv.unwrap_or_default();
+    let Change { event, initial } = change;
+    let kind = kind(event);
+    let none = KeyValue::default();
+    let pair = event.kv.as_ref().unwrap_or(&none);
+
     if is_json {
-        let mut line = json_pair(&pair);
+        let mut line = json_pair(pair);
         line["type"] = kind.into();
         if with_previous {
             line["previous"] = event.prev_kv.as_ref().map(json_pair).into();
         }
+        if *initial > 0 {
+            line["initial"] = (*initial).into();
+        }
         return printer.json(&line);
     }
-    let (revision, key, value) = (pair.mod_revision, escape(&pair.key), escape(&pair.value));
-    let (tab, old) = (if with_previous { "\t" } else { "" }, event.prev_kv.unwrap_or_default());
-    printer.line(format_args!("{revision}\t{kind}\t{key}\t{value}{tab}{}", escape(&old.value)))
+
+    let revision = pair.mod_revision;
+    let key = escape(&pair.key);
+    let value = escape(&pair.value);
+    let tab = if with_previous { "\t" } else { "" };
+    let old = escape(&event.prev_kv.as_ref().unwrap_or(&none).value);
+    printer.line(format_args!("{revision}\t{kind}\t{key}\t{value}{tab}{old}"))
 }
 
 /// Returns a key and its value with the fields of an export.

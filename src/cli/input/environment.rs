@@ -20,8 +20,13 @@ pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
 /// The variable with the fencing revision.
 pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
 /// The variables that describe a change to the command of a watch.
-pub(crate) const WATCH_ENVS: [&str; 4] =
-    ["MOKV_WATCH_EVENT_TYPE", "MOKV_WATCH_REVISION", "MOKV_WATCH_KEY", "MOKV_WATCH_KEY_ENCODING"];
+pub(crate) const WATCH_ENVS: [&str; 5] = [
+    "MOKV_WATCH_EVENT_TYPE",
+    "MOKV_WATCH_REVISION",
+    "MOKV_WATCH_KEY",
+    "MOKV_WATCH_KEY_ENCODING",
+    "MOKV_WATCH_INITIAL",
+];
 /// The variable in which `mokv dev` passes its process id to its servers.
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
 
