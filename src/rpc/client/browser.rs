@@ -16,7 +16,7 @@ pub(super) fn is_cross_origin(headers: &HeaderMap, is_encrypted: bool) -> bool {
         return true;
     }
     let Some(origin) = text(headers, "origin") else { return false };
-    // HTTP/2 has no `Host`, and its authority is overwritten before it is parsed.
+    // HTTP/2 has no `Host`, and its authority is removed before it is parsed.
     let Some(host) = text(headers, "host") else { return site != Some("same-origin") };
     // A proxy may have removed TLS.
     let authority = origin

@@ -30,11 +30,11 @@ use super::backend::{Backend, Inbox};
 use super::body::{Body, RequestBudgets};
 use super::call::{Call, Receiving, Sending, Waiting};
 use super::call_memory::CallMemory;
-use super::codec::Codec;
+use super::codec::{Codec, Encoder};
 use super::credential::CredentialReader;
 use super::exchange::{Abort, Responder};
-use super::grpc;
 use super::grpc::framing::{PREFIX_BYTES, put_prefix};
+use super::grpc::{self, Dialect};
 use super::observe::CallEnd;
 use super::outflow::Outflow;
 use super::port::{Port, Remote};
@@ -412,8 +412,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             has_begun = true;
             let bytes = PREFIX_BYTES + response.len_bytes();
             if bytes <= self.room_bytes && responder.admits(bytes) {
-                let sent =
-                    responder.end(self.encode_whole(response, bytes), Some(grpc::trailers(None)));
+                let trailers = grpc::success(call.options.method.row().api);
+                let sent = responder.end(self.encode_whole(response, bytes), Some(trailers));
                 return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Succeeded));
             }
         }
@@ -437,8 +437,10 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         responder: R,
         requests: Option<Body<R::Body>>,
     ) -> Box<Sending<R>> {
+        let encoder = call.options.encoder(&call.source, &self.port.limits);
         let streaming = Streaming {
-            outflow: Outflow::new(responder, call.options.encoder(&self.port.limits)),
+            is_opening: matches!(encoder, Encoder::Grpc(Dialect::Strict)),
+            outflow: Outflow::new(responder, encoder),
             response: None,
             then: NextStep::Wait,
             requests,
@@ -459,6 +461,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
 
         let streaming = &mut sending.streaming;
+        streaming.is_opening = false;
         (streaming.response, streaming.then) = match output {
             Output::More(response) => (Some(response), NextStep::Credit),
             Output::Last(response) => (Some(response), NextStep::Finish),

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, StatusCode};
 
 use super::grpc::framing::{PREFIX_BYTES, put_prefix};
-use super::grpc::{self, GrpcDecoder};
+use super::grpc::{self, Dialect, GrpcDecoder};
 use super::json::{self, JsonDecoder, JsonEncoder};
 use super::raw::{self, RawDecoder, RawEncoder};
 use super::reply;
@@ -28,7 +28,7 @@ pub(super) enum Decoder {
 
 /// Turns the responses of a call into the chunks of its body.
 pub(super) enum Encoder {
-    Grpc,
+    Grpc(Dialect),
     Json(Box<JsonEncoder>),
     Raw(Box<RawEncoder>),
 }
@@ -140,7 +140,7 @@ impl Encoder {
     /// Takes the next response, once the encoder [is empty](Encoder::is_empty).
     pub(super) fn push(&mut self, response: Response, chunks: &mut VecDeque<Bytes>) {
         match self {
-            Encoder::Grpc => {
+            Encoder::Grpc(_) => {
                 let copied_bytes = PREFIX_BYTES + response.len_bytes() - response.shared_bytes();
                 let mut out = BytesMut::with_capacity(copied_bytes);
                 response.put_sharing(&mut out, put_prefix, chunks);
@@ -164,13 +164,13 @@ impl Encoder {
 
     /// Returns true if the head does not tell the result, so that it need not wait for a message.
     pub(super) fn has_trailers(&self) -> bool {
-        matches!(self, Encoder::Grpc)
+        matches!(self, Encoder::Grpc(_))
     }
 
     /// Returns the head of a success. `whole_bytes` is the size of the body, if that is known.
     pub(super) fn head(&self, whole_bytes: Option<usize>) -> http::Response<()> {
         match self {
-            Encoder::Grpc => grpc::head(),
+            Encoder::Grpc(_) => grpc::head(),
             Encoder::Json(it) => {
                 reply::head(StatusCode::OK, reply::JSON, whole_bytes.filter(|_| !it.is_stream))
             }
@@ -186,7 +186,9 @@ impl Encoder {
         has_unsent: bool,
     ) -> Option<(Bytes, Option<HeaderMap>)> {
         match (self, failure) {
-            (Encoder::Grpc, _) => Some((Bytes::new(), Some(grpc::trailers(failure)))),
+            (Encoder::Grpc(dialect), _) => {
+                Some((Bytes::new(), Some(grpc::trailers(failure, *dialect))))
+            }
             (_, None) => Some((Bytes::new(), None)),
             (Encoder::Raw(_), Some(_)) => None,
             (Encoder::Json(it), Some(status)) => (it.is_stream && !it.is_divided && !has_unsent)

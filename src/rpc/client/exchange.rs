@@ -37,6 +37,9 @@ pub(super) trait RequestBody {
 pub(super) trait Responder: Sized {
     type Body: RequestBody;
 
+    /// Gives each gRPC message that `poll_send` gets its own frame. HTTP/1 carries no gRPC.
+    fn frame_each_message(&mut self) {}
+
     /// Queues the head. With `is_end`, that is the whole response.
     fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), Abort>;
 

@@ -3,6 +3,8 @@
 //! HTTP/1 has no flow control of its own, so this module counts one window in each direction. A
 //! client cancels a call by closing its connection.
 
+mod targets;
+
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -27,6 +29,7 @@ use super::exchange::{Abort, RequestBody, Responder};
 use super::slots::Usage;
 use crate::rpc::stream::Stream;
 use crate::service::{Error, Limits};
+use targets::TargetFilter;
 
 /// The bytes of a request that are not released, and those of a response that are not written.
 const WINDOW_BYTES: usize = 16 << 10;
@@ -62,7 +65,12 @@ impl Http1 {
     /// Creates the transport of a client that has sent `received` so far.
     pub(super) fn new(stream: &Rc<RefCell<Stream>>, received: Vec<u8>) -> Http1 {
         let (stream, state) = (Rc::clone(stream), Rc::new(SocketState::default()));
-        let io = HyperIo { stream: Rc::clone(&stream), state: Rc::clone(&state), received };
+        let io = HyperIo {
+            stream: Rc::clone(&stream),
+            state: Rc::clone(&state),
+            received,
+            targets: TargetFilter::default(),
+        };
         let hyper = http1::Builder::new()
             .max_buf_size(Limits::MAX_HEAD_BYTES)
             // Otherwise hyper would copy the chunks, and they would count as written.
@@ -317,6 +325,7 @@ struct HyperIo {
     state: Rc<SocketState>,
     /// The bytes that were read to find the version of HTTP.
     received: Vec<u8>,
+    targets: TargetFilter,
 }
 
 impl AsyncRead for HyperIo {
@@ -325,6 +334,7 @@ impl AsyncRead for HyperIo {
         cx: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let filled_bytes = out.filled().len();
         if self.received.is_empty() {
             let read = self.stream.borrow_mut().poll_read(cx, out.initialize_unfilled());
             self.state.is_reading.set(read.is_pending());
@@ -334,6 +344,8 @@ impl AsyncRead for HyperIo {
             out.put_slice(taken);
             self.received = rest.to_vec();
         }
+
+        self.targets.rewrite(&mut out.filled_mut()[filled_bytes..]);
         Poll::Ready(Ok(()))
     }
 }

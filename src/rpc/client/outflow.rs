@@ -23,7 +23,11 @@ pub(super) struct Outflow<R> {
 }
 
 impl<R: Responder> Outflow<R> {
-    pub(super) fn new(responder: R, encoder: Encoder) -> Outflow<R> {
+    pub(super) fn new(mut responder: R, encoder: Encoder) -> Outflow<R> {
+        if matches!(encoder, Encoder::Grpc(dialect) if dialect.frames_each_message()) {
+            responder.frame_each_message();
+        }
+
         let waiting = VecDeque::new();
         Outflow { responder, encoder, has_begun: false, waiting, moved_bytes: 0, unread_ms: 0 }
     }

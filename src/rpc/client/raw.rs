@@ -50,9 +50,10 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
     };
     let is_encoded =
         field(CONTENT_ENCODING).is_some_and(|it| !it.eq_ignore_ascii_case(b"identity"));
-    // Ignoring these would use another key or value than the client means.
+    // Ignoring these would use another key or value than the client means. Both transports turn a
+    // fragment into a query.
     let fault = if head.uri.query().is_some() {
-        "/kv/ takes no query; write a ? of the key as %3F"
+        "/kv/ takes no query or fragment; write a ? of the key as %3F, and a # as %23"
     } else if verb == KeyVerb::Put && (is_encoded || head.headers.contains_key(CONTENT_RANGE)) {
         "Content-Encoding and Content-Range are not supported; send the whole value as it is"
     } else {

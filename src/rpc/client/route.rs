@@ -4,21 +4,23 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::USER_AGENT;
+use http::header::{TRANSFER_ENCODING, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method as Verb, Response, StatusCode, Version};
 
 use super::browser::{has_allowed_host, is_browser, is_cross_origin, may_be_script};
 use super::codec::{Codec, Decoder, Encoder};
 use super::credential::CredentialReader;
-use super::grpc::{GrpcDecoder, Metadata};
+use super::grpc::{Dialect, GrpcDecoder, Metadata};
 use super::json::{JsonDecoder, JsonEncoder};
 use super::port::{PortConfig, Remote};
 use super::raw::{self, RawDecoder, RawEncoder};
 use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
-use crate::service::{Api, Code, Credential, Error, KeyCall, Limits, Method, Page, TxnLimits};
+use crate::service::{
+    Api, Code, Credential, Error, KeyCall, Limits, Method, Page, Source, TxnLimits,
+};
 use crate::types::Format;
 
 /// What a request asks for.
@@ -67,9 +69,9 @@ impl CallOptions {
         }
     }
 
-    pub(super) fn encoder(&self, limits: &Limits) -> Encoder {
+    pub(super) fn encoder(&self, source: &Source, limits: &Limits) -> Encoder {
         match (self.codec, self.key_call.clone()) {
-            (Codec::Grpc { .. }, _) => Encoder::Grpc,
+            (Codec::Grpc { .. }, _) => Encoder::Grpc(Dialect::of(self.method.row().api, source)),
             (_, Some(call)) => Encoder::Raw(Box::new(RawEncoder::new(call))),
             (_, None) => Encoder::Json(Box::new(JsonEncoder::new(self.method, limits.event_bytes))),
         }
@@ -172,11 +174,11 @@ fn of_http(
         is_browser && !remote.is_encrypted && !has_allowed_host(headers, &config.hosts);
     let has_console = config.has_console && services.gateway && !is_misdirected;
     let path = ["/v3/", "/v3beta/"].iter().find_map(|it| uri.path().strip_prefix(it));
-    let deny = |status, message| {
+    let refuse = |status, code, message| {
         if key.is_some() {
-            return raw::refusal(status, Code::PermissionDenied, message);
+            return raw::refusal(status, code, message);
         }
-        let mut refusal = json::failure(Code::PermissionDenied, message);
+        let mut refusal = json::failure(code, message);
         *refusal.status_mut() = status;
         refusal
     };
@@ -186,10 +188,14 @@ fn of_http(
     {
         return Route::Static(Box::new(file));
     } else if is_cross_origin(headers, remote.is_encrypted) {
-        deny(StatusCode::FORBIDDEN, "requests from other origins are refused")
+        let message = "requests from other origins are refused";
+        refuse(StatusCode::FORBIDDEN, Code::PermissionDenied, message)
     } else if is_misdirected {
         let message = "browsers may not use this host name; add it to host-whitelist, or use TLS";
-        deny(StatusCode::MISDIRECTED_REQUEST, message)
+        refuse(StatusCode::MISDIRECTED_REQUEST, Code::PermissionDenied, message)
+    } else if has_unknown_coding(headers) {
+        let message = "the only supported Transfer-Encoding is chunked; send the body as it is";
+        refuse(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, message)
     } else if *verb == Verb::OPTIONS {
         // Load balancers check a server with it. No header allows another origin.
         return Route::Static(Box::new(reply::whole(StatusCode::OK, TEXT, "")));
@@ -215,6 +221,17 @@ fn of_http(
         }
     };
     Route::Refusal(Box::new(refusal))
+}
+
+/// Returns true if the body is still encoded after hyper has removed one `chunked`.
+fn has_unknown_coding(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(TRANSFER_ENCODING).into_iter();
+    let codings = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let changes_body =
+        |coding: &&[u8]| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity");
+
+    // hyper refuses a request whose last coding is not `chunked`.
+    codings.map(<[u8]>::trim_ascii).filter(changes_body).count() > 1
 }
 
 fn of_gateway(

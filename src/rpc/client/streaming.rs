@@ -12,6 +12,9 @@ use crate::service::{Input, Method, Permit, Response};
 
 pub(super) struct Streaming<R: Responder> {
     pub(super) outflow: Outflow<R>,
+    /// The head waits for the first output of the service. So a stream that it refuses ends with a
+    /// single HEADERS frame, as on etcd. `eetcd` notices no other refusal.
+    pub(super) is_opening: bool,
     /// The next response. It is encoded when the socket has room.
     pub(super) response: Option<Response>,
     pub(super) then: NextStep,
@@ -56,6 +59,10 @@ impl<R: Responder> Streaming<R> {
                 return Poll::Ready(Ok(Some(Input::Messages(decoded))));
             }
         }
+        if self.is_opening {
+            return Poll::Pending;
+        }
+
         ready!(self.outflow.poll_sent(self.response.take(), self.then == NextStep::Finish, cx))?;
         self.buffer.charge(0);
         match std::mem::replace(&mut self.then, NextStep::Wait) {

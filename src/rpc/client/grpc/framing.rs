@@ -144,6 +144,14 @@ pub(in crate::rpc::client) fn put_prefix(out: &mut BytesMut, length: usize) {
     out.put_u32(u32::try_from(length).expect("an answer is bounded far below 4 GiB"));
 }
 
+/// Returns the length of the first message of `bytes`, with its prefix.
+///
+/// # Panics
+/// When the prefix is incomplete.
+pub(in crate::rpc::client) fn framed_bytes(bytes: &[u8]) -> usize {
+    PREFIX_BYTES + (&bytes[1..PREFIX_BYTES]).get_u32() as usize
+}
+
 /// Appends what `put` writes as one message, unless that is nothing.
 pub(in crate::rpc::client) fn put_unless_empty(
     out: &mut BytesMut,

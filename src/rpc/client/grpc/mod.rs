@@ -4,10 +4,12 @@
 //! trailing HEADERS with the status.
 
 mod decoder;
+mod dialect;
 pub(super) mod framing;
 mod metadata;
 mod trailers;
 
 pub(super) use decoder::GrpcDecoder;
+pub(super) use dialect::Dialect;
 pub(super) use metadata::Metadata;
-pub(super) use trailers::{details, failure, head, trailers};
+pub(super) use trailers::{details, failure, head, success, trailers};

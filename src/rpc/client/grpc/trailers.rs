@@ -16,8 +16,9 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
 use prost_types::{Any, Duration};
 
+use super::Dialect;
 use crate::proto::google::rpc;
-use crate::service::{Code, Status};
+use crate::service::{Api, Code, Status};
 
 /// The domain of every `ErrorInfo` of this server.
 const ERROR_DOMAIN: &str = "mokv";
@@ -30,6 +31,7 @@ const GRPC_STATUS_DETAILS: HeaderName = HeaderName::from_static("grpc-status-det
 
 const APPLICATION_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
+const NO_MESSAGE: HeaderValue = HeaderValue::from_static("");
 
 /// The longest message that is sent, in bytes before percent-encoding. A message may quote client
 /// input, and the trailers must fit the client's header list limit (8 KiB is common).
@@ -43,12 +45,26 @@ pub(in crate::rpc::client) fn head() -> Response<()> {
     head
 }
 
-/// Returns the trailers of a success, or of a failure.
-pub(in crate::rpc::client) fn trailers(failure: Option<&Status>) -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(1);
-    match failure {
-        Some(status) => put_status(status, &mut trailers),
-        None => drop(trailers.insert(GRPC_STATUS, STATUS_OK)),
+/// Returns the trailers of a success. Those of etcd have an empty message, which `eetcd` expects.
+pub(in crate::rpc::client) fn success(api: Api) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(2);
+    trailers.insert(GRPC_STATUS, STATUS_OK);
+    if api == Api::Etcd {
+        trailers.insert(GRPC_MESSAGE, NO_MESSAGE);
+    }
+    trailers
+}
+
+/// Returns the trailers that follow a head.
+pub(in crate::rpc::client) fn trailers(failure: Option<&Status>, dialect: Dialect) -> HeaderMap {
+    let Some(status) = failure else {
+        return success(if dialect == Dialect::Native { Api::Native } else { Api::Etcd });
+    };
+
+    let mut trailers = HeaderMap::with_capacity(3);
+    put_status(status, &mut trailers);
+    if dialect == Dialect::Strict {
+        trailers.remove(GRPC_STATUS_DETAILS);
     }
     trailers
 }
@@ -133,7 +149,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::service::{Api, Error};
+    use crate::service::Error;
 
     fn percent_decoded(text: &str) -> Vec<u8> {
         let mut bytes = text.bytes();

@@ -1,16 +1,21 @@
-//! Finds the HTTP/2 frames in the bytes that a client sends, before `h2` reads them.
+//! Finds the HTTP/2 frames in the bytes that `h2` reads or writes.
 
-/// The length of the connection preface, which precedes the first frame.
+use bytes::BufMut;
+
+/// The length of the connection preface, which precedes the first frame of a client.
 const PREFACE_BYTES: usize = 24;
 const HEAD_BYTES: usize = 9;
+/// The largest payload that every endpoint accepts, and the largest that this server does.
+pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
+pub(super) const DATA: u8 = 0;
 /// The kind of the frame that begins a call.
 pub(super) const HEADERS: u8 = 1;
 /// The kind of the frames that continue its header fields.
 pub(super) const CONTINUATION: u8 = 9;
 
-/// The position in the stream of frames.
-#[derive(Debug)]
+/// The position in a stream of frames. The default is the start of a server's stream.
+#[derive(Debug, Default)]
 pub(super) struct Frames {
     /// The received part of the next frame's head.
     head: [u8; HEAD_BYTES],
@@ -19,40 +24,81 @@ pub(super) struct Frames {
     payload_bytes: usize,
 }
 
-/// The next part of the received bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct FrameHead {
+    /// The length of the payload.
+    pub(super) len: usize,
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: u32,
+}
+
+/// The next part of the bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FramePart<'a> {
     /// The head of a frame is complete.
-    Head { kind: u8, flags: u8, len: usize },
+    Head(FrameHead),
     /// Some of the payload.
-    Payload(&'a mut [u8]),
-}
-
-impl Default for Frames {
-    fn default() -> Frames {
-        Frames { head: [0; HEAD_BYTES], head_bytes: 0, payload_bytes: PREFACE_BYTES }
-    }
+    Payload(&'a [u8]),
 }
 
 impl Frames {
+    /// Returns the position at the start of a client's stream. Its preface counts as a payload.
+    pub(super) fn of_client() -> Frames {
+        Frames { payload_bytes: PREFACE_BYTES, ..Frames::default() }
+    }
+
     /// Takes the next part from `bytes`, or returns `None` if they end within a head.
-    pub(super) fn next<'a>(&mut self, bytes: &mut &'a mut [u8]) -> Option<FramePart<'a>> {
+    #[inline]
+    pub(super) fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<FramePart<'a>> {
         if self.payload_bytes > 0 {
-            let taken = bytes.split_off_mut(..self.payload_bytes.min(bytes.len()))?;
+            let taken = bytes.split_off(..self.payload_bytes.min(bytes.len()))?;
             self.payload_bytes -= taken.len();
             return (!taken.is_empty()).then_some(FramePart::Payload(taken));
         }
+
+        let [high, middle, low, kind, flags, stream @ ..] = self.take_head(bytes)?;
+        self.payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+
+        // The first bit of the stream's id is reserved.
+        let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
+        Some(FramePart::Head(FrameHead { len: self.payload_bytes, kind, flags, stream }))
+    }
+
+    /// Returns true if the last part has completed its frame.
+    pub(super) fn is_complete(&self) -> bool {
+        self.payload_bytes == 0
+    }
+
+    #[inline]
+    fn take_head(&mut self, bytes: &mut &[u8]) -> Option<[u8; HEAD_BYTES]> {
+        if self.head_bytes == 0
+            && let Some((head, rest)) = bytes.split_first_chunk()
+        {
+            *bytes = rest;
+            return Some(*head);
+        }
+
         let missing = &mut self.head[self.head_bytes..];
-        let taken = bytes.split_off_mut(..missing.len().min(bytes.len()))?;
+        let taken = bytes.split_off(..missing.len().min(bytes.len()))?;
         missing[..taken.len()].copy_from_slice(taken);
         self.head_bytes += taken.len();
         if self.head_bytes < HEAD_BYTES {
             return None;
         }
+
         self.head_bytes = 0;
-        let [high, middle, low, kind, flags, ..] = self.head;
-        self.payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
-        Some(FramePart::Head { kind, flags, len: self.payload_bytes })
+        Some(self.head)
+    }
+}
+
+impl FrameHead {
+    #[inline]
+    pub(super) fn put(self, out: &mut impl BufMut) {
+        let [_, high, middle, low] = (self.len as u32).to_be_bytes();
+        let mut head = [high, middle, low, self.kind, self.flags, 0, 0, 0, 0];
+        head[5..].copy_from_slice(&self.stream.to_be_bytes());
+        out.put_slice(&head);
     }
 }
 
@@ -64,22 +110,27 @@ mod tests {
     fn frames_are_found_however_their_bytes_are_split() {
         let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         for (kind, payload) in [(4, &b""[..]), (1, b"headers"), (0, b"data"), (6, b"mokvmokv")] {
-            sent.extend([0, 0, payload.len() as u8, kind, 0, 0, 0, 0, 1]);
+            sent.extend([0, 0, payload.len() as u8, kind, 1, 0, 0, 2, 3]);
             sent.extend(payload);
         }
+
         for piece_bytes in 1..sent.len() {
-            let (mut frames, mut kinds, mut payload) = (Frames::default(), vec![], vec![]);
-            for piece in sent.clone().chunks_mut(piece_bytes) {
-                let mut rest = piece;
-                while let Some(part) = frames.next(&mut rest) {
+            let mut frames = Frames::of_client();
+            let mut kinds = Vec::new();
+            let mut copy = Vec::new();
+            for mut piece in sent.chunks(piece_bytes) {
+                while let Some(part) = frames.next(&mut piece) {
                     match part {
-                        FramePart::Head { kind, .. } => kinds.push(kind),
-                        FramePart::Payload(bytes) => payload.extend_from_slice(bytes),
+                        FramePart::Head(head) => {
+                            kinds.push(head.kind);
+                            head.put(&mut copy);
+                        }
+                        FramePart::Payload(bytes) => copy.extend_from_slice(bytes),
                     }
                 }
             }
             assert_eq!(kinds, [4, 1, 0, 6], "pieces of {piece_bytes}");
-            assert_eq!(payload[PREFACE_BYTES..], *b"headersdatamokvmokv");
+            assert_eq!(copy, sent);
         }
     }
 }

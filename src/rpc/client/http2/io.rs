@@ -6,8 +6,8 @@
 //! and `h2` has to wait, with all later responses.
 //!
 //! ```text
-//!   h2 --poll_write--> cork (at most MAX_CORKED_BYTES) --end of turn--> send(2)
-//!   h2 <--poll_read--- read-ahead (READ_AHEAD_BYTES) <--once a turn---- recv(2)
+//!   h2 --poll_write--> Splitter ------> cork (about MAX_CORKED_BYTES) --end of turn--> send(2)
+//!   h2 <--poll_read--- HeaderFilter <-- read-ahead (READ_AHEAD_BYTES) <--once a turn-- recv(2)
 //! ```
 
 use std::cell::RefCell;
@@ -19,8 +19,9 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::authority::AuthorityFilter;
-use super::frames::{FramePart, Frames, HEADERS};
+use super::frames::{DATA, FrameHead, FramePart, Frames, HEADERS};
+use super::headers::HeaderFilter;
+use super::messages::Splitter;
 use crate::rpc::stream::{Stream, TLS_HANDSHAKE};
 
 /// The most bytes of one read from the socket, and the limit of a turn.
@@ -28,7 +29,8 @@ const READ_AHEAD_BYTES: usize = 64 << 10;
 /// The size of the buffer until a read fills it.
 const FIRST_READ_BYTES: usize = 4 << 10;
 
-/// The most bytes that may wait for the end of a turn or for a slow client.
+/// The most bytes that may wait for the end of a turn or for a slow client. The heads that the
+/// [`Splitter`] adds to one write may exceed it.
 const MAX_CORKED_BYTES: usize = 256 << 10;
 
 /// The cost of a frame that is neither HEADERS nor DATA, such as PING. Clients send these frames
@@ -42,7 +44,6 @@ const MAX_UNPAID_BYTES: usize = 256 << 10;
 /// The most SETTINGS frames between two ticks. `h2` visits all open streams for each, so they cost
 /// more.
 const MAX_SETTINGS: usize = 100;
-const DATA: u8 = 0;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const ACK: u8 = 1;
@@ -54,7 +55,8 @@ pub(in crate::rpc::client) struct CorkedSocket {
     read_ahead: Vec<u8>,
     /// The range of `read_ahead` that `h2` has not taken yet.
     unread: std::ops::Range<usize>,
-    authority_filter: AuthorityFilter,
+    header_filter: HeaderFilter,
+    pub(super) splitter: Rc<RefCell<Splitter>>,
     cork: BytesMut,
     /// The bytes that came from the socket in this turn. After [`READ_AHEAD_BYTES`], the next read
     /// waits for the next turn, so that a busy client does not block the executor.
@@ -107,13 +109,14 @@ impl CorkedSocket {
             stream,
             read_ahead: received,
             unread,
-            authority_filter: AuthorityFilter::default(),
+            header_filter: HeaderFilter::new(),
+            splitter: Rc::default(),
             cork: BytesMut::new(),
             turn_bytes: 0,
             wants_turn: false,
             is_paused: false,
             unanswered_bytes: 0,
-            frames: Frames::default(),
+            frames: Frames::of_client(),
             has_reset: false,
             has_settled: false,
             unpaid_bytes: 0,
@@ -133,7 +136,7 @@ impl CorkedSocket {
 
     /// Returns the number of bytes that can be written before the client must read.
     pub(super) fn room_bytes(&self) -> usize {
-        MAX_CORKED_BYTES - self.cork.len()
+        MAX_CORKED_BYTES.saturating_sub(self.cork.len())
     }
 
     /// Allows reads again for the next turn.
@@ -188,7 +191,13 @@ impl CorkedSocket {
         if !activity.has_received && self.unread.is_empty() && self.cork.is_empty() {
             (self.read_ahead, self.unread) = (Vec::new(), 0..0);
             self.cork = BytesMut::new();
+            self.header_filter.shrink();
         }
+
+        // `h2` holds bytes back only while the cork is in use, and only for open streams.
+        let mut splitter = self.splitter.borrow_mut();
+        let drops_ended = self.cork.is_empty() || splitter.streams() > self.max_streams as usize;
+        splitter.shrink(drops_ended);
         activity
     }
 
@@ -232,26 +241,27 @@ impl CorkedSocket {
         Poll::Ready(Ok(()))
     }
 
-    /// Counts the frames in the bytes that were just read, and rewrites their authority.
+    /// Counts the frames in the bytes that were just read.
     fn inspect(&mut self, read: usize) {
-        let mut received = &mut self.read_ahead[..read];
+        let mut received = &self.read_ahead[..read];
         while let Some(part) = self.frames.next(&mut received) {
-            self.settings += usize::from(matches!(part, FramePart::Head { kind: SETTINGS, .. }));
-            self.has_reset |= matches!(part, FramePart::Head { kind: RST_STREAM, .. });
-            self.has_settled |= matches!(part, FramePart::Head { kind: SETTINGS, flags: ACK, .. });
-            self.unpaid_bytes = match part {
-                FramePart::Payload(_) | FramePart::Head { kind: DATA, .. } => self.unpaid_bytes,
-                FramePart::Head { kind: RST_STREAM, .. } if self.free_resets > 0 => {
+            let FramePart::Head(FrameHead { kind, flags, .. }) = part else { continue };
+            self.settings += usize::from(kind == SETTINGS);
+            self.has_reset |= kind == RST_STREAM;
+            self.has_settled |= kind == SETTINGS && flags == ACK;
+
+            self.unpaid_bytes = match kind {
+                DATA => self.unpaid_bytes,
+                RST_STREAM if self.free_resets > 0 => {
                     self.free_resets -= 1;
                     self.unpaid_bytes
                 }
-                FramePart::Head { kind: HEADERS, .. } => {
+                HEADERS => {
                     self.free_resets = self.max_streams.min(self.free_resets + 1);
                     self.unpaid_bytes.saturating_sub(FRAMES_PER_CALL * FRAME_COST_BYTES)
                 }
-                FramePart::Head { .. } => self.unpaid_bytes + FRAME_COST_BYTES,
+                _ => self.unpaid_bytes + FRAME_COST_BYTES,
             };
-            self.authority_filter.rewrite(part);
         }
     }
 }
@@ -263,14 +273,21 @@ impl AsyncRead for CorkedIo {
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let socket = &mut *self.0.borrow_mut();
-        if socket.unread.is_empty() {
+        let filled_bytes = out.filled().len();
+        loop {
+            let mut unread = &socket.read_ahead[socket.unread.clone()];
+            socket.header_filter.pass(&mut unread, out);
+            socket.unread.start = socket.unread.end - unread.len();
+            if out.filled().len() > filled_bytes || out.remaining() == 0 {
+                return Poll::Ready(Ok(()));
+            }
+
+            // The filter may have kept all bytes. To `h2`, an empty read is the end of the stream.
             ready!(socket.poll_fill(cx))?;
+            if socket.unread.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
         }
-        let taken = socket.unread.len().min(out.remaining());
-        let start = socket.unread.start;
-        out.put_slice(&socket.read_ahead[start..start + taken]);
-        socket.unread.start += taken;
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -284,8 +301,8 @@ impl AsyncWrite for CorkedIo {
         if socket.cork.len() >= MAX_CORKED_BYTES {
             ready!(socket.poll_send(cx))?;
         }
-        let taken = bytes.len().min(MAX_CORKED_BYTES - socket.cork.len());
-        socket.cork.extend_from_slice(&bytes[..taken]);
+        let taken = bytes.len().min(socket.room_bytes());
+        socket.splitter.borrow_mut().write(&bytes[..taken], &mut socket.cork);
         socket.unpaid_bytes = socket.unpaid_bytes.saturating_sub(taken);
         Poll::Ready(Ok(taken))
     }

@@ -6,11 +6,13 @@
 //!  frames that belong to no call      some 8,000 in 5 s      ENHANCE_YOUR_CALM
 //! ```
 
-mod authority;
+mod fields;
 mod frames;
+mod headers;
 mod io;
 mod keepalive;
 mod linger;
+mod messages;
 mod stream;
 mod transport;
 

@@ -3,6 +3,7 @@
 //! An error of `h2` always means here that the client cancelled the call or disconnected. It ends
 //! this stream and nothing else.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -12,6 +13,7 @@ use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Response};
 
 use super::linger::Lingering;
+use super::messages::{MessageSender, Splitter};
 use crate::rpc::client::exchange::{Abort, RequestBody, Responder};
 
 pub(in crate::rpc::client) struct StreamBody {
@@ -26,6 +28,9 @@ pub(in crate::rpc::client) struct StreamResponder {
     body: Option<SendStream<Bytes>>,
     /// The request was `HEAD`.
     omits_body: bool,
+    splitter: Rc<RefCell<Splitter>>,
+    /// `Some` if each message gets its own frame.
+    messages: Option<Box<MessageSender>>,
 }
 
 impl From<h2::Error> for Abort {
@@ -57,8 +62,12 @@ impl RequestBody for StreamBody {
 }
 
 impl StreamResponder {
-    pub(super) fn new(head: SendResponse<Bytes>, omits_body: bool) -> StreamResponder {
-        StreamResponder { head, body: None, omits_body }
+    pub(super) fn new(
+        head: SendResponse<Bytes>,
+        omits_body: bool,
+        splitter: Rc<RefCell<Splitter>>,
+    ) -> StreamResponder {
+        StreamResponder { head, body: None, omits_body, splitter, messages: None }
     }
 
     fn body(&mut self) -> &mut SendStream<Bytes> {
@@ -66,8 +75,28 @@ impl StreamResponder {
     }
 }
 
+/// Waits until `h2` takes some of `wanted_bytes`, and returns how many.
+pub(super) fn poll_capacity(
+    body: &mut SendStream<Bytes>,
+    wanted_bytes: usize,
+    cx: &mut Context<'_>,
+) -> Poll<Result<usize, Abort>> {
+    loop {
+        body.reserve_capacity(wanted_bytes);
+        match body.capacity() {
+            0 => ready!(body.poll_capacity(cx)).ok_or(Abort::Gone)??,
+            capacity => return Poll::Ready(Ok(capacity.min(wanted_bytes))),
+        };
+    }
+}
+
 impl Responder for StreamResponder {
     type Body = StreamBody;
+
+    fn frame_each_message(&mut self) {
+        let stream = self.head.stream_id().as_u32();
+        self.messages = Some(Box::new(MessageSender::new(Rc::clone(&self.splitter), stream)));
+    }
 
     fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), Abort> {
         self.body = Some(self.head.send_response(head, is_end)?);
@@ -80,17 +109,13 @@ impl Responder for StreamResponder {
     }
 
     fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
-        let body = self.body();
-        loop {
-            body.reserve_capacity(chunk.len());
-            match body.capacity() {
-                0 => ready!(body.poll_capacity(cx)).ok_or(Abort::Gone)??,
-                capacity => {
-                    let part = chunk.split_to(capacity.min(chunk.len()));
-                    return Poll::Ready(Ok(body.send_data(part, false)?));
-                }
-            };
+        let body = self.body.as_mut().expect("the head comes first");
+        if let Some(messages) = &mut self.messages {
+            return messages.poll_send(body, chunk, cx);
         }
+
+        let room_bytes = ready!(poll_capacity(body, chunk.len(), cx))?;
+        Poll::Ready(Ok(body.send_data(chunk.split_to(room_bytes), false)?))
     }
 
     fn end(mut self, last: Bytes, trailers: Option<HeaderMap>) -> Result<(), Abort> {

@@ -144,7 +144,9 @@ impl Transport for Http2 {
                 stream: body,
                 lingering: is_upload.then(|| Rc::clone(&self.lingering)),
             };
-            calls.open(&head, body, StreamResponder::new(respond, head.method == Method::HEAD), cx);
+            let splitter = Rc::clone(&self.socket.borrow().splitter);
+            let responder = StreamResponder::new(respond, head.method == Method::HEAD, splitter);
+            calls.open(&head, body, responder, cx);
         }
         self.renew_early_windows();
         if self.socket.borrow_mut().take_reset() {

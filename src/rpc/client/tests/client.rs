@@ -13,9 +13,10 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::super::grpc::framing::{Assembler, put_prefix};
 use crate::proto::api;
 
-/// Large, so that one unread stream does not block the others. The window of a stream stays at 64
-/// KiB.
+/// Large, so that one unread stream does not block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// The default of HTTP/2.
+const STREAM_WINDOW_BYTES: u32 = 65_535;
 
 #[derive(Clone)]
 pub(super) struct Client {
@@ -50,11 +51,21 @@ impl Client {
 
     /// Connects from another address of this machine.
     pub(super) async fn connect_from(source: IpAddr, addr: SocketAddr) -> Client {
+        Client::handshake(source, addr, STREAM_WINDOW_BYTES).await
+    }
+
+    /// Connects with another window for each stream.
+    pub(super) async fn connect_with_window(addr: SocketAddr, window_bytes: u32) -> Client {
+        Client::handshake(Ipv4Addr::LOCALHOST.into(), addr, window_bytes).await
+    }
+
+    async fn handshake(source: IpAddr, addr: SocketAddr, window_bytes: u32) -> Client {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((source, 0).into()).unwrap();
         let socket = socket.connect(addr).await.unwrap();
         socket.set_nodelay(true).unwrap();
         let (requests, connection) = h2::client::Builder::new()
+            .initial_window_size(window_bytes)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .handshake(socket)
             .await

@@ -31,8 +31,8 @@ fn call(stream: u32, authority: &[u8]) -> Vec<u8> {
     [frame(1, 4, stream, &[authority, fields].concat()), frame(DATA, 1, stream, &[0; 5])].concat()
 }
 
-/// Sends `frames` at once, and waits for a response on `stream`.
-async fn expect_response(addr: SocketAddr, frames: &[u8], stream: u32) {
+/// Sends `frames` at once, and returns the first DATA on `stream`.
+async fn expect_response(addr: SocketAddr, frames: &[u8], stream: u32) -> Vec<u8> {
     let mut socket = TcpStream::connect(addr).await.unwrap();
     socket.write_all(&[PREFACE, frames].concat()).await.unwrap();
     loop {
@@ -42,7 +42,7 @@ async fn expect_response(addr: SocketAddr, frames: &[u8], stream: u32) {
         socket.read_exact(&mut payload).await.unwrap();
         assert!(kind != GOAWAY && !(is_ours && kind == RST_STREAM), "{}", payload.escape_ascii());
         if is_ours && kind == DATA {
-            return;
+            return payload;
         }
     }
 }
@@ -74,6 +74,76 @@ fn any_authority_is_accepted_also_from_the_dynamic_table() {
         for authority in ["#initially=[http://127.0.0.1:1]", "a:1,b:2", "/run/etcd.sock"] {
             let literal = [&[0x41, authority.len() as u8], authority.as_bytes()].concat();
             expect_response(addr, &[call(1, &literal), call(3, &[0xbe])].concat(), 3).await;
+        }
+    });
+}
+
+#[test]
+fn an_empty_authority_is_accepted_in_each_encoding() {
+    let names: [&[u8]; 3] =
+        [b"\x01", b"\x00\x0a:authority", b"\x00\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f"];
+    with_server(|addr| async move {
+        expect_response(addr, &call(1, b"\x81"), 1).await;
+
+        // With indexing, without, and never indexed. The value is plain or in the Huffman code.
+        for kind in [0x40, 0x00, 0x10] {
+            for name in names {
+                for value in [0x00, 0x80] {
+                    let mut field = [name, &[value]].concat();
+                    field[0] |= kind;
+                    expect_response(addr, &call(1, &field), 1).await;
+
+                    // The entry as a whole, then its name with another value, then both entries.
+                    let later = [call(3, b"\xbe"), call(5, b"\x7e\x01,"), call(7, b"\xbf")];
+                    let frames = [call(1, &field), later.concat()].concat();
+                    for stream in if kind == 0x40 { &[3, 5, 7][..] } else { &[] } {
+                        expect_response(addr, &frames, *stream).await;
+                    }
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn an_empty_authority_evicts_nothing_from_a_full_table() {
+    // The table has 157 bytes: 55 for the path, 42 for the authority, and 60 for the content type.
+    let fill = b"\x3f\x7e\x83\x86\x44\x12/api.KV/GetServers\x41\x00\x5f\x10application/grpc";
+    let refer = b"\x83\x86\xc0\xbf\xbe";
+    // Another authority evicts the path, which evicts the first authority when it returns.
+    let evict = b"\x83\x86\x41\x00\x44\x12/api.KV/GetServers\xc0";
+    let refer_again = b"\x83\x86\xbe\xbf\xc0";
+
+    with_server(|addr| async move {
+        let mut frames = Vec::new();
+        for (stream, fields) in [(1, &fill[..]), (3, refer), (5, evict), (7, refer_again)] {
+            frames.extend([frame(1, 4, stream, fields), frame(DATA, 1, stream, &[0; 5])].concat());
+            let response = expect_response(addr, &frames, stream).await;
+            assert_eq!(api::GetServersResponse::decode(&response[5..]).unwrap().servers.len(), 1);
+        }
+    });
+}
+
+#[test]
+fn a_key_with_a_fragment_is_refused_in_each_encoding() {
+    with_server(|addr| async move {
+        // The Huffman codes are `/kv/c#`, `/kv/ö~!#a`, `/kv/c`, and `/kv/~a`, which has the bits of a `#`.
+        for (path, message) in [
+            (&b"\x44\x06/kv/c#"[..], "%23"),
+            (b"\x40\x05:path\x06/kv/c#", "%23"),
+            (b"\x40\x84\xb9\x58\xd3\x3f\x86\x63\xaf\x76\x09\xff\x5f", "%23"),
+            (b"\x45\x8e\x63\xaf\x76\x3f\xff\x8f\xff\xfe\xef\xfe\xff\x1f\xf4\x3f", "%23"),
+            (b"\x44\x84\x63\xaf\x76\x09", "no value"),
+            (b"\x44\x86\x63\xaf\x76\x3f\xfa\x3f", "no value"),
+        ] {
+            // The second request refers to the entry, and the third to its name.
+            let paths = [(1, path, message), (3, b"\xbe", message), (5, b"\x7e\x05/kv/#", "%23")];
+            let mut frames = Vec::new();
+            for (stream, path, message) in paths {
+                frames.extend(frame(1, 5, stream, &[b"\x82\x86", path].concat()));
+                let body = String::from_utf8(expect_response(addr, &frames, stream).await).unwrap();
+                assert!(body.contains(message), "{}: {body}", path.escape_ascii());
+            }
         }
     });
 }

@@ -4,6 +4,7 @@ mod backend;
 mod census;
 mod client;
 mod clients;
+mod dialects;
 mod drain;
 mod errors;
 mod gateway;

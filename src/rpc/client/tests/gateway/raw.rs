@@ -105,6 +105,8 @@ fn each_response_is_private_and_each_error_has_its_outcome() {
         ("PUT /kv/a", &["Content-Range: bytes 0-0/6"], 400, "Content-Range"),
         ("PUT /kv/a", &["Content-Encoding: gzip"], 400, "Content-Encoding"),
         ("PUT /kv/a?ttl=5", &[], 400, "%3F"),
+        ("PUT /kv/a#", &[], 400, "%23"),
+        ("DELETE /kv/a#b", &[], 400, "%23"),
         ("PUT /kv/a%2", &[], 400, "%25"),
         ("PUT /kv/a%+1", &[], 400, "%25"),
         ("DELETE /kv/", &[], 400, "0 bytes"),
@@ -126,6 +128,46 @@ fn each_response_is_private_and_each_error_has_its_outcome() {
         assert!(!head.contains("chunked"), "{head}");
         assert_eq!(body.contains(r#""outcome":"not_done""#), status >= 400, "{body}");
     }
+    server.stop();
+}
+
+#[test]
+fn a_fragment_is_refused_after_any_body_and_a_body_keeps_its_number_signs() {
+    let server = Server::start(Limits::default());
+    let value = "\r\n\r\nPUT /kv/c# HTTP/1.1\r\n\r\n#";
+    let mut client = connect(&server);
+    client.request("PUT /kv/c", &[], value).request("DELETE /kv/c#", &[], "");
+    client.send("PUT /kv/c%23 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n");
+    client.send_chunk(value).send_chunk("").request("DELETE /kv/c#", &[], "");
+    for _ in 0..2 {
+        assert_eq!(client.head().0, 204);
+        assert_eq!(client.failure(), (400, 3));
+    }
+
+    for target in ["GET /kv/c", "GET /kv/c%23"] {
+        assert_eq!(client.ask(target, &[], ""), (200, value.to_owned()));
+    }
+    server.stop();
+}
+
+#[test]
+fn a_body_with_another_transfer_coding_is_refused() {
+    let server = Server::start(Limits::default());
+    for (codings, status) in [
+        ("gzip, chunked", 501),
+        ("deflate\r\nTransfer-Encoding: chunked", 501),
+        ("chunked, Chunked", 501),
+        ("chunked, gzip", 400),
+        ("gzip", 400),
+    ] {
+        for target in ["PUT /kv/a", "POST /v3/kv/put"] {
+            let head = format!("{target} HTTP/1.1\r\nTransfer-Encoding: {codings}\r\n\r\n");
+            let request = format!("{head}{:x}\r\n{KEY}\r\n0\r\n\r\n", KEY.len());
+            assert_eq!(connect(&server).send(&request).head().0, status, "{target}, {codings}");
+        }
+    }
+
+    assert_eq!(connect(&server).ask("GET /kv/a", &[], "").0, 404);
     server.stop();
 }
 

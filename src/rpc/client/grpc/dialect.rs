@@ -1,0 +1,50 @@
+//! Decides how closely the frames and trailers of a response follow etcd's.
+//!
+//! gRPC allows any framing and further trailers. Clients that have their own gRPC, such as Erlang's
+//! `eetcd`, rely on what etcd sends. The user agent tells them from gRPC's libraries:
+//!
+//! ```text
+//!             grpc-message in a success   a frame for each message   details after the head
+//!  Native                -                           -                        yes
+//!  Tonic                yes                          -                        yes
+//!  Library              yes                         yes                       yes
+//!  Strict               yes                         yes                        -
+//! ```
+
+use crate::service::{Api, Source};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::rpc::client) enum Dialect {
+    /// mökv's own API.
+    Native,
+    /// etcd's API for Rust's gRPC. Its `h2` ends the connection if many small frames are unread.
+    Tonic,
+    /// etcd's API for another library of gRPC.
+    Library,
+    /// etcd's API for any other client.
+    Strict,
+}
+
+impl Dialect {
+    pub(in crate::rpc::client) fn of(api: Api, source: &Source) -> Dialect {
+        let names = |word: &[u8]| {
+            source.agent.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word))
+        };
+        // A library puts its name after the program's, so a shortened agent may have lost it.
+        let is_shortened = source.agent.len() == Source::MAX_AGENT_BYTES;
+
+        if api == Api::Native {
+            Dialect::Native
+        } else if names(b"tonic/") {
+            Dialect::Tonic
+        } else if names(b"grpc") || names(b"connect-") || is_shortened {
+            Dialect::Library
+        } else {
+            Dialect::Strict
+        }
+    }
+
+    pub(in crate::rpc::client) fn frames_each_message(self) -> bool {
+        matches!(self, Dialect::Library | Dialect::Strict)
+    }
+}

@@ -1,0 +1,117 @@
+//! Replaces each `#` in the target of a request by `?`, before hyper reads it.
+//!
+//! A target has no fragment (RFC 9112, section 3.2), but hyper drops one in silence. `/kv/c#` would
+//! write the key `c`. A query is refused there, and harmless on the other routes.
+//!
+//! To find the request lines, the filter follows the bodies (sections 6 and 7.1). It checks nothing,
+//! because hyper ends the connection after any invalid framing. hyper also bounds the length of a line.
+
+/// The position in the requests of one connection.
+#[derive(Debug, Default)]
+pub(super) struct TargetFilter {
+    /// The bytes of a body that precede the next line.
+    body_bytes: u64,
+    expected: Line,
+    /// The received part of that line.
+    line: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Line {
+    #[default]
+    Request,
+    /// A header, or the end of a head without a transfer coding.
+    Header {
+        content_bytes: u64,
+    },
+    /// A header, or the end of a head with a transfer coding.
+    ChunkedHeader,
+    ChunkSize,
+    Trailer,
+}
+
+impl TargetFilter {
+    /// Rewrites the next bytes of the connection in place.
+    pub(super) fn rewrite(&mut self, mut bytes: &mut [u8]) {
+        loop {
+            let skipped_bytes = self.body_bytes.min(bytes.len() as u64);
+            self.body_bytes -= skipped_bytes;
+            bytes = &mut bytes[skipped_bytes as usize..];
+
+            let end = bytes.iter().position(|byte| *byte == b'\n');
+            let (part, rest) = bytes.split_at_mut(end.map_or(bytes.len(), |end| end + 1));
+            if self.expected == Line::Request {
+                part.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = b'?');
+            }
+            self.line.extend_from_slice(part);
+            if end.is_none() {
+                return;
+            }
+
+            self.end_line();
+            bytes = rest;
+        }
+    }
+
+    fn end_line(&mut self) {
+        let line = self.line.trim_ascii();
+        self.expected = match self.expected {
+            Line::Request | Line::Trailer if line.is_empty() => Line::Request,
+            Line::Request => Line::Header { content_bytes: 0 },
+            Line::Header { content_bytes } if line.is_empty() => {
+                self.body_bytes = content_bytes;
+                Line::Request
+            }
+            Line::Header { .. } if value_of(b"transfer-encoding:", line).is_some() => {
+                Line::ChunkedHeader
+            }
+            Line::Header { .. } => value_of(b"content-length:", line)
+                .map_or(self.expected, |value| Line::Header { content_bytes: number(value, 10) }),
+            Line::ChunkedHeader if line.is_empty() => Line::ChunkSize,
+            Line::ChunkSize => match number(line, 16) {
+                0 => Line::Trailer,
+                chunk_bytes => {
+                    // CRLF follows the data.
+                    self.body_bytes = chunk_bytes.saturating_add(2);
+                    Line::ChunkSize
+                }
+            },
+            Line::ChunkedHeader | Line::Trailer => self.expected,
+        };
+        self.line.clear();
+    }
+}
+
+fn value_of<'a>(name: &[u8], line: &'a [u8]) -> Option<&'a [u8]> {
+    let (start, value) = line.split_at_checked(name.len())?;
+    start.eq_ignore_ascii_case(name).then(|| value.trim_ascii())
+}
+
+/// Returns the number at the start of `text`.
+fn number(text: &[u8], radix: u32) -> u64 {
+    let digits = text.iter().map_while(|byte| char::from(*byte).to_digit(radix));
+    digits.fold(0, |number, digit| number.saturating_mul(radix.into()).saturating_add(digit.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_targets_change_however_reads_split_them() {
+        // `@` is a `#` in a target. Each body resembles a request.
+        let requests = "\r\nGET /kv/@a@ HTTP/1.1\r\nX-Content-Length: 99\r\nA#: #\r\n\r\n\
+            PUT /kv/@ HTTP/1.1\nCONTENT-length:  020 \n\n\r\n\r\nPUT /# HTTP/1.1#\
+            PUT /kv/@ HTTP/1.1\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n\
+            0B;a=#\r\n0\r\n\r\nPUT /#\r\n1 \r\n#\r\n0\r\nContent-Length: 9\r\nA: #\r\n\r\n\
+            DELETE /kv/@ HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n0\r\n\r\n\
+            GET /@ HTTP/1.1\r\n\r\n";
+
+        for piece_bytes in 1..=requests.len() {
+            let mut filter = TargetFilter::default();
+            let mut bytes = requests.replace('@', "#").into_bytes();
+            bytes.chunks_mut(piece_bytes).for_each(|piece| filter.rewrite(piece));
+            assert_eq!(String::from_utf8(bytes).unwrap(), requests.replace('@', "?"));
+        }
+    }
+}

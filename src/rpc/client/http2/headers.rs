@@ -1,0 +1,261 @@
+//! Passes a client's frames to `h2`, with the header fields that [`FieldFilter`] makes of them.
+//!
+//! A field may span frames, and the length of a frame precedes it. So a header block is collected,
+//! rewritten as a whole, and framed again. All other frames pass as they come.
+//!
+//! ```text
+//!  HEADERS (padding, priority) CONTINUATION ... --> block --> fields --> HEADERS (priority) ...
+//! ```
+
+use tokio::io::ReadBuf;
+
+use super::fields::FieldFilter;
+use super::frames::{CONTINUATION, FrameHead, FramePart, Frames, HEADERS, MAX_PAYLOAD_BYTES};
+use crate::service::Limits;
+
+const END_HEADERS: u8 = 0x04;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+
+/// The largest block. `h2` too answers 431 up to four times the limit, and then ends the connection.
+const MAX_BLOCK_BYTES: usize = 4 * Limits::MAX_HEAD_BYTES;
+/// The capacity that each buffer keeps for the next block.
+const KEPT_BYTES: usize = 2 << 10;
+
+#[derive(Debug)]
+pub(super) struct HeaderFilter {
+    frames: Frames,
+    /// The current frame.
+    frame: FrameHead,
+    /// The HEADERS frame of the block that is being collected.
+    first: Option<FrameHead>,
+    /// The payloads of that block so far.
+    block: Vec<u8>,
+    fields: FieldFilter,
+    rewritten: Vec<u8>,
+    /// The bytes that `h2` reads before any further ones.
+    output: Vec<u8>,
+    /// The part of `output` that `h2` has read.
+    taken_bytes: usize,
+}
+
+impl HeaderFilter {
+    pub(super) fn new() -> HeaderFilter {
+        HeaderFilter {
+            frames: Frames::of_client(),
+            frame: FrameHead::default(),
+            first: None,
+            block: Vec::new(),
+            fields: FieldFilter::default(),
+            rewritten: Vec::new(),
+            output: Vec::new(),
+            taken_bytes: 0,
+        }
+    }
+
+    /// Moves bytes from `received` to `out`, until `out` is full or nothing is left to pass.
+    pub(super) fn pass(&mut self, received: &mut &[u8], out: &mut ReadBuf<'_>) {
+        loop {
+            self.pass_output(out);
+            if out.remaining() == 0 || received.is_empty() {
+                return;
+            }
+
+            let offered_bytes = received.len().min(out.remaining());
+            let mut offered = &received[..offered_bytes];
+            let part = self.frames.next(&mut offered);
+            *received = &received[offered_bytes - offered.len()..];
+
+            match part {
+                None => continue,
+                Some(FramePart::Head(head)) => self.begin_frame(head),
+                Some(FramePart::Payload(bytes)) if self.first.is_none() => out.put_slice(bytes),
+                Some(FramePart::Payload(bytes)) => self.block.extend_from_slice(bytes),
+            }
+            if let Some(first) = self.first
+                && self.frames.is_complete()
+                && self.end_frame(first).is_none()
+            {
+                self.end_connection(first);
+            }
+        }
+    }
+
+    /// Frees the buffers of an idle connection.
+    pub(super) fn shrink(&mut self) {
+        self.block.shrink_to_fit();
+        self.rewritten.shrink_to_fit();
+        self.output.shrink_to_fit();
+    }
+
+    fn pass_output(&mut self, out: &mut ReadBuf<'_>) {
+        if self.output.is_empty() {
+            return;
+        }
+
+        let rest = &self.output[self.taken_bytes..];
+        let bytes = rest.len().min(out.remaining());
+        out.put_slice(&rest[..bytes]);
+        self.taken_bytes += bytes;
+
+        if self.taken_bytes == self.output.len() {
+            self.taken_bytes = 0;
+            empty(&mut self.output);
+        }
+    }
+
+    fn begin_frame(&mut self, head: FrameHead) {
+        self.frame = head;
+
+        // `h2` ends the connection when it reads the head of a larger frame.
+        let fits = head.len <= MAX_PAYLOAD_BYTES;
+        match self.first {
+            None if head.kind == HEADERS && fits => self.first = Some(head),
+            None => head.put(&mut self.output),
+            Some(first) => {
+                let continues = head.kind == CONTINUATION && head.stream == first.stream;
+                if !continues || !fits || self.block.len() + head.len > MAX_BLOCK_BYTES {
+                    self.end_connection(first);
+                    head.put(&mut self.output);
+                }
+            }
+        }
+    }
+
+    /// Handles the end of a frame of the block that `first` began. Returns `None` if it is invalid.
+    fn end_frame(&mut self, first: FrameHead) -> Option<()> {
+        if self.frame.kind == HEADERS && first.flags & PADDED != 0 {
+            let padding_bytes = usize::from(*self.block.first()?);
+            self.block.remove(0);
+            self.block.truncate(self.block.len().checked_sub(padding_bytes)?);
+        }
+        let priority_bytes = if first.flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
+        let (priority, fields) = self.block.split_at_checked(priority_bytes)?;
+        if self.frame.flags & END_HEADERS == 0 {
+            return Some(());
+        }
+
+        self.rewritten.extend_from_slice(priority);
+        self.fields.rewrite(fields, &mut self.rewritten)?;
+
+        let mut head = FrameHead { flags: first.flags & !(PADDED | END_HEADERS), ..first };
+        let mut rest = self.rewritten.as_slice();
+        while let Some(payload) = rest.split_off(..MAX_PAYLOAD_BYTES) {
+            FrameHead { len: payload.len(), ..head }.put(&mut self.output);
+            self.output.extend_from_slice(payload);
+            head = FrameHead { kind: CONTINUATION, flags: 0, ..first };
+        }
+        FrameHead { len: rest.len(), flags: head.flags | END_HEADERS, ..head }
+            .put(&mut self.output);
+        self.output.extend_from_slice(rest);
+
+        self.end_block();
+        Some(())
+    }
+
+    /// Makes `h2` end the connection with PROTOCOL_ERROR, by a CONTINUATION that continues nothing.
+    /// Without the block, the client and `h2` would disagree about the dynamic table.
+    fn end_connection(&mut self, first: FrameHead) {
+        FrameHead { len: 0, kind: CONTINUATION, ..first }.put(&mut self.output);
+        self.end_block();
+    }
+
+    fn end_block(&mut self) {
+        self.first = None;
+        empty(&mut self.block);
+        empty(&mut self.rewritten);
+    }
+}
+
+fn empty(buffer: &mut Vec<u8>) {
+    buffer.clear();
+    buffer.shrink_to(KEPT_BYTES);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::frames::DATA;
+    use super::*;
+
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    /// An authority, for the places where the filter must not see one.
+    const DECOY: &[u8] = b"\x41\x03a,b";
+
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        let mut out = Vec::new();
+        FrameHead { len: payload.len(), kind, flags, stream: 1 }.put(&mut out);
+        out.extend_from_slice(payload);
+        out
+    }
+
+    /// Returns what `h2` reads of `frames`, if reads of the socket and of `h2` have these sizes.
+    fn passed(frames: &[Vec<u8>], socket_bytes: usize, h2_bytes: usize) -> Vec<u8> {
+        let mut filter = HeaderFilter::new();
+        let mut buffer = vec![0; h2_bytes];
+        let mut passed = Vec::new();
+        for mut received in [PREFACE, &frames.concat()].concat().chunks(socket_bytes) {
+            loop {
+                let mut out = ReadBuf::new(&mut buffer);
+                filter.pass(&mut received, &mut out);
+                if out.filled().is_empty() {
+                    break;
+                }
+                passed.extend_from_slice(out.filled());
+            }
+        }
+        passed.split_off(PREFACE.len())
+    }
+
+    #[test]
+    fn only_the_authority_is_removed_however_frames_and_reads_split_it() {
+        let fields = b"\x83\x40\x0a:authority\x00\x86";
+        let expected = [
+            frame(HEADERS, PRIORITY | END_HEADERS, &[DECOY, b"\x83\x86"].concat()),
+            frame(DATA, 1, DECOY),
+        ];
+
+        for cut in 0..=fields.len() {
+            let (first, second) = fields.split_at(cut);
+            let sent = [
+                frame(HEADERS, PADDED | PRIORITY, &[&[5], DECOY, first, DECOY].concat()),
+                frame(CONTINUATION, 0, b""),
+                frame(CONTINUATION, END_HEADERS, second),
+                frame(DATA, 1, DECOY),
+            ];
+            for socket_bytes in 1..100 {
+                for h2_bytes in [1, 7, 100] {
+                    assert_eq!(passed(&sent, socket_bytes, h2_bytes), expected.concat());
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_large_block_keeps_to_the_size_of_a_frame() {
+        let full = [0x83; MAX_PAYLOAD_BYTES];
+        let sent = [frame(HEADERS, 1, b"\x81\x83"), frame(CONTINUATION, END_HEADERS, &full)];
+        let expected = [frame(HEADERS, 1, &full), frame(CONTINUATION, END_HEADERS, b"\x83")];
+        assert!(passed(&sent, 1000, 1000) == expected.concat());
+    }
+
+    #[test]
+    fn an_invalid_block_becomes_a_connection_error() {
+        let begun = frame(HEADERS, 0, b"\x83");
+        let mut other_stream = frame(CONTINUATION, END_HEADERS, b"");
+        other_stream[8] = 3;
+        let endless = frame(CONTINUATION, 0, &[0x83; MAX_PAYLOAD_BYTES]).repeat(4);
+
+        for sent in [
+            [begun.clone(), frame(DATA, 0, b"")],
+            [begun.clone(), other_stream],
+            [begun.clone(), endless],
+            [begun, frame(CONTINUATION, END_HEADERS, b"\x41")],
+            [frame(HEADERS, PADDED, b"\x02\x83"), Vec::new()],
+            [frame(HEADERS, PADDED, b""), Vec::new()],
+            [frame(HEADERS, PRIORITY, b"\x83"), Vec::new()],
+        ] {
+            assert_eq!(passed(&sent, 1000, 1000)[..4], [0, 0, 0, CONTINUATION]);
+        }
+    }
+}
