@@ -190,21 +190,21 @@ install_etcd_tool() {
     [[ -x $program ]] || build_etcd_tool "$1" "$program"
 }
 
-# Sets ETCD_TESTS, a directory with the tests of etcd (common.test, and their source), etcdctl, restarts, and
+# Sets ETCD_TESTS, a directory with the tests of etcd (common.test, and their source), etcdctl, restarts, routing, and
 # the tests of python-etcd3: install_etcd_tests SUITE, the directory with the Go files to add to etcd's. It
 # needs install_python python-etcd.
 install_etcd_tests() {
     export ETCD_TESTS=$tools/etcd-tests-$ETCD_VERSION
-    local source=$ETCD_TESTS/source/tests added=("$1"/{.,cluster,restarts}/*.go)
+    local source=$ETCD_TESTS/source/tests added=("$1"/{.,cluster,restarts,routing}/*.go)
     if cat "${added[@]}" | cmp -s - "$ETCD_TESTS/installed.txt"; then return; fi
     install_go && copy_module "go.etcd.io/etcd/tests/v3@$ETCD_VERSION" "$source" &&
         mkdir -p "$source/mokv" "$ETCD_TESTS/python" &&
-        cp "$1"/*.go "$source/common" && cp -r "$1"/{cluster,restarts} "$source/mokv" &&
+        cp "$1"/*.go "$source/common" && cp -r "$1"/{cluster,restarts,routing} "$source/mokv" &&
         # The module replaces others by directories that only etcd's repository has.
         sed -i '/^replace (/,/^)/d; /^toolchain /d' "$source/go.mod" &&
         sed -i 's/^const EtcdProcessBasePort/var EtcdProcessBasePort/' "$source/framework/e2e/cluster.go" &&
         quietly go -C "$source" test -mod=mod -vet=off -tags e2e -c -o "$ETCD_TESTS/common.test" ./common &&
-        quietly go -C "$source" build -mod=mod -o "$ETCD_TESTS" go.etcd.io/etcd/etcdctl/v3 ./mokv/restarts &&
+        quietly go -C "$source" build -mod=mod -o "$ETCD_TESTS" go.etcd.io/etcd/etcdctl/v3 ./mokv/{restarts,routing} &&
         quietly go -C "$source" vet ./mokv/... &&
         quietly "$tools/python-etcd/bin/pip" download --disable-pip-version-check --no-deps --no-binary :all: \
             --dest "$ETCD_TESTS" "etcd3==$PYTHON_ETCD_VERSION" &&
