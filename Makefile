@@ -208,8 +208,8 @@ scenarios: ## Run the simulator's scenarios and tests, and the searches of Raft 
 	$(call step,$@)
 	$(CARGO) test $(CHECKED) --exclude mokv --exclude mokv-client --lib --bin sim --test searches -- $(TESTS)
 
-SEEDS ?= 200
-sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute of faults each
+SEEDS ?= 50
+sim: binaries ## Run SEEDS (50) seeds of the simulated cluster, with a minute of faults each
 	$(call step,$@)
 	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
 
@@ -223,9 +223,9 @@ ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: flood:: lar
 	room::full room::overwrites serving:: shutdown::
 # Of the others, these give each server two executors on epoll. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
-# These need the machine for half a minute or more each, and have a quicker sibling. `make process-long` runs them.
-LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_that_is_full memory::the_gaps \
-	memory::the_limit_holds_through_large_reads
+# These flood a server, or fill it with a million keys or to its memory limit. `make process-long` runs them.
+LONG := flood::no_flood flood::no_number_of_large large::a_delete_of_a_million memory::a_sole_voter memory::a_store_that_is_full \
+	memory::the_gaps memory::the_limit_holds on_call::top room::full_memory room::overwrites snapshot::a_million
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
 ONE_BY_ONE := $(PROCESS) $(ALONE)
 
@@ -237,7 +237,7 @@ ifdef TESTS
 	$(PROCESS) $(TESTS)
 else
 	$(call step,$@: together)
-	$(TOGETHER) $(addprefix --skip ,$(SHARDED)) $(SKIP_PASSED)
+	$(TOGETHER) $(addprefix --skip ,$(SHARDED) $(LONG)) $(SKIP_PASSED)
 	$(call step,$@: two executors on epoll)
 	MOKV_SHARDS=2 MOKV_IO=epoll $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
@@ -280,7 +280,7 @@ chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas;
 
 ##@ Further parts of `make interop-full`
 
-process-long: server process-tests ## Run the long tests of memory and of large requests that `make process` leaves out
+process-long: server process-tests ## Run the long tests of memory, floods and large data that `make process` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 

@@ -12,8 +12,17 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
+        id: rust
         with:
           components: clippy, rustfmt
       - uses: mamba-org/setup-micromamba@v2
+      # CI checks each entry against its own key, so any earlier cache will do.
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/mokv-ci
+          key: ci-${{ hashFiles('**/Cargo.lock', '.cargo/*', 'tests/tools.sh', '**/requirements.txt', '**/package-lock.json') }}-${{ steps.rust.outputs.cachekey }}
+          restore-keys: ci-
       # It installs Debian packages, and makes namespaces for the tests.
       - run: sudo --preserve-env=HOME,PATH .ci/run
+      # The cache is saved without root.
+      - run: sudo chown --recursive "$USER" ~/.cache/mokv-ci

@@ -1,4 +1,4 @@
-//! Runs a few fixed seeds in every `make test`. They are short enough for a build without
+//! Runs a few fixed seeds in every `make test-all`. They are short enough for a build without
 //! optimization. The `sim` program runs many more, for longer.
 
 use std::collections::BTreeSet;

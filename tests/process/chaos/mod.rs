@@ -13,7 +13,7 @@
 //!            target/chaos/SEED-IO: report.html, history.jsonl, logs    report
 //! ```
 //!
-//! `make test` runs some rounds, and `make chaos` new seeds for an hour. A seed repeats the faults
+//! `make test-all` runs some rounds, and `make chaos` new seeds for an hour. A seed repeats the faults
 //! and their order, but real processes never repeat a run exactly.
 
 mod clients;
