@@ -6,6 +6,9 @@
 //!
 //! A transfer begins with one small chunk at a time. Chunks grow while their replies come as quickly as before,
 //! and then the window does. Both shrink when chunks queue up, because they would delay heartbeats.
+//!
+//! A queue looks like a round trip that has grown, or that was measured too short. So a transfer that shrinks
+//! measures it again from time to time: it lets the window drain, and sends one small chunk alone.
 
 use std::collections::VecDeque;
 
@@ -19,6 +22,9 @@ const MIN_CHUNK_BYTES: usize = 64 << 10;
 const MAX_WINDOW: usize = 32;
 /// The most times that the wait for the reply to a chunk doubles.
 const MAX_DOUBLINGS: u32 = 3;
+/// The least interval between two measurements of the round trip, in times of a slow reply. Each leaves the link
+/// idle for about two round trips.
+const MEASURE_REPLIES: u64 = 16;
 
 /// The leader's side of a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -35,8 +41,10 @@ pub(super) struct Chunks {
     passed_ms: Option<u64>,
     chunk_bytes: usize,
     window: usize,
-    /// The shortest time between a chunk and its reply, about one round trip.
-    quickest_ms: u64,
+    /// The shortest time between a chunk and its reply, about one round trip. `None` while it is measured.
+    quickest_ms: Option<u64>,
+    /// The time at which the last measurement began. `None` if the next slow reply begins one.
+    measured_ms: Option<u64>,
     /// Each repetition doubles the wait for the next one: heartbeats overtake a chunk on a thin link.
     repeats: u32,
 }
@@ -47,6 +55,8 @@ struct Flight {
     is_last: bool,
     /// It has reached the limit of Raft, or that of the driver.
     is_largest: bool,
+    /// It is small, and no chunk was ahead of it. So its reply shows the round trip.
+    is_probe: bool,
     sent_ms: u64,
     /// The last heartbeat that was sent before the chunk.
     heartbeat: u64,
@@ -63,7 +73,8 @@ impl Chunks {
             passed_ms: None,
             chunk_bytes: MIN_CHUNK_BYTES,
             window: 1,
-            quickest_ms: u64::MAX,
+            quickest_ms: None,
+            measured_ms: None,
             repeats: 0,
         });
         let read = chunks.read();
@@ -88,14 +99,20 @@ impl Chunks {
     /// Notes that this chunk is sent after heartbeat `heartbeat`.
     pub(super) fn sent(&mut self, len_bytes: usize, is_last: bool, heartbeat: u64, now_ms: u64) {
         self.is_reading = false;
-        let end = self.unsent() + len_bytes as u64;
-        let is_largest = len_bytes == MAX_SNAPSHOT_CHUNK_BYTES || len_bytes < self.chunk_bytes;
-        self.flights.push_back(Flight { end, is_last, is_largest, sent_ms: now_ms, heartbeat });
+        self.flights.push_back(Flight {
+            end: self.unsent() + len_bytes as u64,
+            is_last,
+            is_largest: len_bytes == MAX_SNAPSHOT_CHUNK_BYTES || len_bytes < self.max_bytes(),
+            is_probe: self.flights.is_empty() && len_bytes <= MIN_CHUNK_BYTES,
+            sent_ms: now_ms,
+            heartbeat,
+        });
     }
 
     /// Returns the next read, if the window has room.
     pub(super) fn next(&mut self) -> Option<Outgoing> {
-        let has_room = self.flights.len() < self.window && self.passed_ms != Some(0);
+        let window = if self.quickest_ms.is_some() { self.window } else { 1 };
+        let has_room = self.flights.len() < window && self.passed_ms != Some(0);
         let has_more = self.flights.back().is_none_or(|last| !last.is_last);
         (has_room && has_more && !self.is_reading).then(|| self.read())
     }
@@ -136,7 +153,17 @@ impl Chunks {
     /// Continues at the acknowledged offset. A follower drops all chunks after a gap.
     fn go_back(&mut self) {
         self.flights.clear();
-        (self.is_reading, self.passed_ms, self.window) = (false, None, 1);
+        self.is_reading = false;
+        self.passed_ms = None;
+        self.window = 1;
+
+        // A late reply to a chunk looks like a very quick one to its repetition.
+        self.measured_ms = None;
+    }
+
+    /// Returns the size of the next chunk.
+    fn max_bytes(&self) -> usize {
+        if self.quickest_ms.is_some() { self.chunk_bytes } else { MIN_CHUNK_BYTES }
     }
 
     fn unsent(&self) -> u64 {
@@ -146,22 +173,46 @@ impl Chunks {
     fn read(&mut self) -> Outgoing {
         self.is_reading = true;
         let meta = Box::new(self.meta.clone());
-        Outgoing::Snapshot { meta, offset: self.unsent(), max_bytes: self.chunk_bytes }
+        Outgoing::Snapshot { meta, offset: self.unsent(), max_bytes: self.max_bytes() }
     }
 
     /// Grows or shrinks the transfer, after the reply to a chunk.
-    fn adjust(&mut self, Flight { is_largest, sent_ms, .. }: Flight, timing: &Timing, now_ms: u64) {
-        let took_ms = now_ms - sent_ms;
-        self.quickest_ms = self.quickest_ms.min(took_ms);
+    fn adjust(&mut self, flight: Flight, timing: &Timing, now_ms: u64) {
+        let took_ms = now_ms - flight.sent_ms;
+        let quickest_ms = match self.quickest_ms {
+            Some(quickest_ms) => quickest_ms.min(took_ms),
+            None if flight.is_probe => took_ms,
+            None => return,
+        };
+        self.quickest_ms = Some(quickest_ms);
+
+        // A link that carries several chunks in time is not thin, so earlier repetitions were due to losses.
+        if self.window > 1 && took_ms < timing.settle_ms() {
+            self.repeats = 0;
+        }
+
         // TCP opens its own window only while bytes wait for it, for a round trip or two.
-        let limit_ms = timing.heartbeat_ms() + if is_largest { 2 * self.quickest_ms } else { 0 };
-        match took_ms - self.quickest_ms > limit_ms {
+        let limit_ms = timing.heartbeat_ms() + if flight.is_largest { 2 * quickest_ms } else { 0 };
+        match took_ms - quickest_ms > limit_ms {
             // The chunk was sent before the window last shrank.
             true if self.flights.len() > self.window => {}
-            true if self.window > 1 => self.window /= 2,
-            true => self.chunk_bytes = MIN_CHUNK_BYTES.max(self.chunk_bytes / 2),
-            false if is_largest => self.window = MAX_WINDOW.min(self.window + 1),
+            true => self.shrink(took_ms, now_ms),
+            false if flight.is_largest => self.window = MAX_WINDOW.min(self.window + 1),
             false => self.chunk_bytes = MAX_SNAPSHOT_CHUNK_BYTES.min(2 * self.chunk_bytes),
+        }
+    }
+
+    /// Halves the transfer after a reply that took `took_ms`, and begins a measurement if one is due.
+    fn shrink(&mut self, took_ms: u64, now_ms: u64) {
+        if self.window > 1 {
+            self.window /= 2;
+        } else {
+            self.chunk_bytes = MIN_CHUNK_BYTES.max(self.chunk_bytes / 2);
+        }
+
+        if self.measured_ms.is_none_or(|at_ms| now_ms >= at_ms + MEASURE_REPLIES * took_ms) {
+            self.quickest_ms = None;
+            self.measured_ms = Some(now_ms);
         }
     }
 }
@@ -172,40 +223,129 @@ mod tests {
 
     /// The most that a server reads for a chunk.
     const DRIVER_BYTES: usize = 256 << 10;
+    /// The length of a transfer. Its second half is measured.
+    const TRANSFER_MS: u64 = 20_000;
+    const HALF_MS: u64 = TRANSFER_MS / 2;
 
-    /// Sends for ten seconds. Returns the bytes that have arrived, and the most chunks in flight during the
-    /// last five.
-    fn transfer(round_trip_ms: u64, bytes_per_ms: impl Fn(u64) -> u64) -> (u64, usize) {
+    /// The second half of a transfer.
+    #[derive(Debug)]
+    struct Measured {
+        bytes_per_ms: u64,
+        most_in_flight: usize,
+    }
+
+    /// Runs a transfer over a link whose round trip and bandwidth depend on the time.
+    fn transfer(round_trip_ms: impl Fn(u64) -> u64, bytes_per_ms: impl Fn(u64) -> u64) -> Measured {
+        let timing = Timing::default();
         let (mut chunks, first) = Chunks::begin(SnapshotMeta::default());
-        let (mut first, mut replies) = (Some(first), VecDeque::new());
-        let (mut free_ms, mut most) = (0, 0);
-        for now_ms in 0..10_000 {
+        let mut first = Some(first);
+        let mut replies: VecDeque<(u64, u64)> = VecDeque::new();
+        let mut free_ms = 0;
+        let mut received = 0;
+        let mut half_bytes = 0;
+        let mut most_in_flight = 0;
+
+        for now_ms in 0..TRANSFER_MS {
             while let Some((_, end)) = replies.pop_front_if(|(at_ms, _)| *at_ms <= now_ms) {
-                assert!(chunks.acked(end, &Timing::default(), now_ms));
+                // The follower answers a repeated chunk with the offset that it needs.
+                received = end.max(received);
+                chunks.acked(received, &timing, now_ms);
             }
+            // Heartbeats are numbered by their time, and overtake the chunks.
+            chunks.heard(now_ms.saturating_sub(round_trip_ms(now_ms)), &timing, now_ms);
+
             while let Some(Outgoing::Snapshot { offset, max_bytes, .. }) =
                 first.take().or_else(|| chunks.next())
             {
                 let max_bytes = max_bytes.min(DRIVER_BYTES);
                 let end = offset + max_bytes as u64;
                 free_ms = now_ms.max(free_ms) + max_bytes as u64 / bytes_per_ms(now_ms);
-                replies.push_back((free_ms + round_trip_ms, end));
-                chunks.sent(max_bytes, false, 0, now_ms);
+                replies.push_back((free_ms + round_trip_ms(now_ms), end));
+                chunks.sent(max_bytes, false, now_ms, now_ms);
             }
-            most = if now_ms < 5_000 { 0 } else { replies.len().max(most) };
+
+            if now_ms < HALF_MS {
+                half_bytes = received;
+            } else {
+                most_in_flight = replies.len().max(most_in_flight);
+            }
         }
-        (chunks.acked, most)
+        Measured { bytes_per_ms: (received - half_bytes) / HALF_MS, most_in_flight }
     }
 
     #[test]
     fn a_window_fills_a_long_link() {
-        let (bytes, most) = transfer(30, |_| 125_000);
-        assert!(bytes > 1_200_000_000 && most == MAX_WINDOW, "{bytes} {most}");
+        let measured = transfer(|_| 30, |_| 125_000);
+        assert!(measured.bytes_per_ms > 120_000, "{measured:?}");
+        assert_eq!(measured.most_in_flight, MAX_WINDOW);
     }
 
     #[test]
-    fn a_link_that_is_or_becomes_thin_has_one_chunk_in_flight() {
-        assert_eq!(transfer(30, |_| 1_250).1, 1);
-        assert_eq!(transfer(1, |now_ms| if now_ms < 500 { 125_000 } else { 5_000 }).1, 1);
+    fn a_link_that_is_or_becomes_thin_has_few_chunks_in_flight() {
+        for (round_trip_ms, bytes_per_ms, most) in [(30, 1_250, 1), (1, 1_250, 1), (1, 5_000, 3)] {
+            for wide_until_ms in [0, 500] {
+                let narrowing =
+                    |now_ms| if now_ms < wide_until_ms { 125_000 } else { bytes_per_ms };
+                assert_eq!(transfer(|_| round_trip_ms, narrowing).most_in_flight, most);
+            }
+        }
+    }
+
+    #[test]
+    fn measurements_cost_a_full_link_little() {
+        for (round_trip_ms, least_percent) in [(1, 98), (10, 95), (30, 88), (100, 80)] {
+            let percent = 100 * transfer(|_| round_trip_ms, |_| 12_500).bytes_per_ms / 12_500;
+            assert!(percent >= least_percent, "{percent}% at a round trip of {round_trip_ms} ms");
+        }
+    }
+
+    #[test]
+    fn a_transfer_regains_its_rate_after_any_change_of_the_round_trip() {
+        for after_ms in (1..200).step_by(3) {
+            let usual = transfer(|_| after_ms, |_| 50_000);
+            for before_ms in [0, 10, 400] {
+                let changing = |now_ms| if now_ms < 3_000 { before_ms } else { after_ms };
+                let changed = transfer(changing, |_| 50_000);
+                assert!(
+                    changed.bytes_per_ms >= usual.bytes_per_ms / 10 * 8,
+                    "from {before_ms} to {after_ms} ms: {changed:?}, not {usual:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_transfer_regains_its_rate_after_late_replies() {
+        for round_trip_ms in (1..200).step_by(3) {
+            let usual = transfer(|_| round_trip_ms, |_| 50_000);
+            // One chunk takes two seconds, and the others wait behind it.
+            let is_paused = std::cell::Cell::new(false);
+            let pausing = |now_ms| match now_ms > 3_000 && !is_paused.replace(true) {
+                true => DRIVER_BYTES as u64 / 2_000,
+                false => 50_000,
+            };
+            let paused = transfer(|_| round_trip_ms, pausing);
+            assert!(
+                paused.bytes_per_ms >= usual.bytes_per_ms / 10 * 8,
+                "{round_trip_ms} ms: {paused:?}, not {usual:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn earlier_losses_do_not_delay_a_repetition_on_a_quick_link() {
+        let timing = Timing::default();
+        let (mut chunks, _) = Chunks::begin(SnapshotMeta::default());
+        for now_ms in (0..5).map(|loss| loss * 10_000) {
+            for _ in 0..8 {
+                chunks.sent(chunks.max_bytes().min(DRIVER_BYTES), false, 0, now_ms);
+                assert!(chunks.acked(chunks.unsent(), &timing, now_ms));
+            }
+
+            chunks.sent(DRIVER_BYTES, false, 0, now_ms);
+            chunks.heard(1, &timing, now_ms);
+            chunks.heard(2, &timing, now_ms + timing.settle_ms());
+            assert!(!chunks.is_sending(), "the chunk of {now_ms} ms is not given up");
+        }
     }
 }
