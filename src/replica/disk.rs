@@ -8,6 +8,7 @@
 mod log_reader;
 mod marking;
 mod queues;
+mod reserve;
 mod scrub;
 mod snapshot_reader;
 mod snapshot_schedule;
@@ -29,6 +30,7 @@ use crate::store::Store;
 use crate::types::{Entry, NodeId};
 use marking::Marking;
 use queues::Queues;
+use reserve::Reserve;
 use scrub::Scrubbing;
 use snapshot_reader::{Arrival, SnapshotReader};
 use snapshot_schedule::SnapshotSchedule;
@@ -44,6 +46,7 @@ pub(crate) struct Persistence {
     /// Messages to send once a `Ready` is durable, in the order of their numbers.
     after_persist: VecDeque<(ReadyNumber, Vec<(NodeId, raft::Message)>)>,
     schedule: SnapshotSchedule,
+    reserve: Reserve,
     writer: Option<SnapshotWriter>,
     reader: Option<SnapshotReader>,
     arrival: Arrival,
@@ -66,6 +69,7 @@ impl Persistence {
             marking: Marking::default(),
             after_persist: VecDeque::new(),
             schedule: SnapshotSchedule::new(policy, id),
+            reserve: Reserve::default(),
             writer: None,
             reader: None,
             arrival: Arrival::default(),
@@ -80,10 +84,6 @@ impl Persistence {
 
     pub(crate) fn disk_use(&self) -> DiskUse {
         self.disk_use
-    }
-
-    pub(crate) fn set_disk_use(&mut self, disk_use: DiskUse) {
-        (self.disk_use, self.schedule.free_bytes) = (disk_use, disk_use.free_bytes);
     }
 
     /// Queues a change of the log.

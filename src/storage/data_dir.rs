@@ -1,6 +1,6 @@
 //! Turns the events of a server into the disk ops of its data directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -19,6 +19,19 @@ use crate::types::{
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
 const SNAPSHOTS_KEPT: usize = 2;
+
+/// The disk space of the log and the snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    /// The size of all their files.
+    pub total_bytes: u64,
+    /// The size of the newest snapshot, and of the log up to its last block.
+    pub essential_bytes: u64,
+    /// The size of the files that [`Storage::remove_surplus`] can remove.
+    pub surplus_bytes: u64,
+    /// The size of the largest snapshot that is being written.
+    pub unfinished_bytes: u64,
+}
 
 /// Turns events into [`DiskOp`]s without waiting or failing. The module docs define their order.
 #[derive(Debug)]
@@ -168,6 +181,30 @@ impl Storage {
         self.wal.file_bytes()
     }
 
+    /// Returns the length of a new segment.
+    #[must_use]
+    pub fn segment_bytes(&self) -> u64 {
+        self.wal.segment_bytes()
+    }
+
+    /// Returns the disk space that the files take once all returned ops are done.
+    #[must_use]
+    pub fn space(&self) -> Space {
+        let kept_bytes: u64 = self.snapshots.kept.values().sum();
+        let newest_bytes = self.snapshots.kept.values().next_back().copied().unwrap_or(0);
+        let unfinished = self.snapshots.writing.values().map(|writing| writing.len_bytes);
+        let log_bytes = self.wal.file_bytes();
+        let spare_bytes = self.wal.spare_bytes();
+
+        Space {
+            total_bytes: kept_bytes + unfinished.clone().sum::<u64>() + log_bytes + spare_bytes,
+            essential_bytes: newest_bytes + log_bytes - self.wal.free_bytes(),
+            surplus_bytes: kept_bytes - newest_bytes
+                + spare_bytes.saturating_sub(self.segment_bytes()),
+            unfinished_bytes: unfinished.max().unwrap_or(0),
+        }
+    }
+
     /// Returns the number of the log's segments, without spares.
     #[must_use]
     pub fn log_segments(&self) -> usize {
@@ -307,9 +344,9 @@ impl Storage {
     /// Panics if `source` has begun no snapshot.
     #[must_use]
     pub fn snapshot_durable(&mut self, source: SnapshotSource) -> Vec<DiskOp> {
-        let index = self.snapshots.writing(source).index;
+        let Writing { index, len_bytes } = *self.snapshots.writing(source);
         self.snapshots.writing.remove(&source);
-        self.snapshots.keep(index)
+        self.snapshots.keep(index, len_bytes)
     }
 
     /// Drops the snapshot that `source` has begun, if any.
@@ -324,12 +361,15 @@ impl Storage {
     #[must_use]
     pub fn snapshot_abandon(&mut self) -> Vec<DiskOp> {
         let mut ops = self.snapshot_abort(SnapshotSource::Local);
-        let newest = self.snapshots.kept.pop_last();
-        let older = std::mem::replace(&mut self.snapshots.kept, newest.into_iter().collect());
-        ops.extend(
-            older.into_iter().map(|index| DiskOp::Remove { file: FileName::Snapshot(index) }),
-        );
+        ops.extend(self.snapshots.keep_newest(1));
         ops
+    }
+
+    /// Frees disk space: removes the older snapshot or, if there is none, all spare segments but one.
+    #[must_use]
+    pub fn remove_surplus(&mut self) -> Vec<DiskOp> {
+        let ops = self.snapshots.keep_newest(1);
+        if ops.is_empty() { self.wal.remove_spares(1) } else { ops }
     }
 
     /// Retires the segments that hold only entries before `first_retained`.
@@ -367,8 +407,8 @@ impl Storage {
 /// The durable snapshots and those being written.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// At most [`SNAPSHOTS_KEPT`], all durable.
-    kept: BTreeSet<Index>,
+    /// The size of each durable one. There are at most [`SNAPSHOTS_KEPT`].
+    kept: BTreeMap<Index, u64>,
     writing: BTreeMap<SnapshotSource, Writing>,
     /// Damage was found in the newest one.
     pub(super) is_damaged: bool,
@@ -381,35 +421,42 @@ struct Writing {
 }
 
 impl Snapshots {
-    pub(super) fn found(files: &[FileName]) -> Snapshots {
+    pub(super) fn found(disk: &impl Disk, files: &[FileName]) -> Snapshots {
         let mut snapshots = Snapshots::default();
         for file in files {
             if let FileName::Snapshot(index) = file {
+                // An unreadable older snapshot must not fail the start.
+                let len_bytes = disk.len_bytes(*file).unwrap_or(0);
                 // Recovery removes the other files itself.
-                let _ = snapshots.keep(*index);
+                let _ = snapshots.keep(*index, len_bytes);
             }
         }
         snapshots
     }
 
     pub(super) fn newest(&self) -> Option<Index> {
-        self.kept.last().copied()
+        self.kept.keys().next_back().copied()
     }
 
     pub(super) fn contains(&self, index: Index) -> bool {
-        self.kept.contains(&index)
+        self.kept.contains_key(&index)
     }
 
     fn writing(&self, source: SnapshotSource) -> &Writing {
         self.writing.get(&source).expect("a snapshot of this source was begun")
     }
 
-    fn keep(&mut self, index: Index) -> Vec<DiskOp> {
+    fn keep(&mut self, index: Index, len_bytes: u64) -> Vec<DiskOp> {
         self.is_damaged &= Some(index) < self.newest();
-        self.kept.insert(index);
+        self.kept.insert(index, len_bytes);
+        self.keep_newest(SNAPSHOTS_KEPT)
+    }
+
+    /// Removes all but the `count` newest ones.
+    fn keep_newest(&mut self, count: usize) -> Vec<DiskOp> {
         let mut ops = Vec::new();
-        while self.kept.len() > SNAPSHOTS_KEPT {
-            let oldest = self.kept.pop_first().expect("there are more than are kept");
+        while self.kept.len() > count {
+            let (oldest, _) = self.kept.pop_first().expect("there are more than are kept");
             ops.push(DiskOp::Remove { file: FileName::Snapshot(oldest) });
         }
         ops

@@ -50,7 +50,7 @@ mod testing;
 mod wal;
 
 pub use crash_disk::{CrashDisk, Replaced, SECTOR_BYTES};
-pub use data_dir::Storage;
+pub use data_dir::{Space, Storage};
 pub use identity::Identity;
 pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource, UNREADABLE};
 pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, entries_in, file_versions};

@@ -285,7 +285,7 @@ pub(super) fn recover(
         read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode)?;
     let (hard_state, hard_state_record) =
         read_dual_record(disk, FileName::HardState, RecordKind::HardState, hard_state::decode)?;
-    let snapshots = Snapshots::found(&files);
+    let snapshots = Snapshots::found(disk, &files);
     let snapshot = match snapshots.newest() {
         Some(index) => Some(read_meta(disk, index, identity)?),
         None => None,

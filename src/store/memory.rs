@@ -8,6 +8,10 @@ use super::{Store, Version, pool};
 pub const INDEX_BYTES: usize = 24;
 /// The memory of a delete beside its key: the version, the event, and an entry among older versions.
 const DELETE_BYTES: usize = 72;
+/// The bytes of an item of a snapshot beside its key and value. Few have more.
+const ITEM_BYTES: usize = 32;
+/// The padding of frames adds at most one in this many parts to a snapshot.
+const PADDING_PARTS: usize = 64;
 /// The keys that one step of defragmentation visits. The allocator reuses the last 200 freed
 /// allocations of a size first, so a step must move many more.
 const MOVED_KEYS: usize = 2 << 10;
@@ -72,6 +76,17 @@ impl Store {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.present_bytes() + self.history_bytes + self.spared_bytes()
+    }
+
+    /// Returns a generous estimate of the size of a snapshot that is cut now.
+    #[must_use]
+    pub fn snapshot_bytes(&self) -> usize {
+        let bytes = self.sizes.payloads
+            + self.len() * ITEM_BYTES
+            + self.history_bytes
+            + self.leases.memory_bytes()
+            + self.auth.memory_bytes();
+        bytes + bytes / PADDING_PARTS
     }
 
     /// Returns the additional memory that a delete of all keys needs until it is compacted.

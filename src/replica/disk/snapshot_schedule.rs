@@ -6,8 +6,8 @@
 //! Some of the log before a snapshot is retained: a follower that was briefly away catches up from the log, which
 //! is cheaper than a snapshot. More is retained for a follower that catches up, or it would need the next
 //! snapshot, again and again. Until it has passed the last snapshot, the next one would free nothing, and is
-//! postponed. Both last while the disk has room for a snapshot, and for twice its size of log: a follower
-//! that needs more is slower than the writes.
+//! postponed. Both last for twice its size of log: a follower that needs more is slower than the writes.
+//! They end earlier if the next snapshot needs the space (`reserve`).
 //!
 //! Servers that apply the same log would take their snapshots, and load their disks, at once. So
 //! each takes its own up to a quarter earlier, depending on its id.
@@ -30,8 +30,6 @@ const WORK_BYTES: u64 = 32;
 const COMMAND_BYTES: u64 = 96;
 /// The free space that a long log leaves beside room for two snapshots, in units of the least log.
 const SPARE_LOGS: u64 = 16;
-/// The same beside room for one snapshot, while a follower catches up.
-const CATCH_UP_SPARE_LOGS: u64 = 4;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
@@ -56,7 +54,7 @@ pub(super) struct SnapshotSchedule {
     /// The largest size of the store since the last snapshot was saved, and its present size.
     store_bytes: (u64, u64),
     /// The size of the store at the last cut.
-    cut_store_bytes: u64,
+    pub(super) cut_store_bytes: u64,
     /// The last snapshot, if log from before it is retained.
     pub(super) retained: Option<SnapshotMeta>,
     /// The size of the last snapshot.
@@ -108,9 +106,14 @@ impl SnapshotSchedule {
         self.work_bytes += work * WORK_BYTES;
     }
 
-    /// Notes the size of the keys and their history.
+    /// Notes the size that a snapshot of the store would have.
     pub(super) fn store_has(&mut self, bytes: u64) {
         self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
+    }
+
+    /// Returns that size.
+    pub(super) fn store_bytes(&self) -> u64 {
+        self.store_bytes.1
     }
 
     /// Returns the size of the log that a snapshot would replace.
@@ -131,10 +134,7 @@ impl SnapshotSchedule {
 
     /// Returns whether a due snapshot may wait for a follower that catches up.
     pub(super) fn may_wait(&self, room: LogRoom) -> bool {
-        let needed_bytes = self.store_bytes.1 + CATCH_UP_SPARE_LOGS * self.policy.min_log_bytes;
-        room == LogRoom::Enough
-            && self.free_bytes >= needed_bytes
-            && !self.is_overdue(2 * self.last_bytes)
+        room == LogRoom::Enough && !self.is_overdue(2 * self.last_bytes)
     }
 
     fn is_overdue(&self, by_bytes: u64) -> bool {
@@ -185,13 +185,15 @@ impl SnapshotSchedule {
     }
 
     /// Notes that the snapshot cut at `index` is durable and has `len_bytes`. Returns the first
-    /// index of the log to retain. A follower may need the log from `first_needed` on.
+    /// index of the log to retain. A follower may need the log from `first_needed` on. It gets more than
+    /// usual only if the server `knows_room`, and so can drop that log in time.
     pub(super) fn saved(
         &mut self,
         index: Index,
         len_bytes: u64,
         first_needed: Option<Index>,
         room: LogRoom,
+        knows_room: bool,
     ) -> Index {
         self.last_bytes = len_bytes;
         self.store_bytes.0 = self.cut_store_bytes.max(self.store_bytes.1);
@@ -203,9 +205,7 @@ impl SnapshotSchedule {
             let is_enough = |(_, at_bytes): &&(Index, u64)| self.applied_bytes - at_bytes >= bytes;
             self.marks.iter().rev().find(is_enough).map_or(*oldest, |(index, _)| *index)
         };
-        // The next snapshot gets the room of the oldest one, which is still on the disk.
-        let has_room = self.free_bytes >= self.enough_bytes() + 2 * self.policy.min_log_bytes;
-        let earliest = if has_room { *oldest } else { keeping(self.usual_limit_bytes()) };
+        let earliest = if knows_room { *oldest } else { keeping(self.usual_limit_bytes()) };
         let usual = keeping(self.policy.retained_bytes);
         first_needed.map_or(usual, |needed| needed.clamp(earliest, usual)).min(after)
     }
@@ -257,7 +257,7 @@ mod tests {
         snapshots.store_has(1 << 20);
         assert!(snapshots.is_due(LogRoom::Deletes));
         snapshots.cut();
-        snapshots.saved(Index(1), 1 << 20, None, LogRoom::Deletes);
+        snapshots.saved(Index(1), 1 << 20, None, LogRoom::Deletes, true);
         snapshots.applied(Index(2), 100);
         assert!(!snapshots.is_due(LogRoom::Deletes));
     }
@@ -278,7 +278,7 @@ mod tests {
             snapshots.applied(Index(index), MIB);
         }
         snapshots.cut();
-        assert_eq!(snapshots.saved(Index(64), 1, None, LogRoom::Enough), Index(57));
+        assert_eq!(snapshots.saved(Index(64), 1, None, LogRoom::Enough, true), Index(57));
     }
 
     #[test]
@@ -289,7 +289,7 @@ mod tests {
                 snapshots.applied(Index(index), MIB);
             }
             snapshots.cut();
-            snapshots.saved(Index(200), 1, Some(Index(first_needed)), LogRoom::Enough)
+            snapshots.saved(Index(200), 1, Some(Index(first_needed)), LogRoom::Enough, true)
         };
         assert_eq!(first_retained(150), Index(150));
         assert_eq!(first_retained(1), Index(200 + 1 - 2 * 32), "the log of two snapshots");
@@ -297,18 +297,24 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_postpones_a_snapshot_and_keeps_its_log_only_while_the_disk_has_room() {
-        for (free_mib, log_mib, first_retained) in [(600, 200 + 800, 1), (250, 200, 1000 + 1 - 400)]
-        {
+    fn a_follower_postpones_a_snapshot_for_twice_its_size_and_keeps_its_log() {
+        for (knows_room, first_retained) in [(true, 1), (false, 1000 + 1 - 400)] {
             let mut snapshots = unstaggered();
             snapshots.store_has(400 << 20);
-            (snapshots.last_bytes, snapshots.free_bytes) = (400 << 20, free_mib << 20);
+            snapshots.last_bytes = 400 << 20;
             let begins = (1..=1000).filter(|index| {
                 snapshots.applied(Index(*index), MIB);
                 snapshots.is_due(LogRoom::Enough) && !snapshots.may_wait(LogRoom::Enough)
             });
-            assert_eq!(begins.min(), Some(log_mib));
-            let first = snapshots.saved(Index(1000), 400 << 20, Some(Index(1)), LogRoom::Enough);
+            assert_eq!(begins.min(), Some(200 + 800));
+
+            let first = snapshots.saved(
+                Index(1000),
+                400 << 20,
+                Some(Index(1)),
+                LogRoom::Enough,
+                knows_room,
+            );
             assert_eq!(first, Index(first_retained));
         }
     }
@@ -320,7 +326,7 @@ mod tests {
         snapshots.cut();
         snapshots.applied(Index(2), 20 * MIB);
         snapshots.applied(Index(3), 20 * MIB);
-        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Enough), Index(2));
+        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Enough, true), Index(2));
     }
 
     #[test]
@@ -352,6 +358,6 @@ mod tests {
         assert!(!snapshots.is_due(LogRoom::Short));
         snapshots.abandoned();
         assert!(snapshots.is_due(LogRoom::Short));
-        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Short), Index(2));
+        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Short, true), Index(2));
     }
 }

@@ -29,8 +29,10 @@ const WRITE_PAUSE_FACTOR: u64 = 2;
 const MAX_WRITE_PAUSE_MS: u64 = 100;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
+/// The same if it should have fit. New values may wait meanwhile.
+const RETRY_PAUSE_MS: u64 = 500;
 /// The view keeps overwritten values. So the writer pauses only while the log since the cut is within
-/// this size and a share of what it has written, and memory is not scarce.
+/// this size and a share of what it has written, and neither memory nor disk space is scarce.
 const PACED_LOG_BYTES: u64 = 32 << 20;
 const PACED_LOG_SHARE: u64 = 16;
 
@@ -67,13 +69,25 @@ enum Stage {
 impl Persistence {
     /// Returns whether a snapshot of the store, which has the entries up to `applied`, should begin.
     pub(crate) fn is_snapshot_due(&mut self, store: &Store, applied: Index, raft: &Raft) -> bool {
-        self.schedule.store_has(store.memory_bytes() as u64);
-        let (room, first) = (self.storage.log_room(), self.storage.snapshot_index().next());
-        let waits =
-            || raft.first_needed().is_some_and(|it| it <= first) && self.schedule.may_wait(room);
-        let is_due = self.schedule.is_due(room) && !waits() || self.storage.needs_snapshot(applied);
+        self.schedule.store_has(store.snapshot_bytes() as u64);
+
+        // A snapshot from the leader frees the log too, and the disk may not hold both.
+        let is_due = self.schedule.is_due(self.storage.log_room())
+            && !self.waits_for_follower(raft)
+            || self.is_last_chance() && !raft.awaits_snapshot()
+            || self.storage.needs_snapshot(applied);
+
         // The files on disk hold the state before the damage.
         is_due && self.writer.is_none() && !store.is_damaged()
+    }
+
+    /// Returns whether a due snapshot is postponed, because a follower has not passed the last one.
+    fn waits_for_follower(&self, raft: &Raft) -> bool {
+        let first = self.storage.snapshot_index().next();
+        raft.first_needed().is_some_and(|needed| needed <= first)
+            && self.schedule.may_wait(self.storage.log_room())
+            && self.knows_room()
+            && !self.is_cramped()
     }
 
     /// Begins to write a view of the store to the snapshot `meta`.
@@ -99,6 +113,7 @@ impl Persistence {
             continue_at_ms: u64::MAX,
         });
         assert!(last.is_none(), "one snapshot is taken at a time");
+        self.reserve_room();
         self.queues.write(DiskQueue::Snapshot, ops, output);
     }
 
@@ -109,9 +124,10 @@ impl Persistence {
 
     /// Notes that the last writes of the snapshot are done.
     pub(crate) fn snapshot_written(&mut self, is_memory_scarce: bool, now_ms: u64) {
+        let is_urgent = is_memory_scarce || self.is_cramped();
         let Some(writer) = &mut self.writer else { return };
         let paced_bytes = PACED_LOG_BYTES + writer.len_bytes / PACED_LOG_SHARE;
-        let is_paced = self.schedule.uncut_bytes() <= paced_bytes && !is_memory_scarce;
+        let is_paced = self.schedule.uncut_bytes() <= paced_bytes && !is_urgent;
         writer.is_paced = is_paced;
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
         let pause_ms = match writer.stage {
@@ -210,10 +226,13 @@ impl Persistence {
         let (index, len_bytes) = (writer.meta.index, writer.len_bytes);
         let took_ms = now_ms.saturating_sub(writer.began_ms);
         output.event(Event::SnapshotTaken { index, len_bytes, took_ms });
+        self.reserve.release();
+
         // A snapshot from the leader that was installed meanwhile has restarted the log.
         if index > self.storage.snapshot_index() {
-            let (first_needed, room) = (raft.first_needed(), self.storage.log_room());
-            let first_retained = self.schedule.saved(index, len_bytes, first_needed, room);
+            let room = self.storage.log_room();
+            let first_retained =
+                self.schedule.saved(index, len_bytes, raft.first_needed(), room, self.knows_room());
             raft.compact(writer.meta.clone(), first_retained);
             self.request(LogRequest::Truncate(first_retained));
             self.schedule.retained = (first_retained <= index).then(|| writer.meta.clone());
@@ -246,8 +265,9 @@ impl Persistence {
 
     /// Drops the snapshot, because the disk is full.
     pub(super) fn abandon_snapshot<R>(&mut self, store: &mut Store, output: &mut Output<R>) {
+        let pause_ms = if self.reserve_for_retry() { RETRY_PAUSE_MS } else { ABANDONED_PAUSE_MS };
         let writer = self.writer.as_mut().expect("a snapshot is being written");
-        writer.stage = Stage::Abandoned { pause_ms: ABANDONED_PAUSE_MS };
+        writer.stage = Stage::Abandoned { pause_ms };
         store.close(&writer.view);
         let index = writer.meta.index;
         output.event(Event::SnapshotAbandoned(index));

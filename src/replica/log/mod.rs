@@ -10,12 +10,13 @@
 //!                                      ^                          |
 //!                                      └──────── verified ────────┘
 //!
-//!  request     its steps
-//!  Persist     append > write snapshot chunks > Persisted > install a complete snapshot
-//!  Truncate    drop the front of the log
-//!  Repair      take the next step of the repair of damaged files
-//!  Enter       append the first entry of a new cluster > cluster id > Entered
-//!  ... each    > prepare a spare segment
+//!  request        its steps
+//!  Persist        append > write snapshot chunks > Persisted > install a complete snapshot
+//!  Truncate       drop the front of the log
+//!  RemoveSurplus  remove the older snapshot, or else spare segments
+//!  Repair         take the next step of the repair of damaged files
+//!  Enter          append the first entry of a new cluster > cluster id > Entered
+//!  ... each       > prepare a spare segment
 //!
 //!  install     check ── valid ──> rename > rely on it > restart the log > load > SnapshotInstalled
 //!                └───── damaged > remove > SnapshotRejected
@@ -85,6 +86,8 @@ pub(super) enum LogRequest {
     Persist(Persist),
     /// Drop the log before this index, which a durable snapshot covers.
     Truncate(Index),
+    /// Free disk space: see [`Storage::remove_surplus`].
+    RemoveSurplus,
     /// Take the next step of the [repair](Storage::repair) of damaged files.
     Repair,
     /// Write the id of the cluster to enter. If this server is a founder, first write its
@@ -151,6 +154,7 @@ pub(super) struct LogWriter {
 enum Item {
     Append { hard_state: Option<HardState>, entries: Vec<Entry> },
     Truncate(Index),
+    RemoveSurplus,
     Repair,
     JoinCluster(ClusterId),
     Ballot(Acceptor),
@@ -230,6 +234,7 @@ impl LogWriter {
         let truncation = self.queue.iter().find_map(|request| match request {
             LogRequest::Truncate(first_retained) => write(storage.truncate_before(*first_retained)),
             LogRequest::Persist(_)
+            | LogRequest::RemoveSurplus
             | LogRequest::Repair
             | LogRequest::Enter(..)
             | LogRequest::Ballot(_) => None,
@@ -244,6 +249,7 @@ impl LogWriter {
             LogRequest::Truncate(first_retained) => {
                 self.agenda.push_back(Item::Truncate(first_retained));
             }
+            LogRequest::RemoveSurplus => self.agenda.push_back(Item::RemoveSurplus),
             LogRequest::Repair => self.agenda.push_back(Item::Repair),
             LogRequest::Ballot(acceptor) => {
                 self.agenda.extend([Item::Ballot(acceptor), Item::Step(LogStep::BallotStored)])
@@ -291,6 +297,7 @@ impl LogWriter {
                 write(storage.append(hard_state, &entries))
             }
             Item::Truncate(first_retained) => write(storage.truncate_before(first_retained)),
+            Item::RemoveSurplus => write(storage.remove_surplus()),
             Item::Repair => write(storage.repair()),
             Item::JoinCluster(cluster) => write(storage.join_cluster(cluster)),
             Item::Ballot(acceptor) => write(storage.store_acceptor(acceptor)),

@@ -64,6 +64,7 @@ impl<R> Replica<R> {
                 self.persistence.snapshot_written(self.is_memory_scarce(), now_ms);
                 self.continue_snapshot(now_ms);
             }
+            self.persistence.make_room_for_snapshot(&mut self.raft);
             self.continue_log(now_ms);
         }
     }
@@ -233,15 +234,16 @@ impl<R> Replica<R> {
         self.raft.snapshot_installed(meta, now_ms);
     }
 
-    /// Returns whether a message is dropped because its new values must wait for memory. The leader
-    /// sends them again.
+    /// Returns whether a message is dropped because its new values must wait for memory, or for the snapshot
+    /// that needs their disk space. The leader sends them again.
     pub(super) fn defers(&self, message: &raft::Message) -> bool {
         let raft::Message::Append { entries, .. } = message else { return false };
         let has_values = |entry: &Entry| {
             entry.kind() == EntryKind::Commands
                 && needed_room_of_batch(self.store(), &entry.body()) >= LogRoom::Short
         };
-        self.pressure() == Pressure::Exceeded && self.is_freeing() && entries.iter().any(has_values)
+        let lacks_memory = self.pressure() == Pressure::Exceeded && self.is_freeing();
+        (lacks_memory || self.persistence.holds_values_back(0)) && entries.iter().any(has_values)
     }
 
     /// Returns whether work is under way that ends by itself and may free memory.
@@ -259,6 +261,7 @@ impl<R> Replica<R> {
         if room < LogRoom::Enough {
             self.persistence.drop_retained_log(&mut self.raft);
         }
+        self.persistence.make_room_for_snapshot(&mut self.raft);
         self.capacity.report_room(
             room,
             self.departures.leaving.keys().copied(),

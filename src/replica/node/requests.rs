@@ -72,6 +72,11 @@ impl<R> Replica<R> {
             Some(Failure::DiskFull)
         } else if self.lacks_memory(now_ms) && needed() >= LogRoom::Short {
             Some(Failure::MemoryFull)
+        } else if self.persistence.holds_values_back(self.requests.len_bytes())
+            && needed() > LogRoom::Deletes
+        {
+            // The service, or the follower, repeats the write while its client waits.
+            Some(Failure::Overloaded)
         } else {
             None
         }

@@ -196,6 +196,16 @@ impl Wal {
         self.segments.iter().map(|segment| segment.file_bytes).sum()
     }
 
+    /// Returns the length of a new segment.
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    /// Returns the size of the spares that are ready.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.spares.ready.len() as u64 * self.segment_bytes
+    }
+
     /// Returns the number of segments, without spares.
     pub(super) fn segments(&self) -> usize {
         self.segments.len()
@@ -264,6 +274,12 @@ impl Wal {
     /// Keeps retired segments for this much log. Creating a segment costs as much as filling it.
     pub(super) fn keep_spares(&mut self, log_bytes: u64) {
         self.spares.limit = MIN_SPARES.max(log_bytes.div_ceil(self.segment_bytes) as usize + 1);
+    }
+
+    /// Removes all spares but `kept`.
+    pub(super) fn remove_spares(&mut self, kept: usize) -> Vec<DiskOp> {
+        let surplus = self.spares.ready.drain(kept.min(self.spares.ready.len())..);
+        surplus.map(|number| DiskOp::Remove { file: FileName::Spare(number) }).collect()
     }
 
     /// Returns how many of `entries` fit into the last segment and the spares.
@@ -358,7 +374,7 @@ impl Wal {
     }
 
     /// Returns the free space of the last segment.
-    fn free_bytes(&self) -> u64 {
+    pub(super) fn free_bytes(&self) -> u64 {
         self.active().file_bytes - self.tail_bytes
     }
 
@@ -424,8 +440,7 @@ impl Wal {
             let reusable = segment.file_bytes == self.segment_bytes && !is_damaged;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);
         }
-        let surplus = self.spares.ready.drain(self.spares.limit.min(self.spares.ready.len())..);
-        ops.extend(surplus.map(|number| DiskOp::Remove { file: FileName::Spare(number) }));
+        ops.extend(self.remove_spares(self.spares.limit));
         self.extents.drop_before(self.segments[0].id);
         self.damaged.take_if(|damaged| *damaged < self.segments[0].id);
         if count > 0 {
