@@ -72,12 +72,16 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             "another server has this server's name; unless this one replaces it, give each its own {}",
             flags.name
         ),
-        Event::NameTaken { name, id } => error!(
-            name, %id,
-            "a server wants to join with the name of a living member; give it another {}",
-            flags.name
-        ),
+        Event::NameTaken { name, id } => record_taken_name(name, *id, flags),
     }
+}
+
+fn record_taken_name(name: &str, id: NodeId, flags: &FlagNames) {
+    error!(
+        name, %id,
+        "a server wants to join with the name of a living member; give it another {}",
+        flags.name
+    );
 }
 
 fn record_removal() {
