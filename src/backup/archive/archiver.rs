@@ -170,7 +170,8 @@ pub struct Archiver<S> {
     users: Option<u64>,
     /// The result of the last check that had one, with the log that was stored since.
     checked: Checked,
-    has_check_failed: bool,
+    /// True if `checked` may be outdated, so that the lag advances only after the next check.
+    awaits_check: bool,
     /// The end of the log when the running check began.
     checked_end: Option<Position>,
     check: Timer,
@@ -204,7 +205,7 @@ impl<S: Spool> Archiver<S> {
             next_base: NextBase::default(),
             users: None,
             checked: Checked::default(),
-            has_check_failed: false,
+            awaits_check: false,
             checked_end: None,
             check: Timer { due_ms: now.mono_ms + CHECK_INTERVAL_MS, is_running: false },
             prune: Timer { due_ms: now.mono_ms + RETRY_PAUSE_MS, is_running: false },
@@ -306,7 +307,7 @@ impl<S: Spool> Archiver<S> {
                 (Err(_), _) => self.next_base.retry(now, Stage::Idle),
             },
             Done::Checked(result) => {
-                self.has_check_failed = result.is_err();
+                self.awaits_check = result.is_err();
                 self.check
                     .end(now, if result.is_ok() { CHECK_INTERVAL_MS } else { RETRY_PAUSE_MS });
                 result.into_iter().for_each(|checked| self.take_check(now, *checked));
@@ -326,9 +327,15 @@ impl<S: Spool> Archiver<S> {
 
     fn stored(&mut self, now: Now, result: Result<Stored, Error>) {
         let is_full = result.as_ref().is_err_and(Error::is_full);
-        if !std::mem::replace(&mut self.is_full, is_full) && is_full {
+        let was_full = std::mem::replace(&mut self.is_full, is_full);
+        if is_full && !was_full {
             self.prune.due_ms = 0;
+        } else if was_full && !is_full {
+            // Another archiver may have made the room by replacing the base that this one knows.
+            self.awaits_check = true;
+            self.check.due_ms = 0;
         }
+
         let previous = self.appender.tip;
         match self.appender.stored(now, result.ok()) {
             Ok(bytes) => self.checked.log_bytes += bytes,
@@ -445,8 +452,7 @@ impl<S: Spool> Archiver<S> {
 
     fn advance_progress(&mut self) {
         let Appender { passed, continuity, .. } = self.appender;
-        let is_safe =
-            self.base().is_some() && continuity == Continuity::Same && !self.has_check_failed;
+        let is_safe = self.base().is_some() && continuity == Continuity::Same && !self.awaits_check;
         while let Some((_, sent_ms)) =
             self.follower.claims.pop_front_if(|it| is_safe && it.0 <= passed)
         {
