@@ -228,7 +228,10 @@ fn keeps_last_states(
             User::Archiver(number)
                 if left.is_some()
                     && model.replacements[number]
-                        .is_some_and(|(own, held)| own == timeline && held >= *revision) => {}
+                        .is_some_and(|(own, held)| own == timeline && held >= *revision) =>
+            {
+                model.seen.insert("room for a base");
+            }
             _ => {
                 panic!("last state: timeline {timeline} goes from revision {revision} to {left:?}")
             }

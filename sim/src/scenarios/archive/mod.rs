@@ -30,9 +30,9 @@ use self::process::Process;
 use self::source::History;
 
 const SEEDS: u64 = 64;
-/// Seeds with rare events: in two, a pruning soon follows an empty heir; in the third, the seam before a base is
-/// lost; in the last two, a base replaces a full volume's log while another archiver continues that.
-const RARE_SEEDS: [u64; 5] = [134, 164, 331, 372, 544];
+/// Seeds with rare events. In the first, the seam before a base is lost. In the others, a base replaces a full
+/// volume's log, and the log goes on across a seam.
+const RARE_SEEDS: [u64; 3] = [331, 481, 864];
 const START_MS: u64 = 1_800_000_000_000;
 const FAULTS_MS: u64 = 200_000;
 const RETENTION_MS: u64 = 40_000;
@@ -278,6 +278,8 @@ impl World {
 
     /// Runs until a time, with commands of an operator and checks in between.
     fn run_until(&self, end_ms: u64) {
+        let plan = self.model().plan;
+
         while let now_ms = { self.model().now_ms }
             && now_ms < end_ms
         {
@@ -286,8 +288,8 @@ impl World {
             match self.below(1000) {
                 0 | 17..=18 => checks::moments(self, 20),
                 1 => checks::concurrent_restore(self),
-                2 if self.model().plan.shift_ms == 0 => self.prune(None),
-                19 if self.model().plan.shift_ms == 0 => {
+                2 if plan.shift_ms == 0 => self.prune(None),
+                19 if plan.shift_ms == 0 && plan.replaces => {
                     let timelines = Timeline::all(&bucket).expect("it is up");
                     let chosen = self.below(timelines.len() as u64 + 1) as usize;
                     self.prune(timelines.get(chosen).map(|timeline| timeline.number));
@@ -368,7 +370,9 @@ fn offered_moments_restore_exactly_and_the_retention_holds() {
         let world = World::new(seed, one.is_some());
         match std::panic::catch_unwind(|| world.run()) {
             Ok(()) => {
-                seen.append(&mut world.model().seen);
+                let reached = std::mem::take(&mut world.model().seen);
+                world.model().trace(format_args!("the seed reaches {reached:?}"));
+                seen.extend(reached);
                 // Their connections refer to the world.
                 world.processes().for_each(|mut it| *it = Process::default());
             }
@@ -391,6 +395,7 @@ fn offered_moments_restore_exactly_and_the_retention_holds() {
         "overlap",
         "pruning",
         "removal",
+        "room for a base",
         "seam",
         "shared path",
         "warning",
