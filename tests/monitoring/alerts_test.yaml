@@ -284,3 +284,15 @@ tests:
         expr: 'ALERTS{alertname="MokvArchiveWithoutRetention", alertstate="firing"}'
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvArchiveWithoutRetention", alertstate="firing", severity="warning", job="upgraded"}', value: 1}
+
+  - name: an ended timeline is named until the operator deletes it
+    interval: 1m
+    input_series:
+      - {series: 'mokv_archive_outlived_timeline_bytes{job="a", timeline="1"}', values: '4096x20 stale'}
+      - {series: 'mokv_archive_outlived_timeline_bytes{job="a", timeline="2"}', values: '0x30'}
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'ALERTS{alertname="MokvArchiveTimelineOutlived", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvArchiveTimelineOutlived", alertstate="firing", severity="warning", job="a", timeline="1"}', value: 1}
+      - {eval_time: 25m, expr: 'ALERTS{alertname="MokvArchiveTimelineOutlived", alertstate="firing"}', exp_samples: []}

@@ -325,3 +325,16 @@ groups:
             Look at: `mokv archive status`.
             Do: give the archiver --retention. Delete an earlier timeline with `mokv archive prune`.
           runbook: docs/runbook.md#mokvarchivewithoutretention
+
+      - alert: MokvArchiveTimelineOutlived
+        expr: min by (namespace, job, timeline) (mokv_archive_outlived_timeline_bytes) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: timeline {{ $labels.timeline }} in the archive of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} has outlived its retention
+          description: >-
+            Means: the timeline has ended, and its last state of {{ $value | humanize1024 }}B stays until you delete it.
+            Look at: `mokv archive status`. The timeline may be the only backup of its cluster.
+            Do: if it is not needed, run `mokv archive prune URL --timeline {{ $labels.timeline }}`.
+          runbook: docs/runbook.md#mokvarchivetimelineoutlived
