@@ -30,6 +30,7 @@ mod estimate;
 mod event_index;
 mod events;
 mod found;
+mod garbage;
 mod hints;
 mod history;
 mod integrity;
@@ -58,7 +59,6 @@ mod view;
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
-use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
@@ -69,6 +69,7 @@ pub use decide::MAX_TXN_VISITS;
 pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use found::{has_filters, is_by_key};
+pub use garbage::Garbage;
 pub use lease::Expiry;
 pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
@@ -247,17 +248,6 @@ pub enum StoreError {
     /// Access control refuses the request.
     #[error(transparent)]
     Auth(#[from] AuthError),
-}
-
-/// The removed contents of a store. Freeing millions of versions at once takes too long.
-#[derive(Debug, Default)]
-pub struct Garbage {
-    newest: Vec<HashTable<Version>>,
-    older: Vec<HashTable<Older>>,
-    order: Order,
-    leases: Leases,
-    events: Queue<Version, EventIndex>,
-    unread: Vec<Spared>,
 }
 
 impl Store {
@@ -674,21 +664,5 @@ impl Store {
             .map(Version::state_hash)
             .chain([self.lease_hash(), self.auth.state_hash()])
             .sum()
-    }
-}
-
-impl Garbage {
-    /// Frees some versions. Returns false if none are left.
-    pub fn free_some(&mut self) -> bool {
-        const EVENTS: usize = 64;
-        let parts = [
-            self.newest.pop().is_some(),
-            self.older.pop().is_some(),
-            self.order.free_some(),
-            (0..EVENTS).all(|_| self.events.pop_front_if(|_| true).is_some()),
-            (0..EVENTS).all(|_| self.leases.free_one()),
-            (0..EVENTS).all(|_| spared::free_one(&mut self.unread)),
-        ];
-        parts.contains(&true)
     }
 }

@@ -1,0 +1,38 @@
+//! Frees the contents of a cleared store in small steps.
+
+use hashbrown::HashTable;
+
+use super::Version;
+use super::event_index::EventIndex;
+use super::history::Older;
+use super::lease::Leases;
+use super::order::Order;
+use super::queue::Queue;
+use super::spared::{self, Spared};
+
+/// The removed contents of a store. Freeing millions of versions at once takes too long.
+#[derive(Debug, Default)]
+pub struct Garbage {
+    pub(super) newest: Vec<HashTable<Version>>,
+    pub(super) older: Vec<HashTable<Older>>,
+    pub(super) order: Order,
+    pub(super) leases: Leases,
+    pub(super) events: Queue<Version, EventIndex>,
+    pub(super) unread: Vec<Spared>,
+}
+
+impl Garbage {
+    /// Frees some versions. Returns false if none are left.
+    pub fn free_some(&mut self) -> bool {
+        const EVENTS: usize = 64;
+        let parts = [
+            self.newest.pop().is_some(),
+            self.older.pop().is_some(),
+            self.order.free_some(),
+            (0..EVENTS).all(|_| self.events.pop_front_if(|_| true).is_some()),
+            (0..EVENTS).all(|_| self.leases.free_one()),
+            (0..EVENTS).all(|_| spared::free_one(&mut self.unread)),
+        ];
+        parts.contains(&true)
+    }
+}
