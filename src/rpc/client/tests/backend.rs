@@ -21,7 +21,7 @@ pub(super) const RELEASE: &str = "release";
 pub(super) const DRAIN: &str = "drain";
 /// While this key has a value, a list repeats it for ever.
 pub(super) const ENDLESS: &str = "endless";
-/// While this key has a value, such a list fails after its first chunk.
+/// While this key has a value, such a list fails after its first chunk, and a watch is refused.
 pub(super) const BROKEN: &str = "broken";
 
 /// Reading one of these keys returns a counter, as text.
@@ -47,6 +47,9 @@ impl Backend for TestBackend {
         }
         if self.endless_lists.borrow().contains(&call) {
             return self.deliver(call, self.list(&input));
+        }
+        if matches!(input, Input::Open(_, Request::Watch(_))) && self.get(BROKEN).is_some() {
+            return self.deliver(call, Output::End(Err(Error::NoLeader)));
         }
         let key = match &input {
             Input::Open(

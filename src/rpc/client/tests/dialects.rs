@@ -6,7 +6,7 @@ use http::HeaderMap;
 use prost::Message;
 
 use super::super::grpc::framing::{PREFIX_BYTES, framed_bytes};
-use super::backend::DRAIN;
+use super::backend::BROKEN;
 use super::client::{Client, Messages, framed};
 use super::{with_limits, with_server};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -211,7 +211,7 @@ fn details_follow_a_head_only_for_libraries_of_grpc() {
 fn a_refused_stream_is_one_headers_frame_with_details() {
     with_server(|addr| async move {
         let client = Client::connect(addr).await;
-        client.set(DRAIN, "").await;
+        client.set(BROKEN, "yes").await;
 
         let answer = client.open(WATCH, &[]).await.finish(watches(1).into()).await;
         assert_eq!(answer.headers["grpc-status"], "14");
