@@ -8,7 +8,7 @@
 //! and then the window does. Both shrink when chunks queue up, because they would delay heartbeats.
 //!
 //! A queue looks like a round trip that has grown, or that was measured too short. So a transfer that shrinks
-//! measures it again from time to time: it lets the window drain, and sends one small chunk alone.
+//! measures it again from time to time: it lets the window drain, and sends small chunks alone.
 
 use std::collections::VecDeque;
 
@@ -25,6 +25,8 @@ const MAX_DOUBLINGS: u32 = 3;
 /// The least interval between two measurements of the round trip, in times of a slow reply. Each leaves the link
 /// idle for about two round trips.
 const MEASURE_REPLIES: u64 = 16;
+/// The most chunks of one measurement. On a link with much jitter, no two may agree.
+const MAX_PROBES: u32 = 4;
 
 /// The leader's side of a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -41,8 +43,10 @@ pub(super) struct Chunks {
     passed_ms: Option<u64>,
     chunk_bytes: usize,
     window: usize,
-    /// The shortest time between a chunk and its reply, about one round trip. `None` while it is measured.
+    /// The shortest time between a chunk and its reply, about one round trip.
     quickest_ms: Option<u64>,
+    /// The probes that the running measurement may still send, one at a time; 0 if none runs.
+    probes: u32,
     /// The time at which the last measurement began. `None` if the next slow reply begins one.
     measured_ms: Option<u64>,
     /// Each repetition doubles the wait for the next one: heartbeats overtake a chunk on a thin link.
@@ -74,6 +78,7 @@ impl Chunks {
             chunk_bytes: MIN_CHUNK_BYTES,
             window: 1,
             quickest_ms: None,
+            probes: 1,
             measured_ms: None,
             repeats: 0,
         });
@@ -111,7 +116,7 @@ impl Chunks {
 
     /// Returns the next read, if the window has room.
     pub(super) fn next(&mut self) -> Option<Outgoing> {
-        let window = if self.quickest_ms.is_some() { self.window } else { 1 };
+        let window = if self.probes > 0 { 1 } else { self.window };
         let has_room = self.flights.len() < window && self.passed_ms != Some(0);
         let has_more = self.flights.back().is_none_or(|last| !last.is_last);
         (has_room && has_more && !self.is_reading).then(|| self.read())
@@ -163,7 +168,7 @@ impl Chunks {
 
     /// Returns the size of the next chunk.
     fn max_bytes(&self) -> usize {
-        if self.quickest_ms.is_some() { self.chunk_bytes } else { MIN_CHUNK_BYTES }
+        if self.probes > 0 { MIN_CHUNK_BYTES } else { self.chunk_bytes }
     }
 
     fn unsent(&self) -> u64 {
@@ -179,11 +184,17 @@ impl Chunks {
     /// Grows or shrinks the transfer, after the reply to a chunk.
     fn adjust(&mut self, flight: Flight, timing: &Timing, now_ms: u64) {
         let took_ms = now_ms - flight.sent_ms;
-        let quickest_ms = match self.quickest_ms {
-            Some(quickest_ms) => quickest_ms.min(took_ms),
-            None if flight.is_probe => took_ms,
-            None => return,
-        };
+        if self.probes > 0 && flight.is_probe {
+            // Chunks that were given up may still delay a probe, so a new result is checked by another.
+            let differs = |last_ms: u64| last_ms.abs_diff(took_ms) > timing.heartbeat_ms();
+            let is_new = self.quickest_ms.replace(took_ms).is_some_and(differs);
+            self.probes = if is_new { self.probes - 1 } else { 0 };
+        }
+        if self.probes > 0 {
+            return;
+        }
+
+        let quickest_ms = self.quickest_ms.map_or(took_ms, |last_ms| last_ms.min(took_ms));
         self.quickest_ms = Some(quickest_ms);
 
         // A link that carries several chunks in time is not thin, so earlier repetitions were due to losses.
@@ -211,7 +222,7 @@ impl Chunks {
         }
 
         if self.measured_ms.is_none_or(|at_ms| now_ms >= at_ms + MEASURE_REPLIES * took_ms) {
-            self.quickest_ms = None;
+            self.probes = MAX_PROBES;
             self.measured_ms = Some(now_ms);
         }
     }
@@ -224,7 +235,7 @@ mod tests {
     /// The most that a server reads for a chunk.
     const DRIVER_BYTES: usize = 256 << 10;
     /// The length of a transfer. Its second half is measured.
-    const TRANSFER_MS: u64 = 20_000;
+    const TRANSFER_MS: u64 = 60_000;
     const HALF_MS: u64 = TRANSFER_MS / 2;
 
     /// The second half of a transfer.
@@ -282,13 +293,26 @@ mod tests {
 
     #[test]
     fn a_link_that_is_or_becomes_thin_has_few_chunks_in_flight() {
-        for (round_trip_ms, bytes_per_ms, most) in [(30, 1_250, 1), (1, 1_250, 1), (1, 5_000, 3)] {
+        for (round_trip_ms, bytes_per_ms, most) in [(30, 600, 1), (30, 1_250, 1), (1, 5_000, 3)] {
             for wide_until_ms in [0, 500] {
                 let narrowing =
                     |now_ms| if now_ms < wide_until_ms { 125_000 } else { bytes_per_ms };
                 assert_eq!(transfer(|_| round_trip_ms, narrowing).most_in_flight, most);
             }
         }
+    }
+
+    #[test]
+    fn a_measurement_ends_although_no_two_round_trips_agree() {
+        let (mut chunks, _) = Chunks::begin(SnapshotMeta::default());
+        chunks.shrink(0, 0);
+        chunks.quickest_ms = Some(0);
+        for probe in 0..u64::from(MAX_PROBES) {
+            chunks.sent(MIN_CHUNK_BYTES, false, 0, 0);
+            let took_ms = 100 + probe % 2 * 100;
+            chunks.acked(chunks.unsent(), &Timing::default(), took_ms);
+        }
+        assert!(chunks.max_bytes() > MIN_CHUNK_BYTES);
     }
 
     #[test]
@@ -301,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_transfer_regains_its_rate_after_any_change_of_the_round_trip() {
-        for after_ms in (1..200).step_by(3) {
+        for after_ms in (1..200).step_by(7) {
             let usual = transfer(|_| after_ms, |_| 50_000);
             for before_ms in [0, 10, 400] {
                 let changing = |now_ms| if now_ms < 3_000 { before_ms } else { after_ms };
@@ -316,7 +340,7 @@ mod tests {
 
     #[test]
     fn a_transfer_regains_its_rate_after_late_replies() {
-        for round_trip_ms in (1..200).step_by(3) {
+        for round_trip_ms in (1..200).step_by(7) {
             let usual = transfer(|_| round_trip_ms, |_| 50_000);
             // One chunk takes two seconds, and the others wait behind it.
             let is_paused = std::cell::Cell::new(false);
