@@ -88,10 +88,12 @@ impl Persistence {
 
     /// Returns whether a snapshot must begin now, because it would soon not fit any more.
     pub(super) fn is_last_chance(&self) -> bool {
-        // A shorter log may be in a single segment, so that the snapshot would free nothing.
+        // A shorter log may be in a single segment, so that the snapshot would free nothing. The surplus goes
+        // first, because the snapshot needs its space.
         self.schedule.uncut_bytes() >= self.storage.segment_bytes()
             && self.is_cramped()
             && self.snapshot_fits()
+            && self.storage.space().surplus_bytes == 0
             && !self.is_shrinking()
     }
 
