@@ -81,6 +81,12 @@ impl Network {
         self.is_calm = false;
     }
 
+    /// Changes the distance between the machines.
+    #[cfg(test)]
+    pub(super) fn set_round_trip(&mut self, round_trip_us: u64) {
+        self.speeds = Speeds { hosts: u64::MAX, round_trip_us, ..self.speeds };
+    }
+
     pub(super) fn block(&mut self, path: Path) {
         self.blocked.insert(path);
     }

@@ -408,6 +408,15 @@ impl Plan {
         self.max_memory_bytes < usize::MAX
     }
 
+    /// Returns the size that the disks report during the faults. In one seed of six they are nearly full, so
+    /// servers remove files, take snapshots early and hold values back.
+    #[must_use]
+    pub fn nominal_disk_bytes(&self) -> Option<u64> {
+        let is_small = self.seed % 6 == 2 && !self.faults.is_empty();
+        let segments = 3 + self.seed / 6 % 4;
+        is_small.then_some(segments * self.segment_bytes)
+    }
+
     /// Returns the value of `bootstrap-expect`.
     #[must_use]
     pub fn expected(&self) -> usize {

@@ -45,6 +45,8 @@ const WORK_TURNS: u64 = 8;
 const WORK_PAUSE_US: u64 = 3_000;
 /// The time in which clients learn that a server drains, in µs. It accepts calls until then.
 const GOAWAY_US: u64 = 5_000;
+/// The interval at which a process measures its disk, in ms.
+const INSPECT_MS: u64 = 500;
 
 /// An input of a process.
 #[derive(Debug)]
@@ -228,6 +230,8 @@ pub(super) struct Server {
     viewed: Vec<Version>,
     /// The last block of the log that it may have acknowledged.
     acknowledged: Option<Block>,
+    /// The time at which it next measures its disk.
+    inspect_at_ms: u64,
 }
 
 impl fmt::Debug for Server {
@@ -267,6 +271,7 @@ impl Server {
             flipped: None,
             viewed: Vec::new(),
             acknowledged: None,
+            inspect_at_ms: 0,
         }
     }
 
@@ -287,6 +292,12 @@ impl Server {
 
     /// Handles all inputs and executes the resulting actions.
     pub(super) fn run(&mut self, turn: &mut Turn<'_>) {
+        if turn.now_ms >= self.inspect_at_ms {
+            self.inspect_at_ms = turn.now_ms + INSPECT_MS;
+            let usage = turn.disk.usage().map(replica::Input::DiskUse);
+            self.inbox.extend(usage.map(Input::Replica));
+        }
+
         let inbox = std::mem::take(&mut self.inbox);
         let metered = self.service.replica().store().work();
         turn.watch.begins_turn(self.id, self.service.replica());

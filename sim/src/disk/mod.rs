@@ -44,6 +44,7 @@ pub use self::lies::{Answer, Corruption, Lie};
 pub use self::plan::DiskPlan;
 use self::plan::one_in;
 use mokv::prng::Prng;
+use mokv::replica::DiskUse;
 use mokv::replica::startup::Home;
 use mokv::storage::{BlockWrite, CrashDisk, Disk, DiskOp, FileName, SECTOR_BYTES};
 
@@ -141,6 +142,25 @@ impl SimDisk {
     /// Replaces the plan for all later ops.
     pub fn set_plan(&mut self, plan: DiskPlan) {
         self.plan = plan;
+    }
+
+    /// Changes the capacity.
+    pub fn set_capacity(&mut self, capacity_bytes: u64) {
+        self.plan.capacity_bytes = Some(capacity_bytes);
+    }
+
+    /// Delays each write of a snapshot by this time.
+    pub fn set_snapshot_delay(&mut self, delay_us: u64) {
+        self.plan.snapshot_us = delay_us;
+    }
+
+    /// Returns what a driver would measure, if the disk has a size.
+    #[must_use]
+    pub fn usage(&self) -> Option<DiskUse> {
+        let disk_bytes = self.plan.capacity_bytes.or(self.plan.nominal_bytes)?;
+        let data_bytes = self.used_bytes();
+        let free_bytes = disk_bytes.saturating_sub(data_bytes).min(self.room_bytes());
+        Some(DiskUse { data_bytes, disk_bytes, free_bytes })
     }
 
     /// Submits an op.

@@ -1,7 +1,7 @@
 //! The latencies and error rates of a disk.
 
 use mokv::prng::Prng;
-use mokv::storage::DiskOp;
+use mokv::storage::{BlockWrite, DiskOp, FileName};
 
 /// The behaviour of one disk. The default never fails and takes no time.
 ///
@@ -14,6 +14,8 @@ pub struct DiskPlan {
     pub sync_us: (u64, u64),
     /// The further duration of each flush of a slow machine. No fault multiplies it.
     pub flush_us: u64,
+    /// The further duration of each write of a snapshot. A few blocks stand for a large file.
+    pub snapshot_us: u64,
     /// The duration of a read.
     pub read_us: (u64, u64),
     /// The odds that an op is slow.
@@ -32,6 +34,8 @@ pub struct DiskPlan {
     pub loses_power: bool,
     /// The capacity of the disk; `None` is no limit.
     pub capacity_bytes: Option<u64>,
+    /// The size that a disk without a capacity reports. Its files may exceed that.
+    pub nominal_bytes: Option<u64>,
 }
 
 impl DiskPlan {
@@ -50,6 +54,9 @@ impl DiskPlan {
 
     /// Returns the time that a slow machine adds to `op`.
     pub(super) fn flush_us(&self, op: &DiskOp) -> u64 {
+        if let DiskOp::Write(BlockWrite { file: FileName::SnapshotTemp(..), .. }) = op {
+            return self.snapshot_us;
+        }
         let flushes = matches!(op, DiskOp::WriteDurable(_) | DiskOp::Sync { .. } | DiskOp::SyncDir);
         if flushes { self.flush_us } else { 0 }
     }

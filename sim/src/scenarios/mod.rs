@@ -2,6 +2,7 @@
 
 mod addresses;
 mod archive;
+mod catch_up;
 mod cluster;
 mod crashes;
 mod forwarding;

@@ -179,6 +179,7 @@ fn disk_plan(plan: &Plan, host: usize) -> DiskPlan {
         write_us: (10, 60),
         sync_us: (60, 400),
         flush_us: plan.speeds.of(host).flush_us,
+        snapshot_us: 0,
         read_us: (20, 200),
         slow_one_in: Some(1_000),
         slow_factor: 50,
@@ -188,5 +189,6 @@ fn disk_plan(plan: &Plan, host: usize) -> DiskPlan {
         crash_one_in: odds(Fault::Kill, 2).or(odds(Fault::PowerLoss, 2)),
         loses_power: plan.has(Fault::PowerLoss),
         capacity_bytes: None,
+        nominal_bytes: plan.nominal_disk_bytes(),
     }
 }

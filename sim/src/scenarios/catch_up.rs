@@ -1,0 +1,319 @@
+//! Scenarios in which a follower catches up: beside a nearly full disk, and after interruptions of its transfer.
+
+use super::cluster::Cluster;
+use crate::rpc::Rpc;
+use mokv::proto::api::SetRequest;
+use mokv::replica::Recovery;
+use mokv::service::Request;
+use mokv::types::LogRoom;
+
+/// The size of a segment, and of the least log. A KiB stands for half a MiB.
+const SEGMENT_BYTES: u64 = 64 << 10;
+/// The size of a value. Eight of them fill a segment.
+const VALUE_BYTES: u64 = 7_500;
+const KEYS: u64 = 128;
+const DATA_BYTES: u64 = KEYS * VALUE_BYTES;
+/// The size of a disk by the manual.
+const MANUAL_BYTES: u64 = 16 * SEGMENT_BYTES + 3 * DATA_BYTES;
+/// The size of a disk that holds little more than two snapshots.
+const TIGHT_BYTES: u64 = 10 * SEGMENT_BYTES + 2 * DATA_BYTES;
+/// The number of concurrent puts.
+const WRITERS: u64 = 2;
+const CHUNK_BYTES: u64 = 4 << 10;
+/// The bytes of a transfer in one round trip, with a full window.
+const WINDOW_BYTES: u64 = 32 * CHUNK_BYTES;
+const ROUND_TRIP_MS: u64 = 100;
+const PAUSE_MS: u64 = 2_000;
+/// The longest wait of a put. It is below the pause after a snapshot that found the disk full.
+const MAX_WAIT_US: u64 = 400_000;
+/// The time of a slow write of a snapshot. Clients write much of the data in that time.
+const SLOW_WRITE_US: u64 = 50_000;
+
+/// Starts a cluster that keeps no history.
+fn settled(size: usize) -> Cluster {
+    let cluster = Cluster::planned(size, |plan| {
+        plan.segment_bytes = SEGMENT_BYTES;
+        plan.snapshot_log_bytes = SEGMENT_BYTES;
+        plan.retained_log_bytes = SEGMENT_BYTES / 4;
+        plan.chunk_bytes = CHUNK_BYTES as usize;
+        plan.append_bytes = VALUE_BYTES as usize;
+        plan.appends = WRITERS as usize;
+        plan.history_ms = 0;
+        plan.dead_after_ms = 0;
+    });
+    cluster.settle()
+}
+
+impl Cluster {
+    /// Gives a machine a disk of this size, and lets its server notice that.
+    fn resize(&mut self, at: usize, capacity_bytes: u64) {
+        self.world.hosts[at].disk.set_capacity(capacity_bytes);
+        self.run_for(1_000);
+    }
+
+    /// Puts `count` values into `keys` keys in turn, through the server at `at`. Calls `between` after every few.
+    ///
+    /// # Panics
+    /// When a put fails.
+    fn load(&mut self, at: usize, count: u64, keys: u64, mut between: impl FnMut(&mut Cluster)) {
+        for first in (0..count).step_by(WRITERS as usize) {
+            let open = |number: u64| {
+                let key = format!("large/{}", number % keys);
+                let set = SetRequest { key, value: vec![0; VALUE_BYTES as usize].into() };
+                self.world.open(at, Rpc::new(0, Request::Set(set)))
+            };
+            let calls = Vec::from_iter((first..first + WRITERS).map(open));
+            for call in calls {
+                self.finish(call).unwrap_or_else(|error| panic!("after {first} puts: {error}"));
+            }
+            between(self);
+        }
+    }
+
+    /// Returns how much of a snapshot the server at `at` has received.
+    fn received_bytes(&self, at: usize) -> Option<u64> {
+        self.replica(at).raft().received_bytes()
+    }
+
+    /// Writes `keys` keys while a follower is down, and starts it. Returns it once it gets a snapshot.
+    fn begin_transfer(&mut self, keys: u64, round_trip_ms: u64) -> usize {
+        let leader = self.leader();
+        let follower = self.followers()[0];
+        self.stop(follower);
+        self.run_for(1_000);
+        self.load(leader, 2 * keys, keys, |_| {});
+        self.run_for(1_000);
+
+        self.world.network.set_round_trip(1_000 * round_trip_ms);
+        self.start(follower);
+        self.run_until("a transfer begins", |cluster| cluster.received_bytes(follower).is_some());
+        follower
+    }
+
+    /// Overwrites `keys` keys many times. The disk at `at` must never be full, and no put may wait for long.
+    fn overwrite_beside(&mut self, at: usize, keys: u64) {
+        let mut written_us = self.world.now_us;
+        self.load(self.leader(), 5 * KEYS, keys, |cluster| {
+            assert_eq!(cluster.replica(at).storage().log_room(), LogRoom::Enough);
+
+            let waited_us = cluster.world.now_us - written_us;
+            assert!(waited_us < MAX_WAIT_US, "a put has waited for {waited_us} µs");
+            written_us = cluster.world.now_us;
+        });
+    }
+
+    /// Runs until a transfer moves nearly a window in each of several round trips.
+    fn await_full_rate(&mut self, follower: usize, round_trip_ms: u64, after: &str) {
+        const MEASURED_TRIPS: usize = 4;
+        const MAX_TRIPS: usize = 30;
+
+        let mut samples = Vec::new();
+        for _ in 0..MAX_TRIPS {
+            samples.push(self.received_bytes(follower).expect("the transfer goes on"));
+            if let Some([first, .., last]) = samples.last_chunk::<{ MEASURED_TRIPS + 1 }>()
+                && last - first >= MEASURED_TRIPS as u64 * WINDOW_BYTES / 10 * 8
+            {
+                return;
+            }
+            self.run_for(round_trip_ms);
+        }
+        panic!("the transfer stays slow after {after}; its offset at each round trip: {samples:?}");
+    }
+}
+
+/// Overwrites keys while a follower with a hung disk gets a snapshot from a leader with a disk of this size.
+/// The data grows to `keys`.
+fn outlast_stuck_follower(capacity_bytes: u64, first_keys: u64, keys: u64) {
+    let mut cluster = settled(3);
+    let leader = cluster.leader();
+    cluster.resize(leader, capacity_bytes);
+    let follower = cluster.begin_transfer(first_keys, 0);
+
+    cluster.world.hosts[follower].hung_until_us = u64::MAX;
+    cluster.overwrite_beside(leader, keys);
+    assert_eq!(cluster.leader(), leader);
+
+    cluster.world.hosts[follower].hung_until_us = 0;
+    cluster.run_until("it has caught up", |cluster| {
+        cluster.replica(follower).store().revision() == cluster.replica(leader).store().revision()
+    });
+}
+
+#[test]
+fn a_stuck_follower_does_not_fill_a_disk_of_the_manuals_size() {
+    outlast_stuck_follower(MANUAL_BYTES, KEYS, KEYS);
+}
+
+#[test]
+fn a_stuck_follower_does_not_fill_a_disk_for_two_snapshots() {
+    outlast_stuck_follower(TIGHT_BYTES, KEYS, KEYS);
+}
+
+#[test]
+fn a_stuck_follower_does_not_fill_the_disk_of_a_growing_store() {
+    outlast_stuck_follower(TIGHT_BYTES, KEYS / 2, KEYS);
+}
+
+#[test]
+fn the_log_of_a_restored_server_leaves_room_for_its_snapshots() {
+    let mut cluster = settled(1);
+    cluster.load(0, KEYS, KEYS, |_| {});
+    let backup = cluster.save_and_spoil();
+    let restore = cluster.world.order_restore(backup, &[]);
+    cluster.world.wipe(0);
+    assert!(cluster.world.restore(0, &restore));
+
+    cluster.world.hosts[0].disk.set_capacity(TIGHT_BYTES);
+    cluster.switch_on(0);
+    cluster.served(0);
+    cluster.overwrite_beside(0, KEYS);
+}
+
+/// Overwrites keys while the server at `at` has a tight disk, on which its snapshots are slow.
+fn outrun_snapshots(mut cluster: Cluster, at: usize) {
+    cluster.resize(at, TIGHT_BYTES);
+    cluster.world.hosts[at].disk.set_snapshot_delay(SLOW_WRITE_US);
+    cluster.overwrite_beside(at, KEYS);
+}
+
+#[test]
+fn a_leader_makes_puts_wait_for_a_snapshot_that_needs_their_space() {
+    outrun_snapshots(settled(1), 0);
+}
+
+#[test]
+fn a_follower_defers_entries_for_a_snapshot_that_needs_their_space() {
+    let cluster = settled(2);
+    let follower = cluster.followers()[0];
+    outrun_snapshots(cluster, follower);
+}
+
+#[test]
+fn a_snapshot_that_found_the_disk_full_for_a_moment_keeps_its_space() {
+    let mut cluster = settled(1);
+    cluster.resize(0, TIGHT_BYTES);
+    cluster.load(0, KEYS, KEYS, |_| {});
+
+    cluster.world.hosts[0].disk.set_snapshot_delay(SLOW_WRITE_US);
+    while !cluster.has_file(0, ".local") {
+        cluster.load(0, WRITERS, KEYS, |_| {});
+    }
+    cluster.world.hosts[0].disk.set_full(true);
+    cluster.run_until("the snapshot is dropped", |cluster| !cluster.has_file(0, ".local"));
+    cluster.world.hosts[0].disk.set_full(false);
+
+    cluster.load(0, 2 * KEYS, KEYS, |_| {});
+}
+
+#[test]
+fn no_put_waits_for_a_snapshot_that_cannot_fit() {
+    let mut cluster = settled(1);
+    cluster.load(0, KEYS, KEYS, |_| {});
+    cluster.run_for(1_000);
+    let essential_bytes = cluster.replica(0).storage().space().essential_bytes;
+    cluster.resize(0, essential_bytes + DATA_BYTES / 8 * 7);
+    // The server relies on an earlier, larger size for some seconds.
+    cluster.run_for(5_000);
+    cluster.world.hosts[0].disk.set_snapshot_delay(100 * SLOW_WRITE_US);
+
+    // These puts make a snapshot due, and go on while it is written.
+    let began_us = cluster.world.now_us;
+    cluster.load(0, KEYS / 8 * 5, KEYS, |_| {});
+    assert!(cluster.has_file(0, ".local"), "no snapshot is being written");
+    assert!(cluster.world.now_us - began_us < 100 * SLOW_WRITE_US);
+}
+
+#[test]
+fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_manuals_size() {
+    let mut cluster = settled(3);
+    let leader = cluster.leader();
+    cluster.resize(leader, MANUAL_BYTES);
+    let follower = cluster.begin_transfer(KEYS, 0);
+    let sent = cluster.replica(leader).status().snapshot_index;
+
+    // The writes of half a transfer make a snapshot due.
+    cluster.world.hosts[follower].hung_until_us = u64::MAX;
+    cluster.load(leader, KEYS / 8 * 5, KEYS, |_| {});
+    cluster.world.hosts[follower].hung_until_us = 0;
+
+    cluster.run_until("it loads the snapshot", |cluster| {
+        matches!(cluster.replica(follower).recovery(), Some(Recovery::Loading(_)))
+    });
+    assert_eq!(cluster.replica(follower).storage().snapshot_index(), sent);
+    cluster.run_until("it has caught up", |cluster| {
+        let is_loaded = !cluster.replica(follower).raft().is_installing();
+        assert!(!is_loaded || cluster.received_bytes(follower).is_none(), "it starts over");
+        cluster.replica(follower).is_serving()
+    });
+}
+
+#[test]
+fn a_disk_that_is_too_small_for_two_snapshots_takes_values_until_it_is_full() {
+    let mut cluster = settled(1);
+    cluster.resize(0, TIGHT_BYTES);
+    let keys = (TIGHT_BYTES - 4 * SEGMENT_BYTES) / VALUE_BYTES / 10 * 9;
+    cluster.load(0, keys, keys, |_| {});
+}
+
+/// Interrupts a transfer at its full rate. `interrupt` gets the leader and the follower, and returns the round trip
+/// from then on.
+fn regain_rate(after: &str, interrupt: impl FnOnce(&mut Cluster, usize, usize) -> u64) {
+    let mut cluster = settled(3);
+    let leader = cluster.leader();
+    let follower = cluster.begin_transfer(4 * KEYS, ROUND_TRIP_MS);
+    cluster.await_full_rate(follower, ROUND_TRIP_MS, "its start");
+
+    let round_trip_ms = interrupt(&mut cluster, leader, follower);
+    cluster.await_full_rate(follower, round_trip_ms, after);
+    assert_eq!(cluster.leader(), leader);
+}
+
+#[test]
+fn a_transfer_regains_its_rate_after_a_paused_disk() {
+    regain_rate("a paused disk", |cluster, _, follower| {
+        cluster.world.hosts[follower].hung_until_us = cluster.world.now_us + 1_000 * PAUSE_MS;
+        cluster.run_for(PAUSE_MS);
+        ROUND_TRIP_MS
+    });
+}
+
+#[test]
+fn a_transfer_regains_its_rate_after_a_paused_process() {
+    regain_rate("a paused follower", |cluster, _, follower| {
+        cluster.world.hosts[follower].stalled_until_us = cluster.world.now_us + 1_000 * PAUSE_MS;
+        cluster.run_for(PAUSE_MS);
+        ROUND_TRIP_MS
+    });
+}
+
+#[test]
+fn a_transfer_regains_its_rate_after_lost_packets() {
+    regain_rate("lost packets", |cluster, leader, follower| {
+        cluster.world.network.narrow((leader, follower));
+        cluster.run_for(PAUSE_MS);
+        cluster.world.network.heal();
+        cluster.run_until("the link is replaced", |cluster| !cluster.world.has_stuck_link());
+        ROUND_TRIP_MS
+    });
+}
+
+#[test]
+fn a_transfer_regains_its_rate_after_a_reset_link() {
+    regain_rate("a reset link", |cluster, leader, follower| {
+        cluster.world.break_link(leader, cluster.id(follower), 1_000 * ROUND_TRIP_MS);
+        cluster.run_for(2 * ROUND_TRIP_MS);
+        ROUND_TRIP_MS
+    });
+}
+
+#[test]
+fn a_transfer_regains_its_window_after_the_round_trip_has_grown() {
+    regain_rate("a longer round trip", |cluster, _, _| {
+        // In steps, so that the election timeout keeps up.
+        for round_trip_ms in [200, 400] {
+            cluster.world.network.set_round_trip(1_000 * round_trip_ms);
+            cluster.run_for(round_trip_ms);
+        }
+        400
+    });
+}
