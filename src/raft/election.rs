@@ -365,8 +365,13 @@ impl Raft {
         }
     }
 
+    /// Returns the time after which a disk counts as stalled. Failed elections stretch it only up to
+    /// [`AWAITED_DISK_MS`], which covers a slow disk.
     fn stall_ms(&self) -> u64 {
-        STALLED_DISK_TIMEOUTS * self.config.timing.election_ms()
+        let timing = &self.config.timing;
+        let usual_ms = STALLED_DISK_TIMEOUTS * timing.reply_ms();
+        let stretched_ms = STALLED_DISK_TIMEOUTS * timing.election_ms();
+        usual_ms.max(stretched_ms.min(AWAITED_DISK_MS))
     }
 
     /// Returns whether a majority of the voters was in contact within the election timeout.

@@ -89,6 +89,47 @@ fn a_stalled_leader_gives_way_soon_after_the_other_disks_resume() {
     }
 }
 
+/// Returns a cluster whose leader has the longest election timeout, because it has lost its majority several times.
+fn after_lost_majorities() -> Cluster {
+    let mut cluster = Cluster::settled(3);
+    let leader = cluster.leader();
+    while cluster.replica(leader).timing().election_ms() < 3_500 {
+        cluster.cut_off(leader, true);
+        cluster.run_until("it steps down", |cluster| {
+            cluster.replica(leader).status().leader.is_none()
+        });
+        cluster.world.network.heal();
+        cluster = cluster.settle();
+        if cluster.leader() != leader {
+            cluster.transfer(cluster.leader(), leader);
+        }
+    }
+    cluster.write(leader, 0);
+    cluster
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_gives_way_soon_although_its_timeouts_are_stretched() {
+    let mut cluster = after_lost_majorities();
+    let leader = cluster.leader();
+    cluster.world.hosts[leader].hung_until_us = u64::MAX;
+    cluster.set(leader, 0);
+    cluster.run_for(4_500);
+    assert_ne!(cluster.leader(), leader);
+}
+
+#[test]
+fn a_leader_with_stretched_timeouts_stays_if_its_disk_is_only_slow() {
+    let mut cluster = after_lost_majorities();
+    let leader = cluster.leader();
+    let term = cluster.replica(leader).status().term;
+    for stall_us in [3_500_000, 2_000_000, 2_000_000] {
+        cluster.world.hosts[leader].hung_until_us = cluster.world.now_us + stall_us;
+        cluster.write(leader, 0);
+    }
+    assert_eq!(cluster.replica(leader).status().term, term);
+}
+
 #[test]
 fn a_removed_member_that_its_former_address_still_reaches_gets_the_notice() {
     let (mut cluster, id) = Cluster::after_removal();
