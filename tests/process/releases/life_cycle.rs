@@ -1,7 +1,7 @@
 //! Upgrades a data directory in each state of docs/life-cycle.md. This build must keep the data, or refuse.
 //!
 //! `make upgrade` has a release produce each [`State`] from each [`Origin`], and also downgrades again.
-//! `make test` opens those that `life-cycle.tar.gz` has recorded.
+//! `make test-all` opens those that `life-cycle.tar.gz` has recorded.
 
 mod produce;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use strum::VariantArray;
 
 use super::states::doctor;
-use super::{PREVIOUS, V0_4, V0_5, executable, fixtures, has_way_back, run};
+use super::{PREVIOUS, V0_4, V0_5, V0_6, executable, fixtures, has_way_back, run};
 use crate::binary::mokv;
 use crate::cli;
 use crate::cluster::READY_LIMIT;
@@ -92,6 +92,11 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
 
 #[tokio::test]
 async fn recorded_states_of_the_latest_release_keep_their_data() {
+    upgrade_recorded(V0_6).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_release_0_5_keep_their_data() {
     upgrade_recorded(V0_5).await;
 }
 

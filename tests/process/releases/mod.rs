@@ -33,9 +33,10 @@ const FIRST_IMPORT: &str = "576a86a";
 const PREVIOUS: &str = "b2ae629";
 
 /// The releases that have the formats of this build.
-const SAME_FORMATS: [&str; 2] = [V0_4, V0_5];
+const SAME_FORMATS: [&str; 3] = [V0_4, V0_5, V0_6];
 const V0_4: &str = "c201b82";
 const V0_5: &str = "12db46f";
+const V0_6: &str = "33c8625a";
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
