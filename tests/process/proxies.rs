@@ -4,6 +4,8 @@
 //! wait for the events of those writes. A call may fail only once a member is frozen. A lost or repeated write
 //! or event, and a lost lock, end the test.
 
+mod plain_keys;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -50,14 +52,31 @@ fn configuration(heading: &str, has_tls: bool) -> String {
     text
 }
 
-fn start_proxy(name: &str, addr: &str, cluster: &Cluster) -> Process {
+/// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the authority's file.
+async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
+    let (mut cluster, mut ca) = (Cluster::empty(), PathBuf::new());
+    if has_tls {
+        let authority = Authority::new("ca").expect("an authority");
+        cluster.settings = Files::new(&cluster, &authority).settings();
+        cluster.options.tls = Some(trusting(&[&authority]));
+        ca = cluster.directory().join("tls/ca.crt");
+        let (certificate, key) = authority.sign("proxy", &["127.0.0.1"]).expect("a valid name");
+        fs::write(ca.with_file_name("proxy.pem"), certificate + &key).expect("it is writable");
+    }
+    (cluster.grow(size).await, ca)
+}
+
+/// Starts the proxy below `heading` at `addr`, in front of three `members`.
+fn start_proxy(heading: &str, addr: &str, members: &[String], cluster: &Cluster) -> Process {
+    let name = heading.split(' ').next().expect("a split has a first part");
     let (directory, mut command) = (cluster.directory(), Command::new(name.to_lowercase()));
-    let mut text = configuration(name, cluster.options.tls.is_some())
-        .replace(" :2379 ", " 2379 ")
-        .replace(" 2379 ", &format!(" {addr} "))
+    let mut text = configuration(heading, cluster.options.tls.is_some())
+        .replace("bind :2379", &format!("bind {addr}"))
+        .replace("listen 2379", &format!("listen {addr}"))
+        .replace("listen 8080", &format!("listen {addr}"))
         .replace("/etc/mokv", &directory.join("tls").to_string_lossy());
-    for (number, node) in (1..).zip(&cluster.nodes) {
-        text = text.replace(&format!("10.0.0.{number}:8400"), &node.rpc_addr);
+    for (number, member) in (1..).zip(members) {
+        text = text.replace(&format!("10.0.0.{number}:8400"), member);
     }
     assert!(text.contains(addr) && !text.contains(":8400"), "an address is not the test's: {text}");
     let text = if name == "nginx" {
@@ -151,11 +170,12 @@ impl Clients<'_> {
     }
 }
 
-async fn until_all_are_used(client: &Client, proxy: &mut Process) {
+/// Each read has a new connection, because HAProxy balances connections.
+async fn until_all_are_used(connect: &impl Fn() -> Client, proxy: &mut Process) {
     let mut used = BTreeSet::new();
     poll::until("the proxy uses all members", READY_LIMIT, async || {
         assert!(proxy.exit_status().is_none(), "{}", proxy.output());
-        let read = client.without_pipelining().range(RangeRequest::new(KEY)).await;
+        let read = connect().range(RangeRequest::new(KEY)).await;
         used.extend(read.iter().filter_map(|it| Some(it.header?.member_id)));
         ensure(used.len() == 3, read.err())
     })
@@ -163,21 +183,14 @@ async fn until_all_are_used(client: &Client, proxy: &mut Process) {
 }
 
 async fn test(name: &str, has_tls: bool) {
-    let (mut cluster, mut ca) = (Cluster::empty(), PathBuf::new());
-    if has_tls {
-        let authority = Authority::new("ca").expect("an authority");
-        cluster.settings = Files::new(&cluster, &authority).settings();
-        cluster.options.tls = Some(trusting(&[&authority]));
-        ca = cluster.directory().join("tls/ca.crt");
-        let (certificate, key) = authority.sign("proxy", &["127.0.0.1"]).expect("a valid name");
-        fs::write(ca.with_file_name("proxy.pem"), certificate + &key).expect("it is writable");
-    }
-    let mut cluster = cluster.grow(3).await;
+    let (mut cluster, ca) = start_cluster(3, has_tls).await;
+    let members = Vec::from_iter(cluster.nodes.iter().map(|node| node.rpc_addr.clone()));
     let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
-    let mut proxy = start_proxy(name, &addr, &cluster);
+    let mut proxy = start_proxy(name, &addr, &members, &cluster);
     let options = Options { discover: false, ..cluster.options.clone() };
-    let client = Client::new([&addr], options).expect("the address is well formed");
-    until_all_are_used(&client, &mut proxy).await;
+    let connect = || Client::new([&addr], options.clone()).expect("the address is well formed");
+    let client = connect();
+    until_all_are_used(&connect, &mut proxy).await;
     let mut go =
         Command::new(env::var("ETCD_TESTS").expect("`make proxies` sets it") + "/restarts");
     let go =
@@ -193,7 +206,7 @@ async fn test(name: &str, has_tls: bool) {
             clients.until_served("while a member is down").await;
             cluster.start_node(member);
             cluster.wait_until_ready().await;
-            until_all_are_used(&client, &mut proxy).await;
+            until_all_are_used(&connect, &mut proxy).await;
         }
         assert!(pipelined_calls > 0);
         assert_eq!(clients.failures(), [""; 0], "calls have failed in the rolling restart");
@@ -203,7 +216,7 @@ async fn test(name: &str, has_tls: bool) {
             clients.until_served("while a member is frozen").await;
             cluster.signal(member, Signal::CONT);
             cluster.wait_until_ready().await;
-            until_all_are_used(&client, &mut proxy).await;
+            until_all_are_used(&connect, &mut proxy).await;
         }
         clients.until_served("at the end").await;
     };

@@ -1,0 +1,198 @@
+//! Uses `/kv/` with curl behind the proxies, while members fail between a write and its response.
+//!
+//! ```text
+//!  curl --> proxy --> three relays --> one member <-- a rival, who overwrites each write
+//! ```
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use mokv_client::Client;
+use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::Command;
+use tokio::sync::Mutex;
+
+use super::{start_cluster, start_proxy};
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
+
+/// nginx resolves the dots before it chooses a location, but passes the path as it is.
+const CONTESTED_KEY: &str = "../contested";
+const RIVAL_VALUE: &str = "rival";
+const HTTP_1: &str = "--http1.1";
+const HTTP_2: &str = "--http2-prior-knowledge";
+
+/// Another client, which keeps its value in the contested key.
+struct Rival {
+    client: Client,
+    /// The writes of others that it has overwritten.
+    overwritten: Mutex<usize>,
+}
+
+impl Rival {
+    /// Restores its value. Returns the number of writes that others have made so far.
+    async fn restore(&self) -> usize {
+        let mut overwritten = self.overwritten.lock().await;
+        let found = self.client.get(CONTESTED_KEY).await;
+        if !found.is_ok_and(|item| item.value == RIVAL_VALUE) {
+            self.client.set(CONTESTED_KEY, RIVAL_VALUE).await.expect("the member serves");
+            *overwritten += 1;
+        }
+        *overwritten
+    }
+
+    /// Carries one connection of the proxy. After a write of the contested key, closes it instead of
+    /// passing a response, as if the member had died.
+    async fn relay(&self, mut proxy: TcpStream, member: &str) -> io::Result<()> {
+        let writes = self.restore().await;
+        let mut member = TcpStream::connect(member).await?;
+        let (mut from_proxy, mut to_proxy) = proxy.split();
+        let (mut from_member, mut to_member) = member.split();
+
+        let responses = async {
+            let mut buffer = vec![0; 16 << 10];
+            loop {
+                let read = from_member.read(&mut buffer).await?;
+                if read == 0 || self.restore().await > writes {
+                    return Ok(());
+                }
+                to_proxy.write_all(&buffer[..read]).await?;
+            }
+        };
+        tokio::select! {
+            copied = io::copy(&mut from_proxy, &mut to_member) => copied.map(drop),
+            ended = responses => ended,
+        }
+    }
+}
+
+/// Starts a relay to `member`, and returns its address.
+async fn start_relay(rival: &Arc<Rival>, member: &str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let addr = listener.local_addr().expect("it is bound").to_string();
+    let rival = Arc::clone(rival);
+    let member = member.to_owned();
+    tokio::spawn(async move {
+        while let Ok((proxy, _)) = listener.accept().await {
+            let rival = Arc::clone(&rival);
+            let member = member.clone();
+            tokio::spawn(async move { rival.relay(proxy, &member).await });
+        }
+    });
+    addr
+}
+
+/// A proxy that runs.
+struct Proxy {
+    process: Process,
+    url: String,
+    /// The authority's file, or nothing for plaintext.
+    ca: PathBuf,
+    /// The option of curl for the version of HTTP.
+    version: &'static str,
+}
+
+impl Proxy {
+    async fn start(
+        heading: &str,
+        members: &[String],
+        (cluster, ca): &(Cluster, PathBuf),
+        version: &'static str,
+    ) -> Proxy {
+        let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
+        let process = start_proxy(heading, &addr, members, cluster);
+        poll::until("the proxy listens", READY_LIMIT, async || {
+            let connected = TcpStream::connect(&addr).await;
+            ensure(connected.is_ok(), process.output())
+        })
+        .await;
+
+        let scheme = if cluster.options.tls.is_some() { "https" } else { "http" };
+        Proxy { process, url: format!("{scheme}://{addr}"), ca: ca.clone(), version }
+    }
+
+    /// Returns the body of a response, followed by its status. That is 000 without a response.
+    async fn curl(&self, key: &str, options: &[&str]) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["-q", "-s", "--noproxy", "*", "--path-as-is", "--max-time", "60"]);
+        curl.args(["--write-out", "%{http_code}", self.version]).args(options);
+        if self.url.starts_with("https") {
+            curl.arg("--cacert").arg(&self.ca);
+        }
+
+        let output = curl.arg(format!("{}/kv/{key}", self.url)).output().await.expect("curl runs");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+}
+
+/// Tests the configuration below `heading`, in each of these versions of HTTP.
+async fn test(heading: &str, has_tls: bool, versions: &[&'static str]) {
+    let started = start_cluster(1, has_tls).await;
+    let client = started.0.client();
+    let member = &started.0.nodes[0].rpc_addr;
+    client.set(CONTESTED_KEY, RIVAL_VALUE).await.expect("the member serves");
+    let rival = Arc::new(Rival { client: client.clone(), overwritten: Mutex::new(0) });
+    let mut relays = Vec::new();
+    for _ in 0..3 {
+        relays.push(start_relay(&rival, member).await);
+    }
+    let mut one_down = relays.clone();
+    one_down[0] = format!("127.0.0.1:{}", free_ports(1)[0]);
+
+    for version in versions {
+        let proxy = Proxy::start(heading, &relays, &started, version).await;
+        assert_eq!(proxy.curl("a//b%23", &["-X", "PUT", "-d", version]).await, "204");
+        assert_eq!(client.get("a//b#").await.expect("the key is as it was sent").value, version);
+
+        // Only nginx adds a `Host` to HTTP/2, which browsers use only with TLS.
+        let is_browser = has_tls || *version == HTTP_1 || heading != "HAProxy";
+        let agent = ["--user-agent", if is_browser { "Gecko" } else { "curl" }];
+        assert_eq!(proxy.curl("a//b%23", &agent).await, format!("{version}200"));
+        drop(proxy);
+
+        // A read goes to the next member.
+        let proxy = Proxy::start(heading, &one_down, &started, version).await;
+        for _ in 0..3 {
+            assert_eq!(proxy.curl("a//b%23", &[]).await, format!("{version}200"));
+        }
+        drop(proxy);
+
+        // A write does not. Each has a new proxy, which still trusts all members.
+        for write in [&["-X", "PUT", "-d", "lost"][..], &["-X", "DELETE"]] {
+            let proxy = Proxy::start(heading, &relays, &started, version).await;
+            let before = rival.restore().await;
+            let response = proxy.curl(CONTESTED_KEY, write).await;
+            let applied = rival.restore().await - before;
+
+            let case = format!("{version} {write:?}: {response}\n{}", proxy.process.output());
+            assert_eq!(applied, 1, "{case}");
+            assert!(response.ends_with("502") || response == "000", "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs HAProxy and curl: make proxies"]
+async fn haproxy_repeats_no_write() {
+    for has_tls in [false, true] {
+        test("HAProxy", has_tls, &[HTTP_1, HTTP_2]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nginx and curl: make proxies"]
+async fn nginx_repeats_no_write_with_grpc_pass() {
+    test("nginx", false, &[HTTP_2]).await;
+    test("nginx", true, &[HTTP_1, HTTP_2]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nginx and curl: make proxies"]
+async fn nginx_repeats_no_write_with_proxy_pass() {
+    for has_tls in [false, true] {
+        test("nginx for HTTP/1.1", has_tls, &[HTTP_1]).await;
+    }
+}
