@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 
-use super::reader::Archive;
 use crate::backup::archive::{
     Catalog, Doubt, Moment, Notice, Outlived, Point, Pruned, Reader, Reason, Refusal, TOLERANCE_MS,
 };
@@ -163,14 +162,14 @@ pub(crate) fn pruned(pruned: &Pruned, is_dry: bool) -> String {
 }
 
 /// Returns the command that deletes an ended timeline.
-pub(crate) fn removal(archive: &Archive, timeline: u32) -> String {
-    let url = shlex::try_quote(&archive.name).unwrap_or_else(|_| archive.name.as_str().into());
+pub(crate) fn removal(location: &str, timeline: u32) -> String {
+    let url = shlex::try_quote(location).unwrap_or(location.into());
 
     format!("mokv archive prune {url} --timeline {timeline}")
 }
 
 /// Returns the warning for a timeline that awaits the operator.
-pub(crate) fn outlived(archive: &Archive, outlived: &Outlived) -> String {
+pub(crate) fn outlived(location: &str, outlived: &Outlived) -> String {
     let Outlived { timeline, retention_ms, ended_ms, bytes, has_base } = *outlived;
     let advice = match has_base {
         true => "it may be the only backup of its cluster; if it is not needed, delete it",
@@ -183,7 +182,7 @@ pub(crate) fn outlived(archive: &Archive, outlived: &Outlived) -> String {
         HumanBytes(bytes),
         show_time(ended_ms),
         duration(retention_ms),
-        removal(archive, timeline)
+        removal(location, timeline)
     )
 }
 

@@ -24,7 +24,7 @@ use crate::server::memory_limit_bytes;
 /// A directory or a bucket with an archive.
 pub(crate) struct Archive {
     /// The location, for messages. It has no credentials.
-    pub(super) name: String,
+    pub(crate) name: String,
     pub(crate) bucket: Arc<dyn Bucket>,
 }
 

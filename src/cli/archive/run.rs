@@ -354,7 +354,7 @@ impl Driver<'_> {
 
         for outlived in found {
             if reported.iter().all(|earlier| earlier.timeline != outlived.timeline) {
-                tell(&format!("mokv: {}", messages::outlived(&self.archive, &outlived)));
+                tell(&format!("mokv: {}", messages::outlived(&self.archive.name, &outlived)));
             }
         }
     }

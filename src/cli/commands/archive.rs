@@ -197,7 +197,7 @@ fn find_outlived(listed: &Reader, all: &Reader) -> BTreeMap<u32, Outlived> {
 
 fn warn_of_outlived<'a>(archive: &Archive, all: impl Iterator<Item = &'a Outlived>) {
     for outlived in all {
-        tell(&format!("mokv: {}", messages::outlived(archive, outlived)));
+        tell(&format!("mokv: {}", messages::outlived(&archive.name, outlived)));
     }
 }
 
@@ -246,7 +246,7 @@ fn print_status(
             "retention_seconds": retention_ms(catalog).map(|ms| ms / 1000),
             "current": catalog.spans.last().map(|span| rfc_3339(span.current_ms)),
             "outlived": is_outlived,
-            "prune_command": is_outlived.then(|| messages::removal(archive, number)),
+            "prune_command": is_outlived.then(|| messages::removal(&archive.name, number)),
         }));
     }
     let mut printer = Printer::stdout();
