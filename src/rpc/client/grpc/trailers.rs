@@ -16,7 +16,7 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
 use prost_types::{Any, Duration};
 
-use super::Dialect;
+use super::dialect::Dialect;
 use crate::proto::google::rpc;
 use crate::service::{Api, Code, Status};
 

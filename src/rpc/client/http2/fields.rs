@@ -49,7 +49,7 @@ pub(super) struct FieldFilter {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Name {
+enum FieldName {
     Authority,
     Path,
     Other,
@@ -70,15 +70,16 @@ impl FieldFilter {
                 // A field of a table.
                 0x80.. => {
                     let (name, index) = self.look_up(take_integer(&mut block, 0x7f)?)?;
-                    if name != Name::Authority {
+                    if name != FieldName::Authority {
                         put_integer(first, 0x7f, index, out);
                     }
                 }
                 // A literal that enters the dynamic table.
                 0x40..0x80 => {
                     let name = self.rewrite_literal(&mut block, 0x3f, out)?;
-                    self.authorities = self.authorities << 1 | u128::from(name == Name::Authority);
-                    self.paths = self.paths << 1 | u128::from(name == Name::Path);
+                    self.authorities =
+                        self.authorities << 1 | u128::from(name == FieldName::Authority);
+                    self.paths = self.paths << 1 | u128::from(name == FieldName::Path);
                 }
                 // A new size of the dynamic table.
                 0x20..0x40 => put_integer(first, 0x1f, take_integer(&mut block, 0x1f)?, out),
@@ -92,7 +93,7 @@ impl FieldFilter {
     }
 
     /// Rewrites the first field of `block`, whose first byte has the index of its name in `mask`.
-    fn rewrite_literal(&self, block: &mut &[u8], mask: u8, out: &mut Vec<u8>) -> Option<Name> {
+    fn rewrite_literal(&self, block: &mut &[u8], mask: u8, out: &mut Vec<u8>) -> Option<FieldName> {
         let first = block[0];
         let (mut name, index) = self.look_up(take_integer(block, mask)?)?;
 
@@ -102,12 +103,12 @@ impl FieldFilter {
         }
         let name_bytes = from_name.len() - block.len();
         let value = take_text(block)?;
-        if name == Name::Authority {
+        if name == FieldName::Authority {
             return Some(name);
         }
 
         put_integer(first, mask, index, out);
-        if name == Name::Path && value.is_key_with_fragment() {
+        if name == FieldName::Path && value.is_key_with_fragment() {
             out.extend_from_slice(&from_name[..name_bytes]);
             out.push(REFUSED_PATH.len() as u8);
             out.extend_from_slice(REFUSED_PATH);
@@ -118,21 +119,21 @@ impl FieldFilter {
     }
 
     /// Returns the name at an index of the client, and the index of that entry in `h2`.
-    fn look_up(&self, index: usize) -> Option<(Name, usize)> {
+    fn look_up(&self, index: usize) -> Option<(FieldName, usize)> {
         let age = match index {
-            AUTHORITY => return Some((Name::Authority, index)),
-            ROOT_PATH | INDEX_PATH => return Some((Name::Path, index)),
-            ..FIRST_DYNAMIC => return Some((Name::Other, index)),
+            AUTHORITY => return Some((FieldName::Authority, index)),
+            ROOT_PATH | INDEX_PATH => return Some((FieldName::Path, index)),
+            ..FIRST_DYNAMIC => return Some((FieldName::Other, index)),
             _ => u32::try_from(index - FIRST_DYNAMIC).ok()?,
         };
 
         let entry = 1u128.checked_shl(age)?;
         let name = if self.authorities & entry != 0 {
-            Name::Authority
+            FieldName::Authority
         } else if self.paths & entry != 0 {
-            Name::Path
+            FieldName::Path
         } else {
-            Name::Other
+            FieldName::Other
         };
         let removed_since = (self.authorities & (entry - 1)).count_ones();
         Some((name, index - removed_since as usize))
@@ -140,11 +141,11 @@ impl FieldFilter {
 }
 
 impl Text<'_> {
-    fn name(self) -> Name {
+    fn name(self) -> FieldName {
         match self {
-            Text::Plain(b":authority") | Text::Huffman(CODED_AUTHORITY) => Name::Authority,
-            Text::Plain(b":path") | Text::Huffman(CODED_PATH) => Name::Path,
-            _ => Name::Other,
+            Text::Plain(b":authority") | Text::Huffman(CODED_AUTHORITY) => FieldName::Authority,
+            Text::Plain(b":path") | Text::Huffman(CODED_PATH) => FieldName::Path,
+            _ => FieldName::Other,
         }
     }
 

@@ -23,7 +23,6 @@ use h2::SendStream;
 use hashbrown::HashMap;
 
 use super::frames::{DATA, FrameHead, FramePart, Frames, MAX_PAYLOAD_BYTES};
-use super::stream::poll_capacity;
 use crate::rpc::client::exchange::Abort;
 use crate::rpc::client::grpc::framing::framed_bytes;
 
@@ -235,6 +234,21 @@ impl MessageSender {
 
         backlog.sender = Some(cx.waker().clone());
         Poll::Pending
+    }
+}
+
+/// Waits until `h2` takes some of `wanted_bytes`, and returns how many.
+pub(super) fn poll_capacity(
+    body: &mut SendStream<Bytes>,
+    wanted_bytes: usize,
+    cx: &mut Context<'_>,
+) -> Poll<Result<usize, Abort>> {
+    loop {
+        body.reserve_capacity(wanted_bytes);
+        match body.capacity() {
+            0 => ready!(body.poll_capacity(cx)).ok_or(Abort::Gone)??,
+            capacity => return Poll::Ready(Ok(capacity.min(wanted_bytes))),
+        };
     }
 }
 

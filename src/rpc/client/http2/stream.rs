@@ -13,7 +13,7 @@ use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, Response};
 
 use super::linger::Lingering;
-use super::messages::{MessageSender, Splitter};
+use super::messages::{MessageSender, Splitter, poll_capacity};
 use crate::rpc::client::exchange::{Abort, RequestBody, Responder};
 
 pub(in crate::rpc::client) struct StreamBody {
@@ -72,21 +72,6 @@ impl StreamResponder {
 
     fn body(&mut self) -> &mut SendStream<Bytes> {
         self.body.as_mut().expect("the head comes first")
-    }
-}
-
-/// Waits until `h2` takes some of `wanted_bytes`, and returns how many.
-pub(super) fn poll_capacity(
-    body: &mut SendStream<Bytes>,
-    wanted_bytes: usize,
-    cx: &mut Context<'_>,
-) -> Poll<Result<usize, Abort>> {
-    loop {
-        body.reserve_capacity(wanted_bytes);
-        match body.capacity() {
-            0 => ready!(body.poll_capacity(cx)).ok_or(Abort::Gone)??,
-            capacity => return Poll::Ready(Ok(capacity.min(wanted_bytes))),
-        };
     }
 }
 
