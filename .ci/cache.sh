@@ -33,11 +33,14 @@ cache_open() {
     entry=$cache_root/$2-$(sha256sum | cut -c 1-16)
 
     if [[ ! -e $entry ]]; then
+        # It may be a dangling link.
+        rm -f "$entry"
         echo "cache: $2 is empty"
     elif cache_inventory "$entry" | cmp --silent - "$entry.seal"; then
         echo "cache: $2 is intact"
     else
         echo "cache: $2 is damaged, and is emptied"
+        find "$entry" -type d ! -perm -u=rwx -exec chmod u+rwx {} \;
         rm -rf "$entry"
     fi
     mkdir -p "$entry"
@@ -54,7 +57,7 @@ cache_seal() {
 }
 
 cache_inventory() (
-    cd "$1" || exit
+    cd "$1" 2>/dev/null || exit
     {
         find . -printf '%y %m %p %l\n'
         find . -type f -exec cksum {} +

@@ -45,6 +45,7 @@ DAMAGE = {
     "missing": lambda entry: (entry / "link").unlink(),
     "added": lambda entry: (entry / "stray").write_text(""),
     "mode": lambda entry: (entry / "program").chmod(0o644),
+    "read-only": lambda entry: entry.chmod(0o555),
     "link": relink,
     "no directory": replace_by_file,
     "no seal": lambda entry: entry.with_suffix(".seal").unlink(),
