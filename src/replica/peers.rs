@@ -225,10 +225,13 @@ impl Peers {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
     }
 
-    /// Returns the lowest generation among the other members that have made a link, if any has.
-    pub(crate) fn oldest_generation(&self, configuration: &Configuration) -> Option<u32> {
-        let linked = self.other_members(configuration).filter(|id| self.format_of(*id).is_some());
-        linked.map(|id| self.profile_of(id).map_or(0, |profile| profile.generation)).min()
+    /// Returns whether a peer is connected, and runs release 0.6.0 or an earlier one.
+    ///
+    /// A peer that is down does not count, because only some members would remember its release.
+    pub(crate) fn is_of_generation_0(&self, id: NodeId) -> bool {
+        let sends_no_profile = self.format_of(id).is_some_and(|format| format < Format::SEATED);
+        let has_said_so = self.profile_of(id).is_some_and(|profile| profile.generation == 0);
+        self.is_connected(id) && (sends_no_profile || has_said_so)
     }
 
     /// Returns the peers that have announced their shutdown.
@@ -282,6 +285,29 @@ mod tests {
             peers.forget_strangers(|_| false);
             assert_eq!(peers.format_of(id), Some(Format::SEATED));
         }
+    }
+
+    #[test]
+    fn only_a_connected_peer_counts_as_an_earlier_release() {
+        let (mut peers, id) = (Peers::new(NodeId(1), Format::LATEST), NodeId(2));
+        peers.set_connected(id, true);
+        peers.linked(id, Format::METERED, 0);
+        assert!(peers.is_of_generation_0(id), "it is too old to send a profile");
+
+        peers.linked(id, Format::LATEST, 0);
+        peers.profile_received(id, Profile::default());
+        assert!(peers.is_of_generation_0(id));
+
+        peers.set_connected(id, false);
+        assert!(!peers.is_of_generation_0(id), "a restarted member would not know it");
+
+        peers.set_connected(id, true);
+        peers.linked(id, Format::LATEST, 0);
+        peers.profile_received(
+            id,
+            Profile { generation: Profile::GENERATION, ..Profile::default() },
+        );
+        assert!(!peers.is_of_generation_0(id));
     }
 
     #[test]

@@ -380,7 +380,11 @@ impl Store {
         self.counts
     }
 
-    fn begin_txn(&mut self, request: TxnRequest, responds: bool) -> Result<Transaction, StoreError> {
+    fn begin_txn(
+        &mut self,
+        request: TxnRequest,
+        responds: bool,
+    ) -> Result<Transaction, StoreError> {
         // A faulty peer may have logged it.
         self.work.charge(1 + check_txn(&request, TxnLimits::of(self.format))?);
         if self.format < Format::METERED

@@ -235,10 +235,11 @@ impl<R> Replica<R> {
         members.map(|id| (id, self.peers.is_connected(id)))
     }
 
-    /// Returns whether a member is known to run release 0.6.0 or an earlier one.
+    /// Returns whether a reachable member runs release 0.6.0 or an earlier one.
     #[must_use]
     pub fn has_member_of_generation_0(&self) -> bool {
-        self.peers.oldest_generation(self.raft.configuration()) == Some(0)
+        let mut members = self.peers.other_members(self.raft.configuration());
+        members.any(|id| self.peers.is_of_generation_0(id))
     }
 
     /// Returns the latest format to which the log may have an upgrade.
