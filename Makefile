@@ -336,7 +336,7 @@ control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
 	$(call step,$@)
 	tests/programs/run $(TOOLS) $(SERVER) $@
 
-proxies: server process-tests ## Run the Rust client and etcd's Go client behind nginx and HAProxy
+proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
 	$(call step,$@)
 	tests/etcd/proxies $(TOOLS) $(PROCESS)
 
