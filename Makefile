@@ -420,8 +420,8 @@ bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mok
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
-bench-watch: release-server ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry
-	$(with_tools) install_etcd; $(BENCH) -- watch $(PARTS)
+bench-watch: release-server ## Measure watchers and leases beside etcd or MOKV_BASELINE; PARTS selects of: latency watchers idle leases expiry
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH) -- watch $(PARTS)
 
 ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) $(RELEASE_SERVER) target/ghz $(HOST)

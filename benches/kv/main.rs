@@ -125,7 +125,7 @@ fn run(options: &Options) -> Result<()> {
             failover::run(&data, rounds(200), options.baseline.as_deref())
         }
         Some((first, parts)) if first == "watch" => {
-            watch::run(&data, parts, rounds(3), duration(4))
+            watch::run(&data, parts, options.baseline.as_deref(), rounds(3), duration(4))
         }
         _ => {
             let output = options.output.clone().unwrap_or(temporary.with_file_name("bench"));

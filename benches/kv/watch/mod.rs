@@ -2,7 +2,7 @@
 //!
 //! `make bench-watch` runs all [`PARTS`], and `make bench-watch PARTS='latency leases'` some. In
 //! each round, a part runs on a new mökv, a new etcd, and a new mökv with ten times the watchers or
-//! leases. Their streams are spread over the three members; unary calls go to the leader. CPU time
+//! leases. `MOKV_BASELINE` takes the place of etcd. Their streams are spread over the three members; unary calls go to the leader. CPU time
 //! and memory are the sums of the three servers. A missing or wrong response ends the bench.
 
 mod leases;
@@ -29,17 +29,18 @@ const TIME_LIMIT: u32 = 30;
 
 /// The name of each part, and the columns that it fills.
 const PARTS: [(&str, &[Column]); 5] = [
-    ("latency", &[Column::Ours, Column::Etcd]),
-    ("watchers", &[Column::Ours, Column::Etcd, Column::Tenfold]),
-    ("idle", &[Column::Ours, Column::Etcd, Column::Tenfold]),
-    ("leases", &[Column::Ours, Column::Etcd, Column::Tenfold]),
+    ("latency", &[Column::Ours, Column::Other]),
+    ("watchers", &[Column::Ours, Column::Other, Column::Tenfold]),
+    ("idle", &[Column::Ours, Column::Other, Column::Tenfold]),
+    ("leases", &[Column::Ours, Column::Other, Column::Tenfold]),
     ("expiry", &[Column::Tenfold]),
 ];
 
 #[derive(Clone, Copy)]
 enum Column {
     Ours,
-    Etcd,
+    /// etcd, or the baseline that takes its place.
+    Other,
     /// mökv with ten times [`COUNT`].
     Tenfold,
 }
@@ -59,13 +60,24 @@ struct Trial<'a> {
 }
 
 /// Runs the parts that have `names`, or all.
-pub(crate) fn run(data: &Path, names: &[String], rounds: usize, duration: Duration) -> Result<()> {
+pub(crate) fn run(
+    data: &Path,
+    names: &[String],
+    baseline: Option<&Path>,
+    rounds: usize,
+    duration: Duration,
+) -> Result<()> {
     let mut parts = Vec::new();
     for name in names {
         let unknown = || format!("unknown part {name}; use some of {:?}", PARTS.map(|part| part.0));
         parts.push(PARTS.into_iter().find(|part| part.0 == name).ok_or_else(unknown)?);
     }
-    println!("etcd     {}", machine::version(&etcd::program())?);
+
+    let (other, program) = match baseline {
+        Some(baseline) => ("baseline", baseline.into()),
+        None => ("etcd", etcd::program()),
+    };
+    println!("{other:8} {}", machine::version(&program)?);
     println!("medians of {rounds} rounds; {COUNT} watchers or leases, {PER_STREAM} a connection");
     println!("\"tenfold\": mökv with ten times as many; CPU and memory: the sum of three servers");
     for &(name, columns) in if parts.is_empty() { &PARTS[..] } else { &parts } {
@@ -73,14 +85,17 @@ pub(crate) fn run(data: &Path, names: &[String], rounds: usize, duration: Durati
         for column in columns.repeat(rounds) {
             let (store, count) = match column {
                 Column::Ours => (mokv::start("mökv", &binary::mokv(), data, false)?, COUNT),
-                Column::Etcd => (etcd::start(data, false)?, COUNT),
+                Column::Other if baseline.is_some() => {
+                    (mokv::start(other, &program, data, false)?, COUNT)
+                }
+                Column::Other => (etcd::start(data, false)?, COUNT),
                 Column::Tenfold => (mokv::start("mökv", &binary::mokv(), data, false)?, 10 * COUNT),
             };
             Trial { store: &store, count, duration, column, rows: &mut rows }
                 .run(name)
                 .map_err(|error| format!("{name} on {} with {count}: {error}", store.name))?;
         }
-        print(name, &rows);
+        print(name, other, &rows);
     }
     Ok(())
 }
@@ -150,8 +165,8 @@ fn millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-fn print(part: &str, rows: &[Row]) {
-    let titles = ["mökv", "etcd", "mökv/etcd", "tenfold", "tenfold/mökv"];
+fn print(part: &str, other: &str, rows: &[Row]) {
+    let titles = ["mökv", other, &format!("mökv/{other:.4}"), "tenfold", "tenfold/mökv"];
     println!("\n{part:52}{}", titles.map(|title| format!("{title:>13}")).concat());
     let ratios = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a / b).collect::<Vec<_>>();
     for (name, [ours, etcd, tenfold]) in rows {
