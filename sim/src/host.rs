@@ -23,7 +23,7 @@ use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
 use mokv::replica::startup::{Home, Intent, Launch, PeerSettings, Refusal, Startup};
-use mokv::replica::{self, Action, Replica};
+use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, RecoveryError};
 use mokv::store::Table;
@@ -89,6 +89,8 @@ pub(super) struct Host {
     pub(super) wakes_by_timer: bool,
     /// The disk completes nothing until this time.
     pub(super) hung_until_us: u64,
+    /// The same for the writes of the log alone, which snapshots then overtake.
+    pub(super) log_hung_until_us: u64,
     /// The time of the next planned timer event.
     pub(super) timer_at_us: u64,
     pub(super) is_turn_planned: bool,
@@ -148,6 +150,12 @@ pub(super) enum PeerFlags {
 }
 
 impl Host {
+    /// Returns the time until which the disk completes no write of `queue`.
+    pub(super) fn resumes_at_us(&self, queue: DiskQueue) -> u64 {
+        let log_us = if queue == DiskQueue::Log { self.log_hung_until_us } else { 0 };
+        self.hung_until_us.max(log_us)
+    }
+
     /// Creates a machine without data.
     pub(super) fn new(number: usize, disk: SimDisk, clock: Clock, plan: &Plan) -> Host {
         Host {
@@ -180,6 +188,7 @@ impl Host {
             busy_until_us: 0,
             wakes_by_timer: false,
             hung_until_us: 0,
+            log_hung_until_us: 0,
             timer_at_us: u64::MAX,
             is_turn_planned: false,
             lied: None,

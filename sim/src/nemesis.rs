@@ -5,6 +5,7 @@ mod disks;
 
 use std::collections::BTreeMap;
 
+use self::disks::Ambush;
 use super::plan::{Fault, Plan};
 use super::server::Input;
 use super::world::{Phase, World};
@@ -42,6 +43,7 @@ pub(super) struct Nemesis {
     next_us: u64,
     /// Later effects of earlier faults, by time.
     sequels: BTreeMap<u64, Vec<Sequel>>,
+    ambush: Option<Ambush>,
 }
 
 /// A later effect of a fault.
@@ -79,13 +81,15 @@ impl Nemesis {
             interval_us: plan.fault_interval_ms * 1_000,
             next_us: now_us + plan.fault_interval_ms * 1_000,
             sequels: BTreeMap::new(),
+            ambush: None,
         }
     }
 
     /// Returns the time of the next fault or later effect.
     pub(super) fn next_us(&self) -> u64 {
-        let first = self.sequels.first_key_value();
-        first.map_or(self.next_us, |(at_us, _)| self.next_us.min(*at_us))
+        let sequel_us = self.sequels.keys().next().copied();
+        let ambush_us = self.ambush.map(|ambush| ambush.at_us);
+        sequel_us.into_iter().chain(ambush_us).fold(self.next_us, u64::min)
     }
 
     /// Executes the effects that are due, and injects a fault if it is time.
@@ -95,6 +99,7 @@ impl Nemesis {
         {
             entry.remove().into_iter().for_each(|sequel| sequel.come(world));
         }
+        self.crash_if_ahead(world);
         if world.now_us < self.next_us {
             return;
         }
@@ -109,8 +114,11 @@ impl Nemesis {
         let host = self.victim(world);
         self.strike(fault, host, world);
         // After a wipe, the other servers may have to stay up (`take_volume`).
-        if world.plan.can_go_back() && fault != Fault::Wipe {
-            self.roll_out(world);
+        if fault != Fault::Wipe {
+            if world.plan.can_go_back() {
+                self.roll_out(world);
+            }
+            self.delay_log(host, world);
         }
         if self.prng.below(2) == 0 {
             world.burst(host);
@@ -268,6 +276,7 @@ impl Nemesis {
         for sequel in std::mem::take(&mut self.sequels).into_values().flatten() {
             sequel.come(world);
         }
+        self.ambush = None;
         world.network.heal();
     }
 

@@ -32,7 +32,7 @@ use mokv::prng::Prng;
 use mokv::replica::startup::{self, Ending};
 use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Replica, Step};
 use mokv::service::{self, CallId, Job, Limits, Message, Request, Service, Shard};
-use mokv::storage::DiskOp;
+use mokv::storage::{DiskOp, FileName, SnapshotSource};
 use mokv::store::{Table, Version};
 use mokv::types::{ClusterId, MemberChange, NodeId};
 
@@ -325,6 +325,7 @@ impl Server {
         }
         if self.is_stopped && !self.is_fenced && self.service.replica().is_drained() {
             self.check_last_mark(turn);
+            turn.watch.stops(self.id, self.service.replica());
             turn.actions.push(Action::Exit(self.why.clone()));
         }
     }
@@ -356,6 +357,9 @@ impl Server {
                 }
             }
             turn.watch.stepped(self.id, self.service.replica());
+            if !self.is_flipped() {
+                turn.watch.shows(self.id, self.service.replica());
+            }
             has_more |= self.work(turn) | self.execute_calls(turn);
             self.shard.receive(vec![Message::AnswerStaleReads(self.service.may_shards_answer())]);
         }
@@ -438,7 +442,7 @@ impl Server {
         use replica::Action as Do;
         match action {
             Do::Send { to, message } => self.send(to, &message, turn),
-            Do::Write { queue, op } => turn.write(queue, op),
+            Do::Write { queue, op } => turn.write(self.id, queue, op),
             Do::Read(read) => self.read(read, turn),
             Do::Changed(changes) => self.shard.receive(vec![Message::Changes(changes)]),
             Do::Cleared => self.shard.receive(vec![Message::Clear]),
@@ -575,7 +579,13 @@ impl Server {
 }
 
 impl Turn<'_> {
-    fn write(&mut self, queue: DiskQueue, op: DiskOp) {
+    fn write(&mut self, id: NodeId, queue: DiskQueue, op: DiskOp) {
+        if let DiskOp::Rename {
+            from: FileName::SnapshotTemp(SnapshotSource::Local, index), ..
+        } = op
+        {
+            self.watch.saves_snapshot(id, index);
+        }
         if let Submitted::Done { after_us } = self.disk.submit(&op) {
             self.actions.push(Action::Later { after_us, input: Input::Written(queue, op) });
         }

@@ -17,6 +17,10 @@ pub enum Property {
     Monotonicity,
     /// Acknowledged data is on the server's disk, and committed entries are on a majority of disks.
     Durability,
+    /// No snapshot, clean stop, or applied change of the members or the format is ahead of the server's own log.
+    LogFirst,
+    /// The revision that a member shows never falls, also across restarts.
+    Revisions,
     /// At most one membership change is in progress (§6).
     OneChange,
     /// Any majority of a configuration overlaps with any majority of the next (§6).
@@ -96,6 +100,8 @@ impl Property {
             Property::StateMachineSafety => "state machine safety",
             Property::Monotonicity => "monotonic term and commit",
             Property::Durability => "durable before acknowledged",
+            Property::LogFirst => "log first",
+            Property::Revisions => "monotonic revision",
             Property::OneChange => "one change at a time",
             Property::QuorumOverlap => "quorums overlap",
             Property::VotersFloor => "no vote lost by silence",

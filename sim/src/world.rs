@@ -317,10 +317,10 @@ impl World {
         if life.is_some_and(|life| life != self.hosts[host].life) {
             return;
         }
-        if let Input::Written(..) = input
-            && self.hosts[host].hung_until_us > self.now_us
+        if let Input::Written(queue, _) = input
+            && self.hosts[host].resumes_at_us(queue) > self.now_us
         {
-            let at_us = self.hosts[host].hung_until_us.min(self.now_us + HUNG_LOOK_US);
+            let at_us = self.hosts[host].resumes_at_us(queue).min(self.now_us + HUNG_LOOK_US);
             self.queue.push(at_us, Event::Arrive { host, life, input });
             return;
         }

@@ -5,6 +5,7 @@
 //! server reports about itself. It keeps them for each cluster (`clusters`).
 
 mod access;
+mod ahead;
 mod answers;
 mod calls;
 mod clusters;
@@ -131,6 +132,8 @@ pub(crate) struct Records {
     removed: Removed,
     seats: Seats,
     seen: BTreeMap<NodeId, Outline>,
+    /// The last revision that each server could show to its clients.
+    shown: BTreeMap<NodeId, Revision>,
 }
 
 impl Records {
@@ -267,6 +270,7 @@ impl Watch {
         let term = replica.raft().outline().hard_state.term;
         let (same, is_first) = self.own.state_machine.applies(id, term, entry);
         self.hold(Property::StateMachineSafety, same);
+        self.check_own_copy(id, entry);
         if is_first {
             let once = self.own.answers.commits(entry);
             self.hold(Property::Answers, once);

@@ -36,6 +36,7 @@ situations! {
     DroppedGrant "grants cancelled on their way",
     WithdrawnKey "keys deleted by a withdrawal",
     SparedKey "keys kept despite a withdrawal",
+    CrashAhead "crashes with applied entries that were not stored",
     DamagedEnd "logs damaged where only the mark shows it",
     DroppedLarge "large messages dropped",
     UnreadyVoter "voters that a lasting fault made unready",

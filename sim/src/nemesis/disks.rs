@@ -9,8 +9,46 @@ use crate::world::World;
 const MAX_SLOW_FACTOR: u64 = 400;
 /// The longest hang of a disk, in µs. It exceeds the time after which a leader must step down.
 const HANG_US: u64 = 4_000_000;
+/// The longest delay of a log before a crash, in µs. A leader would step down soon after that.
+const LOG_DELAY_US: u64 = 1_200_000;
+/// The faults that may end such a delay.
+const CRASHES: [Fault; 3] = [Fault::Kill, Fault::PowerLoss, Fault::Blackout];
+
+/// A crash that strikes only if its machine has applied more than it has stored.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ambush {
+    pub(super) at_us: u64,
+    host: usize,
+    crash: Fault,
+}
 
 impl Nemesis {
+    /// Sometimes delays a log under load, and plans a crash for the end of that. The two overlap with the
+    /// fault that has just struck `victim`, such as a full disk, a change of the members or an upgrade.
+    pub(super) fn delay_log(&mut self, victim: usize, world: &mut World) {
+        let crash = CRASHES[world.prng.below(CRASHES.len() as u64) as usize];
+        if !world.plan.has(Fault::SlowDisk) || !world.plan.has(crash) {
+            return;
+        }
+
+        let other = world.prng.below(world.hosts.len() as u64) as usize;
+        let host = if world.hosts[victim].is_down() { other } else { victim };
+        let at_us = world.now_us + 1 + world.prng.below(LOG_DELAY_US);
+        world.hosts[host].log_hung_until_us = at_us + 1;
+        world.burst(host);
+        self.ambush = Some(Ambush { at_us, host, crash });
+    }
+
+    pub(super) fn crash_if_ahead(&mut self, world: &mut World) {
+        if let Some(Ambush { host, crash, .. }) =
+            self.ambush.take_if(|ambush| ambush.at_us <= world.now_us)
+            && world.is_ahead(host)
+        {
+            world.say(|| format!("--- {crash:?}, while n{} is ahead of its disk", host + 1));
+            self.strike(crash, host, world);
+        }
+    }
+
     pub(super) fn slow_down(&mut self, host: usize, world: &mut World) {
         world.hosts[host].disk.set_slow(2 + self.prng.below(MAX_SLOW_FACTOR));
         self.later(LASTING_US, Sequel::SpeedUp(host), world);

@@ -4,6 +4,7 @@ use super::{Event, World};
 use crate::clock::Clock;
 use crate::disk::{Answer, DiskPlan, SimDisk};
 use crate::host::Host;
+use crate::invariants::Seen;
 use crate::plan::{Fault, MAX_HOSTS, Plan};
 use crate::server::{Input, Server};
 
@@ -72,9 +73,18 @@ impl World {
 
     pub(super) fn dies(&mut self, at: usize) {
         self.say(|| format!("n{} is down", at + 1));
+        if self.is_ahead(at) {
+            self.watch.counts.add(Seen::CrashAhead);
+        }
         self.forget_links(at);
         self.hosts[at].end();
         self.fail_requests_of(at);
+    }
+
+    /// Returns whether the process of a machine has applied entries that are not on its disk.
+    pub(crate) fn is_ahead(&self, at: usize) -> bool {
+        let server = self.hosts[at].server();
+        server.is_some_and(|server| self.watch.is_ahead(server.id, server.service.replica()))
     }
 
     /// Starts a server that has left again, with the same settings.
@@ -105,6 +115,7 @@ impl World {
             ..DiskPlan::default()
         });
         host.hung_until_us = host.hung_until_us.min(self.now_us);
+        host.log_hung_until_us = 0;
         host.stalled_until_us = host.stalled_until_us.min(self.now_us);
         if host.server().is_some_and(Server::is_stopping) || self.has_previous_release(at) {
             self.kill(at);
