@@ -62,7 +62,8 @@ impl Config {
             timing: Timing::default(),
             // A follower acts only on whole appends, so a slow link must not take long for one.
             max_append_bytes: 256 << 10,
-            max_inflight_appends: 256,
+            // A slow disk acknowledges thousands of small appends at once.
+            max_inflight_appends: 4096,
             max_inflight_bytes: 16 << 20,
             seed,
         }

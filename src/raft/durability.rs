@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use super::latency::Latency;
 use super::ready::ReadyNumber;
 use crate::types::{HardState, Index};
 
@@ -17,6 +18,7 @@ pub(super) struct Durability {
     index: Index,
     /// Readys in flight to the disk, by rising number.
     queue: VecDeque<Pending>,
+    latency: Latency,
 }
 
 #[derive(Clone, Debug)]
@@ -38,7 +40,7 @@ struct Pending {
 impl Durability {
     /// Starts with the state recovered from the disk.
     pub(super) fn recovered(hard_state: HardState, index: Index) -> Durability {
-        Durability { hard_state, index, queue: VecDeque::new() }
+        Durability { hard_state, index, queue: VecDeque::new(), latency: Latency::default() }
     }
 
     /// Returns the index up to which the log is durable.
@@ -49,6 +51,11 @@ impl Durability {
     /// Returns whether `hard_state` is the durable term and vote.
     pub(super) fn has(&self, hard_state: HardState) -> bool {
         self.hard_state == hard_state
+    }
+
+    /// Returns whether this disk will store new entries in a moment.
+    pub(super) fn is_prompt(&self, now_ms: u64) -> bool {
+        self.latency.is_prompt(self.queue.front().map(|oldest| oldest.handed_ms), now_ms)
     }
 
     /// Returns whether the oldest write has been unconfirmed for `limit_ms` or longer.
@@ -74,9 +81,11 @@ impl Durability {
     /// Records that the leader has committed the entries up to `index`, with followers that have been linked
     /// since `linked_ms`. Their absence before that is no measure of their disks.
     pub(super) fn committed(&mut self, index: Index, linked_ms: u64, now_ms: u64) {
-        for pending in self.queue.iter_mut().take_while(|pending| pending.last <= index) {
+        // Thousands of committed writes may wait for a slow disk.
+        let known = self.queue.partition_point(|pending| pending.majority_ms.is_some());
+        for pending in self.queue.range_mut(known..).take_while(|pending| pending.last <= index) {
             let offered_ms = pending.handed_ms.max(linked_ms);
-            pending.majority_ms.get_or_insert(now_ms.saturating_sub(offered_ms));
+            pending.majority_ms = Some(now_ms.saturating_sub(offered_ms));
         }
     }
 
@@ -111,14 +120,16 @@ impl Durability {
 
     /// Records that Readys up to `number` are durable. The stall timer restarts for the next one.
     pub(super) fn confirm(&mut self, number: ReadyNumber, now_ms: u64) {
-        let mut progressed = false;
-        while self.queue.front().is_some_and(|oldest| oldest.number <= number) {
-            let done = self.queue.pop_front().expect("there is a front");
+        let Some(oldest) = self.queue.front().filter(|oldest| oldest.number <= number) else {
+            return;
+        };
+        self.latency.record(now_ms.saturating_sub(oldest.handed_ms));
+
+        while let Some(done) = self.queue.pop_front_if(|oldest| oldest.number <= number) {
             self.hard_state = done.hard_state.unwrap_or(self.hard_state);
             self.index = self.index.max(done.last);
-            progressed = true;
         }
-        if let (true, Some(oldest)) = (progressed, self.queue.front_mut()) {
+        if let Some(oldest) = self.queue.front_mut() {
             oldest.since_ms = now_ms;
         }
     }

@@ -340,10 +340,13 @@ impl Raft {
             .filter(|&&peer| peer != id)
             .map(|&peer| (peer, Progress::new(next_index, self.now_ms)))
             .collect();
+        let settled = self.log.commit().min(self.durability.index());
+
         self.role = Role::Leader(Box::new(Leader {
             progress,
             term_start: next_index,
-            unsettled_bytes: self.log.unsettled_bytes(self.durability.index()),
+            settled,
+            unsettled_bytes: self.log.bytes_between(settled, self.log.last_index()),
             heartbeat_deadline_ms: self.now_ms + self.config.timing.heartbeat_ms(),
             reads: ReadRounds::default(),
             transfer: None,

@@ -8,14 +8,18 @@
 //! ```
 //!
 //! After a restart all entries are only on disk, so the store too gets them from there.
+//!
+//! The durable index (`durability`) lies between the first entry in memory and `handed`. On a slow disk it is
+//! below `emitted`: a majority has those entries, and this server does not need to be among it.
 
 use std::collections::VecDeque;
 
 use super::fetched::{Fetched, bounded};
 use super::message::Position;
+use super::ready::ApplyLimit;
 use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLog};
 
-/// The most entries in memory, unless they are not emitted. Each may keep a larger buffer allocated.
+/// The most entries in memory, unless they are not emitted or not durable. Each may keep a larger buffer allocated.
 const MAX_RECENT: usize = 512;
 
 /// The log of one server.
@@ -37,8 +41,7 @@ pub(super) struct Log {
     /// never falls and never exceeds the last index.
     commit: Index,
     /// Entries up to this index were returned to be applied. It never falls, so each entry is
-    /// returned once. It never exceeds `commit` or the durable index: the state must not be ahead
-    /// of its own log, or a snapshot could be taken that the log on disk does not reach.
+    /// returned once. It never exceeds `commit` or `handed`.
     emitted: Index,
     /// Entries up to this index were returned to be written to disk. Truncation lowers it.
     handed: Index,
@@ -176,10 +179,20 @@ impl Log {
         self.recent.range(skipped.min(self.recent.len())..)
     }
 
-    /// Returns the size of the entries in memory that are uncommitted or after `durable`.
-    pub(super) fn unsettled_bytes(&self, durable: Index) -> usize {
-        let settled = self.commit.min(durable);
-        self.from(settled.next()).map(Entry::len_bytes).sum()
+    /// Returns the size of the entries in memory that follow `after`, up to `last`.
+    pub(super) fn bytes_between(&self, after: Index, last: Index) -> usize {
+        let entries = self.from(after.next()).take_while(|entry| entry.index() <= last);
+        entries.map(Entry::len_bytes).sum()
+    }
+
+    /// Asserts the order of the indexes, given that the log is durable up to `durable`.
+    pub(super) fn assert_order(&self, durable: Index) {
+        assert!(self.emitted <= self.commit, "only committed entries are applied");
+        assert!(self.commit <= self.last_index(), "committed entries are in the log");
+        assert!(self.emitted <= self.handed, "applied entries are on their way to the disk");
+        assert!(durable <= self.handed, "durable entries were passed to the disk");
+        assert!(self.snapshot.index <= durable, "no snapshot is ahead of the log");
+        assert!(self.last_stored().index <= durable, "only durable entries leave the memory");
     }
 
     /// Appends an entry. A configuration becomes active at once.
@@ -230,11 +243,23 @@ impl Log {
         entries
     }
 
-    /// Returns the next committed entries to apply: none after `durable`, and up to `max_bytes`.
-    /// Each entry is returned once.
-    pub(super) fn take_committed(&mut self, durable: Index, max_bytes: usize) -> Vec<Entry> {
-        let (first, last) = (self.emitted.next(), self.commit.min(durable));
-        let is_due = |entry: &&Entry| entry.index() <= last;
+    /// Returns the next committed entries that `limit` allows, up to `max_bytes`. Each entry is returned once.
+    pub(super) fn take_committed(
+        &mut self,
+        limit: ApplyLimit,
+        durable: Index,
+        max_bytes: usize,
+    ) -> Vec<Entry> {
+        let first = self.emitted.next();
+        let last = match limit {
+            ApplyLimit::Nothing => return Vec::new(),
+            ApplyLimit::Durable => self.commit.min(durable),
+            ApplyLimit::Committed => self.commit.min(self.handed),
+        };
+        let is_due = |entry: &&Entry| {
+            entry.index() <= last && (entry.index() <= durable || !needs_own_disk(entry))
+        };
+
         let entries = if self.is_stored(first) {
             bounded(self.fetched.from(first).take_while(is_due), max_bytes)
         } else {
@@ -256,10 +281,11 @@ impl Log {
         self.fetched.fill(entries);
     }
 
-    /// Drops emitted entries from the memory while all take more than `max_bytes`.
-    pub(super) fn evict(&mut self, max_bytes: usize) {
+    /// Drops emitted entries up to `durable` from the memory while all take more than `max_bytes`.
+    pub(super) fn evict(&mut self, durable: Index, max_bytes: usize) {
+        let first_kept = self.emitted.min(durable).next();
         while (self.recent_bytes > max_bytes || self.recent.len() > MAX_RECENT)
-            && self.evict_before(self.emitted.next())
+            && self.evict_before(first_kept)
         {}
     }
 
@@ -334,6 +360,12 @@ impl Log {
     pub(super) fn get(&self, index: Index) -> Option<&Entry> {
         self.from(index).next().filter(|entry| entry.index() == index)
     }
+}
+
+/// Returns whether an entry changes the members or the format. A server acts on those outside its log,
+/// for example by deleting files, so a crash must not take them back.
+fn needs_own_disk(entry: &Entry) -> bool {
+    entry.kind() == EntryKind::Configuration || entry.upgrade().is_some()
 }
 
 fn configuration_in(entry: &Entry) -> (Index, Configuration) {

@@ -55,7 +55,7 @@ pub enum Message {
         /// Whether the voter granted its vote.
         granted: bool,
     },
-    /// Sends entries (§5.3). Without entries it only checks whether the logs match at `prev`.
+    /// Sends entries (§5.3). Without entries it checks whether the logs match at `prev`, and commits up to there.
     Append {
         /// The leader's term.
         term: Term,
@@ -210,6 +210,18 @@ impl Message {
             | Message::TimeoutNow { .. }
             | Message::SnapshotChunk { .. }
             | Message::NewerTerm { .. } => false,
+        }
+    }
+
+    /// Returns whether the message acknowledges all entries that an `earlier` one does, so that it can replace that.
+    #[must_use]
+    pub fn covers(&self, earlier: &Message) -> bool {
+        match (self, earlier) {
+            (
+                Message::Appended { term, match_index },
+                Message::Appended { match_index: known, .. },
+            ) => *term == earlier.term() && match_index >= known,
+            _ => false,
         }
     }
 

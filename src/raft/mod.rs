@@ -36,7 +36,7 @@
 //! - `liveness`: evidence that a peer is dead or alive, and pauses of this server.
 //! - `delivery`: evidence that entries reach the followers.
 //! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis
-//!   §10.2.1); `progress` tracks one follower.
+//!   §10.2.1); `progress` tracks one follower, and `latency` its speed.
 //! - `follower`: received appends, heartbeats and commits.
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
 //! - `read_index`: linearizable reads without log entries (thesis §6.4).
@@ -62,6 +62,7 @@ mod durability;
 mod election;
 mod fetched;
 mod follower;
+mod latency;
 mod liveness;
 mod log;
 mod membership;
@@ -91,7 +92,8 @@ pub use message::{Message, Position};
 pub use progress::ProgressState;
 pub use read_index::ReadError;
 pub use ready::{
-    LogRead, ReadLost, ReadState, Ready, ReadyNumber, SnapshotRead, SnapshotWrite, StepDown,
+    ApplyLimit, LogRead, ReadLost, ReadState, Ready, ReadyNumber, SnapshotRead, SnapshotWrite,
+    StepDown,
 };
 pub use replication::ProposeError;
 pub use status::{Outline, PeerStatus, RoleName, Status};
@@ -144,8 +146,7 @@ pub struct Raft {
     incoming: Option<Incoming>,
     /// The index of a snapshot that was dropped, and the time before which no chunk is accepted.
     rejected: Option<(Index, u64)>,
-    /// The driver takes no committed entries for now.
-    holds_committed: bool,
+    apply_limit: ApplyLimit,
     /// Reads that this server forwards to the leader.
     forwarded: ForwardedReads,
     /// The number of the last Ready taken.
@@ -171,8 +172,9 @@ struct Leader {
     /// The index of the empty entry that begins the term. Entries before it do not commit by
     /// counting (§5.4.2). Until it commits, the leader may not know the latest commit index.
     term_start: Index,
-    /// The bytes of entries that are uncommitted or not durable on this server. It limits
-    /// proposals.
+    /// The entries up to this index are committed, and durable on this server.
+    settled: Index,
+    /// The bytes of the entries after those. It limits proposals.
     unsettled_bytes: usize,
     /// The time of the next heartbeat. Read rounds do not postpone it, because the leader's
     /// periodic checks must also run under constant reads.
@@ -209,7 +211,7 @@ impl Raft {
             log,
             incoming: None,
             rejected: None,
-            holds_committed: false,
+            apply_limit: ApplyLimit::Durable,
             forwarded: ForwardedReads::new(prng.next_u64()),
             taken: ReadyNumber(0),
             outbox: Ready::default(),
@@ -313,23 +315,19 @@ impl Raft {
         self.start_read_round();
         self.forward_reads();
         self.replicate();
+
+        // The driver has chosen the limit without knowing the entries of this Ready, so those come later.
+        self.emit_committed();
+        self.outbox.entries = self.log.take_unhanded();
         if self.hard_state != self.handed_hard_state {
             self.outbox.hard_state = Some(self.hard_state);
             self.handed_hard_state = self.hard_state;
         }
-        self.outbox.entries = self.log.take_unhanded();
-        if !self.is_installing() {
-            // These entries would change the state that the snapshot is about to replace.
-            let durable = self.durability.index();
-            if !self.holds_committed {
-                self.outbox.committed = self.log.take_committed(durable, MAX_COMMITTED_BYTES);
-            }
-            let read = self.log.begin_read().map(|first| LogRead { to: self.config.id, first });
-            self.outbox.log_reads.extend(read);
-        }
         if self.outbox.is_empty() {
             return None;
         }
+
+        self.log.assert_order(self.durability.index());
         self.taken = ReadyNumber(self.taken.0 + 1);
         let ready = Ready { number: self.taken, ..std::mem::take(&mut self.outbox) };
         if ready.must_sync() {
@@ -339,9 +337,23 @@ impl Raft {
         Some(ready)
     }
 
-    /// Keeps committed entries out of further Readys while the driver still applies earlier ones.
-    pub fn hold_committed(&mut self, holds: bool) {
-        self.holds_committed = holds;
+    fn emit_committed(&mut self) {
+        if self.is_installing() {
+            // These entries would change the state that the snapshot is about to replace.
+            return;
+        }
+
+        let durable = self.durability.index();
+        self.outbox.committed =
+            self.log.take_committed(self.apply_limit, durable, MAX_COMMITTED_BYTES);
+        if let Some(first) = self.log.begin_read() {
+            self.outbox.log_reads.push(LogRead { to: self.config.id, first });
+        }
+    }
+
+    /// Chooses the committed entries that further Readys return. The first limit is [`ApplyLimit::Durable`].
+    pub fn set_apply_limit(&mut self, limit: ApplyLimit) {
+        self.apply_limit = limit;
     }
 
     /// Records that every Ready up to `number` is durable.
@@ -367,9 +379,10 @@ impl Raft {
     /// followers can use entries kept before the snapshot instead of a transfer.
     ///
     /// # Panics
-    /// When the snapshot exceeds the applied entries, or entries after it would be dropped.
+    /// When the snapshot exceeds the applied or the durable entries, or entries after it would be dropped.
     pub fn compact(&mut self, meta: SnapshotMeta, first_retained: Index) {
         self.log.compact(meta, first_retained);
+        self.log.assert_order(self.durability.index());
     }
 
     /// Handles a broken link to or from `peer`; messages in either direction may be lost. The
@@ -387,9 +400,9 @@ impl Raft {
         }
     }
 
-    /// Drops applied entries from the memory while the log there has more than `max_bytes`.
+    /// Drops applied, durable entries from the memory while the log there has more than `max_bytes`.
     pub fn evict(&mut self, max_bytes: usize) {
-        self.log.evict(max_bytes);
+        self.log.evict(self.durability.index(), max_bytes);
     }
 
     /// Answers a [`LogRead`] with consecutive entries from the disk, or with none if they are gone or
@@ -414,6 +427,18 @@ impl Raft {
     pub fn lacks(&self, committed: Index) -> bool {
         let commit = self.log.commit();
         !self.is_installing() && committed.max(commit) > commit.min(self.durability.index())
+    }
+
+    /// Returns the index up to which the log is durable on this server.
+    #[must_use]
+    pub fn durable_index(&self) -> Index {
+        self.durability.index()
+    }
+
+    /// Returns whether a majority has stored entries that this server's disk has not.
+    #[must_use]
+    pub fn is_disk_behind(&self) -> bool {
+        self.durability.index() < self.log.commit()
     }
 
     /// Returns the size of the entries in memory.

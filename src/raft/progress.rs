@@ -13,12 +13,17 @@
 //! `Probe` sends one append at a time, until the leader knows where the logs match. `Replicate`
 //! sends appends before earlier ones are acknowledged, within a window. It has entries that are only on
 //! disk read first.
+//!
+//! A `Commit` names only entries that the follower has acknowledged, because a restarted follower infers
+//! from it that its disk has lost entries. An append makes no such claim. So a follower whose clients
+//! would wait for its own disk learns the commit index from an empty append.
 
 use std::collections::VecDeque;
 
 use super::chunks::Chunks;
 use super::config::Config;
 use super::fetched::{Fetched, bounded};
+use super::latency::Latency;
 use super::log::Log;
 use super::message::Position;
 use crate::types::{Entry, Index, SnapshotMeta, Timing};
@@ -43,8 +48,7 @@ pub(super) struct Progress {
     pub(super) reads_until_ms: u64,
     /// The time since which entries wait, because the quorum does not need this follower.
     held_ms: Option<u64>,
-    /// The moving average of the time from an append to its acknowledgement, in µs.
-    pub(super) append_us: u64,
+    pub(super) latency: Latency,
     /// The time for which bytes have been in flight since any were known to arrive. It outlasts a link.
     pub(super) undelivered_ms: u64,
     /// The time at which a link to or from the follower last broke or was replaced.
@@ -70,18 +74,23 @@ enum State {
 /// Appends in flight, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Pipeline {
-    /// The last index and the size in bytes of each append.
-    flights: VecDeque<(Index, usize)>,
+    flights: VecDeque<Flight>,
     /// The sum of the sizes.
     bytes: usize,
     /// The time at which the oldest was sent or the last acknowledgement was received.
     progress_ms: u64,
 }
 
+/// An append with entries that is not acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Flight {
+    last: Index,
+    bytes: usize,
+    sent_ms: u64,
+}
+
 /// The longest time for which entries or a commit notice wait, if no client of the follower does.
 const PATIENCE_MS: u64 = 10;
-/// The time by which an acknowledgement may exceed twice the average before it is late.
-const LATE_MS: u64 = 2;
 
 /// An output for one follower.
 #[derive(Debug, PartialEq, Eq)]
@@ -119,7 +128,7 @@ impl Progress {
             awaited: Index(0),
             reads_until_ms: 0,
             held_ms: None,
-            append_us: 0,
+            latency: Latency::default(),
             undelivered_ms: 0,
             linked_ms: 0,
             fetched: Fetched::default(),
@@ -133,13 +142,10 @@ impl Progress {
         self.match_index
     }
 
-    /// Returns the last entry that was sent, if the follower acknowledges entries in its usual time.
+    /// Returns the last entry that was sent, if the follower will acknowledge it in a moment.
     pub(super) fn expected_index(&self, now_ms: u64) -> Option<Index> {
-        let State::Replicate(Pipeline { flights, progress_ms, .. }) = &self.state else {
-            return None;
-        };
-        let is_late = now_ms > progress_ms + 2 * self.append_us / 1000 + LATE_MS;
-        (flights.is_empty() || !is_late).then_some(self.next_index.prev())
+        let State::Replicate(pipeline) = &self.state else { return None };
+        self.latency.is_prompt(pipeline.oldest_ms(), now_ms).then_some(self.next_index.prev())
     }
 
     /// Makes new entries wait for a larger append, if they may. Returns whether they do.
@@ -177,7 +183,11 @@ impl Progress {
 
     /// Returns when the entries or the commit notice that wait are due.
     pub(super) fn deadline_ms(&self, log: &Log) -> Option<u64> {
-        self.held_ms.map(|since_ms| since_ms + PATIENCE_MS).or_else(|| self.notice_ms(log))
+        match self.held_ms {
+            Some(since_ms) => Some(since_ms + PATIENCE_MS),
+            None if self.next_index <= log.last_index() => None,
+            None => self.notice_ms(log).or_else(|| self.early_notice_ms(log)),
+        }
     }
 
     pub(super) fn contact_ms(&self) -> u64 {
@@ -228,13 +238,12 @@ impl Progress {
             }
             State::Replicate(pipeline) => {
                 if self.next_index > log.last_index() {
-                    self.notice_ms(log).filter(|due_ms| *due_ms <= now_ms)?;
-                    self.told(log.commit().min(self.match_index), now_ms);
-                    return Some(Outgoing::Commit(self.told_commit));
+                    return self.next_notice(log, now_ms);
                 }
                 let Some(prev) = log.position(self.next_index.prev()) else {
                     return Some(self.start_snapshot(log));
                 };
+
                 let entries = if !log.is_stored(self.next_index) {
                     self.fetched.clear();
                     pipeline.fitting(log.from(self.next_index), config)?
@@ -243,6 +252,7 @@ impl Progress {
                 } else {
                     pipeline.fitting(self.fetched.from(self.next_index), config)?
                 };
+
                 let last = entries.last().expect("there is an entry to send").index();
                 pipeline.depart(last, entries.iter().map(Entry::len_bytes).sum(), now_ms);
                 self.next_index = last.next();
@@ -277,12 +287,34 @@ impl Progress {
         self.is_patient && self.awaited <= self.told_commit
     }
 
-    /// Returns when a commit notice is due, if the follower lacks one and no append will carry it.
+    /// Returns the commit notice that is due, for a follower to which all entries were sent.
+    fn next_notice(&mut self, log: &Log, now_ms: u64) -> Option<Outgoing> {
+        let is_due = |due_ms: u64| due_ms <= now_ms;
+        if self.early_notice_ms(log).is_some_and(is_due) {
+            self.told(log.commit(), now_ms);
+            self.ask_pipeline(log)
+        } else if self.notice_ms(log).is_some_and(is_due) {
+            self.told(log.commit().min(self.match_index), now_ms);
+            Some(Outgoing::Commit(self.told_commit))
+        } else {
+            None
+        }
+    }
+
+    /// Returns when the follower must learn of the commit of entries that it has acknowledged.
     fn notice_ms(&self, log: &Log) -> Option<u64> {
         let is_needed = matches!(self.state, State::Replicate(_))
-            && self.next_index > log.last_index()
             && log.commit().min(self.match_index) > self.told_commit;
         is_needed.then_some(if self.may_wait() { self.told_ms + PATIENCE_MS } else { 0 })
+    }
+
+    /// Returns the same for entries that it has not. That notice costs a reply, so a prompt follower gets none.
+    fn early_notice_ms(&self, log: &Log) -> Option<u64> {
+        let State::Replicate(pipeline) = &self.state else { return None };
+        if self.may_wait() || log.commit() <= self.told_commit.max(self.match_index) {
+            return None;
+        }
+        Some(self.latency.expected_until_ms(pipeline.oldest_ms()?))
     }
 
     /// Returns an append without entries that follows all entries sent. Its answer shows whether an
@@ -302,7 +334,7 @@ impl Progress {
             State::Probe { .. } => self.replicate(),
             State::Replicate(pipeline) => {
                 if let Some(took_ms) = pipeline.arrive(index, now_ms) {
-                    self.append_us = (7 * self.append_us + 1000 * took_ms) / 8;
+                    self.latency.record(took_ms);
                 }
                 self.next_index = self.next_index.max(index.next());
             }
@@ -471,19 +503,22 @@ impl Pipeline {
         if self.flights.is_empty() {
             self.progress_ms = now_ms;
         }
-        self.flights.push_back((last, bytes));
+        self.flights.push_back(Flight { last, bytes, sent_ms: now_ms });
         self.bytes += bytes;
     }
 
-    /// Returns the time since the last progress, if an append has arrived.
+    /// Returns the time at which the oldest append was sent.
+    fn oldest_ms(&self) -> Option<u64> {
+        self.flights.front().map(|oldest| oldest.sent_ms)
+    }
+
+    /// Removes the appends up to `index`. Returns the time that the oldest of them took.
     fn arrive(&mut self, index: Index, now_ms: u64) -> Option<u64> {
         let mut took_ms = None;
-        while let Some(&(last, bytes)) = self.flights.front()
-            && last <= index
-        {
-            self.flights.pop_front();
-            self.bytes -= bytes;
-            took_ms.get_or_insert(now_ms - std::mem::replace(&mut self.progress_ms, now_ms));
+        while let Some(flight) = self.flights.pop_front_if(|flight| flight.last <= index) {
+            self.bytes -= flight.bytes;
+            self.progress_ms = now_ms;
+            took_ms.get_or_insert(now_ms - flight.sent_ms);
         }
         took_ms
     }

@@ -38,7 +38,7 @@ pub struct Ready {
     pub send_now: Vec<(NodeId, Message)>,
     /// Messages to send once this and every earlier Ready is durable.
     pub send_after_persist: Vec<(NodeId, Message)>,
-    /// Entries of all kinds to apply, durable on this server. They are contiguous over all Readys,
+    /// Entries of all kinds to apply, within the [`ApplyLimit`]. They are contiguous over all Readys,
     /// and each index occurs once. After an installed snapshot they continue after its index.
     pub committed: Vec<Entry>,
     /// Reads that were confirmed or lost.
@@ -49,6 +49,19 @@ pub struct Ready {
     pub snapshot_reads: Vec<SnapshotRead>,
     /// Set when this leader steps down because it lacks a majority, working links or a working disk.
     pub step_down: Option<StepDown>,
+}
+
+/// The committed entries that a [`Ready`] may return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ApplyLimit {
+    /// None, because the driver still applies earlier ones.
+    Nothing,
+    /// Those that are durable on this server.
+    Durable,
+    /// Also those that an earlier Ready has passed to the disk, up to a change of the members or of the format.
+    /// A crash can lose them here, so the driver must show no state after a restart until a read is confirmed,
+    /// and must finish no snapshot beyond [`Raft::durable_index`](super::Raft::durable_index).
+    Committed,
 }
 
 /// The reason why a leader steps down on its own.

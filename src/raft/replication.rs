@@ -6,7 +6,8 @@
 //!
 //! An append costs a follower a wake-up and a disk write, whatever its size. So new entries go at once
 //! only to the followers whose clients need them, and to as many others as a majority needs. The quick
-//! ones take turns at that, and the rest gets them up to 10 ms later.
+//! ones take turns at that, and the rest gets them up to 10 ms later. Without a majority that stores entries
+//! in about a millisecond, all get them at once: there the spare follower hides the stall of another disk.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +22,8 @@ use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, Role};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
-/// The time by which the appends of a quick follower may exceed 5/4 of those of the quickest, in µs.
-const QUICK_US: u64 = 300;
+/// Followers take turns if their appends exceed 5/4 of those of the quickest by at most this time, in µs.
+const TURN_SLACK_US: u64 = 300;
 
 /// The reason why a batch was not proposed. It is in no log and will never be applied.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -108,7 +109,10 @@ impl Raft {
         }
     }
 
-    fn replicate_to(&mut self, is_chosen: impl Fn(NodeId, &mut Progress, &Log, u64) -> bool) {
+    pub(super) fn replicate_to(
+        &mut self,
+        is_chosen: impl Fn(NodeId, &mut Progress, &Log, u64) -> bool,
+    ) {
         let term = self.term();
         let Role::Leader(leader) = &mut self.role else { return };
         for (&peer, progress) in &mut leader.progress {
@@ -125,20 +129,25 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return None };
         let held = leader.progress.iter().filter(|(_, progress)| progress.is_held());
         held.clone().next()?;
-        let punctual =
-            leader.progress.values().filter(|it| it.expected_index(self.now_ms).is_some());
-        let limit_us = punctual.map(|it| it.append_us).min().unwrap_or(0) * 5 / 4 + QUICK_US;
+
+        let followers = leader.progress.values();
+        let prompt = followers.filter(|progress| progress.expected_index(self.now_ms).is_some());
+        let quickest_us = prompt.map(|progress| progress.latency.average_us()).min().unwrap_or(0);
         let expected = |progress: &Progress| {
-            progress.expected_index(self.now_ms).filter(|_| progress.append_us <= limit_us)
+            let takes_turns = progress.latency.average_us() <= quickest_us * 5 / 4 + TURN_SLACK_US;
+            if takes_turns { progress.expected_index(self.now_ms) } else { None }
         };
+
         let last = self.log.last_index();
         let stored = |voter| match leader.progress.get(&voter) {
             Some(progress) => expected(progress).unwrap_or(progress.match_index()),
-            None => last,
+            None if self.durability.is_prompt(self.now_ms) => last,
+            None => self.durability.index(),
         };
         if quorum::agreed(self.log.configuration(), stored) == Some(last) {
             return None;
         }
+
         let needed = held.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
         needed.map(|(peer, _)| *peer)
     }
@@ -234,11 +243,12 @@ impl Raft {
         self.advance_membership();
     }
 
-    /// Recomputes the unsettled bytes after the commit index or the durable index has moved.
+    /// Updates the unsettled bytes after the commit index or the durable index has moved.
     pub(super) fn settle(&mut self) {
-        if let Role::Leader(leader) = &mut self.role {
-            leader.unsettled_bytes = self.log.unsettled_bytes(self.durability.index());
-        }
+        let Role::Leader(leader) = &mut self.role else { return };
+        let settled = self.log.commit().min(self.durability.index());
+        leader.unsettled_bytes -= self.log.bytes_between(leader.settled, settled);
+        leader.settled = settled;
     }
 }
 

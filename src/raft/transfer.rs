@@ -87,16 +87,15 @@ impl Raft {
         Ok(to)
     }
 
-    /// Tells the target to campaign once it has the whole log and all entries are committed and
-    /// durable here. Otherwise this leader's clients would not learn the outcome of their writes.
+    /// Tells the target to campaign once it has the whole log and all entries are committed, so that
+    /// this leader's clients learn the outcome of their writes. This leader's disk may still be behind.
     pub(super) fn advance_transfer(&mut self) {
         let term = self.term();
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(transfer) = &mut leader.transfer else { return };
         let matched = leader.progress.get(&transfer.to).map(Progress::match_index);
         let last = self.log.last_index();
-        let is_settled = self.log.commit() == last && self.durability.index() == last;
-        if !transfer.is_told && matched == Some(last) && is_settled {
+        if !transfer.is_told && matched == Some(last) && self.log.commit() == last {
             transfer.is_told = true;
             self.outbox.send(transfer.to, Message::TimeoutNow { term });
         }
@@ -111,6 +110,8 @@ impl Raft {
     /// Steps down at once and tells a successor to campaign, so that no election timeout is needed.
     pub(super) fn hand_over_and_step_down(&mut self) {
         if let Some(successor) = self.best_successor(&BTreeSet::new()) {
+            // A voter that has entries which were held back from the successor would refuse its vote.
+            self.replicate_to(|peer, _, _, _| peer == successor);
             self.send(successor, Message::TimeoutNow { term: self.term() });
         }
         self.step_down();

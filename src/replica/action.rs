@@ -201,6 +201,11 @@ pub enum Event {
     },
     /// This leader stepped down on its own.
     SteppedDown(StepDown),
+    /// This leader transfers leadership, because its disk takes fewer writes than those of a majority.
+    DiskOverloaded {
+        /// The target of the transfer.
+        successor: NodeId,
+    },
     /// The leader proposed a change of the members.
     Proposed {
         /// The new configuration.

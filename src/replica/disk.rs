@@ -13,18 +13,16 @@ mod scrub;
 mod snapshot_reader;
 mod snapshot_schedule;
 mod snapshot_writer;
-
-use std::collections::VecDeque;
+mod unsynced;
 
 pub(crate) use snapshot_reader::Piece;
 
-use super::action::{DiskQueue, Step};
+use super::action::DiskQueue;
 use super::config::SnapshotPolicy;
-use super::log::{LogRequest, LogStep, LogWriter, Persist};
+use super::log::{LogRequest, LogStep, LogWriter};
 use super::output::Output;
 use super::pace::Pace;
 use super::report::DiskUse;
-use crate::raft::{self, ReadyNumber};
 use crate::storage::{DiskOp, Storage};
 use crate::store::Store;
 use crate::types::{Entry, NodeId};
@@ -35,6 +33,7 @@ use scrub::Scrubbing;
 use snapshot_reader::{Arrival, SnapshotReader};
 use snapshot_schedule::SnapshotSchedule;
 use snapshot_writer::SnapshotWriter;
+use unsynced::Unsynced;
 
 /// The files of a replica, and the reads and writes in flight.
 #[derive(Debug)]
@@ -43,8 +42,7 @@ pub(crate) struct Persistence {
     log: LogWriter,
     queues: Queues,
     marking: Marking,
-    /// Messages to send once a `Ready` is durable, in the order of their numbers.
-    after_persist: VecDeque<(ReadyNumber, Vec<(NodeId, raft::Message)>)>,
+    unsynced: Unsynced,
     schedule: SnapshotSchedule,
     reserve: Reserve,
     writer: Option<SnapshotWriter>,
@@ -67,7 +65,7 @@ impl Persistence {
             log: LogWriter::default(),
             queues: Queues::default(),
             marking: Marking::default(),
-            after_persist: VecDeque::new(),
+            unsynced: Unsynced::default(),
             schedule: SnapshotSchedule::new(policy, id),
             reserve: Reserve::default(),
             writer: None,
@@ -89,24 +87,6 @@ impl Persistence {
     /// Queues a change of the log.
     pub(crate) fn request(&mut self, request: LogRequest) {
         self.log.queue.push_back(request);
-    }
-
-    /// Queues the writes of a `Ready`, and the `messages` that must wait for them and for all earlier ones.
-    pub(crate) fn persist<R>(
-        &mut self,
-        persist: Persist,
-        must_sync: bool,
-        messages: Vec<(NodeId, raft::Message)>,
-        output: &mut Output<R>,
-    ) {
-        persist.snapshot_writes.iter().for_each(|chunk| self.arrival.check(chunk));
-        // A leader repeats a message while this server's disk is full. One answer is enough.
-        let last = || self.after_persist.back().map(|(_, messages)| messages);
-        if must_sync || !messages.is_empty() && last() != Some(&messages) {
-            self.after_persist.push_back((persist.number, messages));
-            output.trace(|| Step::Persist(persist.clone()));
-            self.request(LogRequest::Persist(persist));
-        }
     }
 
     /// Returns the next step of the log writer, or `None` if it must wait.
@@ -138,15 +118,6 @@ impl Persistence {
     fn time_flush(&self, pace: &mut Pace) {
         if self.queues.is_flushing(DiskQueue::Log) {
             pace.flush_began();
-        }
-    }
-
-    /// Sends the messages that waited for the Persists up to `number`, which are durable.
-    pub(crate) fn persisted<R>(&mut self, number: ReadyNumber, output: &mut Output<R>) {
-        output.trace(|| Step::Persisted(number));
-        let is_durable = |(waiting, _): &mut (ReadyNumber, _)| *waiting <= number;
-        while let Some((_, messages)) = self.after_persist.pop_front_if(is_durable) {
-            output.send_raft(messages);
         }
     }
 

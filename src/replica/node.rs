@@ -194,6 +194,7 @@ impl<R> Replica<R> {
         self.peers.report_skews(configuration, &mut self.output);
         self.peers.report_blocked_udp(&mut self.gossip, &mut self.output, now_ms);
         self.make_room(now_ms);
+        self.yield_to_faster_disks(now_ms);
         let room = self.storage().log_room();
         self.applier.maintain(room, &self.capacity, &mut self.requests, context!(self), now_ms);
         let has_room = !self.rooms().lack(LogRoom::Deletes);
@@ -329,7 +330,7 @@ impl<R> Replica<R> {
     /// Returns true if the limit of actions was reached before the end.
     fn take_readies(&mut self, now_ms: u64) -> bool {
         while !self.output.is_full() {
-            self.raft.hold_committed(self.applier.is_full());
+            self.raft.set_apply_limit(self.apply_limit());
             let Some(ready) = self.raft.ready() else { return false };
             self.take_ready(ready, now_ms);
         }

@@ -24,6 +24,11 @@ const STALLED_DISK_MS: u64 = 1_000;
 const SLOW_LINK_MS: u64 = 250;
 /// The time for which a slow write or message is reported.
 const REPORT_MS: u64 = 30_000;
+/// A leader hands over once writes have waited for its disk for this much longer than they have not. A burst or a
+/// snapshot on one of several equal disks stays below that.
+const BOTTLENECK_MS: u64 = 2_000;
+/// The longest time that one observation stands for.
+const MAX_SAMPLE_MS: u64 = 50;
 
 /// The measurements of this server.
 #[derive(Debug, Default)]
@@ -38,6 +43,10 @@ pub(crate) struct Pace {
     flush_began_ms: Option<u64>,
     /// The duration of the one before it.
     last_flush_ms: u64,
+    /// The time for which this leader's disk was the bottleneck of the cluster, less that for which it was not.
+    bottleneck_ms: u64,
+    /// The time of the last such observation.
+    sampled_ms: u64,
     slowness: Slowness,
     /// The times until which the disk and the link are reported as slow.
     until_ms: (u64, u64),
@@ -84,6 +93,29 @@ impl Pace {
         timing.flushed(took_ms);
         self.disk_took(took_ms, now_ms);
         self.last_flush_ms = took_ms;
+    }
+
+    /// Notes whether the cluster waits for this leader's disk. Returns true, once, if it has mostly done so for a while.
+    pub(crate) fn stays_bottleneck(
+        &mut self,
+        is_bottleneck: bool,
+        timing: &Timing,
+        now_ms: u64,
+    ) -> bool {
+        let sample_ms = MAX_SAMPLE_MS.min(now_ms.saturating_sub(self.sampled_ms));
+        self.sampled_ms = now_ms;
+        if !is_bottleneck {
+            self.bottleneck_ms = self.bottleneck_ms.saturating_sub(sample_ms);
+            return false;
+        }
+
+        // Among equally slow disks, any one is the last for a few writes.
+        self.bottleneck_ms += sample_ms;
+        let is_lasting = self.bottleneck_ms >= BOTTLENECK_MS + timing.voting_ms();
+        if is_lasting {
+            self.bottleneck_ms = 0;
+        }
+        is_lasting
     }
 
     /// Logs a change of what is slow.

@@ -252,9 +252,9 @@ impl Peers {
         told.and_then(|peer| peer.room).map_or(LogRoom::Enough, |(room, _)| room)
     }
 
-    /// Returns the peers that have reported a full disk.
-    pub(crate) fn full_logs(&self) -> impl Iterator<Item = NodeId> {
-        self.ids(|peer| peer.room.is_some())
+    /// Returns the peers that have reported a full disk, or their shutdown.
+    pub(crate) fn unfit_to_lead(&self) -> impl Iterator<Item = NodeId> {
+        self.ids(|peer| peer.room.is_some()).chain(self.draining())
     }
 
     /// Drops the reports of full disks that were not repeated.

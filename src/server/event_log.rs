@@ -13,6 +13,9 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::Leader { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
         Event::Leader { term, leader: None } => info!(term, "no leader is known"),
         Event::SteppedDown(reason) => record_step_down(*reason),
+        Event::DiskOverloaded { successor } => {
+            warn!(%successor, "transferring leadership: the disk cannot keep up with the writes")
+        }
         Event::Proposed { reason, .. } => info!(reason, "proposing a change of the members"),
         Event::Configured(configuration) => {
             let members = describe(configuration);

@@ -283,6 +283,12 @@ impl Storage {
         self.wal.fitting(entries)
     }
 
+    /// Returns the [log bytes](Entry::log_bytes) that can be appended without a new file, and so also on a full disk.
+    #[must_use]
+    pub fn allocated_bytes(&self) -> usize {
+        self.wal.allocated_bytes() as usize
+    }
+
     /// Returns how much free space the log has.
     #[must_use]
     pub fn log_room(&self) -> LogRoom {

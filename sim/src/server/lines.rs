@@ -14,6 +14,7 @@ pub(super) fn event_line(event: &Event) -> String {
         Event::Member { name, id, state } => format!("lists {name} ({id}) as {state:?}"),
         Event::BadMessage { .. }
         | Event::SteppedDown(_)
+        | Event::DiskOverloaded { .. }
         | Event::BadGossip { .. }
         | Event::NoCluster { .. }
         | Event::Removed

@@ -135,9 +135,7 @@ impl Capacity {
                 cx.output.send(leader, PeerMessage::LogRoom(room));
             }
             Some(_) if cx.leadership.is_local() && room < wanted => {
-                let excluded = BTreeSet::from_iter(
-                    cx.peers.full_logs().chain(cx.peers.draining()).chain(leaving),
-                );
+                let excluded = BTreeSet::from_iter(cx.peers.unfit_to_lead().chain(leaving));
                 // Refused during another transfer, or if no other voter has room.
                 let _ = cx.raft.transfer_leadership(None, &excluded, now_ms);
             }

@@ -1,7 +1,7 @@
 //! Writes snapshots of this server's own store to the disk.
 //!
 //! ```text
-//!   cut ──> a page of the view ──> write ──> pause ──> ... ──> rename ──> saved
+//!   cut ──> a page of the view ──> write ──> pause ──> ... ──> wait for the log ──> rename ──> saved
 //! ```
 //!
 //! A view of the store keeps the snapshot consistent while clients go on writing. Small
@@ -27,6 +27,8 @@ const WRITE_PAUSE_FACTOR: u64 = 2;
 /// The longest such pause. A write may stall for seconds, and new values may be waiting for the memory
 /// that the snapshot frees.
 const MAX_WRITE_PAUSE_MS: u64 = 100;
+/// The interval at which a complete snapshot checks whether the log is durable as far.
+const LOG_WAIT_MS: u64 = 10;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
 /// The same if it should have fit. New values may wait meanwhile.
@@ -148,19 +150,26 @@ impl Persistence {
     ) {
         let is_due = |writer: &mut SnapshotWriter| now_ms >= writer.continue_at_ms;
         let Some(mut writer) = self.writer.take_if(is_due) else { return };
+
+        let mut pause_ms = if writer.is_paced { PAGE_PAUSE_MS } else { 0 };
         let (stage, ops) = match writer.stage {
             Stage::Writing(encoder) => {
                 let (meta, view, len_bytes) =
                     (&writer.meta, &mut writer.view, &mut writer.len_bytes);
                 self.write_page(store, encoder, (meta, view), len_bytes, output)
             }
+            // The store may be ahead of the log, but no file may be (`unsynced`).
+            Stage::Written if raft.durable_index() < writer.meta.index => {
+                pause_ms = LOG_WAIT_MS;
+                (Stage::Written, Vec::new())
+            }
             Stage::Written => (Stage::Named, self.storage.snapshot_finish(SOURCE)),
             Stage::Named => (Stage::Saved, self.snapshot_saved(&writer, raft, output, now_ms)),
             Stage::Saved | Stage::Abandoned { .. } => return,
         };
+
         writer.stage = stage;
         writer.write_began_ms = now_ms;
-        let pause_ms = if writer.is_paced { PAGE_PAUSE_MS } else { 0 };
         writer.continue_at_ms = if ops.is_empty() { now_ms + pause_ms } else { u64::MAX };
         self.writer = Some(writer);
         self.queues.write(DiskQueue::Snapshot, ops, output);

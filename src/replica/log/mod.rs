@@ -39,7 +39,8 @@
 //!
 //! # A full disk
 //! The log continues only in spare segments, which are created ahead of need. Entries wait for one
-//! if there is none. Only a truncation, which may free a segment, overtakes them.
+//! if there is none. Only a truncation, which may free a segment, overtakes them. They join no group
+//! that fits without them: its entries may be applied, and the snapshot that frees a segment then waits for it.
 //!
 //! # Call order
 //! A call of [`next`](LogWriter::next) confirms that the last step is done. After a
@@ -186,7 +187,7 @@ impl LogWriter {
             }
             let Some(item) = self.agenda.pop_front() else {
                 let request = self.queue.pop_front()?;
-                self.begin(request);
+                self.begin(request, storage);
                 continue;
             };
             if let Some(step) = self.step(item, storage) {
@@ -243,9 +244,12 @@ impl LogWriter {
     }
 
     /// Adds the items of the next request to the agenda.
-    fn begin(&mut self, request: LogRequest) {
+    fn begin(&mut self, request: LogRequest, storage: &Storage) {
         match request {
-            LogRequest::Persist(first) => self.persist(first),
+            LogRequest::Persist(first) => {
+                let group = self.take_group(first, storage.allocated_bytes());
+                self.persist(group);
+            }
             LogRequest::Truncate(first_retained) => {
                 self.agenda.push_back(Item::Truncate(first_retained));
             }
@@ -266,16 +270,26 @@ impl LogWriter {
         self.agenda.push_back(Item::PrepareSpare);
     }
 
-    /// Makes `group` durable, together with the requests after it that can join it.
-    fn persist(&mut self, mut group: Persist) {
-        while let Some(LogRequest::Persist(next)) =
-            self.queue.pop_front_if(|request| group.admits(request))
+    /// Returns `group` together with the requests after it that can join it. If it fits into `allocated_bytes`,
+    /// so does the result.
+    fn take_group(&mut self, mut group: Persist, allocated_bytes: usize) -> Persist {
+        let mut room_bytes = allocated_bytes.checked_sub(group.log_bytes()).unwrap_or(usize::MAX);
+        while let Some(LogRequest::Persist(next)) = self.queue.front_mut()
+            && group.admits(next)
+            && let Some(left_bytes) = room_bytes.checked_sub(next.log_bytes())
         {
+            room_bytes = left_bytes;
             group.number = next.number;
             group.hard_state = next.hard_state.or(group.hard_state);
-            group.entries.extend(next.entries);
-            group.snapshot_writes = next.snapshot_writes;
+            group.entries.append(&mut next.entries);
+            group.snapshot_writes.append(&mut next.snapshot_writes);
+            self.queue.pop_front();
         }
+        group
+    }
+
+    /// Adds the items that make `group` durable.
+    fn persist(&mut self, group: Persist) {
         let Persist { number, hard_state, entries, snapshot_writes } = group;
         self.agenda.push_back(Item::Append { hard_state, entries });
         for chunk in snapshot_writes {
@@ -340,10 +354,14 @@ impl LogWriter {
 }
 
 impl Persist {
-    /// Returns whether `next` can join this group: it is a Persist, and its entries directly
+    /// Returns the most bytes that its entries take in the log.
+    pub(super) fn log_bytes(&self) -> usize {
+        self.entries.iter().map(Entry::log_bytes).sum()
+    }
+
+    /// Returns whether `next` can join this group: its entries directly
     /// follow. Snapshot chunks are written after the entries, so they end a group.
-    fn admits(&self, next: &LogRequest) -> bool {
-        let LogRequest::Persist(next) = next else { return false };
+    fn admits(&self, next: &Persist) -> bool {
         let neighbours = self.entries.last().zip(next.entries.first());
         self.snapshot_writes.is_empty()
             && neighbours.is_none_or(|(last, first)| first.index() == last.index().next())

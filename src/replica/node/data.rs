@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::raft::{self, SnapshotRead};
+use crate::raft::{self, ApplyLimit, SnapshotRead};
 use crate::replica::action::{Action, DiskQueue, Event};
 use crate::replica::capacity::{Pressure, Usage, needed_room_of_batch};
 use crate::replica::disk::Piece;
@@ -99,6 +99,40 @@ impl<R> Replica<R> {
             Purpose::Log(read, extent) => {
                 self.persistence.entries_read(read, &extent, result, context!(self), now_ms)
             }
+        }
+    }
+
+    /// Returns the committed entries that the store may take now.
+    pub(super) fn apply_limit(&self) -> ApplyLimit {
+        if self.applier.is_full() {
+            ApplyLimit::Nothing
+        } else if self.raft.is_disk_behind() && self.may_apply_ahead() {
+            ApplyLimit::Committed
+        } else {
+            ApplyLimit::Durable
+        }
+    }
+
+    fn may_apply_ahead(&self) -> bool {
+        // A stopping server lets its disk catch up with the store.
+        !self.is_stopping() && self.persistence.may_apply_ahead(self.log_memory_bytes())
+    }
+
+    /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has stored them.
+    pub(super) fn yield_to_faster_disks(&mut self, now_ms: u64) {
+        // A full disk has its own rule (`capacity/room.rs`).
+        let is_bottleneck = self.is_leader()
+            && self.raft.is_disk_behind()
+            && self.storage().log_room() == LogRoom::Enough
+            && !self.may_apply_ahead();
+        if !self.pace.stays_bottleneck(is_bottleneck, self.raft.timing(), now_ms) {
+            return;
+        }
+
+        let leaving = self.departures.leaving.keys().copied();
+        let excluded = self.peers.unfit_to_lead().chain(leaving).collect();
+        if let Ok(to) = self.raft.transfer_leadership(None, &excluded, now_ms) {
+            self.event(Event::DiskOverloaded { successor: to });
         }
     }
 
@@ -294,7 +328,12 @@ impl<R> Replica<R> {
 
     /// Leaves only the recent entries of the log in memory.
     pub(super) fn evict_entries(&mut self) {
+        self.raft.evict(self.log_memory_bytes());
+    }
+
+    /// Returns the memory that applied entries may take.
+    fn log_memory_bytes(&self) -> usize {
         let parts = if self.is_memory_scarce() { 4 } else { 1 };
-        self.raft.evict(self.config.snapshots.retained_bytes as usize / parts);
+        self.config.snapshots.retained_bytes as usize / parts
     }
 }

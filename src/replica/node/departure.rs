@@ -83,13 +83,14 @@ impl<R> Replica<R> {
         self.hand_over(now_ms);
     }
 
-    /// Returns whether all requests are answered, the end of the log is marked, and a leader with other
-    /// voters has stepped down.
+    /// Returns whether all requests are answered, all applied entries are durable, the end of the log is
+    /// marked, and a leader with other voters has stepped down.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;
         self.requests.is_drained()
             && !self.applier.has_waiters()
+            && self.raft.durable_index() >= self.applier.applied().index
             && !self.persistence.is_mark_coming()
             && (alone || !self.is_leader())
     }

@@ -301,6 +301,16 @@ impl Wal {
         fitting
     }
 
+    /// Returns the [log bytes](Entry::log_bytes) of entries that are sure to fit, whatever their sizes. It counts
+    /// on one spare only, since the others may be removed.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        if self.spares.ready.is_empty() {
+            self.free_bytes()
+        } else {
+            self.segment_bytes - BLOCK_BYTES as u64
+        }
+    }
+
     /// Returns how much free space the log has.
     pub(super) fn room(&self) -> LogRoom {
         if !self.spares.is_refused || !self.spares.ready.is_empty() {
