@@ -30,6 +30,7 @@ use super::progress::Progress;
 use super::quorum::{self, Outcome};
 use super::read_index::ReadRounds;
 use super::ready::StepDown;
+use super::status::RecentCommits;
 use super::{Leader, Raft, Role};
 use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 
@@ -188,6 +189,11 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         if self.now_ms >= leader.heartbeat_deadline_ms {
             leader.heartbeat_deadline_ms = self.now_ms + self.config.timing.heartbeat_ms();
+            leader.commits.record(
+                self.log.commit().max(leader.term_start),
+                &self.config.timing,
+                self.now_ms,
+            );
             leader.reads.next_heartbeat();
             self.send_heartbeats(|_| true);
             self.watch_deliveries();
@@ -348,6 +354,7 @@ impl Raft {
             settled,
             unsettled_bytes: self.log.bytes_between(settled, self.log.last_index()),
             heartbeat_deadline_ms: self.now_ms + self.config.timing.heartbeat_ms(),
+            commits: RecentCommits::new(next_index, self.now_ms),
             reads: ReadRounds::default(),
             transfer: None,
         }));

@@ -39,7 +39,7 @@
 //!   §10.2.1); `progress` tracks one follower, and `latency` its speed.
 //! - `follower`: received appends, heartbeats and commits.
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
-//! - `read_index`: linearizable reads without log entries (thesis §6.4).
+//! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits their rounds.
 //! - `transfer`: leadership transfer (thesis §3.10).
 //! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `chunks` paces it.
 //! - `check`: refusal of messages that no correct member sends.
@@ -73,6 +73,7 @@ mod read_index;
 mod ready;
 mod replication;
 mod snapshot;
+mod spacing;
 mod status;
 mod transfer;
 pub mod wire;
@@ -96,6 +97,7 @@ pub use ready::{
     StepDown,
 };
 pub use replication::ProposeError;
+pub use spacing::Spacing;
 pub use status::{Outline, PeerStatus, RoleName, Status};
 pub use transfer::TransferError;
 
@@ -105,6 +107,7 @@ use log::Log;
 use progress::Progress;
 use read_index::{ForwardedReads, ReadRounds};
 use snapshot::Incoming;
+use status::RecentCommits;
 use transfer::Transfer;
 
 use crate::prng::Prng;
@@ -179,6 +182,7 @@ struct Leader {
     /// The time of the next heartbeat. Read rounds do not postpone it, because the leader's
     /// periodic checks must also run under constant reads.
     heartbeat_deadline_ms: u64,
+    commits: RecentCommits,
     reads: ReadRounds,
     transfer: Option<Transfer>,
 }
@@ -232,7 +236,8 @@ impl Raft {
         match &self.role {
             Role::Leader(leader) => {
                 let delayed = leader.progress.values().filter_map(|it| it.deadline_ms(&self.log));
-                delayed.fold(leader.heartbeat_deadline_ms, u64::min)
+                let round_ms = leader.reads.deadline_ms(self.now_ms);
+                delayed.fold(leader.heartbeat_deadline_ms.min(round_ms), u64::min)
             }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 let expiry_ms = self.forwarded.expiry_ms(self.read_timeout_ms());

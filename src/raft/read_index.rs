@@ -32,11 +32,12 @@ use super::message::Message;
 use super::progress::Progress;
 use super::quorum;
 use super::ready::{ReadLost, ReadState};
+use super::spacing::Spacing;
 use super::{Raft, Role};
 use crate::types::{Index, NodeId};
 
-/// The most unconfirmed rounds. At the limit, new reads wait for the next round.
-const MAX_ROUNDS_IN_FLIGHT: usize = 2;
+/// The number of unconfirmed rounds from which new reads wait a moment for further ones.
+const ENOUGH_ROUNDS: usize = 2;
 
 /// The reason why a read was refused.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -60,6 +61,7 @@ pub(super) struct ReadRounds {
     quickest: Vec<NodeId>,
     /// Rounds that are not confirmed by a majority yet, oldest first.
     in_flight: VecDeque<Round>,
+    spacing: Spacing,
     /// Reads for the next round.
     waiting: Vec<Reader>,
     /// The number of reads in `in_flight` and `waiting`, at most [`MAX_PENDING_READS`].
@@ -116,12 +118,12 @@ impl Raft {
         }
     }
 
-    /// Starts a round for the waiting reads, unless the limit of rounds is reached or the leader
+    /// Starts a round for the waiting reads, unless it is too early for another or the leader
     /// has not committed an entry of its own term.
     pub(super) fn start_read_round(&mut self) {
         let Some(index) = self.readable_commit() else { return };
         let Role::Leader(leader) = &mut self.role else { return };
-        if leader.reads.start(index) {
+        if leader.reads.start(index, self.now_ms) {
             let quickest = SmallVec::<[NodeId; 8]>::from_slice(&leader.reads.quickest);
             let is_enough = self.is_majority_with(&quickest);
             self.send_heartbeats(|peer| !is_enough || quickest.contains(&peer));
@@ -230,6 +232,11 @@ impl ReadRounds {
         self.latest
     }
 
+    /// Returns the time after `now_ms` at which waiting reads get their round.
+    pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
+        self.spacing.deadline_ms(now_ms)
+    }
+
     /// Sends the next round to all followers.
     pub(super) fn forget_quickest(&mut self) {
         self.quickest.clear();
@@ -261,10 +268,13 @@ impl ReadRounds {
     }
 
     /// Starts a round at the commit index. Returns whether a round was started.
-    fn start(&mut self, commit: Index) -> bool {
-        if self.waiting.is_empty() || self.in_flight.len() == MAX_ROUNDS_IN_FLIGHT {
+    fn start(&mut self, commit: Index, now_ms: u64) -> bool {
+        if self.waiting.is_empty()
+            || !self.spacing.admit(self.in_flight.len(), ENOUGH_ROUNDS, now_ms)
+        {
             return false;
         }
+
         self.latest += 1;
         let readers = std::mem::take(&mut self.waiting);
         self.in_flight.push_back(Round { number: self.latest, index: commit, readers });

@@ -1,11 +1,11 @@
 //! Reports a server's state for membership policy, health checks and operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use super::progress::{Progress, ProgressState};
 use super::{Position, Raft, Role, quorum};
-use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term};
+use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term, Timing};
 
 /// The state of one server at one moment.
 #[derive(Clone, Debug)]
@@ -20,6 +20,9 @@ pub struct Status<'a> {
     pub leader: Option<NodeId>,
     /// The commit index.
     pub commit: Index,
+    /// The leader's commit index of an election timeout ago, and at least the first entry of its term.
+    /// `None` on other servers.
+    pub earlier_commit: Option<Index>,
     /// The index of the last entry in the log.
     pub last_index: Index,
     /// The index of the first entry kept, or of the next entry if the log is empty.
@@ -77,6 +80,23 @@ pub enum RoleName {
     Learner,
 }
 
+/// The times and commit indexes of a leader's heartbeats, back to one election timeout ago.
+#[derive(Clone, Debug)]
+pub(super) struct RecentCommits(VecDeque<(u64, Index)>);
+
+impl RecentCommits {
+    pub(super) fn new(first: Index, now_ms: u64) -> RecentCommits {
+        RecentCommits([(now_ms, first)].into())
+    }
+
+    pub(super) fn record(&mut self, commit: Index, timing: &Timing, now_ms: u64) {
+        self.0.push_back((now_ms, commit));
+        while self.0.get(1).is_some_and(|(at_ms, _)| now_ms - at_ms >= timing.election_ms()) {
+            self.0.pop_front();
+        }
+    }
+}
+
 impl Raft {
     /// Returns the state of the server and, on the leader, of its followers.
     #[must_use]
@@ -87,6 +107,7 @@ impl Raft {
             term: self.term(),
             leader: self.leader,
             commit: self.log.commit(),
+            earlier_commit: self.earlier_commit(),
             last_index: self.log.last_index(),
             first_index: self.log.first_index(),
             snapshot_index: self.log.snapshot().index,
@@ -173,6 +194,11 @@ impl Raft {
             }
             Role::Follower => RoleName::Learner,
         }
+    }
+
+    fn earlier_commit(&self) -> Option<Index> {
+        let Role::Leader(leader) = &self.role else { return None };
+        leader.commits.0.front().map(|(_, commit)| *commit)
     }
 
     fn peers(&self) -> BTreeMap<NodeId, PeerStatus> {

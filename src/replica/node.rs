@@ -143,7 +143,8 @@ impl<R> Replica<R> {
         let consensus_ms = raft_ms.min(self.gossip.next_deadline_ms());
         let work_ms = self.persistence.deadline_ms().min(self.applier.deadline_ms());
         let trim_ms = if self.applier.is_trimming() { self.trim_at_ms() } else { u64::MAX };
-        consensus_ms.min(self.housekeeping_ms()).min(trim_ms).min(work_ms)
+        let requests_ms = self.requests.deadline_ms(self.pace.now_ms());
+        consensus_ms.min(self.housekeeping_ms()).min(trim_ms).min(work_ms).min(requests_ms)
     }
 
     /// Returns the time of the next housekeeping.
@@ -350,7 +351,7 @@ impl<R> Replica<R> {
         }
         self.apply_backlog(now_ms);
         for read in ready.read_states {
-            self.requests.round_ended(read.result.ok(), now_ms);
+            self.requests.round_ended(read, now_ms);
         }
         for read in ready.log_reads {
             self.persistence.read_entries(read, context!(self), now_ms);

@@ -56,6 +56,11 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
+    /// Returns the time of the driver's last call.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
     pub(crate) fn slowness(&self) -> Slowness {
         self.slowness
     }

@@ -18,7 +18,7 @@ use super::context::{Context, Epoch, Leadership};
 use super::failure::{Failure, Unready};
 use super::message::{PeerMessage, Place};
 use super::output::Output;
-use crate::raft::{MAX_UNSETTLED_BYTES, Raft};
+use crate::raft::{MAX_UNSETTLED_BYTES, Raft, ReadState};
 use crate::store::{Applied, Store};
 use crate::types::{Command, Entry, Format, Index, NodeId, Term};
 use forwarding::Forwarding;
@@ -34,8 +34,6 @@ const MAX_ELECTION_MS: u64 = 20_000;
 const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
 /// The time after a stale read in which a follower takes entries and commit notices at once.
 const STALE_READER_MS: u64 = 10_000;
-/// The number under which Raft reports the result of a read round. Only one runs at a time.
-const READ_ROUND: u64 = 0;
 
 /// The requests that this server has admitted and not answered. Each `format` is that of the store.
 #[derive(Debug)]
@@ -89,6 +87,11 @@ impl<R> Requests<R> {
     /// Returns whether no request is queued or in flight, and no follower may be about to forward one.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_empty() && !self.is_handing_over
+    }
+
+    /// Returns the time after `now_ms` at which queued requests may start.
+    pub(crate) fn deadline_ms(&self, now_ms: u64) -> u64 {
+        self.writes.deadline_ms(now_ms).min(self.reads.deadline_ms(now_ms))
     }
 
     /// Returns the size of the writes that are not committed.
@@ -162,7 +165,7 @@ impl<R> Requests<R> {
         while cx.raft.accepts_proposals()
             && cx.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES
             && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_upkeep))
-            && let Some(batch) = self.writes.next_to_propose()
+            && let Some(batch) = self.writes.next_to_propose(now_ms)
         {
             self.propose(batch, format, cx, now_ms);
         }
@@ -253,20 +256,25 @@ impl<R> Requests<R> {
 
     /// Starts a ReadIndex round, if one is needed.
     pub(crate) fn start_reads(&mut self, leadership: &Leadership, raft: &mut Raft, now_ms: u64) {
-        if leadership.leader.is_some()
-            && self.reads.begin_round(
-                self.is_current(leadership) && !self.is_uninformed(leadership, raft, now_ms),
-            )
-            && raft.read_index(READ_ROUND, now_ms).is_err()
+        if leadership.leader.is_none() {
+            return;
+        }
+
+        let is_current =
+            self.is_current(leadership) && !self.is_uninformed(leadership, raft, now_ms);
+        if let Some(round) = self.reads.begin_round(is_current, now_ms)
+            && raft.read_index(round, now_ms).is_err()
         {
-            self.reads.round_ended(None);
+            self.reads.round_ended(round, None);
         }
     }
 
-    /// Notes the index that the round has confirmed, or `None` if it was lost.
-    pub(crate) fn round_ended(&mut self, index: Option<Index>, now_ms: u64) {
-        self.reads.round_ended(index);
-        index.into_iter().for_each(|index| self.serving.confirmed(index, now_ms));
+    /// Notes that a round was confirmed or lost.
+    pub(crate) fn round_ended(&mut self, read: ReadState, now_ms: u64) {
+        self.reads.round_ended(read.context, read.result.ok());
+        if let Ok(index) = read.result {
+            self.serving.confirmed(index, now_ms);
+        }
     }
 
     /// Serves the reads whose index is at most `applied`.
@@ -355,6 +363,8 @@ impl<R> Requests<R> {
         if is_led && !cx.raft.is_stalled_for(timing.election_ms()) || is_electing {
             self.served_at_ms = now_ms;
         }
+        self.writes.notice_overdue(now_ms.saturating_sub(2 * timing.settle_ms()));
+
         let cutoff_ms = now_ms.saturating_sub(timing.call_ms());
         let is_handed_over = now_ms >= since_ms + timing.reply_ms() * 2 / 3;
         self.is_handing_over &= !is_handed_over;

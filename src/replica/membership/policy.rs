@@ -257,6 +257,7 @@ mod tests {
                 configuration: &self.configuration,
                 timing: Timing::default(),
                 last_index: Index(100),
+                earlier_commit: Some(Index(100)),
                 followers: &self.followers,
                 gossip: self.gossip.iter().map(|member| (member.id, member)).collect(),
                 leaving: &self.leaving,

@@ -8,8 +8,8 @@ use crate::raft::PeerStatus;
 use crate::replica::config::MembershipPolicy;
 use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Timing};
 
-/// The most entries that a learner may lack when it is promoted.
-const MAX_PROMOTION_LAG: u64 = 64;
+/// A member that lacks this many entries has caught up, however long its disk takes for them.
+const FEW_ENTRIES: u64 = 64;
 /// A member is in contact if it has answered within this many election timeouts.
 const CONTACT_TIMEOUTS: u64 = 3;
 /// A removal relies only on voters that answered within this many heartbeats. Until the removal is
@@ -30,6 +30,8 @@ pub(crate) struct View<'a> {
     /// The latest configuration.
     pub(crate) configuration: &'a Configuration,
     pub(crate) last_index: Index,
+    /// The leader's commit index of an election timeout ago.
+    pub(crate) earlier_commit: Option<Index>,
     /// The followers' progress, without the leader itself.
     pub(crate) followers: &'a BTreeMap<NodeId, PeerStatus>,
     pub(crate) gossip: BTreeMap<NodeId, &'a gossip::Member>,
@@ -129,9 +131,12 @@ impl View<'_> {
             || self.followers.get(&id).is_some_and(|peer| follows(peer, &self.timing, self.now_ms))
     }
 
+    /// Returns whether a member has stored almost the whole log. Under load, a distant one always lacks
+    /// many entries, but only recent ones.
     pub(super) fn caught_up(&self, id: NodeId) -> bool {
         let is_near = |follower: &PeerStatus| {
-            self.last_index.0.saturating_sub(follower.match_index.0) <= MAX_PROMOTION_LAG
+            self.last_index.0.saturating_sub(follower.match_index.0) <= FEW_ENTRIES
+                || self.earlier_commit.is_some_and(|commit| follower.match_index >= commit)
         };
         self.followers.get(&id).is_some_and(is_near) && self.keeps_up(id)
     }

@@ -78,6 +78,7 @@ impl<R> Replica<R> {
             policy: self.config.membership,
             configuration: status.configuration,
             last_index: status.last_index,
+            earlier_commit: status.earlier_commit,
             followers: &status.progress,
             gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
             leaving: &self.departures.leaving,

@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::Requests;
-use super::writes::{Batch, Class, MAX_FORWARDED, Placement, Waiter};
+use super::writes::{Batch, Class, Placement, Waiter};
 use crate::replica::context::{Context, Leadership};
 use crate::replica::failure::Failure;
 use crate::replica::message::{PeerMessage, Place, Proposal};
@@ -101,10 +101,13 @@ impl<R> Requests<R> {
         {
             return Some(renewals);
         }
+
         // After a refusal, a single batch tests whether the leader accepts writes again.
         let resume_at_ms = self.forwarding.resume_at_ms;
-        let max_forwarded = if resume_at_ms > 0 { 1 } else { MAX_FORWARDED };
-        (now_ms >= resume_at_ms).then(|| self.writes.next_to_forward(max_forwarded))?
+        if now_ms < resume_at_ms || resume_at_ms > 0 && self.writes.in_flight(Class::Writes) > 0 {
+            return None;
+        }
+        self.writes.next_to_forward(now_ms)
     }
 
     fn send_proposal(

@@ -6,19 +6,22 @@
 //!               +--- lost ---+      reads have no effect, so a lost round is run again
 //! ```
 //!
-//! One round serves all reads that arrived before it began. Later reads wait for the next round.
-//! Raft reports each round as confirmed or lost.
+//! One round serves all reads that arrived before it began. Later reads wait for the next round, which begins
+//! when that one ends or is about a millisecond old. Raft reports each round as confirmed or lost, in any order.
 //!
 //! A round also proves that this server has caught up with the leader. A restarted server replays
 //! its log, and only the leader knows how far it must replay. So a round runs without reads after
 //! each change of the leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
+use crate::raft::Spacing;
 use crate::types::Index;
 
 /// The number of unanswered reads at which new ones are refused as overload.
 const MAX_UNANSWERED: usize = 256 << 10;
+/// The number of rounds in flight from which new reads wait a moment for further ones.
+const ENOUGH_ROUNDS: usize = 1;
 
 /// An unanswered read.
 #[derive(Debug)]
@@ -31,23 +34,35 @@ struct Read<R> {
 #[derive(Debug)]
 pub(super) struct Reads<R> {
     waiting: Vec<Read<R>>,
-    /// The reads of the current round, until Raft reports its result.
-    round: Option<Vec<Read<R>>>,
+    /// The number and the reads of each round, until Raft reports its result.
+    rounds: VecDeque<(u64, Vec<Read<R>>)>,
+    last_round: u64,
+    spacing: Spacing,
     /// Confirmed reads, by the index that must be applied first.
     confirmed: BTreeMap<Index, Vec<Read<R>>>,
 }
 
 impl<R> Default for Reads<R> {
     fn default() -> Reads<R> {
-        Reads { waiting: Vec::new(), round: None, confirmed: BTreeMap::new() }
+        Reads {
+            waiting: Vec::new(),
+            rounds: VecDeque::new(),
+            last_round: 0,
+            spacing: Spacing::default(),
+            confirmed: BTreeMap::new(),
+        }
     }
 }
 
 impl<R> Reads<R> {
     /// Returns whether new reads are refused as overload.
     pub(super) fn is_full(&self) -> bool {
-        let confirmed = self.round.iter().chain(self.confirmed.values()).map(Vec::len);
-        self.waiting.len() + confirmed.sum::<usize>() >= MAX_UNANSWERED
+        self.len() >= MAX_UNANSWERED
+    }
+
+    fn len(&self) -> usize {
+        let begun = self.rounds.iter().map(|(_, reads)| reads).chain(self.confirmed.values());
+        self.waiting.len() + begun.map(Vec::len).sum::<usize>()
     }
 
     /// Adds a read.
@@ -55,22 +70,32 @@ impl<R> Reads<R> {
         self.waiting.push(Read { reply, since_ms });
     }
 
-    /// Begins a round for all waiting reads, unless one runs. Begins one without reads if this
-    /// server neither `is_current` nor will be once it has applied a confirmed index. Returns
-    /// whether a round has begun.
-    pub(super) fn begin_round(&mut self, is_current: bool) -> bool {
-        let is_needed = !self.waiting.is_empty() || !is_current && self.confirmed.is_empty();
-        let begins = is_needed && self.round.is_none();
-        if begins {
-            self.round = Some(std::mem::take(&mut self.waiting));
+    /// Begins a round for all waiting reads, unless it is too early for another. Begins one without reads if
+    /// this server neither `is_current` nor will be through an earlier round. Returns the number of the round.
+    pub(super) fn begin_round(&mut self, is_current: bool, now_ms: u64) -> Option<u64> {
+        let needs_proof = !is_current && self.rounds.is_empty() && self.confirmed.is_empty();
+        let is_needed = needs_proof || !self.waiting.is_empty();
+        if !is_needed || !self.spacing.admit(self.rounds.len(), ENOUGH_ROUNDS, now_ms) {
+            return None;
         }
-        begins
+
+        self.last_round += 1;
+        self.rounds.push_back((self.last_round, std::mem::take(&mut self.waiting)));
+        Some(self.last_round)
     }
 
-    /// Notes the result of the round: its reads may be served once `index` is applied. If it is
+    /// Returns the time after `now_ms` at which waiting reads get their round.
+    pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
+        self.spacing.deadline_ms(now_ms)
+    }
+
+    /// Notes the result of a round: its reads may be served once `index` is applied. If it is
     /// `None`, the round was lost, and its reads wait for the next one.
-    pub(super) fn round_ended(&mut self, index: Option<Index>) {
-        let mut reads = self.round.take().expect("Raft reports each round once");
+    pub(super) fn round_ended(&mut self, round: u64, index: Option<Index>) {
+        let position = self.rounds.iter().position(|(number, _)| *number == round);
+        let ended = position.and_then(|position| self.rounds.remove(position));
+        let (_, mut reads) = ended.expect("Raft reports each round once");
+
         if let Some(index) = index {
             self.confirmed.entry(index).or_default().append(&mut reads);
         } else {
@@ -101,7 +126,8 @@ impl<R> Reads<R> {
 
     /// Takes the reads that have waited since before `cutoff_ms`.
     pub(super) fn expire(&mut self, cutoff_ms: u64) -> Vec<R> {
-        let queues = self.round.iter_mut().chain(self.confirmed.values_mut());
+        let queues =
+            self.rounds.iter_mut().map(|(_, reads)| reads).chain(self.confirmed.values_mut());
         let reads = queues.chain([&mut self.waiting]);
         let late = reads.flat_map(|reads| reads.extract_if(.., |read| read.since_ms < cutoff_ms));
         late.map(|read| read.reply).collect()
@@ -109,8 +135,7 @@ impl<R> Reads<R> {
 
     /// Returns whether all reads are answered.
     pub(super) fn is_empty(&self) -> bool {
-        let mut queues = self.round.iter().chain(self.confirmed.values());
-        self.waiting.is_empty() && queues.all(Vec::is_empty)
+        self.len() == 0
     }
 }
 
@@ -122,20 +147,34 @@ mod tests {
     fn reads_that_arrive_during_a_round_wait_for_the_next() {
         let mut reads = Reads::default();
         reads.push(1, 0);
-        assert!(reads.begin_round(true));
+        assert!(reads.begin_round(true, 0).is_some());
         reads.push(2, 1);
-        assert!(!reads.begin_round(true), "one round runs at a time");
-        reads.round_ended(Some(Index(5)));
+        assert!(reads.begin_round(true, 0).is_none(), "the first has only just begun");
+        reads.round_ended(reads.last_round, Some(Index(5)));
         assert_eq!(reads.ready(Index(5)), Some(vec![1]));
-        assert!(reads.begin_round(true));
+        assert!(reads.begin_round(true, 0).is_some());
+    }
+
+    #[test]
+    fn rounds_overlap_on_a_slow_path_and_each_serves_its_own_reads() {
+        let mut reads = Reads::default();
+        let [first, second] = [1, 2].map(|ticket| {
+            reads.push(ticket, 0);
+            reads.begin_round(true, 2 * ticket).expect("the last one is old enough")
+        });
+
+        reads.round_ended(second, Some(Index(9)));
+        reads.round_ended(first, Some(Index(5)));
+        assert_eq!(reads.ready(Index(5)), Some(vec![1]));
+        assert_eq!(reads.ready(Index(9)), Some(vec![2]));
     }
 
     #[test]
     fn a_confirmed_read_waits_until_its_index_is_applied() {
         let mut reads = Reads::default();
         reads.push(1, 0);
-        reads.begin_round(true);
-        reads.round_ended(Some(Index(9)));
+        reads.begin_round(true, 0);
+        reads.round_ended(reads.last_round, Some(Index(9)));
         assert_eq!(reads.ready(Index(8)), None);
         assert_eq!(reads.ready(Index(9)), Some(vec![1]));
         assert!(reads.is_empty());
@@ -145,24 +184,24 @@ mod tests {
     fn a_lost_round_is_run_again_before_later_reads() {
         let mut reads = Reads::default();
         reads.push(1, 0);
-        reads.begin_round(true);
+        reads.begin_round(true, 0);
         reads.push(2, 1);
-        reads.round_ended(None);
+        reads.round_ended(reads.last_round, None);
         assert_eq!(reads.ready(Index(1)), None);
-        reads.begin_round(true);
-        reads.round_ended(Some(Index(1)));
+        reads.begin_round(true, 0);
+        reads.round_ended(reads.last_round, Some(Index(1)));
         assert_eq!(reads.ready(Index(1)), Some(vec![1, 2]));
     }
 
     #[test]
     fn a_server_that_has_not_caught_up_runs_a_round_without_reads() {
         let mut reads: Reads<u64> = Reads::default();
-        assert!(!reads.begin_round(true));
-        assert!(reads.begin_round(false));
-        reads.round_ended(None);
-        assert!(reads.begin_round(false), "the first one was lost");
-        reads.round_ended(Some(Index(5)));
-        assert!(!reads.begin_round(false), "entry 5 is not applied yet");
+        assert!(reads.begin_round(true, 0).is_none());
+        assert!(reads.begin_round(false, 0).is_some());
+        reads.round_ended(reads.last_round, None);
+        assert!(reads.begin_round(false, 0).is_some(), "the first one was lost");
+        reads.round_ended(reads.last_round, Some(Index(5)));
+        assert!(reads.begin_round(false, 0).is_none(), "entry 5 is not applied yet");
         assert!(reads.is_empty());
         assert_eq!(reads.ready(Index(5)), Some(vec![]));
     }
@@ -171,12 +210,12 @@ mod tests {
     fn a_new_leader_confirms_again_that_this_server_has_caught_up() {
         let mut reads = Reads::default();
         reads.push(1, 0);
-        reads.begin_round(false);
-        reads.round_ended(Some(Index(5)));
+        reads.begin_round(false, 0);
+        reads.round_ended(reads.last_round, Some(Index(5)));
         reads.leader_changed();
         assert_eq!(reads.ready(Index(5)), None);
-        assert!(reads.begin_round(false));
-        reads.round_ended(Some(Index(9)));
+        assert!(reads.begin_round(false, 0).is_some());
+        reads.round_ended(reads.last_round, Some(Index(9)));
         assert_eq!(reads.ready(Index(9)), Some(vec![1]));
     }
 
@@ -187,7 +226,7 @@ mod tests {
             reads.push(ticket, since_ms);
         }
         assert_eq!(reads.expire(1), [1]);
-        reads.begin_round(true);
+        reads.begin_round(true, 0);
         assert!(reads.expire(5_000).is_empty());
         assert_eq!(reads.expire(5_001), [2]);
         assert!(reads.is_empty());

@@ -19,7 +19,7 @@ const MAX_DELAY_MS: u64 = 100;
 const MIN_BYTES: usize = 64 << 10;
 /// The window before the first sample.
 const FIRST_BYTES: usize = 256 << 10;
-/// The largest window. The limits on the number of batches are lower.
+/// The largest window. The limits on full batches are lower.
 const MAX_BYTES: usize = 32 << 20;
 
 /// The batches on one path, which arrive in the order in which they were sent.

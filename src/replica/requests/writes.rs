@@ -5,8 +5,8 @@
 //!                               └─ follower: forward ──> forwarded ─> committed | lost
 //! ```
 //!
-//! Batches are not timed. Writes that arrive while earlier batches are in flight form the next one,
-//! so batches are small when the store is idle and large when it is busy. A batch with an unknown
+//! Writes that arrive while earlier batches are in flight form the next one, for about a millisecond at
+//! most ([`Spacing`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown
 //! outcome is never sent again: its writes fail as
 //! [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader alone leaves
 //! no outcome unknown: the committed entries show it (`forwarding`).
@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::window::Window;
+use crate::raft::Spacing;
 use crate::replica::message::Place;
 use crate::store::max_copied_bytes;
 use crate::types::{
@@ -36,11 +37,11 @@ const MAX_BATCH_AGE_MS: u64 = 100;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The same for renewals. It has room for a renewal of the most leases, each in a command of its own.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// The most batches that a follower has in flight to the leader.
-pub(super) const MAX_FORWARDED: usize = 8;
-/// The most uncommitted entries that the leader has in flight.
+/// The most full batches that a follower has in flight to the leader, or smaller ones of that total size.
+const MAX_FORWARDED: usize = 8;
+/// The same for the uncommitted entries of the leader.
 const MAX_PROPOSED: usize = 4;
-/// The number of batches in flight from which the open batch waits for further writes. Each batch costs
+/// The number of batches in flight from which the open batch waits a moment for further writes. Each batch costs
 /// every member messages and a disk write, and a disk takes one at a time anyway.
 const ENOUGH_IN_FLIGHT: usize = 2;
 
@@ -205,6 +206,10 @@ pub(super) struct Writes<R> {
     uncommitted: Window,
     /// The forwarded batches, by their number, until the leader has them.
     unreceived: Window,
+    spacing: Spacing,
+    renewal_spacing: Spacing,
+    /// A batch has been in flight for longer than a working cluster needs.
+    is_overdue: bool,
     /// After the leader refused forwarded renewals, none are sent before this time.
     pub(super) renew_after_ms: u64,
     /// The size of the last batch that left the queue.
@@ -225,6 +230,9 @@ impl<R> Writes<R> {
             renewals: VecDeque::new(),
             uncommitted: Window::new(),
             unreceived: Window::new(),
+            spacing: Spacing::default(),
+            renewal_spacing: Spacing::default(),
+            is_overdue: false,
             renew_after_ms: 0,
             last_bytes: 0,
             given_up_ms: None,
@@ -241,11 +249,13 @@ impl<R> Writes<R> {
 
     /// Returns the size of all writes.
     pub(super) fn len_bytes(&self) -> usize {
+        queued_bytes(&self.queue) + queued_bytes(&self.renewals) + self.in_flight_bytes()
+    }
+
+    fn in_flight_bytes(&self) -> usize {
         let forwarded = self.forwarded.values().map(|batch| batch.builder.len_bytes());
         let proposed = self.proposed.iter().map(|proposed| proposed.len_bytes);
-        queued_bytes(&self.queue)
-            + queued_bytes(&self.renewals)
-            + forwarded.chain(proposed).sum::<usize>()
+        forwarded.chain(proposed).sum()
     }
 
     /// Returns the most bytes that all writes copy from present values.
@@ -316,38 +326,60 @@ impl<R> Writes<R> {
     pub(super) fn next_renewals(&mut self, takes_all: bool, now_ms: u64) -> Option<Batch<R>> {
         let is_closed =
             now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS || self.renewals.len() > 1;
-        let is_due = takes_all || is_closed || self.in_flight(Class::Renewals) < ENOUGH_IN_FLIGHT;
+        let in_flight = self.in_flight(Class::Renewals);
+        let is_due = takes_all
+            || is_closed
+            || self.renewal_spacing.admit(in_flight, ENOUGH_IN_FLIGHT, now_ms);
         self.renewals.pop_front_if(|_| is_due)
     }
 
     /// Takes the next other batch to propose, unless too much is in flight.
-    pub(super) fn next_to_propose(&mut self) -> Option<Batch<R>> {
+    pub(super) fn next_to_propose(&mut self, now_ms: u64) -> Option<Batch<R>> {
         if self.proposed.is_empty() {
             self.uncommitted.clear();
         }
-        self.next_batch(MAX_PROPOSED, self.uncommitted.batch_bytes()?)
+        self.next_batch(MAX_PROPOSED, self.uncommitted.batch_bytes()?, now_ms)
     }
 
     /// Takes the next other batch to forward, unless too much is in flight.
-    pub(super) fn next_to_forward(&mut self, max_forwarded: usize) -> Option<Batch<R>> {
+    pub(super) fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
         if self.forwarded.is_empty() {
             self.unreceived.clear();
         }
-        self.next_batch(max_forwarded, self.unreceived.batch_bytes()?)
+        self.next_batch(MAX_FORWARDED, self.unreceived.batch_bytes()?, now_ms)
     }
 
-    fn next_batch(&mut self, max_batches: usize, max_bytes: usize) -> Option<Batch<R>> {
+    fn next_batch(&mut self, max_full: usize, max_bytes: usize, now_ms: u64) -> Option<Batch<R>> {
         let is_closed = self.queue.len().checked_sub(1)? > 0;
+        let enough = if is_closed { max_full } else { ENOUGH_IN_FLIGHT };
         let in_flight = self.in_flight(Class::Writes);
-        if in_flight >= max_batches || !is_closed && in_flight >= ENOUGH_IN_FLIGHT {
+
+        // During a fault, writes are better off in the queue: their outcome is known, so another member can take them.
+        let has_room =
+            || !self.is_overdue && self.in_flight_bytes() < (max_full - 1) * MAX_BATCH_BYTES;
+        if in_flight >= enough && !has_room() || !self.spacing.admit(in_flight, enough, now_ms) {
             return None;
         }
+
         let batch = self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())?;
         self.last_bytes = batch.builder.len_bytes();
         Some(batch)
     }
 
-    fn in_flight(&self, class: Class) -> usize {
+    /// Returns the time after `now_ms` at which a queued batch may leave.
+    pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
+        self.spacing.deadline_ms(now_ms).min(self.renewal_spacing.deadline_ms(now_ms))
+    }
+
+    /// Notes whether a batch in flight has waited since before `cutoff_ms`.
+    pub(super) fn notice_overdue(&mut self, cutoff_ms: u64) {
+        let forwarded = self.forwarded.values().map(|batch| batch.since_ms);
+        let proposed = self.proposed.iter().map(|proposed| proposed.since_ms);
+        self.is_overdue = forwarded.chain(proposed).any(|since_ms| since_ms < cutoff_ms);
+    }
+
+    /// Returns the number of batches of a class that are proposed or forwarded.
+    pub(super) fn in_flight(&self, class: Class) -> usize {
         let forwarded = self.forwarded.values().map(|batch| batch.class);
         let proposed = self.proposed.iter().map(|proposed| proposed.class);
         forwarded.chain(proposed).filter(|other| *other == class).count()
@@ -601,7 +633,7 @@ mod tests {
     }
 
     fn forward(writes: &mut Writes<u64>) -> (u64, Bytes) {
-        let batch = writes.next_to_forward(MAX_FORWARDED).expect("a batch");
+        let batch = writes.next_to_forward(0).expect("a batch");
         let (id, commands) = writes.forward(NodeId(1), batch, 0);
         (id.number, commands)
     }
@@ -654,7 +686,7 @@ mod tests {
                 pushed.expect("a valid batch");
             }
         }
-        let entry = leader.next_to_propose().expect("one batch").builder.seal(Index(7), Term(1));
+        let entry = leader.next_to_propose(0).expect("one batch").builder.seal(Index(7), Term(1));
         assert_eq!(tickets(&follower.find_proposals(&entry)), [1]);
         assert_eq!(committed(&mut follower, 7), [(5, 2)]);
         assert!(follower.find_proposals(&Entry::noop(Index(8), Term(1))).is_empty());
@@ -667,10 +699,10 @@ mod tests {
         for ticket in 1..=3 {
             writes.push(Waiter::Local(ticket), &set("a", 1), 10);
         }
-        let batch = writes.next_to_propose().expect("three commands wait");
+        let batch = writes.next_to_propose(0).expect("three commands wait");
         assert_eq!(batch.builder.count(), 3);
         assert_eq!(tickets(&batch.waiters), [1, 2, 3]);
-        assert!(writes.next_to_propose().is_none(), "nothing is left");
+        assert!(writes.next_to_propose(0).is_none(), "nothing is left");
     }
 
     #[test]
@@ -678,8 +710,8 @@ mod tests {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES), 0);
         writes.push(Waiter::Local(2), &set("b", 1), 0);
-        assert_eq!(tickets(&writes.next_to_propose().expect("first").waiters), [1]);
-        assert_eq!(tickets(&writes.next_to_propose().expect("second").waiters), [2]);
+        assert_eq!(tickets(&writes.next_to_propose(0).expect("first").waiters), [1]);
+        assert_eq!(tickets(&writes.next_to_propose(0).expect("second").waiters), [2]);
     }
 
     #[test]
@@ -691,7 +723,7 @@ mod tests {
         for from in 1..=3 {
             leader.push_forwarded(NodeId(from), id, None, &commands, 0).expect("a valid batch");
         }
-        let batches = std::iter::from_fn(|| leader.next_to_propose());
+        let batches = std::iter::from_fn(|| leader.next_to_propose(0));
         assert!(batches.map(|batch| batch.builder.count()).eq([1, 1, 1]));
     }
 
@@ -708,7 +740,7 @@ mod tests {
         for (_, batch) in std::mem::take(&mut writes.forwarded) {
             writes.push_refused(batch);
         }
-        let batches = std::iter::from_fn(|| writes.next_to_propose());
+        let batches = std::iter::from_fn(|| writes.next_to_propose(0));
         assert!(batches.flat_map(|batch| tickets(&batch.waiters)).eq([1, 2, 3]));
     }
 
@@ -720,14 +752,30 @@ mod tests {
         }
         writes.push(Waiter::Local(98), &set("a", MAX_BATCH_BYTES), 0);
         writes.push(Waiter::Local(99), &set("a", 1), 0);
-        assert!(writes.next_to_propose().is_none());
+        assert!(writes.next_to_propose(0).is_none());
         assert_eq!(committed(&mut writes, 1), [(0, 1)]);
-        assert!(writes.next_to_propose().is_some(), "the first batch is full");
+        assert!(writes.next_to_propose(0).is_some(), "the first batch is full");
         for index in 2..=3 {
-            assert!(writes.next_to_propose().is_none(), "the second one may grow");
+            assert!(writes.next_to_propose(0).is_none(), "the second one may grow");
             committed(&mut writes, index);
         }
-        assert!(writes.next_to_propose().is_some());
+        assert!(writes.next_to_propose(0).is_some());
+    }
+
+    #[test]
+    fn further_batches_follow_by_time_unless_one_is_overdue() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for index in 1..=ENOUGH_IN_FLIGHT as u64 {
+            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+        }
+        writes.push(Waiter::Local(98), &set("a", 1), 0);
+        assert!(writes.next_to_propose(0).is_none());
+        assert_eq!(writes.deadline_ms(0), 2);
+        assert!(writes.next_to_propose(2).is_some());
+
+        writes.push(Waiter::Local(99), &set("a", 1), 1_000);
+        writes.notice_overdue(1);
+        assert!(writes.next_to_propose(1_000).is_none());
     }
 
     #[test]
@@ -742,7 +790,7 @@ mod tests {
         }
         forward(&mut follower);
         follower.push(Waiter::Local(1), &renewal(), 0);
-        assert!(follower.next_to_forward(MAX_FORWARDED).is_none(), "the link is busy");
+        assert!(follower.next_to_forward(0).is_none(), "the link is busy");
         let batch = follower.next_renewals(false, 0).expect("it does not wait");
         let (id, commands) = follower.forward(NodeId(1), batch, 0);
         leader.push_forwarded(NodeId(2), id.number, None, &commands, 0).expect("a valid batch");
@@ -775,7 +823,7 @@ mod tests {
         let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
         writes.push_forwarded(NodeId(2), 2, None, &forwarded, 0).expect("a valid batch");
         writes.push(Waiter::Local(3), &commands[3], 0);
-        let parts: Vec<_> = std::iter::from_fn(|| writes.next_batch(1, 2 * size)).collect();
+        let parts: Vec<_> = std::iter::from_fn(|| writes.next_batch(1, 2 * size, 0)).collect();
         assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
         assert!(parts.iter().map(|part| part.builder.count()).eq([1, 2, 1]));
         assert!(parts.iter().flat_map(|part| part.builder.body()).eq(all.body()));
@@ -799,7 +847,7 @@ mod tests {
             taken += 1;
         }
         assert_eq!(taken, 64);
-        assert!(writes.next_to_propose().is_some());
+        assert!(writes.next_to_propose(0).is_some());
         assert!(!writes.is_full(false));
     }
 
@@ -822,7 +870,7 @@ mod tests {
         forward(&mut writes);
         writes.push(Waiter::Local(2), &set("b", 1), 0);
         assert_eq!(tickets(&writes.give_up()), [1]);
-        assert_eq!(tickets(&writes.next_to_propose().expect("it was queued").waiters), [2]);
+        assert_eq!(tickets(&writes.next_to_propose(0).expect("it was queued").waiters), [2]);
         assert!(writes.is_empty());
     }
 

@@ -1,0 +1,88 @@
+//! Limits the batches or read rounds in flight by time.
+//!
+//! Each one costs every member messages, so calls should share them. On a fast path, a small count does that:
+//! calls that arrive meanwhile form the next batch, and wait for less than a millisecond. Over a distance or a
+//! slow disk they would wait for a whole round trip. So beyond that count, the next one leaves once the last is
+//! about a millisecond old.
+//!
+//! ```text
+//!   fast path   |──>|──>|──>            the count decides
+//!   slow path   |───────────────>
+//!                 |───────────────>     the time decides
+//!                  |───────────────>
+//! ```
+//!
+//! The gap grows with the number in flight, so that the most of them span about half a second.
+
+/// The most in flight.
+const MAX_IN_FLIGHT: usize = 128;
+/// The gap before the first one beyond the count. The clock counts whole milliseconds, so a gap of 1 may end at once.
+const FIRST_GAP_MS: u64 = 2;
+/// Later gaps are 1 ms, and another for this many in flight.
+const IN_FLIGHT_PER_MS: usize = 16;
+
+/// The departures on one path.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Spacing {
+    /// The time at which the last one left.
+    sent_ms: u64,
+    /// The time at which the one that waits may leave, or 0.
+    due_ms: u64,
+}
+
+impl Spacing {
+    /// Returns whether another may leave beside those `in_flight`, and if so, records that it does.
+    /// Up to `enough` leave without a gap.
+    pub fn admit(&mut self, in_flight: usize, enough: usize, now_ms: u64) -> bool {
+        self.due_ms = match in_flight.checked_sub(enough) {
+            _ if in_flight >= MAX_IN_FLIGHT => u64::MAX,
+            None => now_ms,
+            Some(0) => self.sent_ms + FIRST_GAP_MS,
+            Some(further) => self.sent_ms + 1 + (further / IN_FLIGHT_PER_MS) as u64,
+        };
+        if now_ms < self.due_ms {
+            return false;
+        }
+
+        *self = Spacing { sent_ms: now_ms, due_ms: 0 };
+        true
+    }
+
+    /// Returns the time after `now_ms` at which the one that was refused may leave, or `u64::MAX`.
+    #[must_use]
+    pub fn deadline_ms(&self, now_ms: u64) -> u64 {
+        if self.due_ms > now_ms { self.due_ms } else { u64::MAX }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tick_of_the_clock_adds_nothing_to_a_fast_path() {
+        let mut spacing = Spacing::default();
+        assert!(spacing.admit(0, 1, 10));
+        assert!(!spacing.admit(1, 1, 11));
+        assert!(spacing.admit(0, 1, 11));
+        assert_eq!(spacing.deadline_ms(11), u64::MAX);
+    }
+
+    #[test]
+    fn on_a_slow_path_each_wait_is_a_small_part_of_the_latency_up_to_the_limit() {
+        let mut spacing = Spacing::default();
+        let mut now_ms = 0;
+        assert!(spacing.admit(0, 1, now_ms));
+
+        for in_flight in 1..MAX_IN_FLIGHT {
+            assert!(!spacing.admit(in_flight, 1, now_ms));
+            let due_ms = spacing.deadline_ms(now_ms);
+            assert!(due_ms - now_ms <= 2 + now_ms / 40, "from {now_ms} to {due_ms}");
+            now_ms = due_ms;
+            assert!(spacing.admit(in_flight, 1, now_ms));
+        }
+
+        assert!(now_ms > 500, "{now_ms}");
+        assert!(!spacing.admit(MAX_IN_FLIGHT, 1, now_ms + 60_000));
+    }
+}
