@@ -100,7 +100,7 @@ pub(crate) fn add_again(store: &mut Store, at: usize) -> Result<()> {
     Ok(())
 }
 
-fn leader(member: &str) -> Result<Option<String>> {
+pub(crate) fn leader(member: &str) -> Result<Option<String>> {
     let answer = store::call(member, "/etcdserverpb.Maintenance/Status", &[])?;
     let status: StatusResponse = store::decode(&answer)?;
     let header = status.header.ok_or("a status without a header")?;
@@ -108,7 +108,7 @@ fn leader(member: &str) -> Result<Option<String>> {
     Ok(leads.then(|| member.to_owned()))
 }
 
-fn value(answer: &Answer) -> Result<Vec<u8>> {
+pub(crate) fn value(answer: &Answer) -> Result<Vec<u8>> {
     let item = store::decode::<RangeResponse>(answer)?.kvs.pop();
     Ok(item.ok_or("the key has no value")?.value.into())
 }

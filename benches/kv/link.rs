@@ -1,47 +1,112 @@
-//! Delays connections, as a link between distant sites does.
+//! Delays TCP connections, as a link between distant sites does. It loses nothing, and limits no rate.
 
-use std::io::{Read, Write};
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::Result;
 
-const ROUND_TRIP: Duration = Duration::from_millis(30);
+/// The round trip between two regions.
+pub(crate) const FAR: Duration = Duration::from_millis(30);
 
 pub(crate) static DELAYED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// Returns an address that leads to `target` with a delay.
-pub(crate) fn distant(target: String) -> Result<String> {
-    fn forward(mut from: TcpStream, mut to: TcpStream) {
-        let ((sender, line), mut buffer) = (mpsc::sync_channel(1 << 14), vec![0; 1 << 16]);
-        thread::spawn(move || {
-            while let Ok(len @ 1..) = from.read(&mut buffer)
-                && sender.send((Instant::now() + ROUND_TRIP / 2, buffer[..len].to_vec())).is_ok()
-            {
-            }
-        });
-        thread::spawn(move || {
-            to.set_nodelay(true)?;
-            for (due, bytes) in line {
-                thread::sleep(due.saturating_duration_since(Instant::now()));
-                to.write_all(&bytes)?;
-                DELAYED_BYTES.fetch_add(bytes.len(), Ordering::Relaxed);
-            }
-            to.shutdown(Shutdown::Both)
-        });
+/// An address that leads to a server, with a round trip for each calling process.
+pub(crate) struct Link {
+    pub(crate) addr: String,
+    /// The round trips by process id. Other callers have no delay.
+    round_trips: Arc<Mutex<BTreeMap<u32, Duration>>>,
+}
+
+impl Link {
+    pub(crate) fn open(target: String) -> Result<Link> {
+        let round_trips = Arc::new(Mutex::new(BTreeMap::new()));
+        let shared = round_trips.clone();
+        let addr = listen(target, move |socket| {
+            let caller = calling_process(socket)?;
+            let shared = shared.clone();
+            Some(move || {
+                let round_trips = shared.lock().expect("no thread panics with the lock");
+                round_trips.get(&caller).copied().unwrap_or_default()
+            })
+        })?;
+        Ok(Link { addr, round_trips })
     }
+
+    /// Sets the round trip of a process, also for its open connections.
+    pub(crate) fn set(&self, caller: u32, round_trip: Duration) {
+        self.round_trips.lock().expect("no thread panics with the lock").insert(caller, round_trip);
+    }
+}
+
+/// Returns an address that leads to `target`, with a round trip of [`FAR`] for all callers.
+pub(crate) fn distant(target: String) -> Result<String> {
+    listen(target, |_| Some(|| FAR))
+}
+
+/// Returns an address that leads to `target`. For each connection, `admit` returns a function for
+/// its current round trip, or `None` to close it.
+fn listen<R>(
+    target: String,
+    admit: impl Fn(&TcpStream) -> Option<R> + Send + 'static,
+) -> Result<String>
+where
+    R: Fn() -> Duration + Clone + Send + 'static,
+{
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?.to_string();
-    thread::spawn(move || -> std::io::Result<()> {
+    thread::spawn(move || -> io::Result<()> {
         loop {
             let near = listener.accept()?.0;
             let Ok(far) = TcpStream::connect(&target) else { continue };
-            forward(near.try_clone()?, far.try_clone()?);
-            forward(far, near);
+            let Some(round_trip) = admit(&near) else { continue };
+            forward(near.try_clone()?, far.try_clone()?, round_trip.clone());
+            forward(far, near, round_trip);
         }
     });
     Ok(addr)
+}
+
+/// Copies one direction of a connection, half a round trip late.
+fn forward(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    round_trip: impl Fn() -> Duration + Send + 'static,
+) {
+    let (sender, line) = mpsc::sync_channel(1 << 14);
+    thread::spawn(move || {
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            let due = Instant::now() + round_trip() / 2;
+            if sender.send((due, buffer[..len].to_vec())).is_err() {
+                break;
+            }
+        }
+    });
+
+    thread::spawn(move || {
+        to.set_nodelay(true)?;
+        for (due, bytes) in line {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            to.write_all(&bytes)?;
+            DELAYED_BYTES.fetch_add(bytes.len(), Ordering::Relaxed);
+        }
+        to.shutdown(Shutdown::Both)
+    });
+}
+
+/// Returns the process at the other end of `socket`. On loopback, all callers have one IP address.
+fn calling_process(socket: &TcpStream) -> Option<u32> {
+    let filter = format!("src {} dst {}", socket.peer_addr().ok()?, socket.local_addr().ok()?);
+    let output = Command::new("ss").args(["--tcp", "--numeric", "--processes", &filter]).output();
+    let output = output.inspect_err(|error| eprintln!("cannot run ss: {error}; install iproute2"));
+
+    let sockets = String::from_utf8(output.ok()?.stdout).ok()?;
+    let (_, rest) = sockets.split_once("pid=")?;
+    rest.split(',').next()?.parse().ok()
 }

@@ -23,6 +23,8 @@ const GRACE: Duration = Duration::from_secs(120);
 const WARM_UP_DIVISOR: u32 = 10;
 /// The most calls in flight on a connection of an open loop. mökv allows 1,024 streams.
 const MAX_BACKLOG: usize = 1000;
+/// The most by which the timer is late on an idle machine. It rounds to milliseconds twice.
+const TIMER_LAG: Duration = Duration::from_millis(2);
 
 /// Calls of one kind for uniformly chosen keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +34,17 @@ pub(crate) struct Load {
     /// The calls in flight on each connection.
     pub(crate) calls: usize,
     pub(crate) keys: usize,
+    pub(crate) arrivals: Arrivals,
+}
+
+/// The times of the calls of an open loop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrivals {
+    /// Even intervals. Latency counts from the planned time.
+    Even,
+    /// A Poisson process. Latency counts from the request, but at the latest from [`TIMER_LAG`]
+    /// after the planned time, so that it includes the wait for a full backlog.
+    Random,
 }
 
 /// The result of a closed loop.
@@ -59,7 +72,7 @@ struct Client {
 
 impl Load {
     pub(crate) const fn new(workload: Workload, connections: usize, calls: usize) -> Load {
-        Load { workload, connections, calls, keys: KEYS }
+        Load { workload, connections, calls, keys: KEYS, arrivals: Arrivals::Even }
     }
 
     /// Opens the connections, to each of `endpoints` in turn.
@@ -123,8 +136,8 @@ impl Load {
         closed_loop(self.clients(connections, Rc::default()), duration, clocks).await
     }
 
-    /// Makes calls at even intervals until `end` completes, whether or not earlier ones have been
-    /// answered. Returns their latencies from the planned times.
+    /// Makes calls at a fixed rate until `end` completes, whether or not earlier ones have been
+    /// answered. Returns their latencies.
     pub(crate) async fn open_loop(
         self,
         endpoints: &[Endpoint],
@@ -229,28 +242,40 @@ impl Client {
         per_second: f64,
         ended: Rc<Cell<Option<Instant>>>,
     ) -> Result<Vec<Duration>> {
-        let planned = |call: u64| began + Duration::from_secs_f64(call as f64 / per_second);
-        let is_wanted = |call| ended.get().is_none_or(|end| planned(call) < end);
-        let mut next = self.number as u64;
+        let interval = Duration::from_secs_f64(self.load.connections as f64 / per_second);
+        let is_wanted = |planned| ended.get().is_none_or(|end| planned < end);
+        let may_send = |planned, connection: &Connection| {
+            is_wanted(planned) && connection.backlog() < MAX_BACKLOG
+        };
+
+        let mut next = began + Duration::from_secs_f64(self.number as f64 / per_second);
         while is_wanted(next) || self.connection.backlog() > 0 {
-            let may_send = |call, it: &Connection| is_wanted(call) && it.backlog() < MAX_BACKLOG;
-            while may_send(next, &self.connection) && planned(next) <= Instant::now() {
-                self.send(next);
-                next += self.load.connections as u64;
+            while may_send(next, &self.connection) && next <= Instant::now() {
+                let start = match self.load.arrivals {
+                    Arrivals::Even => next,
+                    Arrivals::Random => Instant::now().min(next + TIMER_LAG),
+                };
+                self.send((start - began).as_nanos() as u64);
+                next += match self.load.arrivals {
+                    Arrivals::Even => interval,
+                    Arrivals::Random => interval.mul_f64(exponential(&mut self.prng)),
+                };
             }
             self.connection.flush().await?;
+
             let has_next = may_send(next, &self.connection);
             if !has_next && self.connection.backlog() == 0 {
                 break;
             }
             tokio::select! {
                 read = self.connection.read() => read?,
-                () = tokio::time::sleep_until(planned(next).into()), if has_next => {}
+                () = tokio::time::sleep_until(next.into()), if has_next => {}
             }
-            let now = Instant::now();
-            while let Some((call, response)) = self.connection.response()? {
-                self.load.workload.check(call as usize, &self.revisions, response)?;
-                self.latencies.push(now - planned(call));
+
+            let elapsed = began.elapsed();
+            while let Some((start_ns, response)) = self.connection.response()? {
+                self.load.workload.check(self.latencies.len(), &self.revisions, response)?;
+                self.latencies.push(elapsed - Duration::from_nanos(start_ns));
             }
         }
         Ok(self.latencies)
@@ -258,7 +283,7 @@ impl Client {
 
     /// Queues a request, and returns its key. In a closed loop, `tag` is the number of the caller.
     fn send(&mut self, tag: u64) -> usize {
-        let Load { workload, connections, calls, keys } = self.load;
+        let Load { workload, connections, calls, keys, .. } = self.load;
         let mut below = |bound: usize| self.prng.below(bound as u64) as usize;
         let callers = connections * calls;
         let key = match workload {
@@ -299,6 +324,17 @@ pub(crate) async fn join<T: 'static>(
 pub(crate) fn quantile_ms(latencies: &mut [Duration], share: f64) -> f64 {
     let rank = (latencies.len() as f64 * share).ceil() as usize;
     latencies.select_nth_unstable(rank - 1).1.as_secs_f64() * 1e3
+}
+
+/// Returns a uniformly distributed number from 0 to below 1.
+pub(crate) fn uniform(prng: &mut Prng) -> f64 {
+    const STEPS: u64 = 1 << f64::MANTISSA_DIGITS;
+    prng.below(STEPS) as f64 / STEPS as f64
+}
+
+/// Returns an exponentially distributed number with a mean of 1.
+pub(crate) fn exponential(prng: &mut Prng) -> f64 {
+    -(1.0 - uniform(prng)).ln()
 }
 
 pub(crate) fn micros_each(time: Duration, count: usize) -> f64 {

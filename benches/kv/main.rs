@@ -12,6 +12,7 @@
 //! leases: see `watch`.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
+mod disk;
 mod etcd;
 mod failover;
 mod floor;
@@ -45,7 +46,7 @@ use std::time::Duration;
 use std::{env, panic};
 
 use clap::Parser;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgid, kill_process};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -53,7 +54,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive, slow-disk, scale and migrate]
+    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive, slow-disk, cloud, scale and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -86,10 +87,10 @@ struct Options {
 
 fn main() -> ExitCode {
     kill_children_on_panic();
-    let result = if env::args().nth(1).is_some_and(|first| first == floor::MEMBER) {
-        floor::member(&Vec::from_iter(env::args().skip(2)))
-    } else {
-        run(&Options::parse())
+    let result = match Vec::from_iter(env::args().skip(1)).split_first() {
+        Some((first, arguments)) if first == floor::MEMBER => floor::member(arguments),
+        Some((first, arguments)) if first == disk::DEVICE => disk::device(arguments),
+        _ => run(&Options::parse()),
     };
     let result = result.inspect_err(|error| eprintln!("error: {error}"));
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -103,7 +104,10 @@ fn kill_children_on_panic() {
         for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
             let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
             for id in children.split_whitespace().filter_map(|it| Pid::from_raw(it.parse().ok()?)) {
-                let _has_ended = kill_process(id, Signal::KILL);
+                // A slow disk has a process group of its own, and unmounts itself.
+                if getpgid(Some(id)) != Ok(id) {
+                    let _has_ended = kill_process(id, Signal::KILL);
+                }
             }
         }
     }));

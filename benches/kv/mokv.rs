@@ -72,7 +72,7 @@ pub(crate) fn start_with(
 }
 
 /// Returns the address of the leader, or `None` until three members vote.
-fn leader(member: &str) -> Result<Option<String>> {
+pub(crate) fn leader(member: &str) -> Result<Option<String>> {
     let answer = store::call(member, "/api.KV/GetServers", &[])?;
     let servers = store::decode::<GetServersResponse>(&answer)?.servers;
     if servers.iter().filter(|server| server.is_voter).count() < 3 {

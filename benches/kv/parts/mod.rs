@@ -2,6 +2,7 @@
 
 mod archive;
 pub(crate) mod auth;
+mod cloud;
 mod event;
 mod io;
 mod kubernetes;
@@ -22,6 +23,7 @@ mod table;
 use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -65,12 +67,13 @@ const PARTS: &[Part] = &[
     kubernetes::PART,
     archive::PART,
     sole::SLOW_DISK,
+    cloud::PART,
     sole::SCALE,
     migrate::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 9] = [
+const OPTIONAL: [&str; 10] = [
     "restart",
     "cores",
     "large",
@@ -78,6 +81,7 @@ const OPTIONAL: [&str; 9] = [
     "kubernetes",
     "archive",
     "slow-disk",
+    "cloud",
     "scale",
     "migrate",
 ];
@@ -202,6 +206,35 @@ impl<'a> Bench<'a> {
         let pids: Vec<_> = store.servers.iter().map(|it| it.process.id().to_string()).collect();
         eprintln!("{name}: pids {}, leader {}", pids.join(","), store.leader_process()?);
         Ok(store)
+    }
+
+    /// Returns the command of member `at`, without a data directory. It listens at `client` and
+    /// `peer`, and the members dial each other at `urls`. mökv gets etcd's flags, with which it uses
+    /// only TCP, so that a link carries all its messages.
+    fn linked_member(
+        &self,
+        name: &str,
+        at: usize,
+        client: &str,
+        peer: &str,
+        urls: &[String],
+    ) -> Command {
+        let client = format!("http://{client}");
+        let listed = urls.iter().enumerate().map(|(member, url)| format!("m{member}={url}"));
+
+        let mut command = Command::new(self.program(name));
+        if name != ETCD {
+            command.arg("etcd").env("MOKV_SHARDS", "1");
+        }
+        command
+            .args(["--name", &format!("m{at}"), "--quota-backend-bytes=6442450944"])
+            // etcd would warn of each slow call.
+            .args(["--log-level", if name == ETCD { "error" } else { "info" }])
+            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+            .args(["--listen-peer-urls", &format!("http://{peer}")])
+            .args(["--initial-advertise-peer-urls", &urls[at]])
+            .args(["--initial-cluster", &Vec::from_iter(listed).join(",")]);
+        command
     }
 
     /// Starts three members, and gives them [`KEYS`] keys.

@@ -1,7 +1,6 @@
 //! Measures restarts, backups and catch-ups of large data, and the latency of puts beside them.
 
 use std::fs;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mokv::proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
@@ -127,14 +126,7 @@ fn catch_up_far(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Resul
         .map(|it| format!("http://{it}"));
     let directory = bench.data.join("far");
     let start = |at: usize, state: &str| {
-        let listed = Vec::from_iter((0..=at).map(|it| format!("m{it}={}", urls[it]))).join(",");
-        let (mut command, client) =
-            (Command::new(bench.program(name)), format!("http://{}", clients[at]));
-        command.args((name != ETCD).then_some("etcd")).env("MOKV_SHARDS", "1");
-        command.args(["--name", &format!("m{at}"), "--quota-backend-bytes=6442450944"]);
-        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &format!("http://{}", peers[at])]);
-        command.args(["--initial-advertise-peer-urls", &urls[at], "--initial-cluster", &listed]);
+        let mut command = bench.linked_member(name, at, &clients[at], &peers[at], &urls[..=at]);
         command
             .args(["--initial-cluster-state", state, "--data-dir"])
             .arg(directory.join(format!("m{at}")));

@@ -1,15 +1,15 @@
 //! Measures one member: lone puts on a disk with slow flushes, and how time and memory grow with the data.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Keys, Options, RangeRequest};
 use prost::Message;
 
 use super::{Bench, ETCD, MOKV, Part};
+use crate::disk::{Disk, Flush};
 use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, Workload};
 use crate::ports::free_ports;
@@ -24,7 +24,7 @@ pub(super) const SLOW_DISK: Part = Part {
 };
 pub(super) const SCALE: Part = Part { name: "scale", rows: || vec!["scale".into()], run: scale };
 
-const MOUNT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/power-loss/mount.py");
+const FLUSH: Duration = Duration::from_millis(5);
 const LONE_PUTS: usize = 200;
 const VALUE_BYTES: u64 = 4096;
 const CALLERS: usize = 128;
@@ -32,28 +32,17 @@ const LIMIT: Duration = Duration::from_secs(3600);
 
 fn slow_disk(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     for row in rows {
-        let directory = bench.data.join(row);
-        store::empty_directory(&directory)?;
-        let mut command = Command::new("/usr/bin/python3");
-        command.args(["-B", MOUNT, row.trim_start_matches("slow-")]).arg(&directory);
-        let mut device = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mounted = device.stdout.take().and_then(|it| BufReader::new(it).lines().next()?.ok());
-        let measured = bench.turns(&bench.measured()).into_iter().try_for_each(|name| {
-            let path =
-                mounted.as_ref().ok_or("this part needs root, /dev/fuse and loop devices")?;
-            let mut times = lone_puts(bench, name, &Path::new(path).join("member"))?;
-            let figures = [("p50_ms", 0.5), ("p99_ms", 0.99)];
-            bench.report.record(
-                row,
-                name,
-                &figures.map(|it| (it.0, load::quantile_ms(&mut times, it.1))),
-            );
-            Result::Ok(())
-        });
-        // The end of its input unmounts the device.
-        device.wait()?;
-        measured?;
+        let disk = Disk::mount(row.trim_start_matches("slow-"), bench.data.join(row))?;
+        disk.set(Flush { mean: FLUSH, ..Flush::default() })?;
+
+        for name in bench.turns(&bench.measured()) {
+            let mut times = lone_puts(bench, name, &disk.path.join("member"))?;
+            let p50 = ("p50_ms", load::quantile_ms(&mut times, 0.5));
+            let p99 = ("p99_ms", load::quantile_ms(&mut times, 0.99));
+            bench.report.record(row, name, &[p50, p99]);
+        }
     }
+
     let line = |row: &String| {
         let [p50, p99] = ["p50_ms", "p99_ms"].map(|figure| bench.medians(row, figure));
         let ratio = p50[0] / p50[2];

@@ -1,0 +1,292 @@
+//! Measures calls on the disks and distances of a cloud, beside the least time that they can take.
+//!
+//! Each member has a [`Disk`] of its own, and its peers reach it through a [`Link`]. Clients reach
+//! all members without delay. Arrays of three are in the order of [`ROLES`].
+
+use std::time::Duration;
+
+use super::{Bench, ETCD, MOKV, Part, STORES};
+use crate::disk::{Disk, Flush};
+use crate::keys::Workload::{self, Get, Put};
+use crate::link::{FAR, Link};
+use crate::load::{self, Arrivals, Load, quantile_ms};
+use crate::ports::free_ports;
+use crate::report::{cell, number};
+use crate::store::{self, Server, Store};
+use crate::{Result, etcd, keys, mokv};
+
+pub(super) const PART: Part =
+    Part { name: "cloud", rows: || ROWS.map(|row| row.name.into()).into(), run };
+
+const ROLES: [&str; 3] = ["leader", "follower1", "follower2"];
+const LEADER: usize = 0;
+const KEYS: usize = 10_000;
+const CLIENTS: usize = 48;
+
+const FLUSH: Duration = Duration::from_millis(4);
+const SLOW: Duration = Duration::from_millis(60);
+const NEAR: Duration = Duration::from_millis(2);
+
+const ZONES: Situation =
+    Situation { flushes: [FLUSH; 3], stall: Duration::ZERO, distances: [NEAR; 3] };
+const REGIONS: Situation = Situation { distances: [FAR; 3], ..ZONES };
+const FAR_FOLLOWER: Situation = Situation { distances: [NEAR, NEAR, FAR], ..ZONES };
+const SLOW_FOLLOWER: Situation = Situation { flushes: [FLUSH, FLUSH, SLOW], ..ZONES };
+const SLOW_LEADER: Situation = Situation { flushes: [SLOW, FLUSH, FLUSH], ..ZONES };
+const SPIKES: Situation = Situation { stall: SLOW, ..ZONES };
+
+const LIGHT: Traffic = Traffic::Open(&[(Put, 150.0), (Get, 300.0)]);
+const BUSY: Traffic = Traffic::Open(&[(Put, 5000.0)]);
+
+const ROWS: [Row; 11] = [
+    Row { name: "cloud-zones", situation: ZONES, traffic: LIGHT, length: 4 },
+    Row { name: "cloud-regions", situation: REGIONS, traffic: LIGHT, length: 4 },
+    Row { name: "cloud-far-follower", situation: FAR_FOLLOWER, traffic: LIGHT, length: 4 },
+    Row { name: "cloud-slow-follower", situation: SLOW_FOLLOWER, traffic: LIGHT, length: 4 },
+    Row { name: "cloud-slow-leader", situation: SLOW_LEADER, traffic: LIGHT, length: 4 },
+    // A disk stalls only every two seconds.
+    Row { name: "cloud-spikes", situation: SPIKES, traffic: LIGHT, length: 16 },
+    Row { name: "cloud-get-48", situation: REGIONS, traffic: Traffic::Closed(Get), length: 2 },
+    Row { name: "cloud-put-48", situation: REGIONS, traffic: Traffic::Closed(Put), length: 2 },
+    Row { name: "cloud-5000", situation: ZONES, traffic: BUSY, length: 2 },
+    Row { name: "cloud-5000-slow-follower", situation: SLOW_FOLLOWER, traffic: BUSY, length: 2 },
+    Row { name: "cloud-5000-slow-leader", situation: SLOW_LEADER, traffic: BUSY, length: 2 },
+];
+
+struct Row {
+    name: &'static str,
+    situation: Situation,
+    traffic: Traffic,
+    /// The length of a measurement, as a multiple of `--seconds`.
+    length: u32,
+}
+
+/// The disks and the distances of three members. The default has no delays.
+#[derive(Default)]
+struct Situation {
+    flushes: [Duration; 3],
+    stall: Duration,
+    /// The round trip between two members is the greater of their distances.
+    distances: [Duration; 3],
+}
+
+/// The calls that the members share evenly.
+#[derive(Clone, Copy, PartialEq)]
+enum Traffic {
+    /// Calls at random times, with the calls a second of each kind.
+    Open(&'static [(Workload, f64)]),
+    /// One call in flight for each of [`CLIENTS`].
+    Closed(Workload),
+}
+
+/// Three members, with their devices in the order of the servers.
+struct Cluster {
+    /// The servers are dropped before their disks.
+    store: Store,
+    disks: Vec<Disk>,
+    links: Vec<Link>,
+}
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let rows = Vec::from_iter(ROWS.iter().filter(|row| names.iter().any(|name| name == row.name)));
+    for name in bench.turns(&bench.measured()) {
+        let mut cluster = Cluster::start(bench, name)?;
+        keys::fill(&cluster.store, KEYS)?;
+        for row in &rows {
+            measure(bench, &mut cluster, row)
+                .map_err(|error| format!("{} on {name}: {error}", row.name))?;
+        }
+    }
+
+    show_latencies(bench, &rows, LIGHT, "150 puts and 300 gets a second");
+    show_throughput(bench, &rows);
+    show_latencies(bench, &rows, BUSY, "5,000 puts a second");
+    Ok(())
+}
+
+/// Measures one round of a row.
+fn measure(bench: &mut Bench<'_>, cluster: &mut Cluster, row: &Row) -> Result<()> {
+    // The last row may have left a backlog, or another leader.
+    cluster.arrange(&Situation::default())?;
+    cluster.store.resume()?;
+    cluster.arrange(&row.situation)?;
+
+    let store = &mut cluster.store;
+    let duration = bench.duration * row.length;
+    match row.traffic {
+        Traffic::Open(rates) => {
+            let _warm_up = open_loop(store, rates, bench.duration)?;
+            for (call, mut times) in open_loop(store, rates, duration)? {
+                let p50 = ("p50_ms", quantile_ms(&mut times, 0.5));
+                let p99 = ("p99_ms", quantile_ms(&mut times, 0.99));
+                bench.report.record(&format!("{}: {call}", row.name), store.name, &[p50, p99]);
+            }
+        }
+        Traffic::Closed(workload) => {
+            let load = Load { keys: KEYS, ..Load::new(workload, CLIENTS, 1) };
+            let measured = load.measure(store, &store.endpoints()?, duration)?;
+            bench.report.record(row.name, store.name, &measured.figures());
+        }
+    }
+
+    if store.wait_for_leader()? != store.leader {
+        bench.report.record(row.name, store.name, &[("new_leader", 1.0)]);
+    }
+    Ok(())
+}
+
+/// Returns the latencies of each kind of call at each member, by [`call_name`].
+fn open_loop(
+    store: &Store,
+    rates: &[(Workload, f64)],
+    duration: Duration,
+) -> Result<Vec<(String, Vec<Duration>)>> {
+    let mut loops = Vec::new();
+    for &(workload, per_second) in rates {
+        let load = Load { keys: KEYS, arrivals: Arrivals::Random, ..Load::new(workload, 1, 0) };
+        let share = per_second / ROLES.len() as f64;
+        for (role, endpoint) in store.endpoints()?.into_iter().enumerate() {
+            loops.push(async move {
+                let end = async {
+                    tokio::time::sleep(duration).await;
+                    Ok(())
+                };
+                let times = load.open_loop(&[endpoint], share, end).await?;
+                Ok((call_name(workload, role), times))
+            });
+        }
+    }
+    load::block_on(duration, load::join(loops.into_iter()))
+}
+
+fn call_name(workload: Workload, role: usize) -> String {
+    format!("{} at {}", if workload.writes() { "put" } else { "get" }, ROLES[role])
+}
+
+impl Situation {
+    fn round_trip(&self, from: usize, to: usize) -> Duration {
+        if from == to { Duration::ZERO } else { self.distances[from].max(self.distances[to]) }
+    }
+
+    /// Returns the latency of a call that waits only for the fastest majority.
+    fn limit(&self, workload: Workload, role: usize) -> Duration {
+        let majority = |flushes: f64| {
+            let mut times = [0, 1, 2]
+                .map(|voter| self.round_trip(LEADER, voter) + self.flushes[voter].mul_f64(flushes));
+            times.sort_unstable();
+            times[1]
+        };
+
+        if workload.writes() {
+            // A busy disk must first finish the flush before, which is half done on average.
+            self.round_trip(role, LEADER) + majority(1.5)
+        } else if role == LEADER {
+            majority(0.0)
+        } else {
+            // The follower and the leader are a majority.
+            self.round_trip(role, LEADER)
+        }
+    }
+}
+
+impl Cluster {
+    /// Starts three empty members on devices without delays.
+    fn start(bench: &Bench<'_>, name: &'static str) -> Result<Cluster> {
+        let data = bench.data.join(if name == MOKV { "mokv" } else { name });
+        let addrs = Vec::from_iter(free_ports(6).iter().map(|port| format!("127.0.0.1:{port}")));
+        let (clients, peers) = addrs.split_at(3);
+
+        let mut disks = Vec::new();
+        let mut links = Vec::new();
+        for (at, peer) in peers.iter().enumerate() {
+            disks.push(Disk::mount("ext4", data.join(format!("disk{at}")))?);
+            links.push(Link::open(peer.clone())?);
+        }
+
+        let urls = Vec::from_iter(links.iter().map(|link| format!("http://{}", link.addr)));
+        let mut servers = Vec::new();
+        for (at, disk) in disks.iter().enumerate() {
+            let mut command = bench.linked_member(name, at, &clients[at], &peers[at], &urls);
+            command.arg("--data-dir").arg(disk.path.join("data"));
+            servers.push(Server::spawn(command, data.join(format!("m{at}.log")))?);
+        }
+
+        let ask_leader = if name == ETCD { etcd::leader } else { mokv::leader };
+        let store = Store {
+            name,
+            leader: store::wait_for_leader(&mut servers, clients, ask_leader)?,
+            servers,
+            members: clients.to_vec(),
+            data,
+            encrypted: None,
+            get_path: keys::RANGE,
+            ask_leader,
+            value: etcd::value,
+        };
+        Ok(Cluster { store, disks, links })
+    }
+
+    /// Sets the delays of all devices. The roles are in the order of [`Store::endpoints`].
+    fn arrange(&self, situation: &Situation) -> Result<()> {
+        let mut servers = [0, 1, 2];
+        servers.rotate_left(self.store.leader_index()?);
+
+        for (role, at) in servers.into_iter().enumerate() {
+            let mean = situation.flushes[role];
+            self.disks[at].set(Flush { mean, jitter: mean / 4, stall: situation.stall })?;
+
+            for (peer_role, peer) in servers.into_iter().enumerate() {
+                let caller = self.store.servers[peer].process.id();
+                self.links[at].set(caller, situation.round_trip(peer_role, role));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn show_latencies(bench: &mut Bench<'_>, rows: &[&Row], traffic: Traffic, title: &str) {
+    let mut lines = Vec::new();
+    for row in rows.iter().filter(|row| row.traffic == traffic) {
+        let Traffic::Open(rates) = row.traffic else { continue };
+        for &(workload, _) in rates {
+            for role in 0..ROLES.len() {
+                let name = format!("{}: {}", row.name, call_name(workload, role));
+                let limit = number(row.situation.limit(workload, role).as_secs_f64() * 1e3);
+                let p50 = cell(bench.medians(&name, "p50_ms"));
+                let p99 = cell(bench.medians(&name, "p99_ms"));
+                lines.push(vec![name, limit, p50, p99, new_leaders(bench, row)]);
+            }
+        }
+    }
+
+    let title = format!("{title}, {}. A far or slow follower is follower2:", bench.legend());
+    bench.report.table(&title, "call | limit, ms | p50, ms | p99, ms | leader changed", &lines);
+}
+
+fn show_throughput(bench: &mut Bench<'_>, rows: &[&Row]) {
+    let mut lines = Vec::new();
+    for row in rows {
+        let Traffic::Closed(workload) = row.traffic else { continue };
+        let of_client =
+            |client| 1.0 / row.situation.limit(workload, client % ROLES.len()).as_secs_f64();
+        let rates = bench.medians(row.name, "per_second");
+        lines.push(vec![
+            row.name.to_owned(),
+            number((0..CLIENTS).map(of_client).sum()),
+            cell(rates),
+            cell([rates[0] / rates[1], rates[0] / rates[2]]),
+            cell(bench.medians(row.name, "cpu_us")),
+            new_leaders(bench, row),
+        ]);
+    }
+
+    let title = format!("{CLIENTS} clients, members {FAR:?} apart, {}:", bench.legend());
+    let header = "row | limit, calls/s | calls/s | mökv's ratio | CPU a call, µs | leader changed";
+    bench.report.table(&title, header, &lines);
+}
+
+/// Lists the stores that ended any round of `row` with another leader.
+fn new_leaders(bench: &Bench<'_>, row: &Row) -> String {
+    let has_changed = |store: &&str| !bench.report.median(row.name, store, "new_leader").is_nan();
+    Vec::from_iter(STORES.into_iter().filter(has_changed)).join(", ")
+}
