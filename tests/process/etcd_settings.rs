@@ -1,10 +1,9 @@
 //! The settings of etcd that change what clients can do, and what monitoring sees.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 
 use jsonwebtoken::{EncodingKey, Header};
-use mokv_client::etcdserverpb::WatchCreateRequest;
-use mokv_client::{Client, Options};
 use serde_json::{Value, json};
 
 use crate::bad_input::http_get;
@@ -154,16 +153,23 @@ async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off()
 #[tokio::test]
 async fn the_series_of_monitors_count_as_those_of_etcd() {
     let site = Site::found("ab", "").await;
-    let client = Client::new([site.addr('a')], Options { discover: false, ..Options::default() });
-    let client = client.expect("the address is well formed");
-    let request = WatchCreateRequest { key: "key".into(), ..Default::default() };
-    let mut watch = client.watch(request).await.expect("it serves");
-
     let key = json!({ "key": base64("key") });
+
+    // The watch of the client crate would add reads and progress requests of its own, as time passes.
+    let agent = ureq::Agent::config_builder().proxy(None).timeout_global(Some(READY_LIMIT)).build();
+    let request = agent.new_agent().post(format!("http://{}/v3/watch", site.addr('a')));
+    let response = request.send_json(json!({ "create_request": key })).expect("it serves");
+    let mut responses = BufReader::new(response.into_body().into_reader()).lines();
+    let mut await_response = |text| {
+        let line = responses.next().expect("the watch is open").expect("it responds");
+        assert!(line.contains(text), "{line}");
+    };
+    await_response("created");
+
     site.put('a', "key", "old");
-    watch.next().await.expect("the put has an event");
+    await_response("events");
     site.ok('a', "kv/txn", &json!({ "compare": [key], "failure": [{ "request_put": key }] }));
-    watch.next().await.expect("the transaction has an event");
+    await_response("events");
     site.ok('b', "kv/deleterange", &json!({ "key": base64("other") }));
     site.ok('b', "kv/compaction", &json!({ "revision": 3 }));
     site.get('a', "key", 0);
