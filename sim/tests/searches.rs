@@ -21,6 +21,8 @@ searches! {
     in_two_terms_two_campaign,
     a_leader_with_a_command_is_followed_by_another_leader,
     commands_overtake_the_disk_of_their_leader,
+    a_command_is_applied_ahead_of_a_disk_and_all_may_crash,
+    a_change_overtakes_a_disk,
     figure_8_an_entry_of_an_earlier_term_waits_for_one_of_this_term,
     a_follower_is_removed_while_another_campaigns,
     the_leader_is_removed,

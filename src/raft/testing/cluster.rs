@@ -202,7 +202,7 @@ impl Cluster {
         let Some(server) = self.servers.get_mut(&id) else { return };
         let Some(raft) = server.raft.as_mut() else { return };
         let (meta, file) = server.state.snapshot();
-        if meta.index <= server.disk.newest_snapshot().index {
+        if meta.index <= server.disk.newest_snapshot().index || meta.index > raft.durable_index() {
             return;
         }
         let first_kept = Index(meta.index.next().0.saturating_sub(kept).max(1));

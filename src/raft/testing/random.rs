@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use super::cluster::{Cluster, batch, configuration, default_config};
 use crate::prng::Prng;
-use crate::raft::{Config, Raft, RoleName};
+use crate::raft::{ApplyLimit, Config, Raft, RoleName};
 use crate::types::{Index, NodeId};
 
 /// The number of actions before the failures end.
@@ -167,6 +167,8 @@ impl History {
     fn toggle_disk(&mut self, id: NodeId) {
         let held: Vec<NodeId> = self.cluster.held_disks().collect();
         if held.len() < 2 {
+            let limit = [ApplyLimit::Durable, ApplyLimit::Committed][self.prng.below(2) as usize];
+            self.cluster.with(id, |raft, _| raft.set_apply_limit(limit));
             self.cluster.hold_disk(id);
         } else {
             held.into_iter().for_each(|id| self.cluster.release_disk(id));

@@ -35,6 +35,15 @@ pub(super) fn always() -> Vec<Property<RaftModel>> {
         Property::always("what is committed is durable on a majority", |_, state: &State| {
             state.history.undurable.is_empty()
         }),
+        Property::always("what is applied is committed", |_, state: &State| {
+            let mut applied = state.each_server().flat_map(|server| &server.applied);
+            applied
+                .all(|entry| state.history.committed.contains_key(&(entry.index(), entry.term())))
+        }),
+        Property::always("an applied configuration is on the own disk", |_, state: &State| {
+            let mut ahead = state.each_server().flat_map(|server| server.applied_ahead());
+            ahead.all(|entry| entry.kind() != EntryKind::Configuration)
+        }),
         Property::always("at most one change is pending", |_, state: &State| {
             state.each_server().all(|server| {
                 let commit = server.raft.log.commit();
@@ -71,6 +80,20 @@ pub(super) fn commands_are_committed() -> Property<RaftModel> {
                 |entry: &&Entry| entry.index() <= commit && entry.kind() == EntryKind::Commands;
             server.log().iter().filter(is_done).count() == usize::from(model.bound.commands)
         })
+    })
+}
+
+/// Requires a leader that has applied an entry before its disk has it.
+pub(super) fn leader_applies_ahead() -> Property<RaftModel> {
+    Property::sometimes("a leader is ahead of its disk", |_, state: &State| {
+        state.each_server().any(|server| server.is_leader() && server.applied_ahead().count() > 0)
+    })
+}
+
+/// Requires the same of a follower.
+pub(super) fn follower_applies_ahead() -> Property<RaftModel> {
+    Property::sometimes("a follower is ahead of its disk", |_, state: &State| {
+        state.each_server().any(|server| !server.is_leader() && server.applied_ahead().count() > 0)
     })
 }
 

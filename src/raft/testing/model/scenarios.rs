@@ -8,7 +8,8 @@ use std::sync::Arc;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use super::properties::{
-    change_completes, commands_are_committed, earlier_term_is_committed, last_term_is_led,
+    change_completes, commands_are_committed, earlier_term_is_committed, follower_applies_ahead,
+    last_term_is_led, leader_applies_ahead,
 };
 use super::server::{NOW_MS, Server};
 use super::state::{Spent, State};
@@ -49,6 +50,21 @@ pub fn commands_overtake_the_disk_of_their_leader() {
     explore(settled(), bound, &[], vec![commands_are_committed()]);
 }
 
+pub fn a_command_is_applied_ahead_of_a_disk_and_all_may_crash() {
+    let bound = Bound { terms: 1, commands: 1, crashes: 3, writes: 2, ..STILL };
+    explore(
+        with_slow_followers(),
+        bound,
+        &[],
+        vec![leader_applies_ahead(), follower_applies_ahead()],
+    );
+}
+
+pub fn a_change_overtakes_a_disk() {
+    let bound = Bound { terms: 1, changes: 1, crashes: 1, writes: 2, ..STILL };
+    explore(with_slow_followers(), bound, &[1, 2, 3], vec![change_completes()]);
+}
+
 pub fn figure_8_an_entry_of_an_earlier_term_waits_for_one_of_this_term() {
     let bound = Bound { terms: 4, campaigns: 1, ..STILL };
     explore(figure_8(), bound, &[], vec![last_term_is_led(), earlier_term_is_committed()]);
@@ -66,7 +82,12 @@ pub fn the_leader_is_removed() {
 
 pub fn any_one_crashes_while_a_second_leader_follows_the_first() {
     let bound = Bound { terms: 2, campaigns: 1, commands: 1, crashes: 1, writes: 2, ..STILL };
-    let reaches = vec![last_term_is_led(), commands_are_committed(), earlier_term_is_committed()];
+    let reaches = vec![
+        last_term_is_led(),
+        commands_are_committed(),
+        earlier_term_is_committed(),
+        leader_applies_ahead(),
+    ];
     explore(settled(), bound, &[], reaches);
 }
 
@@ -126,6 +147,13 @@ fn settled() -> State {
     carry(&mut state, 1, 2);
     carry(&mut state, 1, 3);
     state.network = Arc::default();
+    state
+}
+
+/// Returns the same state, in which the leader does not wait for acknowledgements with its commit notices.
+fn with_slow_followers() -> State {
+    let mut state = settled();
+    state.act(NodeId(1), Server::expect_slow_followers);
     state
 }
 

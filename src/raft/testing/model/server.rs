@@ -11,7 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::raft::testing::cluster::default_config;
 use crate::raft::testing::disk::Disk;
-use crate::raft::{Config, Message, Raft, Ready, Role};
+use crate::raft::{ApplyLimit, Config, Message, Raft, Ready, Role};
 use crate::types::{Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 /// The constant time of every clock.
@@ -34,6 +34,8 @@ pub(super) struct Server {
     pub(super) disk: Disk,
     /// Readys that wait for the disk, oldest first.
     pub(super) writing: VecDeque<Ready>,
+    /// The entries that it has applied since its start.
+    pub(super) applied: Vec<Entry>,
 }
 
 impl Server {
@@ -131,6 +133,20 @@ impl Server {
         })
     }
 
+    /// Lets a leader take its followers for slow, so that it tells them of commits before they acknowledge.
+    pub(super) fn expect_slow_followers(&mut self) -> Vec<Envelope> {
+        self.act(|raft| {
+            if let Role::Leader(leader) = &mut raft.role {
+                leader.progress.values_mut().for_each(|progress| progress.latency.record(1_000));
+            }
+        })
+    }
+
+    /// Returns the applied entries that a crash would lose.
+    pub(super) fn applied_ahead(&self) -> impl Iterator<Item = &Entry> {
+        self.applied.iter().filter(|entry| !self.disk.holds(entry))
+    }
+
     pub(super) fn id(&self) -> NodeId {
         self.raft.config.id
     }
@@ -176,8 +192,9 @@ impl Server {
             max_inflight_appends: usize::MAX,
             ..default_config()
         };
-        let raft = Raft::new(config, disk.recover(), NOW_MS);
-        let mut server = Server { raft, disk, writing: VecDeque::new() };
+        let mut raft = Raft::new(config, disk.recover(), NOW_MS);
+        raft.set_apply_limit(ApplyLimit::Committed);
+        let mut server = Server { raft, disk, writing: VecDeque::new(), applied: Vec::new() };
         let sent = server.pump();
         assert!(sent.is_empty(), "a server that starts says nothing");
         server
@@ -188,7 +205,9 @@ impl Server {
         let mut sent = Vec::new();
         while let Some(mut ready) = self.raft.ready() {
             sent.extend(self.envelopes(std::mem::take(&mut ready.send_now)));
-            if ready.must_sync() || !self.writing.is_empty() {
+            self.applied.append(&mut ready.committed);
+            let waits = !self.writing.is_empty() && !ready.send_after_persist.is_empty();
+            if ready.must_sync() || waits {
                 self.writing.push_back(ready);
             } else {
                 sent.extend(self.envelopes(ready.send_after_persist));
