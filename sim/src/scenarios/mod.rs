@@ -1,6 +1,7 @@
 //! Scenarios with whole clusters: requests, leadership, membership, full disks, snapshots.
 
 mod addresses;
+mod ahead;
 mod archive;
 mod catch_up;
 mod cluster;
@@ -8,6 +9,7 @@ mod crashes;
 mod forwarding;
 mod founding;
 mod healing;
+mod latency;
 mod liveness;
 mod locks;
 mod log_end;

@@ -304,7 +304,8 @@ fn a_follower_whose_disk_alone_is_full_sends_its_clients_away() {
 
 #[test]
 fn a_write_in_flight_is_never_sent_away() {
-    let mut cluster = Cluster::settled(3);
+    // Without memory for the log, the follower cannot apply the write ahead of its disk.
+    let mut cluster = Cluster::planned(3, |plan| plan.retained_log_bytes = 0).settle();
     let at = cluster.followers()[0];
     cluster.world.hosts[at].hung_until_us = u64::MAX;
     assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::OutcomeUnknown));

@@ -1,7 +1,7 @@
 //! Scenarios with an upgrade from the previous release: the way back, and its end.
 
 use super::cluster::Cluster;
-use crate::plan::{Fault, Founding};
+use crate::plan::{Fault, Founding, Plan};
 use mokv::replica::Finishing;
 use mokv::types::Format;
 
@@ -100,11 +100,17 @@ fn a_member_that_goes_back_after_its_reply_stops_before_it_stores_the_new_format
 
 /// Returns three members that the previous release has founded, and that all run the new one.
 fn upgraded(finish_after_ms: Option<u64>) -> Cluster {
+    upgraded_with(finish_after_ms, |_| {})
+}
+
+/// Returns the same after `change` to the plan.
+pub(super) fn upgraded_with(finish_after_ms: Option<u64>, change: fn(&mut Plan)) -> Cluster {
     let mut cluster = Cluster::planned(3, |plan| {
         (plan.faults, plan.founding) = ([Fault::Upgrade].into(), Founding::Together);
         (plan.old_format, plan.finish_after_ms, plan.dead_after_ms) = (OLD, finish_after_ms, 0);
         (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 0);
         plan.segment_bytes = 32 << 10;
+        change(plan);
     })
     .settle();
     (0..3).for_each(|at| install(&mut cluster, at, NEW));
@@ -126,7 +132,7 @@ fn ask(cluster: &mut Cluster, at: usize) -> Finishing {
 }
 
 /// Repeats the request until the server has the latest format.
-fn finish_without_waiting(cluster: &mut Cluster, at: usize) {
+pub(super) fn finish_without_waiting(cluster: &mut Cluster, at: usize) {
     let is_done = |_| {
         cluster.run_for(20);
         ask(cluster, at) == Finishing::Done

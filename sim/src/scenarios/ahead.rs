@@ -1,0 +1,267 @@
+//! Scenarios with members that have applied more than they have stored. `invariants/ahead.rs` has the checks.
+
+use super::cluster::Cluster;
+use super::upgrade::{finish_without_waiting, upgraded_with};
+use crate::history::{Call, Key, Return};
+use crate::plan::Plan;
+use mokv::proto::etcdserverpb::CompactionRequest;
+use mokv::service::Request;
+use mokv::types::{Format, Index, LogRoom, Revision};
+
+/// The memory for the recent log, which limits the lead over the disk.
+const LOG_MEMORY_BYTES: usize = 64 << 10;
+
+fn with_wide_windows(plan: &mut Plan) {
+    plan.appends = 4096;
+    plan.append_bytes = 256 << 10;
+    plan.retained_log_bytes = LOG_MEMORY_BYTES as u64;
+}
+
+fn settled(size: usize, change: impl FnOnce(&mut Plan)) -> Cluster {
+    let cluster = Cluster::planned(size, |plan| {
+        with_wide_windows(plan);
+        change(plan);
+    });
+    cluster.settle()
+}
+
+/// Runs `scenario` with the leader of a new cluster, and with a follower of another.
+fn in_both_roles(new: impl Fn() -> Cluster, scenario: impl Fn(&mut Cluster, usize)) {
+    for leads in [true, false] {
+        let mut cluster = new();
+        cluster.run_for(1_000);
+        let at = if leads { cluster.leader() } else { cluster.followers()[0] };
+        scenario(&mut cluster, at);
+    }
+}
+
+impl Cluster {
+    /// Hangs the log of a member, and writes key 0 through that member.
+    fn get_ahead(&mut self, at: usize) -> Revision {
+        self.world.hosts[at].log_hung_until_us = u64::MAX;
+        self.write(at, 0);
+
+        // The first write is in flight, and may survive a crash.
+        let revision = self.write(at, 0);
+        assert!(self.world.is_ahead(at));
+        revision
+    }
+
+    fn resume_log(&mut self, at: usize) {
+        self.world.hosts[at].log_hung_until_us = 0;
+    }
+
+    /// Cuts the power of these machines, and starts them again.
+    fn power_cycle(&mut self, machines: &[usize]) {
+        for at in machines {
+            self.world.lose_power(*at);
+            self.resume_log(*at);
+        }
+        machines.iter().for_each(|at| self.start(*at));
+    }
+
+    /// Crashes a member that is ahead, and checks that it returns as itself with key 0 at `revision`.
+    fn crash_and_find(&mut self, at: usize, revision: Revision) {
+        let id = self.id(at);
+        let applied = self.applied(at);
+        self.power_cycle(&[at]);
+        assert!(self.replica(at).status().last_index < applied, "the crash has lost entries");
+
+        assert_eq!(self.read(at, 0).map(|(_, found)| found), Some(revision));
+        assert_eq!(self.id(at), id, "it was not rebuilt");
+    }
+
+    fn applied(&self, at: usize) -> Index {
+        self.replica(at).status().applied
+    }
+}
+
+#[test]
+fn a_member_that_has_lost_applied_entries_shows_nothing_until_it_has_them_again() {
+    in_both_roles(
+        || settled(3, |_| {}),
+        |cluster, at| {
+            let revision = cluster.get_ahead(at);
+            cluster.cut_off(at, true);
+            cluster.power_cycle(&[at]);
+            let read = cluster.ask(at, Call::StaleGet { key: Key(0) });
+            assert_eq!(cluster.answer(read), Return::NotDone);
+
+            cluster.cut_off(at, false);
+            assert_eq!(cluster.read(at, 0).map(|(_, found)| found), Some(revision));
+        },
+    );
+}
+
+#[test]
+fn a_snapshot_waits_for_the_log() {
+    for crashes in [false, true] {
+        in_both_roles(
+            || settled(3, |plan| plan.snapshot_log_bytes = 4 << 10),
+            |cluster, at| {
+                let saved = cluster.replica(at).status().snapshot_index;
+                let revision = cluster.get_ahead(at);
+                for _ in 0..50 {
+                    cluster.write(at, 1);
+                }
+                cluster.run_for(200);
+                assert!(cluster.replica(at).storage().space().unfinished_bytes > 0);
+
+                if crashes {
+                    cluster.crash_and_find(at, revision);
+                }
+                cluster.resume_log(at);
+                cluster.run_until("it has the snapshot", |cluster| {
+                    cluster.replica(at).status().snapshot_index > saved
+                });
+            },
+        );
+    }
+}
+
+#[test]
+fn a_compaction_that_a_crash_has_lost_is_applied_again() {
+    in_both_roles(
+        || settled(3, |plan| plan.history_ms = 60_000),
+        |cluster, at| {
+            let revision = cluster.get_ahead(at);
+            let request = CompactionRequest { revision: revision.0.cast_signed(), physical: true };
+            cluster.call(at, Request::Compact(request));
+
+            cluster.crash_and_find(at, revision);
+            assert_eq!(cluster.replica(at).store().compacted(), revision);
+        },
+    );
+}
+
+#[test]
+fn an_upgrade_waits_for_the_own_disk() {
+    in_both_roles(
+        || upgraded_with(None, with_wide_windows),
+        |cluster, at| {
+            let revision = cluster.get_ahead(at);
+            finish_without_waiting(cluster, (at + 1) % 3);
+            cluster.ask(at, Call::Get { key: Key(0) });
+            cluster.run_for(100);
+            assert_eq!(cluster.replica(at).store().format(), Format::AUTOMATIC);
+
+            cluster.crash_and_find(at, revision);
+            assert_eq!(cluster.replica(at).store().format(), Format::LATEST);
+        },
+    );
+}
+
+#[test]
+fn a_change_of_the_members_waits_for_the_own_disk() {
+    in_both_roles(
+        || settled(5, |_| {}),
+        |cluster, at| {
+            let revision = cluster.get_ahead(at);
+            let applied = cluster.applied(at);
+            let leaver = cluster.followers()[1];
+            super::leave(cluster, leaver);
+            cluster.run_until("it is removed", |cluster| cluster.voter_count() == 4);
+            cluster.ask(at, Call::Get { key: Key(0) });
+            cluster.run_for(100);
+            assert!(cluster.replica(at).status().commit > applied);
+            assert_eq!(cluster.applied(at), applied);
+
+            cluster.crash_and_find(at, revision);
+        },
+    );
+}
+
+#[test]
+fn all_members_lose_power_while_a_minority_is_ahead() {
+    let mut cluster = settled(5, |_| {});
+    cluster.run_for(1_000);
+    let [leader, follower] = [cluster.leader(), cluster.followers()[0]];
+    cluster.get_ahead(leader);
+    let revision = cluster.get_ahead(follower);
+
+    cluster.power_cycle(&[0, 1, 2, 3, 4]);
+    for at in 0..5 {
+        assert_eq!(cluster.read(at, 0).map(|(_, found)| found), Some(revision));
+    }
+    assert_eq!(cluster.world.tally.damage_found, 0);
+}
+
+#[test]
+fn what_was_applied_is_stored_even_if_the_disk_turns_out_to_be_full() {
+    for crashes in [false, true] {
+        let mut cluster = settled(3, |plan| plan.segment_bytes = 32 << 10);
+        cluster.run_for(1_000);
+        let [leader, full] = [cluster.leader(), cluster.followers()[0]];
+        cluster.world.hosts[full].disk.set_full(true);
+        let revision = cluster.get_ahead(full);
+
+        // These need more than the segment that exists.
+        cluster.world.workload.set_value_bytes(1 << 10);
+        for _ in 0..100 {
+            cluster.write(leader, 1);
+        }
+        if crashes {
+            cluster.power_cycle(&[full]);
+        }
+        cluster.resume_log(full);
+        cluster.run_for(2_000);
+        assert!(cluster.replica(full).storage().log_room() < LogRoom::Enough);
+        assert!(!cluster.world.is_ahead(full), "no snapshot could be saved");
+
+        cluster.world.hosts[full].disk.set_full(false);
+        cluster.run_until("it serves", |cluster| cluster.replica(full).is_serving());
+        assert_eq!(cluster.read(full, 0).map(|(_, found)| found), Some(revision));
+    }
+}
+
+#[test]
+fn a_clean_stop_stores_all_that_was_applied() {
+    in_both_roles(
+        || settled(3, |_| {}),
+        |cluster, at| {
+            cluster.get_ahead(at);
+            let applied = cluster.applied(at);
+            cluster.world.stop(at);
+            cluster.run_for(1_000);
+            assert!(cluster.runs(at) && cluster.leader() != at);
+
+            cluster.resume_log(at);
+            cluster.run_until("it has stopped", |cluster| !cluster.runs(at));
+            cluster.power_cycle(&[at]);
+            assert!(cluster.replica(at).status().last_index >= applied);
+        },
+    );
+}
+
+#[test]
+fn a_transfer_does_not_wait_for_the_disk_of_the_old_leader() {
+    let mut cluster = settled(3, |_| {});
+    cluster.run_for(1_000);
+    let [leader, follower] = [cluster.leader(), cluster.followers()[0]];
+    cluster.get_ahead(leader);
+
+    let began_us = cluster.world.now_us;
+    cluster.transfer(leader, follower);
+    cluster.write(follower, 0);
+    assert!(cluster.world.now_us - began_us < 100_000);
+}
+
+#[test]
+fn the_lead_over_the_disk_is_bounded_and_stays_in_memory() {
+    let mut cluster = settled(5, |_| {});
+    cluster.run_for(1_000);
+    let [leader, late] = [cluster.leader(), cluster.followers()[0]];
+    cluster.stop(late);
+    cluster.get_ahead(leader);
+
+    cluster.world.workload.set_value_bytes(8 << 10);
+    for key in 1..50 {
+        cluster.set(leader, key);
+        cluster.run_for(5);
+    }
+    let applied_bytes = cluster.replica(leader).store().payload_bytes();
+    assert!((LOG_MEMORY_BYTES / 2..LOG_MEMORY_BYTES).contains(&applied_bytes), "{applied_bytes}");
+
+    cluster.start(late);
+    assert!(cluster.read(late, 1).is_some());
+}
