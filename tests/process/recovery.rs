@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::cli;
@@ -156,6 +157,10 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     let mut site = Site::found("abc", "").await;
     ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
     let former = cluster_id(&site, 'a');
+
+    // A member may answer a write before its own disk has it. A clean stop stores it.
+    site.servers.get_mut(&'a').expect("it runs").signal(Signal::TERM);
+    site.until_exit('a').await;
     site.start('a', "a", FORCE);
     let (code, log) = site.until_exit('a').await;
     assert!(code == Some(1) && log.contains("has a leader") && log.contains("is spent"), "{log}");

@@ -57,8 +57,27 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
     start(&mut site, "abc", "").await;
     write(&site, VALUE).await;
     "abc".chars().for_each(|name| assert_eq!(site.get(name, "kept", 0), VALUE));
+
+    // Some states keep the data of only one member.
+    for name in "abc".chars() {
+        until_stored(&site, name).await;
+    }
     site.servers.clear();
     site
+}
+
+/// Waits until the log files of a running member have all entries that it has applied.
+async fn until_stored(site: &Site, name: char) {
+    let status = site.ok(name, "maintenance/status", &json!({}));
+    let applied = status["raftAppliedIndex"].as_str().expect("it has applied entries");
+    let applied: u64 = applied.parse().expect("it is a number");
+
+    poll::until("the applied entries are stored", READY_LIMIT, async || {
+        let found = Storage::open(&Folder(site.home(name)), SEGMENT_BYTES);
+        let last = found.map(|found| found.map_or(0, |log| log.storage.last_index().0));
+        ensure(last.as_ref().is_ok_and(|last| *last >= applied), last)
+    })
+    .await;
 }
 
 /// Returns a stopped copy of `cluster` in which `a` has this state.
