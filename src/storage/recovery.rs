@@ -29,7 +29,7 @@ use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
 use super::wal::{self, Extent, Replay, SegmentId};
 use super::{acceptor, end_mark, hard_state};
-use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog};
+use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog, Term};
 
 /// The recovered state of a server. `E` has its entries, or describes them.
 #[derive(Debug)]
@@ -52,6 +52,12 @@ pub struct Recovered<E = Vec<Entry>> {
 }
 
 impl Recovered<StoredLog> {
+    /// Returns the index and term of the last entry, which may be that of the snapshot.
+    #[must_use]
+    pub fn last(&self) -> Option<(Index, Term)> {
+        self.entries.last().or(self.snapshot.as_ref().map(|meta| (meta.index, meta.term)))
+    }
+
     /// Reads the entries, and passes each to `take`.
     ///
     /// # Errors

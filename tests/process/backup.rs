@@ -65,13 +65,26 @@ async fn the_data_of_a_lost_cluster_is_recovered_from_one_member() {
     let mut cluster = Cluster::start(3).await;
     write_all(&cluster.client(), KEYS).await;
     let expected = all(&cluster.client(), 0).await;
-    let last = cluster.leader().await;
+    let leader = cluster.leader().await;
+    let status = cluster.status(leader).await.expect("it answers");
     cluster.kill_all();
-    let file = backup_of(&cluster);
-    let file = file.to_str().expect("the path is text");
-    let data_dir = cluster.nodes[last].data_dir.display().to_string();
-    run(&["snapshot", "save", file, "--data-dir", &data_dir]).await;
-    start_from(&mut cluster, file, &[]).await;
+
+    // Any two members have all acknowledged writes between them.
+    let mut survivors = Vec::new();
+    for node in &cluster.nodes[..2] {
+        let file = node.data_dir.with_extension("mokv").display().to_string();
+        let line = format!("snapshot save {file} --data-dir {}", node.data_dir.display());
+        let saved = cli::run(&mut command(&line), b"").await;
+        saved.says(0, "the log ends in term ");
+
+        let (_, end) = saved.stderr.split_once("the log ends").expect("it says so");
+        let numbers = end.split([' ', ',', ';']).filter_map(|word| word.parse::<u64>().ok());
+        survivors.push((Vec::from_iter(numbers), file));
+    }
+    let (end, file) = survivors.into_iter().max().expect("there are two");
+    assert!(end[0] >= status.term && end[1] >= status.commit_index, "{end:?} after {status:?}");
+
+    start_from(&mut cluster, &file, &[]).await;
     assert!(all(&cluster.client(), 0).await == expected, "the restored data differs");
 }
 

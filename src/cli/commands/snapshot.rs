@@ -264,6 +264,15 @@ fn check_target(path: &Path) -> Result<(), CliError> {
     target.map(drop).ok_or_else(refusal)
 }
 
+/// The reason why another member may have later writes than a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caveat {
+    /// It is from a running member without a quorum.
+    NoQuorum,
+    /// It is from a stopped member, whose log ends with this entry.
+    Stopped { term: u64, index: u64 },
+}
+
 fn save(
     file: &Path,
     source: &Source,
@@ -279,15 +288,25 @@ fn save(
         let why = "--keep finds other backups by their extension; give the file one";
         return Err(CliError::Usage(why.to_owned()));
     }
-    let (may_be_old, summary) =
+
+    let (caveat, summary) =
         file::replace(file, |part| copy_verified(source, client, Verifier::of_file(part), file))?;
     print(Printer::stdout(), &summary, client.output)?;
+    if let Some(Caveat::Stopped { term, index }) = caveat {
+        tell(&format!(
+            "mokv: the log ends in term {term}, at index {index}; among several members, the highest \
+             term and then the highest index has the newest data"
+        ));
+    }
+
     match keep {
         Some(_) if summary.etcd.is_some() => tell(
             "mokv: warning: --keep removes nothing: snapshots of etcd name no cluster, so the others \
              may be of another one; remove old ones yourself",
         ),
-        Some(_) if may_be_old => tell("mokv: --keep removes nothing: others may have more"),
+        Some(_) if caveat == Some(Caveat::NoQuorum) => {
+            tell("mokv: --keep removes nothing: others may have more")
+        }
         Some(keep) => remove_older(file, &summary.cluster, keep as usize)?,
         None => {}
     }
@@ -310,33 +329,39 @@ fn copy_verified(
     client: &ClientArgs,
     mut out: Verifier<'_, impl Write>,
     name: &Path,
-) -> Result<(bool, Summary), CliError> {
-    let may_be_old = copy(source, client, &mut out, name)?;
+) -> Result<(Option<Caveat>, Summary), CliError> {
+    let caveat = copy(source, client, &mut out, name)?;
     let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
     warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", name.display())));
-    Ok((may_be_old, summary))
+    Ok((caveat, summary))
 }
 
-/// Writes a backup to `out`, which errors call `name`. Returns true if it is that of a running member
-/// without a quorum.
+/// Writes a backup to `out`, which errors call `name`.
 fn copy(
     source: &Source,
     client: &ClientArgs,
     out: &mut impl Write,
     name: &Path,
-) -> Result<bool, CliError> {
+) -> Result<Option<Caveat>, CliError> {
     let Some(dir) = &source.data_dir else { return download(client, out, name) };
     let copied = match source.salvage {
         None => files::copy_stopped(dir, out),
         Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
             // A closed stderr must not end the salvage.
             let _ = writeln!(io::stderr(), "{finding}");
-        }),
+        })
+        .map(|()| None),
     };
-    copied.map(|()| false).map_err(|error| about(dir, error))
+
+    let last = copied.map_err(|error| about(dir, error))?;
+    Ok(last.map(|(index, term)| Caveat::Stopped { term: term.0, index: index.0 }))
 }
 
-fn download(client: &ClientArgs, out: &mut impl Write, name: &Path) -> Result<bool, CliError> {
+fn download(
+    client: &ClientArgs,
+    out: &mut impl Write,
+    name: &Path,
+) -> Result<Option<Caveat>, CliError> {
     let mut may_be_old = false;
     client.run(async |client| {
         let mut backup = client.backup().await?;
@@ -356,7 +381,7 @@ fn download(client: &ClientArgs, out: &mut impl Write, name: &Path) -> Result<bo
         }
         Ok(())
     })?;
-    Ok(may_be_old)
+    Ok(may_be_old.then_some(Caveat::NoQuorum))
 }
 
 /// Removes the oldest backups of `cluster` beside a new one, which is always kept.

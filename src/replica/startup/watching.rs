@@ -53,7 +53,7 @@ impl Watching {
         let found = remains(&disk).map_err(unrecovered)?;
         let (Some(id), Some(Some(cluster))) = (found.node, found.cluster) else { return Ok(None) };
         let log = log.map_err(unrecovered)?.ok_or_else(Refusal::nothing_to_force)?;
-        let last = log.entries.last().or(log.snapshot.as_ref().map(|it| (it.index, it.term)));
+        let last = log.last();
         let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
         let (node, cluster, configuration) = (id.0, cluster.0, found.configuration);
         let (name, peer_addr) = (intent.name.clone(), advertised.addr.clone());

@@ -13,14 +13,14 @@ use crate::server::error::ServeError;
 use crate::server::host::machine::random_u64;
 use crate::server::host::memory;
 use crate::storage::{self, FileName, Finding, SEGMENT_BYTES, Storage, read_intact_parts};
-use crate::types::{ClusterId, Entry, Index};
+use crate::types::{ClusterId, Entry, Index, Term};
 
 /// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log.
-/// The last ones may not have been acknowledged.
+/// The last ones may not have been acknowledged. Returns the index and term of the last one, if there is any.
 ///
 /// # Errors
 /// When a server runs in the data directory, or its data is damaged.
-pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<(), ServeError> {
+pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<Option<(Index, Term)>, ServeError> {
     let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
     let found = Storage::open(&disk, SEGMENT_BYTES)?;
     let found = found.ok_or_else(|| match data_dir::was_member(dir) {
@@ -29,7 +29,9 @@ pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<(), ServeError> 
         }
         false => "no server has run in this data directory",
     })?;
-    write(Rebuilt::of(&disk, &found, random_u64())?, out)
+
+    write(Rebuilt::of(&disk, &found, random_u64())?, out)?;
+    Ok(found.last())
 }
 
 /// Writes the last state before any damage to `out`, or with `skips_damage` all intact data.
