@@ -207,7 +207,7 @@ impl<R> Requests<R> {
         let place = Place { index, term, position: 0 };
         forwarding::tell_places(&mut waiters, place, format, cx);
         self.writes.appended(
-            Proposed { place, len_bytes, waiters, since_ms, class, copied_bytes },
+            Proposed { place, len_bytes, waiters, since_ms, sent_ms: now_ms, class, copied_bytes },
             now_ms,
         );
         true

@@ -37,7 +37,7 @@ const MAX_BATCH_AGE_MS: u64 = 100;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The same for renewals. It has room for a renewal of the most leases, each in a command of its own.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// The most full batches that a follower has in flight to the leader, or smaller ones of that total size.
+/// The most full batches that a follower has in flight to the leader. Smaller ones take no more bytes.
 const MAX_FORWARDED: usize = 8;
 /// The same for the uncommitted entries of the leader.
 const MAX_PROPOSED: usize = 4;
@@ -110,6 +110,8 @@ pub(crate) struct Batch<R> {
     pub(super) waiters: Vec<Waiter<R>>,
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
+    /// The time when it was last forwarded.
+    sent_ms: u64,
     pub(super) class: Class,
     /// The [most bytes](max_copied_bytes) that its commands copy. The last part of a cut batch has all.
     pub(super) copied_bytes: usize,
@@ -123,7 +125,7 @@ impl<R> Batch<R> {
         builder.push(command);
         let copied_bytes = command.txn().map_or(0, max_copied_bytes);
         let (waiters, class) = (vec![waiter], Class::Writes);
-        Batch { builder, waiters, since_ms, class, copied_bytes, term: None }
+        Batch { builder, waiters, since_ms, sent_ms: since_ms, class, copied_bytes, term: None }
     }
 
     /// Returns a copy of its encoded commands.
@@ -148,8 +150,16 @@ impl<R> Batch<R> {
 
     /// Returns the batch as one that has `place` in the log.
     pub(super) fn at(self, place: Place) -> Proposed<R> {
-        let Batch { builder, waiters, since_ms, class, copied_bytes, .. } = self;
-        Proposed { place, len_bytes: builder.len_bytes(), waiters, since_ms, class, copied_bytes }
+        let Batch { builder, waiters, since_ms, sent_ms, class, copied_bytes, .. } = self;
+        Proposed {
+            place,
+            len_bytes: builder.len_bytes(),
+            waiters,
+            since_ms,
+            sent_ms,
+            class,
+            copied_bytes,
+        }
     }
 
     /// Takes the commands of the first waiters that fit into `max_bytes`, or of the first one. Returns
@@ -185,6 +195,7 @@ pub(super) struct Proposed<R> {
     pub(super) len_bytes: usize,
     pub(super) waiters: Vec<Waiter<R>>,
     pub(super) since_ms: u64,
+    pub(super) sent_ms: u64,
     pub(super) class: Class,
     pub(super) copied_bytes: usize,
 }
@@ -371,11 +382,11 @@ impl<R> Writes<R> {
         self.spacing.deadline_ms(now_ms).min(self.renewal_spacing.deadline_ms(now_ms))
     }
 
-    /// Notes whether a batch in flight has waited since before `cutoff_ms`.
+    /// Notes whether a batch in flight was sent before `cutoff_ms`.
     pub(super) fn notice_overdue(&mut self, cutoff_ms: u64) {
-        let forwarded = self.forwarded.values().map(|batch| batch.since_ms);
-        let proposed = self.proposed.iter().map(|proposed| proposed.since_ms);
-        self.is_overdue = forwarded.chain(proposed).any(|since_ms| since_ms < cutoff_ms);
+        let forwarded = self.forwarded.values().map(|batch| batch.sent_ms);
+        let proposed = self.proposed.iter().map(|proposed| proposed.sent_ms);
+        self.is_overdue = forwarded.chain(proposed).any(|sent_ms| sent_ms < cutoff_ms);
     }
 
     /// Returns the number of batches of a class that are proposed or forwarded.
@@ -435,7 +446,7 @@ impl<R> Writes<R> {
     pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
         let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
         self.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
-        self.number(to, batch)
+        self.number(to, Batch { sent_ms: now_ms, ..batch })
     }
 
     /// Records a command that the leader will answer. Returns its number and its encoding.
@@ -588,6 +599,7 @@ impl<R> Writes<R> {
                 builder,
                 waiters: Vec::new(),
                 since_ms: now_ms,
+                sent_ms: now_ms,
                 class,
                 copied_bytes: 0,
                 term: None,
@@ -626,6 +638,7 @@ mod tests {
             place,
             waiters,
             since_ms: 0,
+            sent_ms: 0,
             len_bytes: 0,
             class: Class::Writes,
             copied_bytes: 0,
