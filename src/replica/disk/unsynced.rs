@@ -83,14 +83,13 @@ impl Persistence {
         output.send_raft(messages);
     }
 
-    /// Returns whether committed entries may be applied before they are durable, if the log may take
-    /// `memory_bytes` of the memory.
-    pub(crate) fn may_apply_ahead(&self, memory_bytes: usize) -> bool {
-        // A repair gives up the rest of the last segment.
-        if self.storage.log_room() < LogRoom::Enough || self.storage.is_damaged() {
-            return false;
-        }
+    /// Returns whether the disk has room and needs no repair, which gives up the rest of the last segment.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.storage.log_room() == LogRoom::Enough && !self.storage.is_damaged()
+    }
 
+    /// Returns whether the unsynced entries fit into the existing files, and into `memory_bytes`.
+    pub(crate) fn unsynced_fit(&self, memory_bytes: usize) -> bool {
         // The other half is left for deletes, in case the disk turns out to be full.
         let disk_bytes = self.storage.allocated_bytes() / 2;
         self.unsynced.log_bytes <= disk_bytes.min(memory_bytes)

@@ -114,8 +114,11 @@ impl<R> Replica<R> {
     }
 
     fn may_apply_ahead(&self) -> bool {
-        // A stopping server lets its disk catch up with the store.
-        !self.is_stopping() && self.persistence.may_apply_ahead(self.log_memory_bytes())
+        // After its last answer, a stopping server lets the disk catch up with the store.
+        let is_done = self.is_stopping() && self.requests.is_empty();
+        !is_done
+            && self.persistence.is_healthy()
+            && self.persistence.unsynced_fit(self.log_memory_bytes())
     }
 
     /// Transfers leadership if writes keep waiting for this leader's disk, although a majority has stored them.
@@ -123,8 +126,8 @@ impl<R> Replica<R> {
         // A full disk has its own rule (`capacity/room.rs`).
         let is_bottleneck = self.is_leader()
             && self.raft.is_disk_behind()
-            && self.storage().log_room() == LogRoom::Enough
-            && !self.may_apply_ahead();
+            && self.persistence.is_healthy()
+            && !self.persistence.unsynced_fit(self.log_memory_bytes());
         if !self.pace.stays_bottleneck(is_bottleneck, self.raft.timing(), now_ms) {
             return;
         }
