@@ -167,7 +167,9 @@ fn record_lost_majority(missing: &[String]) {
 
 fn record_disk(took_ms: Option<u64>) {
     match took_ms {
-        Some(took_ms) => warn!(took_ms, "slow disk: writes wait for it; check what else uses it"),
+        Some(took_ms) => {
+            warn!(took_ms, "slow disk: writes may wait for it; check what else uses it")
+        }
         None => info!("the disk is fast again"),
     }
 }

@@ -144,6 +144,16 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     }
     if wait::within(Duration::from_millis(common.limits.drain_ms), driver.stop()).await.is_none() {
         tracing::warn!("drain timeout: some requests were not answered");
+
+        let applied = driver.replica().status().applied.0;
+        let durable = driver.replica().raft().durable_index().0;
+        if durable < applied {
+            tracing::warn!(
+                applied,
+                durable,
+                "the disk lacks the last applied entries; other members have them"
+            );
+        }
     }
     driver.transport().shutdown().await;
     Ok(())

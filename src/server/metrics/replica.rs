@@ -105,6 +105,7 @@ impl Metrics {
         show(&self.mokv_raft_last_index, status.last_index.0);
         show(&self.mokv_raft_commit_index, status.commit.0);
         show(&self.mokv_raft_applied_index, status.applied.0);
+        show(&self.mokv_raft_durable_index, replica.raft().durable_index().0);
         show(&self.mokv_raft_snapshot_index, status.snapshot_index.0);
         self.observe_members(&replica.raft().status(), status.role == Role::Leader, now_ms);
 

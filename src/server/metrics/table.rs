@@ -95,6 +95,8 @@ metrics! {
     mokv_raft_commit_index: IntGaugeVec[],
     /// The last entry given to the store
     mokv_raft_applied_index: IntGaugeVec[],
+    /// The last entry on this server's disk; on a slow one, it is below the applied index
+    mokv_raft_durable_index: IntGaugeVec[],
     /// The last entry in the newest snapshot
     mokv_raft_snapshot_index: IntGaugeVec[],
     /// Members of the latest configuration, by whether they vote
@@ -133,7 +135,7 @@ metrics! {
     /// Calls that came in a pipeline; the other metrics count them under their own methods
     mokv_rpc_pipelined_total: IntCounter,
 
-    /// Duration of each durable write of the log or of the vote; a client's write waits for one
+    /// Duration of each durable write of the log or of the vote; a client's write waits for one on a majority
     mokv_wal_fsync_duration_seconds: Histogram in FSYNC_BOUNDS,
     /// Bytes written durably to the log, term and vote, with padding
     mokv_wal_written_bytes_total: IntCounter,
