@@ -3,8 +3,9 @@
 //! Some messages and disk writes can be saved by waiting for a server's acknowledgement. The leader does that
 //! only while the server is quick and punctual, so that no client notices the wait.
 
-/// The longest average time of a quick server, in µs.
-const QUICK_US: u64 = 1_500;
+/// The longest average time of a quick server, in µs. A local disk on a busy machine needs up to half of that, and
+/// must not cross the limit by chance: the further writes would make it slower still.
+const QUICK_US: u64 = 3_000;
 /// The time by which an acknowledgement is late, beyond twice the average.
 const LATE_MS: u64 = 3;
 

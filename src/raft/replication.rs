@@ -7,7 +7,7 @@
 //! An append costs a follower a wake-up and a disk write, whatever its size. So new entries go at once
 //! only to the followers whose clients need them, and to as many others as a majority needs. The quick
 //! ones take turns at that, and the rest gets them up to 10 ms later. Without a majority that stores entries
-//! in about a millisecond, all get them at once: there the spare follower hides the stall of another disk.
+//! within 3 ms, all get them at once: there the spare follower hides the stall of another disk.
 
 use std::collections::BTreeMap;
 
