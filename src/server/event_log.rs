@@ -137,8 +137,8 @@ fn record_step_down(reason: StepDown) {
             "stopped leading: no majority of the voters has answered within the election timeout"
         ),
         StepDown::StalledDisk => warn!(
-            "stopped leading: the disk has written nothing for several election timeouts, while \
-             the others did; check what else uses it"
+            "stopped leading: the disk is several election timeouts behind those of \
+             the others; check what else uses it"
         ),
         StepDown::Undelivered => warn!(
             "stopped leading: heartbeats reach a majority, but entries do not; check the MTU of the \
