@@ -181,19 +181,28 @@ impl<R> Replica<R> {
     }
 
     fn keep_house(&mut self, now_ms: u64) {
+        // All later steps use the timeouts.
         self.adjust_timing(now_ms);
+
+        // Requests are sent away before they expire, because clients then retry them at another member.
         self.judge_serving(now_ms);
-        let (is_electing, is_stopping) = (self.is_electing(now_ms), self.is_stopping());
-        self.requests.expire(is_electing, is_stopping, context!(self), now_ms);
+        let is_electing = self.is_electing(now_ms);
+        self.requests.expire(is_electing, self.is_stopping(), context!(self), now_ms);
+
+        // A stopping leader begins its transfer first, so that it begins no change of the members.
         self.continue_lifecycle(now_ms);
         self.depart(now_ms);
         self.update_membership(now_ms);
         self.notify_removed(now_ms);
+
+        // The links are current now, and a peer without one may be a stranger.
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());
-        let (configuration, format) = (self.raft.configuration(), self.store().format());
-        self.peers.poll_reports(configuration, format, &mut self.output, now_ms);
+        let configuration = self.raft.configuration();
+        self.peers.poll_reports(configuration, self.store().format(), &mut self.output, now_ms);
         self.peers.report_skews(configuration, &mut self.output);
         self.peers.report_blocked_udp(&mut self.gossip, &mut self.output, now_ms);
+
+        // The choice of a successor, compactions, lease ticks and alarms use the room that this step finds.
         self.make_room(now_ms);
         self.yield_to_faster_disks(now_ms);
         let room = self.storage().log_room();
@@ -201,6 +210,8 @@ impl<R> Replica<R> {
         let has_room = !self.rooms().lack(LogRoom::Deletes);
         self.applier.tick_leases(has_room, &mut self.requests, context!(self), now_ms);
         self.capacity.report_alarms(self.applier.store(), room, context!(self), now_ms);
+
+        // The snapshot comes last, because the steps above can make it due.
         self.look_for_damage(now_ms);
         self.persistence.resume(&mut self.output, now_ms);
         self.cut_snapshot(now_ms);
@@ -288,25 +299,35 @@ impl<R> Replica<R> {
         if now_ms >= self.trim_at_ms() {
             self.applier.trim(&mut self.output, now_ms);
         }
+
+        // A shorter backlog lets Raft return further entries.
         self.apply_backlog(now_ms);
         self.cut_snapshot(now_ms);
         self.drain_gossip();
+
+        // Read rounds of a former leader end before the change is noticed, so they prove nothing about the new one.
         self.take_readies(now_ms);
         self.notice_leadership(now_ms);
         self.notice_first_upgrade(now_ms);
         self.requests.serve_reads(self.applier.applied().index, context!(self));
-        let (delivered, format) = (self.applier.delivered(), self.store().format());
+
+        // New requests take the place of those that have just ended. The compaction of a replay precedes them.
         if !self.is_loading() {
             self.applier.end_replay(context!(self));
         }
         if !self.applier.is_replaying() {
-            self.requests.start_writes(delivered, format, context!(self), now_ms);
+            let delivered = self.applier.delivered();
+            self.requests.start_writes(delivered, self.store().format(), context!(self), now_ms);
             self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
         }
         self.requests.report_patience(self.applier.store(), context!(self), now_ms);
+
+        // The followers get their entries before those leave the memory.
         let has_more = self.take_readies(now_ms);
         self.evict_entries();
         self.pace.expect_call(self.housekeeping_ms().max(now_ms));
+
+        // The log comes last, so that all Readys of this call share a write.
         let has_news = self.continue_log(now_ms);
         self.persistence.mark_log(self.is_stopping(), &mut self.output, now_ms);
         has_news || has_more

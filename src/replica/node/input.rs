@@ -138,6 +138,8 @@ impl<R> Replica<R> {
                 self.applier.hash_asked(from, Index(index), &self.requests, context!(self), now_ms)
             }
             PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(&self)),
+            // A verdict can make this member discard its data. So it asks Raft, which knows at once that a
+            // leader is deposed; `leadership` follows at the next `advance`.
             PeerMessage::Verdict(verdict) if self.raft.leadership().1 == Some(from) => {
                 self.take_verdict(verdict)
             }
