@@ -191,7 +191,7 @@ fn concurrent_large_reads_wait_their_turn_and_are_whole() {
     ];
     for (range, expected) in ranges.into_iter().zip([(600, 600), (500, 550), (600, 600), (0, 600)])
     {
-        let store = solo.service.replica.reader();
+        let store = solo.service.replica.tamper_with_store();
         let mut at_once = store.read(range.clone()).unwrap();
         assert!(store.read_on(&mut at_once, usize::MAX).unwrap());
         let kvs = at_once.response().kvs;

@@ -45,6 +45,7 @@ mod pool;
 mod query;
 mod queue;
 mod range;
+mod reads;
 mod scan;
 mod spared;
 #[cfg(test)]
@@ -75,6 +76,7 @@ pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
 pub use query::Query;
 pub use range::{MAX_RANGE_BYTES, Reading};
+pub use reads::StoreReads;
 pub use scan::Scan;
 pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};

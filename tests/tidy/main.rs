@@ -116,6 +116,12 @@ const BANS: &[Ban] = &[
         why: "a pure module neither reads its surroundings nor waits",
     },
     Ban {
+        names: &["tamper_with_store"],
+        within: &["src"],
+        except: &["src/replica/node/status.rs"],
+        why: "only the log changes the store; read it through `Replica::reader`",
+    },
+    Ban {
         names: &["glommio"],
         within: &["src", "client/src"],
         except: &["src/runtime", "src/server/settings.rs"],

@@ -147,7 +147,8 @@ fn a_backup_of_any_member_outlasts_overwrites_of_a_few_keys() {
             |cluster: &mut Cluster| (0..300).for_each(|key| _ = cluster.write(at, key % 5));
         overwrite(&mut cluster);
         cluster.run_for(REPORT_MS);
-        let view = cluster.tell(at, |replica, _| replica.reader().open_snapshot(Reader::Backup));
+        let view = cluster
+            .tell(at, |replica, _| replica.tamper_with_store().open_snapshot(Reader::Backup));
         overwrite(&mut cluster);
         let store = cluster.replica(at).store();
         assert!(store.is_open(&view) && store.spared_bytes() > MEMORY_BYTES / 8);

@@ -12,7 +12,7 @@ impl Server {
         if self.service.replica().is_loading() {
             return false;
         }
-        let store = self.service.tamper().reader();
+        let store = self.service.tamper().tamper_with_store();
         let Ok(mut view) = store.open_view(None) else { return false };
         let versions = store.next_page(&mut view, usize::MAX).unwrap_or_default().versions;
         store.close(&view);
@@ -30,7 +30,7 @@ impl Server {
     /// Writes a key outside of the log. No checksum shows such damage.
     #[cfg(test)]
     pub(crate) fn diverge(&mut self, key: &'static str) {
-        let store = self.service.tamper().reader();
+        let store = self.service.tamper().tamper_with_store();
         store.apply(&mokv::types::Command::Set { key: key.into(), value: key.into() });
         self.flipped = store.get(key.as_bytes()).cloned();
     }

@@ -13,7 +13,7 @@ use crate::replica::message::{Condition, PeerMessage};
 use crate::replica::report::{MemberProgress, Report};
 use crate::replica::status::{Alarms, Contents, Role, ServerView, Slowness, Status};
 use crate::storage::Storage;
-use crate::store::{Store, Version};
+use crate::store::{Store, StoreReads, Version};
 use crate::types::{Configuration, Format, Lease, Member, NodeId, QuotaState, Timing};
 use crate::{gossip, raft};
 
@@ -72,8 +72,13 @@ impl<R> Replica<R> {
         self.applier.store()
     }
 
-    /// Returns the store, to read ranges and views of it. Only the log changes its keys.
-    pub fn reader(&mut self) -> &mut Store {
+    /// Returns the store, to read ranges and views of it.
+    pub fn reader(&mut self) -> StoreReads<'_> {
+        self.applier.reader().into()
+    }
+
+    /// Returns the store to tests and to the simulator, which change it outside the log.
+    pub fn tamper_with_store(&mut self) -> &mut Store {
         self.applier.reader()
     }
 

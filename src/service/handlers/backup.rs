@@ -59,7 +59,8 @@ struct Sending {
 
 impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<SnapshotResponse>> {
-        let (store, part_bytes) = (cx.replica.reader(), cx.shared.limits.part_bytes);
+        let mut store = cx.replica.reader();
+        let part_bytes = cx.shared.limits.part_bytes;
         if let Some(blob) = self.file.take() {
             let (len_bytes, version) = match &self.file.encoder {
                 Encoder::Native(_) => (None, ""),

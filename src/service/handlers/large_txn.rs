@@ -118,7 +118,7 @@ impl LargeDelete {
             self.hold.take().inspect(|hold| cx.replica.reader().release(hold));
             let command = txn_admission::command(self.logged.clone(), cx)?;
             cx.reserve(Resource::ResponseBytes, max_memory_bytes(cx).max(Estimate::MOST.bytes))?;
-            let store = cx.replica.reader();
+            let mut store = cx.replica.reader();
             self.hold = Some(store.hold(store.revision(), Reader::Delete));
             Ok(command)
         })?;

@@ -321,7 +321,7 @@ fn a_transaction_that_only_reads_sees_one_revision_while_writes_go_on() {
     let serializable = Operation::RequestRange(RangeRequest { serializable: true, ..all_keys() });
     solo.input(STREAM, Input::Open(HEAD, Request::Txn(txn_of(vec![serializable; 2]))));
     solo.service.work(solo.now_ms);
-    let store = solo.service.replica.reader();
+    let store = solo.service.replica.tamper_with_store();
     store.replay(crate::types::Command::Delete { key: put(599, 0).key });
     store.replay(crate::types::Command::Compact(store.revision()));
     assert_eq!(solo.read::<pb::TxnResponse>(0), [expected]);

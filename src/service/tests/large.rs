@@ -22,7 +22,7 @@ fn load(store: &mut Store, (keys, value_bytes): (usize, usize)) {
 
 fn loaded(size: (usize, usize)) -> Solo {
     let mut solo = Solo::with_history(Limits::default(), 1 << 30, 1 << 28).ready();
-    load(solo.service.replica.reader(), size);
+    load(solo.service.replica.tamper_with_store(), size);
     solo
 }
 
@@ -43,7 +43,7 @@ fn assert_unlimited(size: (usize, usize), requests: impl IntoIterator<Item = pb:
 }
 
 fn assert_frees_history(solo: &mut Solo) {
-    let store = solo.service.replica.reader();
+    let store = solo.service.replica.tamper_with_store();
     store.replay(Command::Txn(Box::new(txn_of([Operation::RequestDeleteRange(
         pb::DeleteRangeRequest { prev_kv: false, ..delete_all() },
     )]))));
@@ -178,7 +178,7 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
     solo.input(STREAM, Input::Open(HEAD, request));
     let result = solo.parts(|solo, part| {
         part.put(&mut bytes, |_, _| {});
-        overwrite_and_compact(solo.service.replica.reader());
+        overwrite_and_compact(solo.service.replica.tamper_with_store());
     });
     assert!(expected[0].is_ok() && expected == [result.map(|()| bytes)]);
 }
@@ -188,8 +188,8 @@ fn a_transaction_whose_versions_are_freed_starts_over_until_its_first_part() {
     let mut solo = ready(Limits { turn_keys: 16, part_bytes: 4000, ..Limits::default() });
     solo.fill(600, 1);
     let free = |solo: &mut Solo| {
-        overwrite_and_compact(solo.service.replica.reader());
-        solo.service.replica.reader().end_views(Reader::Client, 0);
+        overwrite_and_compact(solo.service.replica.tamper_with_store());
+        solo.service.replica.tamper_with_store().end_views(Reader::Client, 0);
     };
     let request = Request::Txn(reads(vec![RangeRequest { serializable: true, ..all_keys() }; 2]));
     for turns in [1, 10, 45, 70] {
@@ -216,8 +216,8 @@ fn a_large_delete_returns_its_keys_although_their_memory_is_wanted() {
         solo.delete_behind(Credential::None, Request::Put(put(size.0, 1)));
         let result = solo.parts(|solo, part| {
             part.put(&mut bytes, |_, _| {});
-            overwrite_and_compact(solo.service.replica.reader());
-            solo.service.replica.reader().end_views(Reader::Backup, 1 << 20);
+            overwrite_and_compact(solo.service.replica.tamper_with_store());
+            solo.service.replica.tamper_with_store().end_views(Reader::Backup, 1 << 20);
         });
         assert_eq!(result, Ok(()));
         let mut response = pb::DeleteRangeResponse::decode(bytes).unwrap();

@@ -140,7 +140,7 @@ fn the_keys_of_a_lease_are_listed_in_turns_and_at_one_revision() {
     solo.call_all(HEAD, (0..40).map(|key| Request::Put(leased(key))).collect());
     let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 1, keys: true });
     let (response, turns) = in_turns(&mut solo, request, |solo, turn| {
-        let store = solo.service.replica.reader();
+        let store = solo.service.replica.tamper_with_store();
         let Request::Txn(attach) = txn(Operation::RequestPut(leased(39 + turn % 2 * turn))) else {
             panic!()
         };
@@ -164,7 +164,7 @@ fn leases_are_listed_in_turns_and_once_while_they_are_renewed() {
     assert!(by_expiry.leases.iter().map(|it| it.id).eq(ids.iter().copied()));
     let (response, turns) = in_turns(&mut solo, list(), |solo, turn| {
         let renewal = LeaseCommand::Renew(vec![ids[turn], ids[39 - turn]]);
-        solo.service.replica.reader().apply(&Command::Lease(renewal));
+        solo.service.replica.tamper_with_store().apply(&Command::Lease(renewal));
     });
     let Response::LeaseLeases(mut response) = response else { panic!("{response:?}") };
     response.leases.sort_by_key(|it| -it.id);
