@@ -14,6 +14,7 @@ SHELL = /bin/bash
 dist:
 > @echo $@ >>ran; mkdir -p target/dist release; $(MEANWHILE)
 > @echo "echo commit: $$(git rev-parse HEAD)" >release/mokv; chmod +x release/mokv
+> @echo another build >>release/builds
 > @tar -czf target/dist/mokv-1-linux.tar.gz release
 good: dist
 > @echo $@ >>ran; test "$$($(MOKV_BINARY))" = "commit: $(DIST_COMMIT)"
