@@ -51,7 +51,7 @@ use super::workload::{self, RequestId, Workload};
 use crate::history::Return;
 use mokv::prng::Prng;
 use mokv::raft::RoleName;
-use mokv::types::{NodeId, Standing};
+use mokv::types::{NodeId, StateRequest};
 
 /// The interval at which a hung disk is checked, in µs.
 const HUNG_LOOK_US: u64 = 20_000;
@@ -331,7 +331,11 @@ impl World {
                 Input::Written(..) => self.start_goes_on(host),
                 Input::PushPull { origin, bytes, .. } => {
                     let reply = self.hosts[host].announcement.clone();
-                    self.push_pull_reply(host, origin, reply.filter(|_| Standing::is_in(&bytes)));
+                    self.push_pull_reply(
+                        host,
+                        origin,
+                        reply.filter(|_| StateRequest::is_in(&bytes)),
+                    );
                 }
                 other => self.refuse(host, other),
             },

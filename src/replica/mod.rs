@@ -19,7 +19,7 @@
 //! |---|---|---|
 //! | `node` | [`Replica`] | holds the parts, runs them in order, and does what needs several at once |
 //! | `startup` | | decides what a start does with the data directory, before a replica exists |
-//! | `membership` | `Membership`, `Succession`, `Departures`, `Seating` | finds or creates a cluster; stops a replaced one; tracks requests to leave and those of tools; decides on the members |
+//! | `membership` | `Membership` | finds or creates a cluster; stops a replaced one; tracks requests to leave and those of tools; decides on the members |
 //! | `disk` | `Persistence` | writes and reads the log and the snapshots; finds damage in the files |
 //! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the time of leases |
 //! | `requests` | `Requests` | holds the writes and reads of clients from admission to answer; forwards writes |
@@ -69,7 +69,7 @@ pub use failure::{
 pub use file_read::FileRead;
 pub use input::Input;
 pub use log::{Persist, Rejection};
-pub use membership::departure::LeaveError;
+pub use membership::admission::LeaveError;
 pub use membership::neighbours::Neighbour;
 #[cfg(feature = "searches")]
 pub use membership::random as random_foundings;

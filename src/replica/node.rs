@@ -21,39 +21,29 @@ macro_rules! context {
 }
 
 mod data;
-mod departure;
-mod healing;
+mod gossip;
 mod input;
-mod lifecycle;
 mod membership;
 mod requests;
-mod seating;
 mod serving;
 mod status;
-mod succession;
-
-use bytes::Bytes;
 
 use super::action::{Action, Answer, Event};
 use super::apply::Applier;
 use super::capacity::Capacity;
-use super::config::{Config, Presence};
+use super::config::Config;
 use super::context::Leadership;
 use super::disk::Persistence;
 use super::log::Persist;
-use super::membership::departure::Departures;
-use super::membership::lifecycle::Membership;
-use super::membership::neighbours::Neighbours;
-use super::membership::seating::Seating;
-use super::membership::succession::Succession;
+use super::membership::Membership;
 use super::output::Output;
 use super::pace::Pace;
 use super::peers::Peers;
 use super::requests::Requests;
-use crate::gossip::{Gossip, PacketError};
+use crate::gossip::Gossip;
 use crate::raft::{self, Raft, Ready};
 use crate::storage::Storage;
-use crate::types::{HealRequest, Index, LogRoom, NodeId, Standing};
+use crate::types::{Index, LogRoom, NodeId};
 
 /// The interval of the timers that belong neither to Raft nor to gossip.
 const HOUSEKEEPING_INTERVAL_MS: u64 = 25;
@@ -68,12 +58,6 @@ pub struct Replica<R> {
     raft: Raft,
     gossip: Gossip,
     membership: Membership,
-    /// It has started at an address that its log does not list for it, so it may be a copy.
-    is_displaced: bool,
-    seating: Seating,
-    succession: Succession,
-    neighbours: Neighbours,
-    departures: Departures,
     leadership: Leadership,
     peers: Peers,
     requests: Requests<R>,
@@ -102,18 +86,11 @@ impl<R> Replica<R> {
         let mut raft = Raft::new(config.raft.clone(), recovered, now_ms);
         let replica = Replica {
             id,
-            membership: Membership::new(&config, &storage, &raft, now_ms),
-            is_displaced: config.membership.confirms_moves
-                && (config.presence == Presence::Displaced
-                    || raft.configuration().has_elsewhere(id, &config.gossip.identity.peer_addr)),
-            succession: Succession::new(id, &mut raft),
+            membership: Membership::new(&config, storage.acceptor(), &mut raft, now_ms),
             raft,
             gossip: Gossip::new(config.to_gossip(), now_ms),
-            seating: Seating::new(config.raft.seed),
             requests,
             applier,
-            neighbours: Neighbours::default(),
-            departures: Departures::default(),
             leadership: Leadership::new(id),
             peers: Peers::new(id, config.latest_format),
             persistence: Persistence::new(storage, config.snapshots, id, now_ms),
@@ -138,8 +115,7 @@ impl<R> Replica<R> {
     /// Returns the time by which [`tick`](Replica::tick) must be called.
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
-        let raft_ms =
-            if self.membership.is_restored() { u64::MAX } else { self.raft.next_deadline_ms() };
+        let raft_ms = if self.is_restored() { u64::MAX } else { self.raft.next_deadline_ms() };
         let consensus_ms = raft_ms.min(self.gossip.next_deadline_ms());
         let work_ms = self.persistence.deadline_ms().min(self.applier.deadline_ms());
         let trim_ms = if self.applier.is_trimming() { self.trim_at_ms() } else { u64::MAX };
@@ -150,7 +126,7 @@ impl<R> Replica<R> {
     /// Returns the time of the next housekeeping.
     fn housekeeping_ms(&self) -> u64 {
         let Some((at_ms, applied)) = self.housekept else { return 0 };
-        if self.membership.is_hashing() {
+        if self.membership.lifecycle.is_hashing() {
             return at_ms + 1;
         }
         let is_idle = applied == self.applier.applied().index
@@ -158,7 +134,7 @@ impl<R> Replica<R> {
             && self.storage().is_marked()
             && self.requests.is_empty()
             && self.store().leases().len() == 0
-            && self.departures.leaving.is_empty()
+            && self.membership.departures.leaving().is_empty()
             && !self.is_memory_scarce()
             && self.storage().log_room() == LogRoom::Enough;
         at_ms + if is_idle { IDLE_INTERVAL_MS } else { HOUSEKEEPING_INTERVAL_MS }
@@ -167,8 +143,8 @@ impl<R> Replica<R> {
     /// Runs the timers that are due.
     pub fn tick(&mut self, now_ms: u64) {
         self.notice_pause(now_ms);
-        self.succession.tick(&mut self.raft, now_ms);
-        if !self.membership.is_restored() {
+        self.membership.succession.tick(&mut self.raft, now_ms);
+        if !self.is_restored() {
             self.raft.tick(now_ms);
         }
         self.gossip.tick(now_ms);
@@ -189,11 +165,8 @@ impl<R> Replica<R> {
         let is_electing = self.is_electing(now_ms);
         self.requests.expire(is_electing, self.is_stopping(), context!(self), now_ms);
 
-        // A stopping leader begins its transfer first, so that it begins no change of the members.
-        self.continue_lifecycle(now_ms);
-        self.depart(now_ms);
-        self.update_membership(now_ms);
-        self.notify_removed(now_ms);
+        self.membership.lifecycle.hash_copy(self.applier.reader());
+        self.with_membership(now_ms, Membership::advance);
 
         // The links are current now, and a peer without one may be a stranger.
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());
@@ -237,61 +210,6 @@ impl<R> Replica<R> {
         self.pace.report(&mut self.output, now_ms);
     }
 
-    /// Handles a gossip datagram.
-    fn packet(&mut self, from: String, bytes: &[u8], now_ms: u64) {
-        if !self.membership.is_quiet()
-            && let Err(error) = self.gossip.packet(&from, bytes, now_ms)
-        {
-            self.refuse_gossip(from, error);
-        }
-    }
-
-    /// Handles a peer's full gossip state, or its request to heal or to found. Returns the reply, or `None` to refuse.
-    pub fn push_pull_request(&mut self, from: String, bytes: &[u8], now_ms: u64) -> Option<Bytes> {
-        if let Some(request) = HealRequest::from_bytes(bytes) {
-            return self.heal_requested(request, now_ms);
-        } else if let Some(asker) = Standing::from_bytes(bytes) {
-            return Some(self.standing_asked(&asker, now_ms));
-        } else if self.membership.is_quiet() {
-            return None;
-        }
-        match self.gossip.push_pull_request(bytes, now_ms) {
-            Ok(reply) => Some(reply),
-            Err(error) => {
-                self.refuse_gossip(from, error);
-                None
-            }
-        }
-    }
-
-    /// Handles the reply to [`Action::PushPull`], or `None` if it failed.
-    fn push_pull_reply(&mut self, from: String, reply: Option<Bytes>, now_ms: u64) {
-        let Some(bytes) = reply else {
-            self.gossip.push_pull_failed(now_ms);
-            return self.membership.answered(&from, None, now_ms);
-        };
-        if let Some(answer) = Standing::from_bytes(&bytes) {
-            self.report_removal(&answer);
-            self.compare_clusters(&answer, now_ms);
-            return self.membership.answered(&from, Some(answer), now_ms);
-        }
-        match self.gossip.push_pull_reply(&bytes, now_ms) {
-            Ok((node, cluster)) => self.membership.gossiped(&from, node, cluster),
-            Err(error) => {
-                self.membership.answered(&from, None, now_ms);
-                self.refuse_gossip(from, error);
-            }
-        }
-    }
-
-    fn refuse_gossip(&mut self, from: String, error: PacketError) {
-        if let PacketError::Duplicate { at } = error {
-            self.output.push(Action::Duplicate { at });
-        } else {
-            self.event(Event::BadGossip { from, cause: error.to_string() });
-        }
-    }
-
     /// Processes the inputs since the last call. Returns whether it must be called again, once the
     /// actions are executed.
     pub fn advance(&mut self, now_ms: u64) -> bool {
@@ -303,7 +221,7 @@ impl<R> Replica<R> {
         // A shorter backlog lets Raft return further entries.
         self.apply_backlog(now_ms);
         self.cut_snapshot(now_ms);
-        self.drain_gossip();
+        self.drain_gossip(now_ms);
 
         // Read rounds of a former leader end before the change is noticed, so they prove nothing about the new one.
         self.take_readies(now_ms);
@@ -346,7 +264,7 @@ impl<R> Replica<R> {
 
     /// Returns the next answer to requests.
     pub fn poll_answer(&mut self) -> Option<Answer<R>> {
-        self.output.next_answer().filter(|_| !self.succession.is_superseded())
+        self.output.next_answer().filter(|_| !self.membership.succession.is_superseded())
     }
 
     /// Returns true if the limit of actions was reached before the end.
@@ -406,7 +324,7 @@ impl<R> Replica<R> {
 
     /// Returns whether this server stops, or was removed.
     fn is_stopping(&self) -> bool {
-        self.departures.is_stopping
+        self.membership.departures.is_stopping()
     }
 
     /// Queues an event for the log.

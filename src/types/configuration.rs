@@ -27,7 +27,7 @@ const MAX_REMOVED: usize = 256;
 const MAX_ROSTER_BYTES: usize = 1 << 20;
 
 /// The name and addresses of one member.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Member {
     /// The human-readable name. A member may share it with the dead one that it replaces.
     pub name: String,

@@ -8,11 +8,13 @@ mod auth;
 mod claim;
 mod command;
 mod configuration;
+mod discovery;
 mod entry;
 mod founding;
 mod healing;
 mod id;
 mod roster;
+mod standing;
 mod stored_log;
 mod succession;
 mod timing;
@@ -25,16 +27,21 @@ pub use command::{
     encode_response, has_upgrade, inspect_commands, request_bytes, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
+pub use discovery::{
+    ListedMember, MemberState, RestoredCopy, SearchState, ServerInfo, ServerState, StateReply,
+    StateRequest,
+};
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
-pub use founding::{Acceptor, Ballot, CopyState, FirstEntry, ListedMember, Standing};
+pub use founding::{Acceptor, Ballot, CopyState, FirstEntry};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
 pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
     addresses, are_urls, host_and_port, overlap,
 };
+pub use standing::PushPull;
 pub use stored_log::StoredLog;
 pub use succession::{ForeignDial, Successor};
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, Timing};

@@ -6,7 +6,10 @@ use crate::plan::Founding;
 use crate::violation::{Property, Violation};
 use crate::world::Restore;
 use mokv::replica::{Role, Unready, Waiting};
-use mokv::types::{Acceptor, Ballot, ClusterId, Format, Index, Revision, Standing};
+use mokv::types::{
+    Acceptor, Ballot, ClusterId, Format, Index, Member, NodeId, Revision, SearchState, ServerInfo,
+    ServerState, StateReply, StateRequest,
+};
 
 #[test]
 fn the_first_write_has_revision_2() {
@@ -240,12 +243,14 @@ fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
         let (promised, name) = (Ballot { round, node: 9 }, "n9".to_owned());
         let acceptor = Some(Acceptor { promised, ..Acceptor::default() });
         let (peer_addr, rpc_addr) = (name.clone(), name.clone());
+        let state = ServerState::Searching(SearchState { acceptor, ..SearchState::default() });
         let asker =
-            Standing { node: 9, name, peer_addr, rpc_addr, acceptor, ..Standing::default() };
-        let answer = cluster
-            .tell(0, |it, now_ms| it.push_pull_request(String::new(), &asker.to_bytes(), now_ms));
+            ServerInfo::new(NodeId(9), Member { name, peer_addr, rpc_addr }).in_state(state);
+        let request = StateRequest::from(asker).into_bytes();
+        let answer =
+            cluster.tell(0, |it, now_ms| it.push_pull_request(String::new(), &request, now_ms));
         cluster.run_for(100);
-        answer.and_then(|it| Standing::from_bytes(&it)?.acceptor).map(|it| it.promised.round)
+        Some(StateReply::from_bytes(&answer?)?.from.acceptor()?.promised.round)
     };
     assert_eq!(ask(&mut cluster, 5), Some(0), "a promise is answered once it is durable");
     cluster.world.lose_power(0);

@@ -9,7 +9,7 @@ use crate::host::{Host, Process};
 use crate::invariants::Seen;
 use crate::server::{Input, Kind, Origin};
 use mokv::replica::{self, Seeds};
-use mokv::types::{ForeignDial, NodeId, Standing, Successor};
+use mokv::types::{ForeignDial, NodeId, StateRequest, Successor};
 
 /// The first process of a machine.
 const FIRST_LIFE: u32 = 1;
@@ -310,7 +310,7 @@ impl World {
             matches!(process, Process::Running(_) | Process::Asking(_)) || announcement.is_some()
         };
         match reached.filter(listens) {
-            Some(to) if is_foreign && !Standing::is_in(&bytes) => {
+            Some(to) if is_foreign && !StateRequest::is_in(&bytes) => {
                 let after_us = 2 * self.network.round_trip_us((host, to));
                 let input = Input::Replica(replica::Input::PushPullReply(addr, None));
                 self.plan_event(after_us, Event::Arrive { host, life: Some(origin.life), input });

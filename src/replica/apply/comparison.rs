@@ -108,12 +108,15 @@ impl<R> Applier<R> {
         self.comparison.alarm != Corruption::None || self.store.is_damaged()
     }
 
-    /// Returns whether a majority has agreed lately. Otherwise this leader begins a comparison.
-    pub(crate) fn confirm_agreement(&mut self, now_ms: u64) -> bool {
+    /// Returns whether the hashes of a majority have agreed recently. Earlier formats have none.
+    pub(crate) fn has_agreed(&self, now_ms: u64) -> bool {
         let is_recent = self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_MS);
-        let is_confirmed = is_recent || self.store.format() < Format::CLAIMED;
-        self.comparison.is_wanted |= !is_confirmed && self.comparison.round.is_none();
-        is_confirmed
+        is_recent || self.store.format() < Format::CLAIMED
+    }
+
+    /// Asks for a comparison, unless one is under way.
+    pub(crate) fn want_comparison(&mut self) {
+        self.comparison.is_wanted |= self.comparison.round.is_none();
     }
 
     /// Returns the request for a chunk of a snapshot, unless it must wait for the end of the alarm.

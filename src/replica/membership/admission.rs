@@ -17,7 +17,6 @@
 
 use thiserror::Error;
 
-use super::departure::LeaveError;
 use super::view::{HEALING_SILENCE_MS, View};
 use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
@@ -96,6 +95,40 @@ pub(crate) enum Refusal {
     Leads,
     #[error(transparent)]
     Invalid(ChangeRefusal),
+}
+
+/// The reason why a member is not removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum LeaveError {
+    /// This server does not lead, and knows no leader to forward the request to.
+    #[error("this server cannot forward the request; ask the leader")]
+    NotLeader,
+    /// Another member can be removed only if it is dead.
+    #[error(
+        "the member is alive; remove it with `mokv leave --endpoints` and its address, or stop it \
+         and try again after some seconds"
+    )]
+    Alive,
+    /// This server has not joined a cluster.
+    #[error("this server is not a member of a cluster")]
+    NotMember,
+    /// The cluster would have no voter left.
+    #[error("this server is the cluster's only voter; stop it instead, or delete its data")]
+    LastVoter,
+    /// Fewer than `min_voters` voters would remain.
+    #[error(
+        "{remaining} voters would remain, and min-voters is {min_voters}; add a member first, or \
+         force it with --force"
+    )]
+    TooFewVoters {
+        /// The number of voters that would remain.
+        remaining: usize,
+        /// See [`MembershipPolicy::min_voters`](crate::replica::MembershipPolicy::min_voters).
+        min_voters: usize,
+    },
+    /// This server is shutting down.
+    #[error("this server is shutting down")]
+    ShuttingDown,
 }
 
 impl Refusal {

@@ -1,22 +1,35 @@
-//! Tracks the stop of this server, and the requests to remove a member.
+//! Stops this server, transfers its leadership, and removes members at their own request or an operator's.
+//!
+//! Any member takes an operator's request. A follower checks it against its own view, forwards it,
+//! and watches for the effect. The leader checks it again and sends no reply.
+//!
+//! A server announces its shutdown, so that stopping members do not pass leadership around. It still
+//! accepts a transfer that has crossed the announcement: a refusal would block writes until that times out.
+//! If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
 //!
 //! The leader notifies the removed servers that gossip finds. A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
 //!
 //! ```text
-//!   displaced ── Standing, with its former address ──> each member in its log
+//!   displaced ── request, with its former address ───> each member in its log
 //!             <──────────── "removed" ──────────────   it reports that, and keeps its data
 //!   former address <──────── gossip ────────────────   if that reaches it, the leader's notice follows
 //! ```
 //!
 //! No member dials the new address on that question, so a copy stays outside its original's cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use thiserror::Error;
-
+use super::admission::{Cause, LeaveError, Request, admit};
+use super::scope::{Effect, Scope};
+use super::view::{LeaveRequest, follows};
+use crate::gossip::{Gossip, State};
+use crate::raft::{Raft, TransferError};
+use crate::replica::action::{Action, Ending, Event};
 use crate::replica::config::MAX_MEMBERS;
-use crate::types::{NodeId, Timing};
+use crate::replica::failure::REMOVED_REMEDY;
+use crate::replica::message::PeerMessage;
+use crate::types::{Format, NodeId, ServerInfo, StateRequest};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
 /// lost its connections.
@@ -29,101 +42,315 @@ const ASK_INTERVAL_MS: u64 = 5_000;
 /// The servers that are about to go.
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
-    /// This server stops. It stays a member, unless it was removed.
-    pub(crate) is_stopping: bool,
+    own: Departure,
     /// The members with a recent request to be removed, including this server.
-    pub(crate) leaving: BTreeMap<NodeId, LeaveRequest>,
+    leaving: BTreeMap<NodeId, LeaveRequest>,
     /// As the leader: the next time to notify removed servers.
     notify_at_ms: u64,
     /// As a displaced server: the next time to ask whether it was removed.
     ask_at_ms: u64,
     /// A member has answered that this displaced server was removed.
-    pub(crate) is_reported_removed: bool,
+    is_reported_removed: bool,
     /// The former addresses of the removed servers that have asked. Each is a seed once.
     former_addrs: BTreeMap<NodeId, String>,
 }
 
+/// The progress of this server's own departure. It never goes back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Departure {
+    #[default]
+    Running,
+    /// It stops, and stays a member.
+    Stopping,
+    /// It stops, because it was removed.
+    Removed,
+}
+
 impl Departures {
-    /// Notes or renews the request to remove `id`.
-    pub(crate) fn request(&mut self, id: NodeId, is_forced: bool, timing: &Timing, now_ms: u64) {
-        let expires_ms = now_ms + LEAVE_REQUEST_MS + timing.round_trip_ms();
-        self.leaving.insert(id, LeaveRequest { is_forced, expires_ms });
+    /// Returns whether this server stops, or was removed.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.own >= Departure::Stopping
+    }
+
+    /// Returns whether this server knows that it was removed.
+    pub(crate) fn has_left(&self) -> bool {
+        self.own == Departure::Removed
+    }
+
+    pub(super) fn is_reported_removed(&self) -> bool {
+        self.is_reported_removed
+    }
+
+    /// Returns the members with a recent request to be removed.
+    pub(crate) fn leaving(&self) -> &BTreeMap<NodeId, LeaveRequest> {
+        &self.leaving
     }
 
     /// Drops the requests that were not repeated in time.
-    pub(crate) fn expire(&mut self, now_ms: u64) {
+    pub(super) fn expire(&mut self, now_ms: u64) {
         self.leaving.retain(|_, request| now_ms < request.expires_ms);
     }
 
-    /// Returns true once per interval, when the leader is to notify removed servers.
-    pub(crate) fn take_notice_turn(&mut self, now_ms: u64) -> bool {
-        take_turn(&mut self.notify_at_ms, NOTIFY_REMOVED_INTERVAL_MS, now_ms)
+    /// Refuses new requests and transfers leadership.
+    pub(crate) fn stop<R>(&mut self, cx: &mut Scope<'_, R>) {
+        self.stay(cx.id(), cx);
+        self.own = self.own.max(Departure::Stopping);
+        self.hand_over(cx);
     }
 
-    /// Returns true once per interval, when a displaced server is to ask whether it was removed.
-    pub(crate) fn take_question_turn(&mut self, now_ms: u64) -> bool {
-        take_turn(&mut self.ask_at_ms, ASK_INTERVAL_MS, now_ms)
+    /// Continues the stop or the removal of this server.
+    pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
+        if cx.applied.has_removed(cx.id()) {
+            self.removed(cx.applied.roster.expelled.contains(&cx.id().0), cx);
+        } else if self.own == Departure::Stopping {
+            if cx.leadership.leader.is_none() {
+                cx.effects.push(Effect::FailRequests);
+            }
+            self.hand_over(cx);
+        }
+    }
+}
+
+/// Transfers of leadership.
+impl Departures {
+    /// Transfers leadership to `to`, or else to the most up-to-date voter that is not stopping. Returns the target.
+    pub(crate) fn transfer<R>(
+        &self,
+        to: Option<NodeId>,
+        cx: &mut Scope<'_, R>,
+    ) -> Result<NodeId, TransferError> {
+        let mut excluded = BTreeSet::from_iter(self.leaving.keys().copied());
+        if to.is_none() {
+            excluded.extend(cx.peers.draining());
+        }
+        cx.raft.transfer_leadership(to, &excluded, cx.now_ms)
     }
 
-    /// Notes that the removed server `id` runs, and was at `addr`.
-    pub(crate) fn recall(&mut self, id: NodeId, addr: &str) {
-        if self.former_addrs.len() < MAX_MEMBERS {
-            self.former_addrs.insert(id, addr.to_owned());
+    /// Asks the leader, which may be this server, for a transfer. Returns that leader.
+    pub(crate) fn request_transfer<R>(
+        &self,
+        to: Option<NodeId>,
+        cx: &mut Scope<'_, R>,
+    ) -> Result<NodeId, TransferError> {
+        let leader =
+            cx.admin_leader().ok_or(TransferError::NotLeader { leader: cx.leadership.leader })?;
+        match to {
+            Some(to) if to == leader => {}
+            _ if cx.is_leader() => _ = self.transfer(to, cx)?,
+            Some(to) if !cx.raft.configuration().voters.contains(&to) => {
+                return Err(TransferError::NotAVoter(to));
+            }
+            Some(to) if self.leaving.contains_key(&to) => return Err(TransferError::Leaving(to)),
+            _ => cx.output.send(leader, PeerMessage::Transfer { term: cx.leadership.term, to }),
+        }
+        Ok(leader)
+    }
+
+    /// Transfers leadership, if this server leads.
+    pub(super) fn hand_over<R>(&self, cx: &mut Scope<'_, R>) {
+        if cx.is_leader() {
+            // Refused during another transfer, or without a valid target. The caller tries again.
+            let _ = self.transfer(None, cx);
+        }
+    }
+}
+
+/// Removals.
+impl Departures {
+    /// Asks for the removal of this server. Returns whether that is done.
+    pub(crate) fn leave<R>(
+        &mut self,
+        is_forced: bool,
+        cx: &mut Scope<'_, R>,
+    ) -> Result<bool, LeaveError> {
+        match self.own {
+            Departure::Removed => return Ok(true),
+            Departure::Stopping => return Err(LeaveError::ShuttingDown),
+            Departure::Running => self.check_removal(cx.id(), is_forced, cx)?,
+        }
+
+        // The leader removes this server, and no other peer transfers leadership to it.
+        self.request(cx.id(), is_forced, cx);
+        send_to_peers(&PeerMessage::Leave { is_forced }, cx);
+        self.hand_over(cx);
+        Ok(false)
+    }
+
+    /// Withdraws the request to remove `id`. A removal that has begun goes on.
+    pub(crate) fn stay<R>(&mut self, id: NodeId, cx: &mut Scope<'_, R>) {
+        if self.leaving.remove(&id).is_some() && id == cx.id() {
+            send_to_peers(&PeerMessage::Stay, cx);
         }
     }
 
+    /// Asks for the removal of a dead member. Returns whether that is done.
+    pub(crate) fn remove<R>(
+        &mut self,
+        id: NodeId,
+        is_forced: bool,
+        cx: &mut Scope<'_, R>,
+    ) -> Result<bool, LeaveError> {
+        let leader = cx.admin_leader().ok_or(LeaveError::NotLeader)?;
+        if is_gone(id, cx.raft) {
+            return Ok(true);
+        } else if id == leader || id == cx.id() || is_alive(id, cx.gossip, cx.raft, cx.now_ms) {
+            return Err(LeaveError::Alive);
+        }
+        self.check_removal(id, is_forced, cx)?;
+
+        if cx.is_leader() {
+            self.request(id, is_forced, cx);
+        } else {
+            cx.output.send(leader, PeerMessage::Remove { term: cx.leadership.term, id, is_forced });
+        }
+        Ok(false)
+    }
+
+    fn check_removal<R>(
+        &self,
+        id: NodeId,
+        is_forced: bool,
+        cx: &Scope<'_, R>,
+    ) -> Result<(), LeaveError> {
+        let status = cx.raft.status();
+        let view = cx.view(&status, &self.leaving).ok_or(LeaveError::NotMember)?;
+        let refusal = admit(&view, &Request::Remove(id, Cause::Leaves { is_forced })).err();
+        refusal.and_then(|refusal| refusal.to_leave_error()).map_or(Ok(()), Err)
+    }
+
+    /// Notes or renews the request to remove `id`.
+    fn request<R>(&mut self, id: NodeId, is_forced: bool, cx: &Scope<'_, R>) {
+        let expires_ms = cx.now_ms + LEAVE_REQUEST_MS + cx.raft.timing().round_trip_ms();
+        self.leaving.insert(id, LeaveRequest { is_forced, expires_ms });
+    }
+
+    /// Handles a member's request to be removed. The reply follows once the removal is committed.
+    pub(super) fn leave_received<R>(
+        &mut self,
+        from: NodeId,
+        is_forced: bool,
+        cx: &mut Scope<'_, R>,
+    ) {
+        if cx.peers.has_link(from) {
+            self.request(from, is_forced, cx);
+            if cx.is_leader() && is_gone(from, cx.raft) {
+                send_removal_notice(from, cx);
+            }
+        }
+    }
+
+    /// Notifies living servers that they were removed, if this server leads. No other server
+    /// contacts one that crashed before it learned of its removal.
+    pub(super) fn notify_removed<R>(&mut self, cx: &mut Scope<'_, R>) {
+        if !cx.is_leader() || cx.now_ms < self.notify_at_ms {
+            return;
+        }
+        self.notify_at_ms = cx.now_ms + NOTIFY_REMOVED_INTERVAL_MS;
+
+        let living = cx.gossip.members().filter(|server| server.state == State::Alive);
+        let removed = living.map(|server| server.id).filter(|id| cx.applied.has_removed(*id));
+        for id in Vec::from_iter(removed) {
+            send_removal_notice(id, cx);
+        }
+    }
+
+    /// Handles a notice that this server was removed. It counts only from the leader that this
+    /// server follows or, if there is none, from a server with a link: a member by the local log, or
+    /// one that joined later.
+    pub(super) fn removal_received<R>(
+        &mut self,
+        from: NodeId,
+        is_expelled: bool,
+        cx: &mut Scope<'_, R>,
+    ) {
+        let is_believed = match cx.leadership.leader {
+            Some(leader) => from == leader,
+            None => cx.peers.has_link(from),
+        };
+        if is_believed {
+            self.removed(is_expelled, cx);
+        }
+    }
+
+    /// Stops this server after its removal. The removal is reported unless this process asked for
+    /// it; a crash forgets the request.
+    fn removed<R>(&mut self, is_expelled: bool, cx: &mut Scope<'_, R>) {
+        if self.has_left() {
+            return;
+        }
+        self.own = Departure::Removed;
+
+        let is_final = is_expelled && cx.config.profile.is_managed;
+        if !is_final && !self.leaving.contains_key(&cx.id()) {
+            cx.output.event(Event::Removed);
+        }
+        cx.gossip.leave(cx.now_ms);
+        cx.effects.push(Effect::FailRequests);
+        cx.output.push(Action::End(Ending::Removed { is_final }));
+    }
+}
+
+/// Displaced servers that were removed.
+impl Departures {
+    /// Asks the members in the log of this displaced server whether they have removed it, if that is due.
+    pub(super) fn ask_if_removed<R>(&mut self, own: ServerInfo, cx: &mut Scope<'_, R>) {
+        if self.is_stopping() || cx.now_ms < self.ask_at_ms {
+            return;
+        }
+        self.ask_at_ms = cx.now_ms + ASK_INTERVAL_MS;
+
+        let mut members = cx.raft.configuration().members.clone();
+        let Some(logged) = members.remove(&own.id) else { return };
+        let bytes = StateRequest { former_addr: Some(logged.peer_addr), ..own.into() }.into_bytes();
+        for member in members.into_values() {
+            cx.output.push(Action::PushPull { to: member.peer_addr, bytes: bytes.clone() });
+        }
+    }
+
+    /// Returns whether a request is from a displaced server that this cluster has removed. If so, gossip will
+    /// try its former address.
+    pub(super) fn recall_removed<R>(&mut self, request: &StateRequest, cx: &Scope<'_, R>) -> bool {
+        let StateRequest { from, former_addr: Some(addr), .. } = request else { return false };
+        let is_removed = from.cluster() == cx.cluster && cx.applied.has_removed(from.id);
+        if is_removed && self.former_addrs.len() < MAX_MEMBERS {
+            self.former_addrs.insert(from.id, addr.clone());
+        }
+        is_removed
+    }
+
     /// Returns the addresses that were recalled since the last call.
-    pub(crate) fn take_former_addrs(&mut self) -> impl Iterator<Item = String> + use<> {
+    pub(super) fn take_former_addrs(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(&mut self.former_addrs).into_values()
     }
-}
 
-fn take_turn(next_ms: &mut u64, interval_ms: u64, now_ms: u64) -> bool {
-    let is_due = now_ms >= *next_ms;
-    if is_due {
-        *next_ms = now_ms + interval_ms;
+    /// Logs the first reply which says that this displaced server was removed.
+    pub(super) fn report_removal<R>(&mut self, cx: &mut Scope<'_, R>) {
+        if !std::mem::replace(&mut self.is_reported_removed, true) {
+            cx.output.event(Event::Caveat(REMOVED_REMEDY));
+        }
     }
-    is_due
 }
 
-/// A request to remove a member.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaveRequest {
-    /// Allows fewer than `min_voters` voters to remain.
-    pub(crate) is_forced: bool,
-    pub(crate) expires_ms: u64,
+/// Returns whether a peer is alive as far as gossip knows, or has lately stored entries of this leader.
+pub(crate) fn is_alive(id: NodeId, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
+    gossip.member(id).is_some_and(|member| member.state == State::Alive)
+        || raft.status().progress.get(&id).is_some_and(|peer| follows(peer, raft.timing(), now_ms))
 }
 
-/// The reason why a member is not removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum LeaveError {
-    /// This server does not lead, and knows no leader to forward the request to.
-    #[error("this server cannot forward the request; ask the leader")]
-    NotLeader,
-    /// Another member can be removed only if it is dead.
-    #[error(
-        "the member is alive; remove it with `mokv leave --endpoints` and its address, or stop it \
-         and try again after some seconds"
-    )]
-    Alive,
-    /// This server has not joined a cluster.
-    #[error("this server is not a member of a cluster")]
-    NotMember,
-    /// The cluster would have no voter left.
-    #[error("this server is the cluster's only voter; stop it instead, or delete its data")]
-    LastVoter,
-    /// Fewer than `min_voters` voters would remain.
-    #[error(
-        "{remaining} voters would remain, and min-voters is {min_voters}; add a member first, or \
-         force it with --force"
-    )]
-    TooFewVoters {
-        /// The number of voters that would remain.
-        remaining: usize,
-        /// See [`MembershipPolicy::min_voters`](crate::replica::MembershipPolicy::min_voters).
-        min_voters: usize,
-    },
-    /// This server is shutting down.
-    #[error("this server is shutting down")]
-    ShuttingDown,
+/// Returns whether the latest configuration is committed and does not contain `id`.
+fn is_gone(id: NodeId, raft: &Raft) -> bool {
+    let status = raft.status();
+    !status.has_pending_change && !status.configuration.contains(id)
+}
+
+fn send_removal_notice<R>(to: NodeId, cx: &mut Scope<'_, R>) {
+    let is_expelled =
+        cx.applied.roster.expelled.contains(&to.0) && cx.peers.knows(to, Format::SEATED);
+    cx.output.send(to, if is_expelled { PeerMessage::Expelled } else { PeerMessage::Removed });
+}
+
+fn send_to_peers<R>(message: &PeerMessage, cx: &mut Scope<'_, R>) {
+    for to in cx.peers.links() {
+        cx.output.send(to, message.clone());
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::poll::Poll;
 use crate::gossip::{Gossip, State};
 use crate::replica::seeds::Seeds;
-use crate::types::{ClusterId, NodeId, Standing};
+use crate::types::{ClusterId, NodeId, ServerInfo, StateReply};
 
 /// The seeds of a server.
 #[derive(Debug)]
@@ -49,10 +49,13 @@ impl Discovery {
     }
 
     /// Records the answer of the server at `addr`, or `None` if an exchange with it has failed.
-    pub(super) fn answered(&mut self, addr: &str, answer: Option<Standing>, now_ms: u64) {
+    pub(super) fn answered(&mut self, addr: &str, answer: Option<StateReply>, now_ms: u64) {
         let Some(answer) = answer else { return self.poll.failed(addr) };
-        let cluster = Some(ClusterId(answer.cluster)).filter(|_| answer.cluster != 0);
-        self.record(addr, Report { node: NodeId(answer.node), cluster, is_blank: answer.is_blank });
+        let is_blank = answer.from.as_member().is_some_and(|member| member.is_blank);
+        self.record(
+            addr,
+            Report { node: answer.from.id, cluster: answer.from.cluster(), is_blank },
+        );
         self.poll.answered(addr, answer, now_ms);
     }
 
@@ -63,8 +66,8 @@ impl Discovery {
     }
 
     /// Returns whether another server answers with the address that `node` has advertised.
-    pub(super) fn has_heir(&self, node: u64, addr: &str) -> bool {
-        self.poll.answers().any(|it| it.peer_addr == addr && it.node != node)
+    pub(super) fn has_heir(&self, node: NodeId, addr: &str) -> bool {
+        self.poll.servers().any(|server| server.peer_addr == addr && server.id != node)
     }
 
     fn record(&mut self, addr: &str, report: Report) {
@@ -99,8 +102,10 @@ impl Discovery {
     }
 
     /// Returns whether every seed answers now, and passes `test`.
-    pub(super) fn all_answer(&self, test: impl Fn(&Standing) -> bool) -> bool {
-        self.seeds.are_all(|addr| self.is_local(addr) || self.poll.at(addr).is_some_and(&test))
+    pub(super) fn all_answer(&self, test: impl Fn(&ServerInfo) -> bool) -> bool {
+        self.seeds.are_all(|addr| {
+            self.is_local(addr) || self.poll.at(addr).is_some_and(|answer| test(&answer.from))
+        })
     }
 
     /// Returns whether the server that last answered at the address of a seed is alive.

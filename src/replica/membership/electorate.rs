@@ -13,10 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::discovery::Discovery;
-use crate::types::Standing;
+use crate::replica::waiting::Waiting;
+use crate::types::{Acceptor, FirstEntry, NodeId, ServerInfo};
 
 /// Servers by id.
-pub(super) type Servers<'a> = BTreeMap<u64, &'a Standing>;
+pub(super) type Servers<'a> = BTreeMap<NodeId, &'a ServerInfo>;
 
 /// The servers whose consent a candidate needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ pub(super) enum Electorate {
 /// An electorate, and what one server knows of it.
 pub(super) struct Census<'a> {
     pub(super) electorate: Electorate,
-    pub(super) own: &'a Standing,
+    pub(super) own: &'a ServerInfo,
     /// Another server has this one as a seed.
     pub(super) is_seed: bool,
     pub(super) discovery: &'a Discovery,
@@ -40,7 +41,7 @@ pub(super) struct Census<'a> {
 
 impl Census<'_> {
     /// Returns the least number of servers in a quorum.
-    pub(super) fn needed(&self) -> usize {
+    fn needed(&self) -> usize {
         match self.electorate {
             Electorate::Listed(count) => count / 2 + 1,
             Electorate::Expected(count) => count.max(self.seeds().len()) / 2 + 1,
@@ -57,8 +58,9 @@ impl Census<'_> {
                 servers.len() > count / 2 && (seeds.is_empty() || present > seeds.len() / 2)
             }
             Electorate::Answering => {
-                let mut copies = self.discovery.poll.answers().filter(|it| it.is_restored());
-                copies.all(|copy| servers.contains_key(&copy.node))
+                let mut copies =
+                    self.discovery.poll.servers().filter(|server| server.copy().is_some());
+                copies.all(|copy| servers.contains_key(&copy.id))
             }
         }
     }
@@ -69,17 +71,88 @@ impl Census<'_> {
             Electorate::Listed(count) => servers.len() >= count,
             Electorate::Expected(count) => {
                 servers.len() >= count
-                    && self.discovery.all_answer(|it| servers.contains_key(&it.node))
+                    && self.discovery.all_answer(|seed| servers.contains_key(&seed.id))
             }
             Electorate::Answering => self.is_quorum(servers) && self.discovery.all_answer(|_| true),
         }
     }
 
+    /// Returns the reason why the servers that are `present` are too few for a ballot.
+    pub(super) fn shortfall(&self, present: &Servers<'_>) -> Option<Waiting> {
+        if let Some(entry) = self.pending(present) {
+            if self.carries(entry, present) {
+                return None;
+            } else if self.is_quorum(present) || !has_voters(entry, present) {
+                return Some(absent_founders(entry, present));
+            }
+        }
+
+        let found = present.len();
+        let needed = self.needed();
+        match (self.own.copy(), self.electorate) {
+            (None, Electorate::Expected(needed)) if found < needed => {
+                Some(Waiting::TooFew { found, needed })
+            }
+            // An absent seed may belong to a cluster.
+            (None, Electorate::Expected(_)) => {
+                (!self.is_complete(present)).then_some(Waiting::SilentSeeds)
+            }
+            _ if self.is_quorum(present) => None,
+            (None, _) => Some(Waiting::TooFew { found, needed }),
+            (Some(copy), _) if copy.etcd_id.is_some() => {
+                Some(Waiting::FrozenMinority { found, needed })
+            }
+            (Some(_), _) => {
+                Some(Waiting::RestoredMinority { found, needed: needed.max(found + 1) })
+            }
+        }
+    }
+
+    /// Returns the entry of the latest ballot among `servers`, unless no cluster can run with it.
+    pub(super) fn pending<'a>(&self, servers: &Servers<'a>) -> Option<&'a FirstEntry> {
+        let competes = |server: &&ServerInfo| {
+            server.entry().is_some_and(|entry| entry.origin == self.own.origin())
+        };
+        let latest = servers
+            .values()
+            .copied()
+            .filter(competes)
+            .max_by_key(|server| ballots_of(server).accepted);
+        let entry = latest?.entry()?;
+
+        let voters = entry.configuration().members;
+        let has_lost_disk = |id: &NodeId| {
+            let is_heir = |server: &&ServerInfo| {
+                server.name == voters[id].name && server.peer_addr == voters[id].peer_addr
+            };
+            !servers.contains_key(id) && servers.values().any(is_heir)
+        };
+        let may_have_state = |id: &NodeId| {
+            servers
+                .get(id)
+                .is_none_or(|server| server.copy_state() == entry.state || server.is_hashing())
+        };
+        let remaining = Vec::from_iter(voters.keys().filter(|id| !has_lost_disk(id)));
+        let can_run =
+            remaining.len() > voters.len() / 2 && remaining.into_iter().any(may_have_state);
+        can_run.then_some(entry)
+    }
+
+    /// Returns whether `servers` are enough to choose `entry`.
+    pub(super) fn carries(&self, entry: &FirstEntry, servers: &Servers<'_>) -> bool {
+        let voters = entry.configuration().members;
+        let mut remembering = servers.clone();
+        remembering.retain(|id, server| {
+            voters.contains_key(id) || voters.values().all(|voter| voter.name != server.name)
+        });
+        has_voters(entry, servers) && (self.is_quorum(&remembering) || self.is_complete(servers))
+    }
+
     /// Returns the id of each server among the resolved seeds, or `None` for one that does not answer.
-    fn seeds(&self) -> Vec<Option<u64>> {
+    fn seeds(&self) -> Vec<Option<NodeId>> {
         let node_at = |addr: &String| match self.discovery.is_local(addr) {
-            true => Some(self.own.node),
-            false => self.discovery.poll.at(addr).map(|answer| answer.node),
+            true => Some(self.own.id),
+            false => self.discovery.poll.at(addr).map(|answer| answer.from.id),
         };
         let mut addrs = BTreeSet::new();
         for of_name in &self.discovery.seeds.resolved {
@@ -92,10 +165,30 @@ impl Census<'_> {
         }
         // The driver omits this server's own name. Without it, a quorum is larger than it must be.
         let has_no_number = self.electorate == Electorate::Expected(0);
-        let own = (self.is_seed || has_no_number).then_some(self.own.node);
+        let own = (self.is_seed || has_no_number).then_some(self.own.id);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();
         let silent = addrs.iter().filter(|addr| node_at(addr).is_none()).count();
         let unresolved = if has_no_number { self.discovery.seeds.unresolved } else { 0 };
         known.into_iter().map(Some).chain(vec![None; silent + unresolved]).collect()
     }
+}
+
+/// Returns the state of an elector in the ballots.
+pub(super) fn ballots_of(elector: &ServerInfo) -> &Acceptor {
+    elector.acceptor().expect("an elector takes part in ballots")
+}
+
+/// Returns whether `servers` have a majority of the entry's voters, and one with the state that it names.
+fn has_voters(entry: &FirstEntry, servers: &Servers<'_>) -> bool {
+    let voters = entry.configuration().voters;
+    let present = Vec::from_iter(voters.iter().filter_map(|id| servers.get(id)));
+    present.len() > voters.len() / 2
+        && present.iter().any(|voter| voter.copy_state() == entry.state)
+}
+
+/// Names the voters of an entry that are not `present`.
+pub(super) fn absent_founders(entry: &FirstEntry, present: &Servers<'_>) -> Waiting {
+    let voters = entry.configuration().members.into_iter();
+    let absent = voters.filter(|(id, _)| !present.contains_key(id));
+    Waiting::AbsentFounders(absent.map(|(_, member)| member.name).collect())
 }

@@ -22,20 +22,17 @@
 //! A restored server does not gossip, and enters only a cluster of its own backup that has no server of its name.
 //! Otherwise the backup was restored for the second time. An empty server prefers it to a cluster without a
 //! leader, which the restore is about to replace.
-//!
-//! Only data binds a server. One without an entry, a snapshot or a vote keeps asking its seeds. The id that it
-//! has stored keeps it from founding a cluster until [`is_lost`] says otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
-use bytes::Bytes;
-
 use super::discovery::Discovery;
+use super::electorate::{Electorate, Servers, absent_founders};
 use super::founding::{Founding, Step};
-use crate::replica::action::{Ending, Founded};
+use crate::replica::action::Founded;
+use crate::replica::config::Bootstrap;
 use crate::replica::waiting::Waiting;
-use crate::types::{Acceptor, ClusterId, FirstEntry, NodeId, Standing};
+use crate::types::{Acceptor, ClusterId, FirstEntry, NodeId, ServerInfo, StateReply};
 
 /// The least time for which a server that bootstraps alone waits for silent seeds.
 const SEED_TIMEOUT_MS: u64 = 3_000;
@@ -52,7 +49,7 @@ pub(super) struct DiscoveryView {
     /// The clusters of the living servers that contact this one.
     pub(super) clusters: BTreeSet<ClusterId>,
     /// The addresses of the living servers without a cluster, by id.
-    pub(super) searching: BTreeMap<u64, String>,
+    pub(super) searching: BTreeMap<NodeId, String>,
     /// Whether every seed is resolved and alive.
     pub(super) seeds_answer: bool,
     /// The reason why this server may found no cluster now.
@@ -61,16 +58,12 @@ pub(super) struct DiscoveryView {
     pub(super) refuser: Option<String>,
 }
 
-/// A step that the replica executes for its `Membership`.
+/// The next step of a search.
 #[derive(Debug)]
-pub(crate) enum Effect {
-    /// Send a push-pull to this address.
-    Ask(String, Bytes),
-    /// Store this state of the ballots, then call `Membership::stored`.
+pub(super) enum SearchStep {
+    /// Store this state of the ballots.
     Store(Acceptor),
-    /// Store the id of this cluster and its first entry, then call `Membership::entered`.
     Enter(Founded),
-    End(Ending),
     Report(Waiting),
 }
 
@@ -101,10 +94,10 @@ impl Joining {
         discovery: &Discovery,
         view: &DiscoveryView,
         now_ms: u64,
-    ) -> Option<Effect> {
+    ) -> Option<SearchStep> {
         let existing = self.existing(founding, discovery, view, now_ms);
         let reason = match existing.or(view.obstacle.clone().map(Err)) {
-            Some(Ok(found)) => return Some(Effect::Enter(found)),
+            Some(Ok(found)) => return Some(SearchStep::Enter(found)),
             Some(Err(reason)) => {
                 founding.withdraw();
                 reason
@@ -113,9 +106,14 @@ impl Joining {
                 // On a slow link the first answer may take longer.
                 let is_late =
                     now_ms >= self.started_ms + SEED_TIMEOUT_MS && discovery.has_tried_all();
-                match founding.step(discovery, view.seeds_answer || is_late, now_ms) {
-                    Step::Store(acceptor) => return Some(Effect::Store(acceptor)),
-                    Step::Chosen(entry) => return Some(Effect::Enter(chosen(founding, &entry))),
+                match found(founding, discovery, view.seeds_answer || is_late, now_ms) {
+                    Step::Store(acceptor) => return Some(SearchStep::Store(acceptor)),
+                    Step::Chosen(entry) => {
+                        return Some(SearchStep::Enter(chosen(
+                            &founding.describe(discovery),
+                            &entry,
+                        )));
+                    }
                     Step::Wait(
                         reason @ (Waiting::NoBootstrap
                         | Waiting::FormerMember
@@ -143,7 +141,7 @@ impl Joining {
         self.waiting = Some(reason.clone());
         (now_ms >= due_ms).then(|| {
             self.reported = Some((reason.clone(), now_ms));
-            Effect::Report(reason)
+            SearchStep::Report(reason)
         })
     }
 
@@ -156,33 +154,37 @@ impl Joining {
         view: &DiscoveryView,
         now_ms: u64,
     ) -> Option<Result<Founded, Waiting>> {
-        let (own, answers) = (&founding.founder.own, discovery.poll.answers());
-        if own.origin != 0 && own.state.is_none() {
+        let own = founding.describe(discovery);
+        if own.is_hashing() {
             return None;
         }
-        let mut members = answers.clone().filter(|it| it.cluster != 0);
-        let answering = members.clone().map(|it| ClusterId(it.cluster));
+        let mut members = discovery.poll.servers().filter_map(ServerInfo::as_member);
+        let answering = members.clone().map(|member| member.cluster);
         let reported = discovery.clusters().map(|(cluster, _)| cluster);
         let mut known = view.clusters.clone();
         known.extend(answering.chain(reported).chain(self.named_by));
         if let Some(entry) = founding.accepted().filter(|it| known.contains(&ClusterId(it.cluster)))
         {
-            return Some(Ok(chosen(founding, entry)));
-        } else if own.origin != 0 {
+            return Some(Ok(chosen(&own, entry)));
+        } else if let Some(copy) = own.copy() {
             // A restore replaces the cluster that it was taken from, even if that still runs.
-            let is_own = |it: &Standing| it.origin == own.origin && !it.has_namesake;
-            let member = members.find(|it| is_own(it) || it.reserves(own.etcd_id))?;
-            let seed = Some(member.peer_addr.clone());
-            return Some(Ok(Founded { cluster: ClusterId(member.cluster), first: None, seed }));
+            let is_own = |answer: &&StateReply| {
+                answer.from.origin() == copy.origin && !answer.has_namesake
+                    || copy.etcd_id.is_some() && answer.reserved_id == copy.etcd_id
+            };
+            return discovery.poll.answers().filter(is_own).find_map(|answer| {
+                let seed = Some(answer.from.peer_addr.clone());
+                Some(Ok(Founded { cluster: answer.from.cluster()?, first: None, seed }))
+            });
         }
         let mut invitations = self.invitations(discovery, view);
         if invitations.len() > 1 && discovery.has_seeds() && discovery.has_tried_all() {
             // The members of a replaced cluster stop, and never take their answers back.
-            invitations.retain(|cluster| members.clone().any(|it| it.cluster == cluster.0));
+            invitations.retain(|cluster| members.clone().any(|it| it.cluster == *cluster));
         }
         let cluster = invitations.first().copied().filter(|_| invitations.len() == 1);
         self.invited_ms = cluster.map(|_| self.invited_ms.unwrap_or(now_ms));
-        let restored = answers.clone().find(|it| it.is_restored());
+        let restored = discovery.poll.servers().find(|server| server.copy().is_some());
         let Some((cluster, since_ms)) = cluster.zip(self.invited_ms) else {
             return Some(Err(match (invitations.is_empty(), restored) {
                 (false, _) => Waiting::SeveralClusters,
@@ -193,7 +195,7 @@ impl Joining {
             }));
         };
         let is_needed = self.named_by == Some(cluster)
-            || members.any(|it| it.cluster == cluster.0 && it.has_leader);
+            || members.any(|it| it.cluster == cluster && it.has_leader);
         let has_asked = now_ms >= since_ms + LEADERLESS_MS || discovery.has_tried_all();
         Some(match restored {
             Some(restored) if !is_needed => Err(Waiting::BesideRestored(restored.name.clone())),
@@ -216,33 +218,41 @@ impl Joining {
     }
 }
 
-/// Returns whether a server without data may give `cluster` up: no seed has its data, and either all seeds
-/// answer and say the same of theirs, or another cluster serves in its place.
-pub(super) fn is_lost(ClusterId(cluster): ClusterId, discovery: &Discovery) -> bool {
-    let is_successor = |it: &Standing| it.has_leader || it.is_restored() && it.sees_all;
-    let are_all_heard = discovery.all_answer(|it| it.cluster != cluster || it.sees_all);
-    discovery.has_tried_all()
-        && !discovery.poll.answers().any(|it| it.has_data_of(cluster))
-        && (are_all_heard && discovery.has_seeds() || discovery.poll.answers().any(is_successor))
-}
-
-/// Returns the serving clusters that a server may enter in place of the `lost` one: its successors, or else all.
-pub(super) fn heirs(ClusterId(lost): ClusterId, discovery: &Discovery) -> BTreeSet<ClusterId> {
-    let serving = discovery.poll.answers().filter(|it| it.has_leader);
-    let has_successor = serving.clone().any(|it| it.replaces.contains(&lost));
-    serving
-        .filter(|it| it.replaces.contains(&lost) == has_successor)
-        .map(|it| ClusterId(it.cluster))
-        .collect()
+/// Returns the next step of a server that knows of no cluster.
+fn found(founding: &mut Founding, discovery: &Discovery, may_go_alone: bool, now_ms: u64) -> Step {
+    let own = founding.describe(discovery);
+    let founder = &founding.founder;
+    let electorate = match (founder.restores, founding.restored_peer(), founder.bootstrap) {
+        (Some(electorate), ..) => Ok(electorate),
+        (_, Some(name), _) => Err(Waiting::BesideRestored(name.clone())),
+        _ if founder.is_former_member => Err(Waiting::FormerMember),
+        (.., Bootstrap::Never) => Err(Waiting::NoBootstrap),
+        (.., Bootstrap::Together(count)) => Ok(Electorate::Expected(count)),
+        (.., Bootstrap::Majority(count)) => Ok(Electorate::Listed(count)),
+        (.., Bootstrap::Alone) => match founding.accepted() {
+            Some(entry) => Err(absent_founders(entry, &[(own.id, &own)].into())),
+            None if founding.is_storing() => Err(Waiting::Ballot),
+            None if may_go_alone => return Step::Chosen(founding.new_entry(&own, &Servers::new())),
+            None => Err(Waiting::SilentSeeds),
+        },
+    };
+    match electorate {
+        Ok(electorate) => founding.step(electorate, discovery, now_ms),
+        Err(reason) => {
+            founding.withdraw();
+            Step::Wait(reason)
+        }
+    }
 }
 
 /// Returns the way into the cluster that begins with `entry`.
-fn chosen(founding: &Founding, entry: &FirstEntry) -> Founded {
-    let (own, configuration) = (&founding.founder.own, entry.configuration());
-    let mut others = configuration.members.iter().filter(|(id, _)| id.0 != own.node);
+fn chosen(own: &ServerInfo, entry: &FirstEntry) -> Founded {
+    let configuration = entry.configuration();
+    let mut others = configuration.members.iter().filter(|(id, _)| **id != own.id);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
+
     // An empty founder of a restored cluster gets the snapshot from the leader.
-    let has_state = (own.origin, own.state) == (entry.origin, entry.state);
-    let first = Some(configuration).filter(|it| has_state && it.contains(NodeId(own.node)));
+    let has_state = own.origin() == entry.origin && own.copy_state() == entry.state;
+    let first = (has_state && configuration.contains(own.id)).then_some(configuration);
     Founded { cluster: ClusterId(entry.cluster), first, seed }
 }

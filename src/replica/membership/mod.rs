@@ -1,21 +1,292 @@
-//! Finds or creates a cluster, and decides on its members.
+//! Owns the life cycle of a running server: it finds or bootstraps a cluster, decides on the members, and leaves.
+//!
+//! ```text
+//!   empty, former member ──┐                                  ┌──> stopping     stays a member
+//!                          ├──> searching ──> member ─────────┼──> removed      quarantines its data
+//!   restored ──────────────┘        ^       learner <─> voter └──> superseded   keeps its data, fenced
+//!                                   |          |
+//!                                   +──────────+  without any data, once its cluster is lost
+//! ```
+//!
+//! `startup` decides in which state a server begins. A member may also be healing: it keeps its damaged files until
+//! it has a new copy. Raft knows whether a member votes.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `scope` | defines the inputs from the replica, and the effects on it |
+//! | `lifecycle` | holds the state, and exchanges it with other servers |
+//! | `joining`, `newcomer`, `blank` | decide whether a server bootstraps, joins or waits, and when it gives a cluster up |
+//! | `discovery`, `poll` | keep the seeds and their answers |
+//! | `founding`, `electorate`, `copy` | let several servers agree on a new cluster |
+//! | `policy`, `admission`, `view` | choose the leader's next change of the members |
+//! | `seating`, `healing`, `departure` | take the requests of etcd's tools, of damaged servers and of operators |
+//! | `links` | chooses the peers to dial |
+//! | `succession`, `neighbours` | fence a replaced cluster, and report other clusters |
 
 pub(super) mod admission;
+mod blank;
 mod copy;
 pub(super) mod departure;
 mod discovery;
 mod electorate;
 mod founding;
-pub(super) mod joining;
-pub(super) mod lifecycle;
+pub(super) mod healing;
+mod joining;
+mod lifecycle;
+mod links;
 pub(super) mod neighbours;
 pub(crate) mod newcomer;
 mod policy;
 mod poll;
 #[cfg(feature = "searches")]
 pub mod random;
+pub(super) mod scope;
 pub(super) mod seating;
 pub(super) mod succession;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
-pub(super) mod view;
+mod view;
+
+use super::action::{Action, Ending, Event};
+use super::config::{Config, Presence};
+use super::failure::{
+    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, REMOVED_REMEDY, SPENT_FORCE_REMEDY,
+    SUPERSEDED_REMEDY, Unready,
+};
+use super::message::PeerMessage;
+use super::peers::Peers;
+use crate::raft::Raft;
+use crate::types::{
+    Acceptor, ChangeKind, ChangeRefusal, ClusterId, Configuration, Entry, ForeignDial, HardState,
+    MemberChange, NodeId, Predecessor, StateReply, StateRequest, Successor,
+};
+use departure::Departures;
+use lifecycle::Lifecycle;
+use links::Links;
+use neighbours::Neighbours;
+use scope::Scope;
+use seating::Seating;
+use succession::{Succession, explain, explain_reply, fences};
+
+/// The parts of the life cycle. Each keeps its fields private; this type has the work that needs several.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    pub(super) lifecycle: Lifecycle,
+    pub(super) links: Links,
+    pub(super) seating: Seating,
+    pub(super) departures: Departures,
+    pub(super) succession: Succession,
+    pub(super) neighbours: Neighbours,
+    /// The obstacles to joining that this leader has logged, and that still exist.
+    obstacles: Vec<Event>,
+}
+
+impl Membership {
+    /// Continues from the recovered ballots and log.
+    pub(super) fn new(
+        config: &Config,
+        acceptor: &Acceptor,
+        raft: &mut Raft,
+        now_ms: u64,
+    ) -> Membership {
+        Membership {
+            lifecycle: Lifecycle::new(config, acceptor, raft, now_ms),
+            links: Links::new(config, raft),
+            seating: Seating::new(config.raft.seed),
+            departures: Departures::default(),
+            succession: Succession::new(config.raft.id, raft),
+            neighbours: Neighbours::default(),
+            obstacles: Vec::new(),
+        }
+    }
+
+    /// Runs the timers.
+    pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
+        self.resolve_seeds(cx);
+        if !self.departures.has_left() {
+            self.lifecycle.advance(cx);
+        }
+
+        // A stopping leader begins its transfer first, so that it begins no change of the members.
+        self.departures.advance(cx);
+        if self.links == Links::Displaced && cx.lacks_majority {
+            self.departures.ask_if_removed(self.lifecycle.describe(cx.raft), cx);
+        }
+
+        cx.peers.end_introductions(cx.now_ms);
+        self.links.refresh(cx);
+        self.departures.expire(cx.now_ms);
+        self.change_members(cx);
+        self.departures.notify_removed(cx);
+    }
+
+    /// Asks the driver for the addresses of the seeds and the members, if that is due.
+    fn resolve_seeds<R>(&mut self, cx: &mut Scope<'_, R>) {
+        if !self.lifecycle.resolves_seeds(cx.gossip, cx.raft, cx.now_ms) {
+            return;
+        }
+
+        let logged = cx.raft.configuration().members.iter();
+        let trusted = logged.filter(|(id, _)| self.links.trusts_log(**id, cx));
+        let mut members = Vec::from_iter(trusted.map(|(_, member)| member.peer_addr.clone()));
+        members.extend(self.departures.take_former_addrs());
+        cx.output.push(Action::ResolveSeeds { members });
+    }
+
+    /// Proposes the next change of the members, if this server leads and one is due.
+    fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) {
+        let status = cx.raft.status();
+        if !cx.is_leader() || status.has_pending_change || status.configuration.is_joint() {
+            return;
+        }
+        let Some(view) = cx.view(&status, self.departures.leaving()) else { return };
+        let obstacles = view.obstacles();
+        let change = view.next_change();
+
+        for obstacle in obstacles.iter().filter(|obstacle| !self.obstacles.contains(obstacle)) {
+            cx.output.event(obstacle.clone());
+        }
+        self.obstacles = obstacles;
+        if let Some(change) = change {
+            cx.propose(change);
+        }
+    }
+
+    /// Notes that the id of a cluster is durable, with its `first` entry if this server is a founder.
+    pub(super) fn entered<R>(
+        &mut self,
+        cluster: ClusterId,
+        first: Option<(Entry, HardState)>,
+        cx: &mut Scope<'_, R>,
+    ) {
+        self.lifecycle.entered(cluster, first, cx);
+        self.links.refresh(cx);
+    }
+
+    /// Handles a peer's message about the members.
+    pub(super) fn message<R>(&mut self, from: NodeId, message: PeerMessage, cx: &mut Scope<'_, R>) {
+        let leads = |term| {
+            cx.is_leader() && cx.leadership.term == term && cx.raft.configuration().contains(from)
+        };
+        let departures = &mut self.departures;
+        match message {
+            PeerMessage::Leave { is_forced } => departures.leave_received(from, is_forced, cx),
+            PeerMessage::Stay => departures.stay(from, cx),
+            PeerMessage::Removed => departures.removal_received(from, false, cx),
+            PeerMessage::Expelled => departures.removal_received(from, true, cx),
+            PeerMessage::Change(change) => self.seating.received(from, change, departures, cx),
+            // If a forwarded request is refused, it times out at the follower.
+            PeerMessage::Remove { term, id, is_forced } if leads(term) => {
+                _ = departures.remove(id, is_forced, cx)
+            }
+            PeerMessage::Transfer { term, to } if leads(term) => _ = departures.transfer(to, cx),
+            _ => {}
+        }
+    }
+
+    /// Returns the reply to a server that asks for this one's state.
+    pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
+        let has_removed_requester = self.departures.recall_removed(request, cx);
+        StateReply { has_removed_requester, ..self.lifecycle.asked(request, cx) }
+    }
+
+    /// Handles the reply of the server at `from`.
+    pub(super) fn answered<R>(&mut self, from: &str, reply: StateReply, cx: &mut Scope<'_, R>) {
+        if reply.has_removed_requester {
+            self.departures.report_removal(cx);
+        }
+        if let Some(cluster) = cx.cluster {
+            if fences(&reply.from, cluster, cx.raft) {
+                self.fence(&explain_reply(&reply, cx.raft), cx);
+            } else if let Some(warning) = self.neighbours.answered(&reply.from, cluster, cx.now_ms)
+            {
+                cx.output.event(warning);
+            }
+        }
+        self.lifecycle.answered(from, reply, cx.now_ms);
+    }
+
+    /// Asks the server at the address of a member that takes no link. It may be empty, or in another cluster.
+    pub(super) fn dial_failed<R>(&mut self, peer: NodeId, cx: &mut Scope<'_, R>) {
+        self.succession.dialed(peer, cx.raft);
+        if let Some(member) = cx.raft.configuration().members.get(&peer)
+            && self.links == Links::InPlace
+        {
+            self.lifecycle.ask(member.peer_addr.clone(), cx);
+        }
+    }
+
+    /// Notes that a member of another cluster wants a link to this address.
+    pub(super) fn foreign_dial<R>(&mut self, dial: ForeignDial, cx: &mut Scope<'_, R>) {
+        self.lifecycle.dialed();
+        let roster = &cx.raft.configuration().roster;
+        if let Some(warning) = self.succession.foreign_dial(dial, roster, cx.now_ms) {
+            cx.output.event(warning);
+        }
+    }
+
+    /// Stops this server, because the server at the address of `peer` has succeeded its cluster.
+    pub(super) fn superseded<R>(
+        &mut self,
+        peer: NodeId,
+        successor: Successor,
+        cx: &mut Scope<'_, R>,
+    ) {
+        let Predecessor { cluster, node, .. } = successor.predecessor;
+        let is_ours = cx.cluster == Some(ClusterId(cluster)) && node == peer.0;
+        if is_ours && cx.raft.configuration().contains(peer) {
+            self.fence(&explain(successor, cx.raft), cx);
+        }
+        if !self.succession.is_superseded() {
+            self.succession.dialed(peer, cx.raft);
+        }
+    }
+
+    fn fence<R>(&mut self, cause: &str, cx: &mut Scope<'_, R>) {
+        if !self.departures.has_left() && self.succession.supersede(cx.raft) {
+            // Messages and writes that wait would acknowledge something.
+            let text = format!("{cause}. {SUPERSEDED_REMEDY}");
+            cx.output.push_first(Action::End(Ending::Superseded(text)));
+        }
+    }
+
+    /// Returns whether a tool's change is committed, or the last request for it was refused.
+    pub(super) fn outcome_of(
+        &self,
+        change: &MemberChange,
+        local: NodeId,
+        applied: &Configuration,
+    ) -> Option<Result<(), ChangeRefusal>> {
+        // The notice of this server's removal may overtake the commit.
+        let is_own = applied.roster.member_id(local) == change.id
+            || applied.removed.contains(&NodeId(change.id));
+        let has_left = self.departures.has_left() && is_own;
+        if applied.has_done(change) || has_left && change.kind() == ChangeKind::Remove {
+            return Some(Ok(()));
+        }
+        self.seating.refusal_of(change).map(Err)
+    }
+
+    /// Returns what the usual advice for `reason` leaves out for this server.
+    pub(super) fn caveat(
+        &self,
+        reason: Unready,
+        config: &Config,
+        peers: &Peers,
+    ) -> Option<&'static str> {
+        let is_apart = self.links == Links::Displaced && peers.links().next().is_none();
+        match reason {
+            Unready::NoMajority if self.departures.is_reported_removed() => Some(REMOVED_REMEDY),
+            Unready::NoMajority | Unready::Restored if config.is_force_spent => {
+                Some(SPENT_FORCE_REMEDY)
+            }
+            Unready::NoMajority | Unready::NoLeader if is_apart => Some(DISPLACED_REMEDY),
+            Unready::NoMajority | Unready::NoLeader if config.presence != Presence::Local => {
+                Some(FOREIGN_ADDRESS_REMEDY)
+            }
+            _ => None,
+        }
+    }
+}

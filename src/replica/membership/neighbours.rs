@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
-use crate::types::{ClusterId, Standing};
+use crate::types::{ClusterId, ServerInfo};
 
 /// A neighbour is forgotten after this time without an answer. A member asks at least every 10 s.
 const SILENCE_MS: u64 = 25_000;
@@ -47,23 +47,25 @@ impl Neighbours {
     /// Notes an answer to a member of the cluster `own`. Returns a warning if one is due.
     pub(crate) fn answered(
         &mut self,
-        answer: &Standing,
+        answer: &ServerInfo,
         own: ClusterId,
         now_ms: u64,
     ) -> Option<Event> {
-        let (cluster, addr) = (ClusterId(answer.cluster), &answer.peer_addr);
+        let addr = &answer.peer_addr;
         self.0.retain(|at, it| {
-            now_ms < it.last_ms + SILENCE_MS && (at != addr || it.cluster == cluster)
+            now_ms < it.last_ms + SILENCE_MS && (at != addr || Some(it.cluster) == answer.cluster())
         });
         let has_room = self.0.len() < MAX_MEMBERS || self.0.contains_key(addr);
-        if answer.cluster == 0 || cluster == own || answer.is_blank || !has_room {
+        let member = answer.as_member()?;
+        let cluster = member.cluster;
+        if cluster == own || member.is_blank || !has_room {
             return None;
         }
         let neighbour = self.0.entry(addr.clone()).or_insert_with(|| Neighbour {
             name: answer.name.clone(),
             addr: addr.clone(),
             cluster,
-            is_restored: answer.origin != 0,
+            is_restored: member.origin != 0,
             first_ms: now_ms,
             last_ms: now_ms,
             warn_at_ms: now_ms,
@@ -83,6 +85,7 @@ impl Neighbours {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::membership::testing::{empty, member};
 
     #[test]
     fn a_neighbour_lasts_only_while_it_keeps_answering() {
@@ -96,7 +99,8 @@ mod tests {
             (8, 91, true, Some(false)),
             (7, 92, false, None),
         ] {
-            let (answer, now_ms) = (Standing { cluster, ..Standing::default() }, now_s * 1_000);
+            let answer = if cluster == 0 { empty(2) } else { member(2, cluster) }.from;
+            let now_ms = now_s * 1_000;
             let event = neighbours.answered(&answer, ClusterId(7), now_ms);
             let found = neighbours.current(now_ms).next().map(Neighbour::is_lasting);
             assert_eq!((event.is_some(), found), (is_logged, is_lasting), "{now_s}");

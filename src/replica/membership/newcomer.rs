@@ -1,6 +1,6 @@
 //! Keeps an empty server out of a cluster that its operator did not mean, and from founding one beside its own.
 //!
-//! Members state their list in each [`Standing`]. With `confirm-joins`, a server without data judges it:
+//! Members state their list in each request and reply. With `confirm-joins`, a server without data judges it:
 //!
 //! | the cluster | the server |
 //! |---|---|
@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use super::discovery::Discovery;
 use crate::replica::config::{Bootstrap, Config};
 use crate::replica::waiting::Waiting;
-use crate::types::{ListedMember, Seat, Standing, addresses};
+use crate::types::{ListedMember, Seat, ServerInfo, StateRequest, addresses};
 
 /// The time for which a lone founder listens. Members dial every second.
 const LISTEN_MS: u64 = 2_000;
@@ -42,7 +42,7 @@ pub(super) struct Newcomer {
     /// The name of each seed whose cluster it may not join, by address.
     refusers: BTreeMap<String, (String, Verdict)>,
     /// The last question of a member that lists this server, and its time.
-    caller: Option<(Standing, u64)>,
+    caller: Option<(ServerInfo, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl Newcomer {
         self.began_ms.get_or_insert(now_ms);
         self.refusers.retain(|addr, _| discovery.others().any(|it| it == addr));
         self.caller.take_if(|(caller, at_ms)| {
-            now_ms >= *at_ms + CALL_MS || discovery.has_heir(caller.node, &caller.peer_addr)
+            now_ms >= *at_ms + CALL_MS || discovery.has_heir(caller.id, &caller.peer_addr)
         });
     }
 
@@ -101,26 +101,29 @@ impl Newcomer {
     }
 
     /// Notes the question of another server.
-    pub(super) fn asked(&mut self, asker: &Standing, discovery: &Discovery, now_ms: u64) {
+    pub(super) fn asked(&mut self, request: &StateRequest, discovery: &Discovery, now_ms: u64) {
+        let Some(asker) = request.from.as_member() else { return };
         let is_own = |it: &ListedMember| it.name == self.own.name && self.is_at(it);
         let is_meant = asker.members.is_empty() || asker.members.iter().any(is_own);
         // A member that is cut off must not hide one that has a leader.
-        let is_news = asker.has_leader || !self.caller().is_some_and(|it| it.has_leader);
-        let is_member = asker.cluster != 0 && !asker.is_blank && asker.former_addr.is_none();
+        let is_news = asker.has_leader || !self.caller().is_some_and(ServerInfo::has_leader);
+        let is_member = !asker.is_blank && request.former_addr.is_none();
         if is_member && is_meant && is_news && self.is_quiet(discovery) {
-            self.caller = Some((asker.clone(), now_ms));
+            self.caller = Some((request.from.clone(), now_ms));
         }
     }
 
     /// Returns the member that has last asked for this server.
-    pub(super) fn caller(&self) -> Option<&Standing> {
+    pub(super) fn caller(&self) -> Option<&ServerInfo> {
         self.caller.as_ref().map(|(caller, _)| caller)
     }
 
     /// Judges the answer of the server at `from`. Returns false if this server may not join its cluster.
-    pub(super) fn accepts(&mut self, from: &str, answer: &Standing) -> bool {
-        let verdict =
-            if self.confirms_joins { self.judge(&answer.members) } else { Verdict::Welcome };
+    pub(super) fn accepts(&mut self, from: &str, answer: &ServerInfo) -> bool {
+        let verdict = match answer.as_member() {
+            Some(member) if self.confirms_joins => self.judge(&member.members),
+            _ => Verdict::Welcome,
+        };
         match verdict {
             Verdict::Welcome => self.refusers.remove(from),
             _ => self.refusers.insert(from.to_owned(), (answer.name.clone(), verdict)),

@@ -159,7 +159,7 @@ mod tests {
     use crate::raft::{PeerStatus, ProgressState};
     use crate::replica::config::{MAX_MEMBERS, MembershipPolicy};
     use crate::replica::membership::admission::Refusal;
-    use crate::replica::membership::departure::LeaveRequest;
+    use crate::replica::membership::view::LeaveRequest;
     use crate::replica::membership::view::derived;
     use crate::types::{
         ChangeKind, ChangeRefusal, ClusterId, HealRequest, Index, Member, MemberChange, Seat,

@@ -1,8 +1,8 @@
-//! Asks other servers for their [`Standing`] at intervals, and keeps their last answers.
+//! Asks other servers for their state at intervals, and keeps their last answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::Standing;
+use crate::types::{ServerInfo, ServerState, StateReply};
 
 /// The interval between two questions to a server.
 const INTERVAL_MS: u64 = 500;
@@ -29,7 +29,7 @@ struct Peer {
     has_answered: bool,
     /// The time of the question before the last. No answer is older.
     earlier_ms: Option<u64>,
-    answer: Option<Standing>,
+    answer: Option<StateReply>,
 }
 
 impl Poll {
@@ -62,8 +62,8 @@ impl Poll {
     }
 
     /// Handles the answer of the server at `from`.
-    pub(super) fn answered(&mut self, from: &str, answer: Standing, now_ms: u64) {
-        let addr = if self.peers.contains_key(from) { from } else { &answer.peer_addr };
+    pub(super) fn answered(&mut self, from: &str, answer: StateReply, now_ms: u64) {
+        let addr = if self.peers.contains_key(from) { from } else { &answer.from.peer_addr };
         let Some(peer) = self.peers.get_mut(addr) else { return };
         if peer.answer.as_ref() != Some(&answer) {
             self.busy_until_ms = now_ms + BUSY_MS;
@@ -79,17 +79,21 @@ impl Poll {
     }
 
     /// Takes the state in the ballots from a question, if that is newer than the asker's last answer.
-    pub(super) fn overheard(&mut self, asker: &Standing) {
-        let age = |it: &Standing| it.acceptor.as_ref().map(|it| (it.promised, it.accepted));
+    pub(super) fn overheard(&mut self, asker: &ServerInfo) {
+        let Some(asked) = asker.acceptor() else { return };
         for answer in self.peers.values_mut().filter_map(|peer| peer.answer.as_mut()) {
-            if answer.node == asker.node && answer.acceptor.is_some() && age(asker) > age(answer) {
-                answer.acceptor.clone_from(&asker.acceptor);
+            if answer.from.id == asker.id
+                && let ServerState::Searching(search) = &mut answer.from.state
+                && let Some(known) = &mut search.acceptor
+                && (asked.promised, asked.accepted) > (known.promised, known.accepted)
+            {
+                known.clone_from(asked);
             }
         }
     }
 
     /// Returns the last answer at `addr`, unless a later question has failed.
-    pub(super) fn at(&self, addr: &str) -> Option<&Standing> {
+    pub(super) fn at(&self, addr: &str) -> Option<&StateReply> {
         self.peers.get(addr)?.answer.as_ref()
     }
 
@@ -104,7 +108,12 @@ impl Poll {
     }
 
     /// Returns the last answer at each address. A server may have several.
-    pub(super) fn answers(&self) -> impl Iterator<Item = &Standing> + Clone {
+    pub(super) fn answers(&self) -> impl Iterator<Item = &StateReply> + Clone {
         self.peers.values().filter_map(|peer| peer.answer.as_ref())
+    }
+
+    /// Returns the senders of those answers.
+    pub(super) fn servers(&self) -> impl Iterator<Item = &ServerInfo> + Clone {
+        self.answers().map(|answer| &answer.from)
     }
 }

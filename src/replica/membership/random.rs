@@ -10,12 +10,15 @@ use bytes::Bytes;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Effect, Joining};
+use super::joining::{DiscoveryView, Joining, SearchStep};
 use crate::prng::Prng;
 use crate::replica::action::Founded;
 use crate::replica::config::Bootstrap;
 use crate::replica::seeds::Seeds;
-use crate::types::{Acceptor, ClusterId, CopyState, NodeId, Standing};
+use crate::types::{
+    Acceptor, ClusterId, Configuration, CopyState, Member, MemberState, NodeId, RestoredCopy,
+    ServerInfo, ServerState, StateReply, StateRequest,
+};
 
 const SEEDS: u64 = 120;
 const TICK_MS: u64 = 100;
@@ -26,7 +29,9 @@ const END_MS: u64 = FAULTS_MS + 60_000;
 const ORIGIN: u64 = 7;
 
 struct Server {
-    own: Standing,
+    own: ServerInfo,
+    /// The state of its restored copy.
+    copy: Option<CopyState>,
     disk: Acceptor,
     /// The number of its process.
     life: u32,
@@ -75,15 +80,18 @@ impl Run {
         };
         for at in 0..count {
             let (node, name) = (run.prng.next_u64().max(1), at.to_string());
-            let own = Standing {
-                node,
-                peer_addr: name.clone(),
-                rpc_addr: name.clone(),
-                name,
-                ..Standing::default()
-            };
+            let member = Member { peer_addr: name.clone(), rpc_addr: name.clone(), name };
+            let own = ServerInfo::new(NodeId(node), member);
             let disk = Acceptor::default();
-            run.servers.push(Server { own, disk, life: 0, search: None, found: None, side: 0 });
+            run.servers.push(Server {
+                own,
+                copy: None,
+                disk,
+                life: 0,
+                search: None,
+                found: None,
+                side: 0,
+            });
             let latest_ms = FAULTS_MS >> run.prng.below(10);
             run.plan(latest_ms, Event::Start(at));
         }
@@ -98,7 +106,7 @@ impl Run {
         for (at, server) in self.servers.iter_mut().enumerate() {
             if at == 0 || self.prng.below(3) > 0 {
                 let state = CopyState { hash: self.prng.below(2), ..CopyState::default() };
-                (server.own.origin, server.own.state) = (ORIGIN, Some(state));
+                server.copy = Some(state);
             }
         }
         self
@@ -130,13 +138,13 @@ impl Run {
     }
 
     fn viable(&self) -> BTreeSet<ClusterId> {
-        let found = || self.servers.iter().filter_map(|it| Some((it.own.node, it.found.as_ref()?)));
+        let found = || self.servers.iter().filter_map(|it| Some((it.own.id, it.found.as_ref()?)));
         let mut viable = BTreeSet::new();
         for (_, Founded { cluster, first, .. }) in found() {
             let Some(first) = first else { continue };
             let members = Vec::from_iter(found().filter(|(_, it)| it.cluster == *cluster));
             assert!(members.iter().all(|(_, it)| it.first.as_ref().is_none_or(|it| it == first)));
-            let voters = members.iter().filter(|(node, _)| first.contains(NodeId(*node))).count();
+            let voters = members.iter().filter(|(node, _)| first.contains(*node)).count();
             viable.extend((voters > first.voters.len() / 2).then_some(*cluster));
         }
         viable
@@ -156,7 +164,7 @@ impl Run {
         );
         let holders =
             self.servers.iter().filter(|it| it.found.as_ref().is_some_and(|it| it.first.is_some()));
-        let states = BTreeSet::from_iter(holders.map(|it| it.own.state.map(|it| it.hash)));
+        let states = BTreeSet::from_iter(holders.map(|it| it.copy.map(|it| it.hash)));
         assert_eq!(states.len(), 1, "seed {seed}: the founders begin with different states");
     }
 
@@ -172,13 +180,13 @@ impl Run {
                 }
             }
             Event::Question(from, to, bytes) => {
-                let asker = Standing::from_bytes(&bytes).expect("it is a question");
+                let asker = StateRequest::from_bytes(&bytes).expect("it is a question");
                 let answer = self.reaches(from.0, to).then(|| self.answer(to, &asker)).flatten();
-                self.send(Event::Answer(from, to, answer.map(|it| it.to_bytes())));
+                self.send(Event::Answer(from, to, answer.map(StateReply::into_bytes)));
             }
             Event::Answer(process, from, bytes) => {
                 let bytes = bytes.filter(|_| self.reaches(from, process.0));
-                let answer = bytes.map(|it| Standing::from_bytes(&it).expect("it is an answer"));
+                let answer = bytes.map(|it| StateReply::from_bytes(&it).expect("it is an answer"));
                 if let Some((_, founding, discovery)) = self.search(process) {
                     founding.answered(&from.to_string(), answer.as_ref(), discovery);
                     discovery.answered(&from.to_string(), answer, now_ms);
@@ -193,13 +201,18 @@ impl Run {
         let server = &mut self.servers[at];
         let founder = Founder {
             own: server.own.clone(),
+            copy: server.copy.map(|state| RestoredCopy {
+                origin: ORIGIN,
+                state: Some(state),
+                ..RestoredCopy::default()
+            }),
             bootstrap: self.bootstrap,
             is_former_member: false,
             restores: match self.bootstrap {
-                Bootstrap::Majority(count) if server.own.origin != 0 => {
+                Bootstrap::Majority(count) if server.copy.is_some() => {
                     Some(Electorate::Listed(count))
                 }
-                Bootstrap::Together(count) if server.own.origin != 0 => {
+                Bootstrap::Together(count) if server.copy.is_some() => {
                     Some(Electorate::Expected(count))
                 }
                 _ => None,
@@ -209,7 +222,7 @@ impl Run {
             wait_ms: WAIT_MS,
             seed,
         };
-        let mut discovery = Discovery::new(NodeId(server.own.node), at.to_string());
+        let mut discovery = Discovery::new(server.own.id, at.to_string());
         let others = (0..self.seeds).filter(|seed| *seed != at);
         discovery.resolved(Seeds {
             resolved: others.map(|it| vec![it.to_string()]).collect(),
@@ -225,7 +238,7 @@ impl Run {
     fn tick(&mut self, process @ (at, _): Process) {
         let now_ms = self.now_ms;
         // A leader dials the voters of its configuration.
-        let node = NodeId(self.servers[at].own.node);
+        let node = self.servers[at].own.id;
         let mut founded = self.servers.iter().filter_map(|it| it.found.as_ref());
         let named = founded.find(|it| it.first.as_ref().is_some_and(|it| it.contains(node)));
         let named = named.map(|it| it.cluster).filter(|_| now_ms >= FAULTS_MS);
@@ -237,8 +250,8 @@ impl Run {
         }
         self.plan(TICK_MS, Event::Tick(process));
         match progress {
-            Some(Effect::Store(acceptor)) => self.store(process, acceptor),
-            Some(Effect::Enter(found)) => {
+            Some(SearchStep::Store(acceptor)) => self.store(process, acceptor),
+            Some(SearchStep::Enter(found)) => {
                 (self.servers[at].search, self.servers[at].found) = (None, Some(found));
                 self.isolate(at);
             }
@@ -266,10 +279,10 @@ impl Run {
         }
     }
 
-    fn answer(&mut self, at: usize, asker: &Standing) -> Option<Standing> {
+    fn answer(&mut self, at: usize, asker: &StateRequest) -> Option<StateReply> {
         let (now_ms, server) = (self.now_ms, &self.servers[at]);
         if let Some(found) = &server.found {
-            let restored = self.servers.iter().filter(|it| it.own.origin != 0);
+            let restored = self.servers.iter().filter(|it| it.copy.is_some());
             let holders =
                 restored.filter_map(|it| it.found.as_ref().filter(|it| it.first.is_some()));
             // A leader copies the first state to all members.
@@ -278,13 +291,12 @@ impl Run {
                 .map(|_| ORIGIN)
                 .next()
                 .unwrap_or(0);
-            return Some(Standing {
-                cluster: found.cluster.0,
+            let state = MemberState {
                 origin,
                 has_leader: now_ms >= FAULTS_MS && self.viable().contains(&found.cluster),
-                state: None,
-                ..server.own.clone()
-            });
+                ..MemberState::new(found.cluster, &Configuration::default())
+            };
+            return Some(server.own.in_state(ServerState::Member(state)).into());
         }
         let process = (at, server.life);
         let (_, founding, discovery) = self.search(process)?;
@@ -306,7 +318,8 @@ impl Run {
         let server = &mut self.servers[at];
         if server.search.take().is_some() {
             if self.loses_disks && self.prng.below(3) == 0 {
-                (server.own.node, server.disk) = (self.prng.next_u64().max(1), Acceptor::default());
+                server.own.id = NodeId(self.prng.next_u64().max(1));
+                server.disk = Acceptor::default();
             }
             let most_ms = 8_000 >> self.prng.below(8);
             self.plan(most_ms, Event::Start(at));
@@ -342,11 +355,9 @@ pub fn restored_and_empty_servers_found_one_cluster_with_one_state() {
     for seed in 0..SEEDS {
         // The first server is a seed of all. Empty ones that never hear it may found an empty cluster.
         let mut run = if seed % 2 == 0 { listed(seed / 2) } else { expected(seed / 2) }.restored();
-        let empty = run.servers.iter().filter(|it| it.own.origin == 0).count();
+        let empty = run.servers.iter().filter(|it| it.copy.is_none()).count();
         if empty > run.servers.len() / 2 {
-            run.servers.iter_mut().for_each(|it| {
-                (it.own.origin, it.own.state) = (ORIGIN, Some(CopyState::default()))
-            });
+            run.servers.iter_mut().for_each(|it| it.copy = Some(CopyState::default()));
         }
         run.assert_agrees(seed);
     }

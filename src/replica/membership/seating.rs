@@ -1,51 +1,143 @@
-//! Remembers why a tool's change of the members was refused, or why a server cannot join.
+//! Lists the members as etcd's API shows them, and passes the changes that tools ask for to the leader.
+//!
+//! ```text
+//!   any member ── MemberChange ──> leader: proposes it (`admission`), or returns it with a refusal
+//!   the member finds the change in its own log, or asks again
+//! ```
+//!
+//! Each server sends its [`Profile`] over every new link, so all know the URLs of the living ones. The
+//! leader logs those that do not follow from a member's addresses.
 
 use std::collections::VecDeque;
 
+use super::admission::{Refusal, Request, admit};
+use super::departure::Departures;
+use super::scope::Scope;
+use super::view::derived;
 use crate::prng::Prng;
-use crate::replica::action::Event;
-use crate::replica::output::Output;
-use crate::types::{ChangeRefusal, MemberChange};
+use crate::replica::config::Config;
+use crate::replica::message::PeerMessage;
+use crate::replica::peers::Peers;
+use crate::types::{ChangeRefusal, Configuration, Format, MemberChange, NodeId, Profile, Seat};
 
 /// The most refusals that wait for their calls.
 const MAX_REFUSALS: usize = 64;
 
-/// The state of a server for the members of etcd's API.
+/// The requests of tools that this server has passed on.
 #[derive(Debug)]
 pub(crate) struct Seating {
     /// The numbers of refused requests, newest first.
     refusals: VecDeque<(u64, ChangeRefusal)>,
-    /// The obstacles to joining that this leader has logged, and that still exist.
-    reported: Vec<Event>,
     prng: Prng,
 }
 
 impl Seating {
-    pub(crate) fn new(seed: u64) -> Seating {
-        Seating { refusals: VecDeque::new(), reported: Vec::new(), prng: Prng::new(!seed) }
+    pub(super) fn new(seed: u64) -> Seating {
+        Seating { refusals: VecDeque::new(), prng: Prng::new(!seed) }
     }
 
-    /// Returns a number for a new member or a request.
-    pub(crate) fn draw(&mut self) -> u64 {
-        self.prng.next_u64()
+    /// Returns an id for a new member.
+    pub(crate) fn new_member_id(&mut self) -> u64 {
+        self.prng.next_u64().max(1)
     }
 
-    /// Notes a request that has come back with a refusal.
-    pub(crate) fn refused(&mut self, change: &MemberChange) {
-        self.refusals.truncate(MAX_REFUSALS - 1);
-        self.refusals.push_front((change.number, change.refusal()));
+    /// Asks the leader, if there is one, for a change.
+    pub(crate) fn ask<R>(
+        &mut self,
+        change: &mut MemberChange,
+        departures: &Departures,
+        cx: &mut Scope<'_, R>,
+    ) {
+        change.number = self.prng.next_u64();
+        if let Some(leader) = cx.leadership.leader
+            && cx.format >= Format::SEATED
+        {
+            self.send(leader, change.clone(), departures, cx);
+        }
     }
 
     /// Returns the refusal of the last request for `change`.
-    pub(crate) fn refusal_of(&self, change: &MemberChange) -> Option<ChangeRefusal> {
-        self.refusals.iter().find(|(number, _)| *number == change.number).map(|(_, it)| *it)
+    pub(super) fn refusal_of(&self, change: &MemberChange) -> Option<ChangeRefusal> {
+        let (_, refusal) = self.refusals.iter().find(|(number, _)| *number == change.number)?;
+        Some(*refusal)
     }
 
-    /// Logs those of the present obstacles to joining that are new.
-    pub(crate) fn report<R>(&mut self, obstacles: Vec<Event>, output: &mut Output<R>) {
-        for obstacle in obstacles.iter().filter(|it| !self.reported.contains(it)) {
-            output.event(obstacle.clone());
+    /// Handles a request for a change, or its refusal.
+    pub(super) fn received<R>(
+        &mut self,
+        from: NodeId,
+        change: MemberChange,
+        departures: &Departures,
+        cx: &mut Scope<'_, R>,
+    ) {
+        if change.refusal.is_some() {
+            self.refusals.truncate(MAX_REFUSALS - 1);
+            return self.refusals.push_front((change.number, change.refusal()));
         }
-        self.reported = obstacles;
+
+        let status = cx.raft.status();
+        let is_free = cx.is_leader() && cx.is_current && !status.has_pending_change;
+        let is_known = status.configuration.contains(from) && cx.format >= Format::SEATED;
+        if !is_free || !is_known || status.configuration.has_done(&change) {
+            return;
+        }
+
+        let Some(view) = cx.view(&status, departures.leaving()) else { return };
+        match admit(&view, &Request::Tool(&change)) {
+            Ok(change) => cx.propose(change),
+            Err(Refusal::Leads) => departures.hand_over(cx),
+            Err(refusal) => {
+                let refusal = Some(refusal.to_change_refusal().into());
+                self.send(from, MemberChange { refusal, ..change }, departures, cx);
+            }
+        }
     }
+
+    fn send<R>(
+        &mut self,
+        to: NodeId,
+        change: MemberChange,
+        departures: &Departures,
+        cx: &mut Scope<'_, R>,
+    ) {
+        if to == cx.id() {
+            self.received(to, change, departures, cx);
+        } else {
+            cx.output.send(to, PeerMessage::Change(change));
+        }
+    }
+}
+
+/// Returns the members and the reservations of a configuration, by member id.
+pub(crate) fn seats(configuration: &Configuration, config: &Config, peers: &Peers) -> Vec<Seat> {
+    let Configuration { voters, learners, members, roster, .. } = configuration;
+    let taken = voters.iter().chain(learners).map(|&node| {
+        let seat = roster.seat_of(node);
+        let profile =
+            if node == config.raft.id { Some(&config.profile) } else { peers.profile_of(node) };
+        let Profile { peer_urls, client_urls, .. } = match (profile, seat) {
+            (Some(profile), _) => profile.clone(),
+            (None, Some(seat)) => {
+                Profile { client_urls: seat.client_urls.clone(), ..Profile::default() }
+            }
+            (None, None) => derived(&members[&node], &config.profile),
+        };
+
+        // A reserved voter is listed as one while it catches up.
+        let id = roster.member_id(node);
+        let is_catching_up = id == node.0 && !voters.contains(&node);
+        Seat {
+            id,
+            node: node.0,
+            name: members[&node].name.clone(),
+            peer_urls: seat.map_or(peer_urls, |seat| seat.peer_urls.clone()),
+            advertised: Vec::new(),
+            client_urls,
+            is_learner: is_catching_up || roster.holds(node),
+        }
+    });
+
+    let mut seats = Vec::from_iter(taken.chain(roster.reservations().cloned()));
+    seats.sort_by_key(|seat| seat.id);
+    seats
 }

@@ -16,11 +16,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::lifecycle::is_blank;
+use super::blank::is_blank;
 use crate::raft::{Position, Raft};
 use crate::replica::action::Event;
 use crate::types::{
-    ClusterId, ForeignDial, Format, Index, NodeId, Predecessor, Roster, Standing, Successor, Term,
+    ClusterId, ForeignDial, Format, Index, NodeId, Predecessor, Roster, ServerInfo, StateReply,
+    Successor, Term,
 };
 
 /// A former member that dials for this long has not stopped.
@@ -132,8 +133,24 @@ pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Pre
 /// Returns whether a member of `cluster` must stop for the server `other`.
 ///
 /// A removed member may be forced to read its data, so the address must be in this member's configuration.
-pub(crate) fn fences(other: &Standing, ClusterId(cluster): ClusterId, raft: &Raft) -> bool {
-    other.replaces.contains(&cluster) && raft.configuration().lists(&other.peer_addr)
+pub(crate) fn fences(other: &ServerInfo, cluster: ClusterId, raft: &Raft) -> bool {
+    other.as_member().is_some_and(|member| member.replaces.contains(&cluster))
+        && raft.configuration().lists(&other.peer_addr)
+}
+
+/// Returns the reason for the stop at a reply that [`fences`] this member.
+pub(super) fn explain_reply(
+    StateReply { from, forced_from, .. }: &StateReply,
+    raft: &Raft,
+) -> String {
+    match from.cluster().zip(*forced_from) {
+        Some((cluster, predecessor)) => explain(Successor { cluster, predecessor }, raft),
+        None => format!(
+            "{:?} at {:?} belongs to a cluster that was forced from this member's. If this member has later \
+             writes, which that cluster lacks, `mokv snapshot save FILE --data-dir DIR` saves them",
+            from.name, from.peer_addr
+        ),
+    }
 }
 
 /// Returns the reason for the stop at a successor.
@@ -163,6 +180,7 @@ pub(crate) fn explain(Successor { cluster, predecessor }: Successor, raft: &Raft
 mod tests {
     use super::*;
     use crate::raft::{self, Message, RoleName};
+    use crate::replica::membership::testing::member;
     use crate::types::{
         Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, Member,
     };
@@ -281,9 +299,10 @@ mod tests {
             (vec![6], "n2:1", false),
             (vec![], "n2:1", false),
         ] {
-            let peer_addr = addr.to_owned();
-            let other =
-                Standing { cluster: 8, has_leader: true, replaces, peer_addr, ..<_>::default() };
+            let other = member(2, 8)
+                .with_member(|member| member.replaces.extend(replaces.into_iter().map(ClusterId)))
+                .with_sender(|server| server.peer_addr = addr.to_owned())
+                .from;
             assert_eq!(fences(&other, ClusterId(7), &start(&[]).1), stops, "{other:?}");
         }
     }

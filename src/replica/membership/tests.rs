@@ -1,14 +1,16 @@
 //! Checks single decisions of a search. `random.rs` runs whole ballots.
 
+use super::blank::is_lost;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Effect, Joining, is_lost};
+use super::joining::{DiscoveryView, Joining, SearchStep};
+use super::testing::{addr, empty, member, restored};
 use crate::replica::action::Founded;
 use crate::replica::config::{Bootstrap, MAX_MEMBERS};
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
-use crate::types::{Acceptor, ClusterId, CopyState, NodeId, Seat, Standing};
+use crate::types::{Acceptor, ClusterId, NodeId, Seat, StateReply, StateRequest};
 
 /// Server 1, whose disk is instant.
 struct Search {
@@ -19,35 +21,11 @@ struct Search {
     now_ms: u64,
 }
 
-fn addr(id: u64) -> String {
-    format!("10.0.0.{id}:8401")
-}
-
-/// Returns the answer of an empty server that takes part in any ballot.
-fn empty(node: u64) -> Standing {
-    Standing {
-        node,
-        name: format!("n{node}"),
-        peer_addr: addr(node),
-        rpc_addr: addr(node),
-        acceptor: Some(Acceptor::default()),
-        consents: true,
-        ..Standing::default()
-    }
-}
-
-fn restored(node: u64, origin: u64) -> Standing {
-    Standing { origin, state: Some(CopyState::default()), ..empty(node) }
-}
-
-fn member(node: u64, cluster: u64) -> Standing {
-    Standing { cluster, has_leader: true, acceptor: None, consents: false, ..empty(node) }
-}
-
 fn founder(bootstrap: Bootstrap) -> Founder {
-    let (own, cluster, seats) = (empty(1), ClusterId(100), Vec::new());
+    let (own, cluster, seats) = (empty(1).from, ClusterId(100), Vec::new());
     Founder {
         own,
+        copy: None,
         bootstrap,
         is_former_member: false,
         restores: None,
@@ -59,17 +37,26 @@ fn founder(bootstrap: Bootstrap) -> Founder {
 }
 
 fn copy(electorate: Electorate) -> Founder {
-    Founder { own: restored(1, 7), restores: Some(electorate), ..founder(Bootstrap::Never) }
+    Founder {
+        copy: restored(1, 7).from.copy().cloned(),
+        restores: Some(electorate),
+        ..founder(Bootstrap::Never)
+    }
 }
 
 /// Returns a copy that was restored for the servers 1 to 3.
 fn listed_copy() -> Founder {
     let seats = Vec::from([2, 3].map(|id| Seat { id, name: format!("n{id}"), ..Seat::default() }));
-    Founder { own: with_list(1, &[1, 2, 3]), seats, ..copy(Electorate::Listed(3)) }
+    Founder {
+        copy: with_list(1, &[1, 2, 3]).from.copy().cloned(),
+        seats,
+        ..copy(Electorate::Listed(3))
+    }
 }
 
-fn with_list(node: u64, list: &[u64]) -> Standing {
-    Standing { list: list.iter().map(|id| format!("n{id}")).collect(), ..restored(node, 7) }
+fn with_list(node: u64, list: &[u64]) -> StateReply {
+    let list = list.iter().map(|id| format!("n{id}")).collect();
+    restored(node, 7).with_search(|search| search.copy.as_mut().unwrap().list = list)
 }
 
 fn discovery(seeds: &[u64]) -> Discovery {
@@ -89,21 +76,23 @@ impl Search {
     }
 
     /// Runs for this long. `others` answer, and follow each ballot if they consent. All other seeds are down.
-    fn run(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Founded, Waiting> {
+    fn run(&mut self, duration_ms: u64, others: &[StateReply]) -> Result<Founded, Waiting> {
         for _ in 0..duration_ms / 100 {
             let Search { joining, founding, discovery, view, now_ms } = self;
             for (to, bytes) in founding.questions(discovery, &view.searching, *now_ms) {
-                let asked = Standing::from_bytes(&bytes).expect("it is a question").acceptor;
-                let mut answer = others.iter().find(|it| it.peer_addr == to).cloned();
+                let asked = StateRequest::from_bytes(&bytes).expect("it is a question").from;
+                let mut answer = others.iter().find(|it| it.from.peer_addr == to).cloned();
                 if let Some(answer) = answer.as_mut().filter(|it| it.consents) {
-                    answer.acceptor = asked;
+                    *answer = answer
+                        .clone()
+                        .with_search(|search| search.acceptor = asked.acceptor().cloned());
                 }
                 founding.answered(&to, answer.as_ref(), discovery);
                 discovery.answered(&to, answer, *now_ms);
             }
             match joining.advance(founding, discovery, view, *now_ms) {
-                Some(Effect::Enter(found)) => return Ok(found),
-                Some(Effect::Store(_)) => founding.stored(discovery, *now_ms),
+                Some(SearchStep::Enter(found)) => return Ok(found),
+                Some(SearchStep::Store(_)) => founding.stored(discovery, *now_ms),
                 _ => {}
             }
             *now_ms += 100;
@@ -111,12 +100,12 @@ impl Search {
         Err(self.joining.waiting.clone().expect("it waits"))
     }
 
-    fn voters(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Vec<u64>, Waiting> {
+    fn voters(&mut self, duration_ms: u64, others: &[StateReply]) -> Result<Vec<u64>, Waiting> {
         let first = self.run(duration_ms, others)?.first.expect("it is a founder");
         Ok(first.voters.iter().map(|id| id.0).collect())
     }
 
-    fn enters(&mut self, others: &[Standing]) -> Result<u64, Waiting> {
+    fn enters(&mut self, others: &[StateReply]) -> Result<u64, Waiting> {
         self.run(10_000, others)
             .inspect(|found| assert_eq!(found.first, None))
             .map(|found| found.cluster.0)
@@ -136,7 +125,7 @@ fn expected_servers_need_their_number_all_seeds_and_their_own_names() {
     let mut search = Search::new(founder(Bootstrap::Together(3)), &[2, 3, 4]);
     assert_eq!(search.voters(10_000, &[empty(2)]), Err(Waiting::TooFew { found: 2, needed: 3 }));
     assert_eq!(search.voters(10_000, &[empty(2), empty(3)]), Err(Waiting::SilentSeeds));
-    let twin = Standing { name: "n2".to_owned(), ..empty(4) };
+    let twin = empty(4).with_sender(|server| server.name = "n2".to_owned());
     assert_eq!(
         search.voters(10_000, &[empty(2), empty(3), twin]),
         Err(Waiting::Namesakes("n2".to_owned()))
@@ -166,7 +155,8 @@ fn a_majority_of_a_list_waits_for_the_others_and_reserves_their_seats() {
 
 #[test]
 fn founders_wait_for_a_server_of_an_earlier_release() {
-    let earlier = Standing { acceptor: None, consents: false, ..empty(3) };
+    let earlier =
+        StateReply { consents: false, ..empty(3) }.with_search(|search| search.acceptor = None);
     let mut search = Search::new(founder(Bootstrap::Majority(3)), &[2, 3]);
     assert_eq!(
         search.run(20_000, &[empty(2), earlier]),
@@ -180,7 +170,7 @@ fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
     search.view.clusters.insert(ClusterId(7));
     assert_eq!(search.enters(&[]), Err(Waiting::Uninvited));
     assert_eq!(
-        search.enters(&[Standing { is_blank: true, ..member(2, 7) }]),
+        search.enters(&[member(2, 7).with_member(|member| member.is_blank = true)]),
         Err(Waiting::SilentSeeds)
     );
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
@@ -197,7 +187,7 @@ fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_
     // The seed turns out to be this server.
     let mut search = Search::new(founder(Bootstrap::Never), &[9]);
     search.view.clusters.insert(ClusterId(7));
-    assert_eq!(search.enters(&[Standing { peer_addr: addr(9), ..empty(1) }]), Ok(7));
+    assert_eq!(search.enters(&[empty(1).with_sender(|server| server.peer_addr = addr(9))]), Ok(7));
 }
 
 #[test]
@@ -206,12 +196,9 @@ fn a_former_member_founds_no_empty_cluster_and_says_so_at_once_without_seeds() {
         let former = Founder { is_former_member: true, ..founder(bootstrap) };
         let mut search = Search::new(former.clone(), &[2]);
         assert_eq!(search.enters(&[empty(2)]), Err(Waiting::FormerMember));
-        let mut consents = |asker| {
-            search
-                .founding
-                .answer(&Standing { sees_all: true, ..asker }, &mut search.discovery, 0)
-                .0
-                .consents
+        let mut consents = |asker: StateReply| {
+            let request = asker.with_search(|search| search.hears_all_seeds = true).from.into();
+            search.founding.answer(&request, &mut search.discovery, 0).0.consents
         };
         assert_eq!([consents(empty(2)), consents(restored(2, 7))], [false, true]);
         assert_eq!(search.enters(&[member(2, 7)]), Ok(7));
@@ -231,7 +218,10 @@ fn an_empty_server_waits_for_a_restored_one_unless_a_cluster_has_a_leader() {
     assert_eq!(search.enters(&[]), beside, "the restored server may be restarting");
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
     assert_eq!(
-        search.enters(&[restored(2, 7), Standing { has_leader: false, ..member(3, 8) }]),
+        search.enters(&[
+            restored(2, 7),
+            member(3, 8).with_member(|member| member.has_leader = false)
+        ]),
         beside
     );
     assert_eq!(search.enters(&[restored(2, 7), member(3, 8)]), Ok(8));
@@ -290,7 +280,7 @@ fn a_forced_copy_waits_for_silent_seeds_and_for_other_backups() {
     assert_eq!(search.voters(WAIT_MS, &[]), Err(Waiting::Ballot));
     assert_eq!(search.voters(2_000, &[]), Ok(vec![1]));
     let late = Search::new(copy(Electorate::Answering), &[2])
-        .enters(&[Standing { origin: 7, ..member(2, 8) }]);
+        .enters(&[member(2, 8).with_member(|member| member.origin = 7)]);
     assert_eq!(late, Ok(8));
 }
 
@@ -304,25 +294,28 @@ fn a_name_answers_with_all_its_addresses_of_one_family() {
 
 #[test]
 fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
-    let blank = Standing { is_blank: true, has_leader: false, ..member(3, 7) };
-    let gives_up = |others: &[Standing]| {
+    let blank = member(3, 7).with_member(|member| {
+        member.is_blank = true;
+        member.has_leader = false;
+    });
+    let gives_up = |others: &[StateReply]| {
         let mut discovery = discovery(&[2, 3]);
         for to in discovery.poll.due(&[addr(2), addr(3)].iter().collect(), 0) {
             assert!(!is_lost(ClusterId(7), &discovery), "an exchange has not ended");
-            discovery.answered(&to, others.iter().find(|it| it.peer_addr == to).cloned(), 0);
+            discovery.answered(&to, others.iter().find(|it| it.from.peer_addr == to).cloned(), 0);
         }
         is_lost(ClusterId(7), &discovery)
     };
     assert!(gives_up(&[member(2, 8)]) && gives_up(&[member(2, 8), blank.clone()]));
-    assert!(gives_up(&[Standing { sees_all: true, ..restored(2, 9) }]));
+    assert!(gives_up(&[restored(2, 9).with_search(|search| search.hears_all_seeds = true)]));
     assert!(
-        gives_up(&[empty(2), Standing { sees_all: true, ..blank.clone() }]),
+        gives_up(&[empty(2), blank.clone().with_member(|member| member.seeds_lack_data = true)]),
         "all seeds answer"
     );
     assert!(!gives_up(&[empty(2), blank.clone()]), "a seed of that seed may have the data");
     assert!(!gives_up(&[restored(2, 9)]) && !gives_up(&[empty(2)]) && !gives_up(&[blank]));
     assert!(!gives_up(&[member(2, 8), member(3, 7)]));
-    assert!(!gives_up(&[Standing { has_leader: false, ..member(2, 8) }]));
+    assert!(!gives_up(&[member(2, 8).with_member(|member| member.has_leader = false)]));
     assert!(!is_lost(ClusterId(7), &discovery(&[])));
 }
 
@@ -341,8 +334,8 @@ fn a_copy_that_accepts_an_entry_before_it_is_hashed_keeps_its_data() {
     let others = [2, 3].map(|node| with_list(node, &[1, 2, 3]));
     let mut search = Search::new(listed_copy(), &[2, 3]);
     assert_eq!(search.voters(1_000, &others), Ok(vec![1, 2, 3]));
-    let state = search.founding.founder.own.state.take();
+    let state = search.founding.founder.copy.as_mut().unwrap().state.take();
     assert_eq!(search.voters(1_000, &others), Err(Waiting::Ballot));
-    search.founding.founder.own.state = state;
+    search.founding.founder.copy.as_mut().unwrap().state = state;
     assert_eq!(search.voters(100, &others), Ok(vec![1, 2, 3]));
 }

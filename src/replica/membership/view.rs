@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::departure::LeaveRequest;
 use crate::gossip;
 use crate::raft::PeerStatus;
 use crate::replica::config::MembershipPolicy;
@@ -17,6 +16,14 @@ const CONTACT_TIMEOUTS: u64 = 3;
 const RECENT_HEARTBEATS: u64 = 5;
 /// A learner that is to replace a member counts as healing until it is silent for this long.
 pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
+
+/// A request to remove a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaveRequest {
+    /// Allows fewer than `min_voters` voters to remain.
+    pub(crate) is_forced: bool,
+    pub(crate) expires_ms: u64,
+}
 
 /// One server's view of the members. Only a leader knows the followers, so others find none healthy.
 #[derive(Debug)]

@@ -10,9 +10,10 @@ use crate::proto::etcdserverpb::TxnResponse;
 use crate::raft::Position;
 use crate::replica::Unready;
 use crate::types::{
-    Acceptor, Ballot, ChangeKind, ChangeRefusal, Configuration, CopyState, Corruption, Entry,
-    FirstEntry, HealAnswer, HealReply, HealRequest, Member, Predecessor, Roster, Seat,
-    SnapshotMeta, Standing,
+    Acceptor, Ballot, ChangeKind, ChangeRefusal, ClusterId, Configuration, CopyState, Corruption,
+    Entry, FirstEntry, HealAnswer, HealReply, HealRequest, ListedMember, Member, MemberState,
+    Predecessor, RestoredCopy, Roster, SearchState, Seat, ServerInfo, ServerState, SnapshotMeta,
+    StateReply, StateRequest,
 };
 
 /// Returns pairs of a value and its pin. Compiles only if they cover all variants.
@@ -253,48 +254,94 @@ fn a_configuration_has_its_released_bytes() {
     check(configuration, pin, encode, |bytes| Configuration::decode(bytes.to_vec().into()).ok());
 }
 
+const SENDER: &str = "'mokv-found 09 #1 1201 'n 1a01 'p";
+
+fn searching(state: SearchState) -> ServerInfo {
+    ServerInfo::new(NodeId(1), member()).in_state(ServerState::Searching(state))
+}
+
+fn in_cluster(cluster: u64, change: impl FnOnce(&mut MemberState)) -> ServerInfo {
+    let mut state = MemberState::new(ClusterId(cluster), &Configuration::default());
+    change(&mut state);
+    ServerInfo::new(NodeId(1), member()).in_state(ServerState::Member(state))
+}
+
+fn check_request(request: StateRequest, pin: &str) {
+    let encode = |request: &StateRequest| request.clone().into_bytes();
+    check(request, &format!("{SENDER} {pin}"), encode, StateRequest::from_bytes);
+}
+
+fn check_reply(reply: StateReply, pin: &str) {
+    let encode = |reply: &StateReply| reply.clone().into_bytes();
+    check(reply, &format!("{SENDER} {pin}"), encode, StateReply::from_bytes);
+}
+
 #[test]
-fn a_standing_has_its_released_bytes() {
-    let Member { name, peer_addr, rpc_addr } = member();
+fn each_state_of_a_server_has_its_released_bytes() {
     let state = Some(CopyState { hash: 1, compacted: 2, format: 3 });
-    let acceptor = Acceptor {
+    let acceptor = Some(Acceptor {
         promised: Ballot { round: 3, node: 4 },
         accepted: Ballot { round: 1, node: 2 },
         entry: Some(FirstEntry { cluster: 5, configuration: bytes(SOLE_VOTER), origin: 6, state }),
-    };
-    let least = || Standing { node: 1, ..Standing::default() };
+    });
     let founder = format!(
-        "1201 'n 1a01 'p 6201 'c 6a52 0a0b 0803 11 #4 120b 0801 11 #2
+        "6201 'c 6a52 0a0b 0803 11 #4 120b 0801 11 #2
          1a36 09 #5 1213 {SOLE_VOTER} 19 #6 220d 09 #1 1002 1803"
     );
-    for (standing, pin) in [
-        (Standing { name, peer_addr, rpc_addr, acceptor: Some(acceptor), ..least() }, &*founder),
-        (Standing { origin: 2, cluster: 3, has_leader: true, ..least() }, "29 #2 31 #3 3801"),
-        (Standing { sees_all: true, ..least() }, "5001"),
-        (Standing { state, is_candidate: true, ..least() }, "720d 09 #1 1002 1803 7801"),
-        (Standing { consents: true, ..least() }, "800101"),
-        (Standing { asks_seed: true, ..least() }, "880101"),
-        (Standing { is_blank: true, ..least() }, "900101"),
-        (Standing { replaces: vec![2], has_namesake: true, ..least() }, "9a0108 #2 a00101"),
-        (Standing { forces: Some(PREDECESSOR), ..least() }, "aa0118 09 #1 11 #2 1803 2004 2805"),
-        (Standing { list: vec!["n".to_owned()], ..least() }, "c20101 'n"),
+    let copy = RestoredCopy { origin: 2, state, list: texts("n"), etcd_id: Some(4), seat: None };
+    let listed = ListedMember { name: "n".into(), addrs: texts("a"), is_voter: true };
+    let empty = SearchState::default;
+
+    for (server, pin) in [
+        (searching(SearchState { acceptor, ..empty() }), &*founder),
+        (searching(SearchState { hears_all_seeds: true, ..empty() }), "5001 6201 'c"),
         (
-            Standing {
-                members: vec![crate::types::ListedMember {
-                    name: "n".into(),
-                    addrs: vec!["a".into()],
-                    is_voter: true,
-                }],
-                ..least()
-            },
-            "da0108 0a01 'n 1201 'a 1801",
+            searching(SearchState { copy: Some(copy), is_candidate: true, ..empty() }),
+            "29 #2 6201 'c 720d 09 #1 1002 1803 7801 c20101 'n d101 #4",
+        ),
+        (searching(empty()).in_state(ServerState::Unfrozen(4)), "6201 'c d101 #4"),
+        (in_cluster(3, |member| member.origin = 2), "29 #2 31 #3 6201 'c"),
+        (in_cluster(3, |member| member.has_leader = true), "31 #3 3801 6201 'c"),
+        (in_cluster(3, |member| member.seeds_lack_data = true), "31 #3 5001 6201 'c"),
+        (in_cluster(3, |member| member.is_blank = true), "31 #3 6201 'c 900101"),
+        (in_cluster(3, |member| member.replaces.push(ClusterId(2))), "31 #3 6201 'c 9a0108 #2"),
+        (
+            in_cluster(1, |member| member.forcing = Some(PREDECESSOR)),
+            "31 #1 6201 'c aa0118 09 #1 11 #2 1803 2004 2805",
+        ),
+        (
+            in_cluster(3, |member| member.members.push(listed)),
+            "31 #3 6201 'c da0108 0a01 'n 1201 'a 1801",
         ),
     ] {
-        let pin = format!("'mokv-found 09 #1 {pin}");
-        check(standing, &pin, Standing::to_bytes, Standing::from_bytes);
+        check_request(server.clone().into(), pin);
+        check_reply(server.into(), pin);
     }
-    let asks_for_pledges = bytes("'mokv-found 09 #1 4801");
-    assert_eq!(Standing::from_bytes(&asks_for_pledges), Some(least()));
+}
+
+#[test]
+fn a_request_for_the_state_and_its_reply_have_their_released_bytes() {
+    let empty = || searching(SearchState::default());
+    let member = || in_cluster(3, |_| {});
+
+    check_request(StateRequest { asks_seed: true, ..empty().into() }, "6201 'c 880101");
+    let displaced = StateRequest { former_addr: Some("f".into()), ..member().into() };
+    check_request(displaced, "31 #3 6201 'c ea0101 'f");
+    let asks_for_pledges = bytes(&format!("{SENDER} 4801 6201 'c"));
+    assert_eq!(StateRequest::from_bytes(&asks_for_pledges), Some(empty().into()));
+
+    check_reply(StateReply { consents: true, ..empty().into() }, "6201 'c 800101");
+    for (reply, pin) in [
+        (StateReply { has_namesake: true, ..member().into() }, "a00101"),
+        (
+            StateReply { forced_from: Some(PREDECESSOR), ..member().into() },
+            "aa0118 09 #1 11 #2 1803 2004 2805",
+        ),
+        (StateReply { reserved_id: Some(4), ..member().into() }, "d101 #4"),
+        (StateReply { has_removed_requester: true, ..member().into() }, "f00101"),
+    ] {
+        check_reply(reply, &format!("31 #3 6201 'c {pin}"));
+    }
 }
 
 #[test]

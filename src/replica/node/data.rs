@@ -45,8 +45,11 @@ impl<R> Replica<R> {
                     self.raft.snapshot_rejected(index, now_ms + REJECTED_PAUSE_MS);
                 }
                 LogStep::SnapshotInstalled(meta) => self.snapshot_installed(meta, now_ms),
-                LogStep::BallotStored => self.membership.stored(now_ms),
-                LogStep::Entered(cluster, first) => self.cluster_entered(cluster, first, now_ms),
+                LogStep::BallotStored => self.membership.lifecycle.stored(now_ms),
+                LogStep::Entered(cluster, first) => self
+                    .with_membership(now_ms, |membership, cx| {
+                        membership.entered(cluster, first, cx)
+                    }),
             }
         }
         has_news
@@ -71,7 +74,10 @@ impl<R> Replica<R> {
 
     /// Takes back a write that found the disk full.
     pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
-        if self.membership.is_healing() && !self.has_caught_up() {
+        if self.membership.lifecycle.is_healing()
+            && !self.membership.departures.has_left()
+            && !self.has_caught_up()
+        {
             self.output.push(Action::NoRoomToHeal);
         }
         self.persistence.write_refused(queue, op, self.applier.reader(), &mut self.output, now_ms);
@@ -132,7 +138,7 @@ impl<R> Replica<R> {
             return;
         }
 
-        let leaving = self.departures.leaving.keys().copied();
+        let leaving = self.membership.departures.leaving().keys().copied();
         let excluded = self.peers.unfit_to_lead().chain(leaving).collect();
         if let Ok(to) = self.raft.transfer_leadership(None, &excluded, now_ms) {
             self.event(Event::DiskOverloaded { successor: to });
@@ -195,7 +201,7 @@ impl<R> Replica<R> {
         if is_partial || self.applier.is_replaying() {
             return None;
         }
-        Some(self.applier.open_snapshot(self.membership.cluster()?, reader, latest))
+        Some(self.applier.open_snapshot(self.cluster()?, reader, latest))
     }
 
     pub(super) fn continue_snapshot(&mut self, now_ms: u64) {
@@ -301,7 +307,7 @@ impl<R> Replica<R> {
         self.persistence.make_room_for_snapshot(&mut self.raft);
         self.capacity.report_room(
             room,
-            self.departures.leaving.keys().copied(),
+            self.membership.departures.leaving().keys().copied(),
             context!(self),
             now_ms,
         );

@@ -1,7 +1,7 @@
 //! Passes each input and each message of a peer to the parts that it concerns.
 
 use super::Replica;
-use crate::raft;
+use crate::raft::{self, ImpossibleMessage};
 use crate::replica::apply::refuses_format;
 use crate::replica::capacity::room_received;
 use crate::replica::input::Input;
@@ -21,17 +21,23 @@ impl<R> Replica<R> {
             }
             Input::Receiving(peer, since_ms) => self.receiving(peer, since_ms, now_ms),
             Input::DialRefused(peer) => {
-                self.succession.dialed(peer, &mut self.raft);
+                self.membership.succession.dialed(peer, &mut self.raft);
                 self.notice_pause(now_ms);
                 self.raft.dial_refused(peer, now_ms);
             }
-            Input::DialFailed(peer) => self.dial_failed(peer),
-            Input::Superseded(peer, successor) => self.superseded(peer, successor),
-            Input::ForeignDial(dial) => self.foreign_dial(dial, now_ms),
+            Input::DialFailed(peer) => {
+                self.with_membership(now_ms, |membership, cx| membership.dial_failed(peer, cx))
+            }
+            Input::Superseded(peer, successor) => self.with_membership(now_ms, |membership, cx| {
+                membership.superseded(peer, successor, cx)
+            }),
+            Input::ForeignDial(dial) => {
+                self.with_membership(now_ms, |membership, cx| membership.foreign_dial(dial, cx))
+            }
             Input::LinkUp(peer) => {
-                self.succession.dialed(peer, &mut self.raft);
+                self.membership.succession.dialed(peer, &mut self.raft);
                 self.peers.set_connected(peer, true);
-                self.introduce(peer);
+                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
             }
             Input::LinkDown(peer) => {
                 self.peers.set_connected(peer, false);
@@ -44,13 +50,14 @@ impl<R> Replica<R> {
             Input::PeerLinked(peer, latest) => {
                 self.peers.linked(peer, latest, now_ms);
                 self.applier.format_received(peer, latest, context!(&self));
-                self.introduce(peer);
+                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
                 self.messages_lost(peer);
             }
-            Input::NamedBy(cluster) => self.membership.named_by(cluster),
+            Input::NamedBy(cluster) => self.membership.lifecycle.named_by(cluster),
             Input::Packet(from, bytes) => self.packet(from, &bytes, now_ms),
             Input::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
-            Input::Seeds(seeds) => self.seeds_resolved(seeds, now_ms),
+            Input::Seeds(seeds) => self
+                .with_membership(now_ms, |membership, cx| membership.lifecycle.resolved(seeds, cx)),
             Input::DiskDone(queue) => self.disk_done(queue, now_ms),
             Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),
@@ -104,16 +111,16 @@ impl<R> Replica<R> {
         let (is_from_leader, is_leader) = (self.leadership.leader == Some(from), self.is_leader());
         let is_member = self.raft.configuration().contains(from);
         match message {
-            PeerMessage::Leave { is_forced } => self.leave_received(from, is_forced, now_ms),
-            PeerMessage::Remove { term, id, is_forced } => {
-                self.remove_received(from, term, id, is_forced, now_ms);
+            PeerMessage::Leave { .. }
+            | PeerMessage::Remove { .. }
+            | PeerMessage::Transfer { .. }
+            | PeerMessage::Stay
+            | PeerMessage::Removed
+            | PeerMessage::Expelled
+            | PeerMessage::Change(_) => {
+                self.with_membership(now_ms, |membership, cx| membership.message(from, message, cx))
             }
-            PeerMessage::Transfer { term, to } => self.transfer_received(from, term, to, now_ms),
-            PeerMessage::Stay => _ = self.departures.leaving.remove(&from),
-            PeerMessage::Removed => self.removal_received(from, false, now_ms),
-            PeerMessage::Expelled => self.removal_received(from, true, now_ms),
             PeerMessage::Profile(profile) => self.peers.profile_received(from, profile),
-            PeerMessage::Change(change) => self.change_received(from, change, now_ms),
             PeerMessage::LogRoom(room) => room_received(&mut self.peers, from, room, now_ms),
             PeerMessage::Alarms(alarms) if is_from_leader => {
                 self.capacity.alarms_received(alarms, now_ms)
@@ -178,6 +185,19 @@ impl<R> Replica<R> {
             && let Err(error) = self.raft.step(from, message, now_ms)
         {
             self.impossible_message(from, error, now_ms);
+        }
+    }
+
+    /// Handles a message that Raft has refused. A leader commits only entries that the follower has
+    /// acknowledged, so it reveals damage above the mark, which recovery takes for a crash.
+    fn impossible_message(&mut self, from: NodeId, error: ImpossibleMessage, now_ms: u64) {
+        let members = &self.raft.configuration().members;
+        let is_member = members.is_empty() || members.contains_key(&from);
+        match error {
+            ImpossibleMessage::Commit { commit, .. } if is_member => {
+                self.persistence.mark_loss(commit)
+            }
+            _ => self.output.refuse_message(from, &error, now_ms),
         }
     }
 

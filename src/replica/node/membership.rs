@@ -1,155 +1,239 @@
-//! Connects gossip to Raft: keeps peer links, and proposes members.
-
-use std::collections::BTreeMap;
+//! Lends the replica to its [`Membership`], and offers that to the service.
 
 use super::Replica;
-use crate::gossip::{self, State};
-use crate::raft;
-use crate::replica::action::{Action, Event};
-use crate::replica::membership::admission::Change;
-use crate::replica::membership::view::View;
-use crate::types::{ClusterId, NodeId};
+use crate::raft::TransferError;
+use crate::replica::failure::Failure;
+use crate::replica::membership::Membership;
+use crate::replica::membership::admission::LeaveError;
+use crate::replica::membership::departure::is_alive;
+use crate::replica::membership::neighbours::Neighbour;
+use crate::replica::membership::scope::{Effect, Scope};
+use crate::replica::membership::seating::seats;
+use crate::replica::membership::succession::predecessor_for;
+use crate::replica::waiting::Waiting;
+use crate::types::{
+    ChangeRefusal, ClusterId, ForeignDial, MemberChange, NodeId, Predecessor, Seat,
+};
 
 impl<R> Replica<R> {
-    /// Executes the effects of gossip, and refreshes the peer links if a member changed.
-    pub(crate) fn drain_gossip(&mut self) {
-        let mut changed = false;
-        while let Some(effect) = self.gossip.poll() {
-            match effect {
-                gossip::Effect::SendPacket { to, bytes } => {
-                    self.output.push(Action::SendPacket { to, bytes });
-                }
-                gossip::Effect::PushPull { to, bytes } => {
-                    self.output.push(Action::PushPull { to, bytes });
-                }
-                gossip::Effect::Changed(member) => {
-                    changed = true;
-                    self.report_namesake(&member);
-                    let (name, id, state) = (member.name, member.id, member.state);
-                    self.event(Event::Member { name, id, state });
-                }
-            }
-        }
-        if changed {
-            self.refresh_links();
-        }
-    }
-
-    /// Reports a living server with this server's name. One at the same address is its predecessor.
-    fn report_namesake(&mut self, other: &gossip::Member) {
-        let local = &self.config.gossip.identity;
-        let is_other = other.id != self.id && other.peer_addr != local.peer_addr;
-        if is_other && other.state == State::Alive && other.name == local.name {
-            self.event(Event::Namesake { name: other.name.clone(), at: other.peer_addr.clone() });
-        }
-    }
-
-    /// Refreshes the peer links and drops expired requests to leave. The leader also proposes the
-    /// next change of the members, if one is due.
-    pub(crate) fn update_membership(&mut self, now_ms: u64) {
-        self.peers.end_introductions(now_ms);
-        self.refresh_links();
-        self.departures.expire(now_ms);
-        let status = self.raft.status();
-        if !self.is_leader() || status.has_pending_change || status.configuration.is_joint() {
-            return;
-        }
-        let Some(cluster) = self.membership.cluster() else { return };
-        let view = self.policy_view(&status, cluster, now_ms);
-        let (obstacles, change) = (view.obstacles(), view.next_change());
-        self.seating.report(obstacles, &mut self.output);
-        if let Some(change) = change {
-            self.propose_change(change);
-        }
-    }
-
-    /// Returns the inputs of the policy on this leader.
-    pub(crate) fn policy_view<'a>(
-        &'a self,
-        status: &'a raft::Status<'_>,
-        cluster: ClusterId,
+    /// Makes one call of the membership, and executes its effects.
+    pub(super) fn with_membership<T>(
+        &mut self,
         now_ms: u64,
-    ) -> View<'a> {
-        View {
-            now_ms,
-            timing: *self.raft.timing(),
-            local: self.id,
-            cluster,
-            policy: self.config.membership,
-            configuration: status.configuration,
-            last_index: status.last_index,
-            earlier_commit: status.earlier_commit,
-            followers: &status.progress,
-            gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
-            leaving: &self.departures.leaving,
+        call: impl FnOnce(&mut Membership, &mut Scope<'_, R>) -> T,
+    ) -> T {
+        let mut scope = Scope {
+            cluster: self.cluster(),
             format: self.store().format(),
             reachable_format: self.reachable_format(),
-            formats: self.peers.formats().collect(),
-            profiles: self.peers.profiles().chain([(self.id, &self.config.profile)]).collect(),
-        }
-    }
-
-    /// Proposes a change of the members. Raft refuses it during another one, and until the term's first
-    /// entry is committed, so the caller must try again.
-    pub(crate) fn propose_change(&mut self, Change { target, reason }: Change) {
-        if !self.applier.is_replaying() && self.raft.propose_configuration(target.clone()).is_ok() {
-            self.event(Event::Proposed { target, reason });
-        }
-    }
-
-    /// Notifies living servers that they were removed, if this server leads. No other server
-    /// contacts one that crashed before it learned of its removal.
-    pub(crate) fn notify_removed(&mut self, now_ms: u64) {
-        if !self.is_leader() || !self.departures.take_notice_turn(now_ms) {
-            return;
-        }
-        let is_removed = |member: &&gossip::Member| {
-            member.state == State::Alive
-                && self.applier.applied().configuration.has_removed(member.id)
+            is_replaying: self.applier.is_replaying(),
+            has_caught_up: self.has_caught_up(),
+            is_current: self.is_current(),
+            lacks_majority: self.requests.lacks_majority(),
+            applied: &self.applier.applied().configuration,
+            config: &self.config,
+            leadership: &self.leadership,
+            raft: &mut self.raft,
+            gossip: &mut self.gossip,
+            peers: &mut self.peers,
+            output: &mut self.output,
+            now_ms,
+            effects: Vec::new(),
         };
-        let removed: Vec<NodeId> =
-            self.gossip.members().filter(is_removed).map(|member| member.id).collect();
-        for id in removed {
-            self.output.send(id, self.removal_notice(id));
-        }
-    }
+        let result = call(&mut self.membership, &mut scope);
 
-    /// Returns whether this server contacts a member at its address in the log. A displaced server may be a
-    /// copy, which must not reach the members of its original. It only answers those that dial it, unless
-    /// they are copies too.
-    pub(crate) fn trusts_log(&self, id: NodeId) -> bool {
-        let is_caller = || {
-            self.peers.has_dialed_from_home(id, self.raft.configuration())
-                && self.gossip.member(id).is_none()
-        };
-        id != self.id && (!self.is_displaced || is_caller())
-    }
-
-    /// Keeps links to all members of the configuration, and to all living servers of the cluster in
-    /// gossip: a new server must answer a leader that is not in its log yet.
-    pub(crate) fn refresh_links(&mut self) {
-        let Some(cluster) = self.membership.cluster() else { return };
-        let configuration = self.raft.configuration();
-        let moved =
-            configuration.roster.seats.iter().filter(|seat| seat.peer_urls != seat.advertised);
-        let moved =
-            Vec::from_iter(moved.filter_map(|seat| Some((NodeId(seat.node), seat.moved_to()?))));
-        let mut wanted: BTreeMap<&NodeId, &String> =
-            configuration.members.iter().map(|(id, member)| (id, &member.peer_addr)).collect();
-        wanted.retain(|id, _| self.trusts_log(**id));
-        for member in self.gossip.members() {
-            let is_wanted = member.state.is_live() || configuration.contains(member.id);
-            if member.cluster == Some(cluster) && is_wanted {
-                wanted.insert(&member.id, &member.peer_addr);
+        for effect in scope.effects {
+            match effect {
+                Effect::Store(request) => self.persistence.request(*request),
+                Effect::HoldRequests => self.requests.await_first_entry(self.raft.timing(), now_ms),
+                Effect::FailRequests => {
+                    self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output)
+                }
+                Effect::CompareStores => self.applier.want_comparison(),
             }
         }
-        // `MemberUpdate` must not cut off a member that still answers at its old address.
-        for (id, addr) in moved.iter().filter(|(id, _)| configuration.contains(*id)) {
-            if !self.gossip.member(*id).is_some_and(|member| member.state.is_live()) {
-                wanted.entry(id).and_modify(|known| *known = addr);
-            }
+        result
+    }
+
+    /// Returns the cluster that this server has entered.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.membership.lifecycle.cluster()
+    }
+
+    /// Returns whether the data is a restored copy. Its Raft must not run.
+    pub(super) fn is_restored(&self) -> bool {
+        self.config.restored.is_some()
+    }
+
+    /// Returns the reason why this server has neither entered nor founded a cluster.
+    #[must_use]
+    pub fn waiting(&self) -> Option<&Waiting> {
+        self.membership.lifecycle.waiting()
+    }
+
+    /// Returns what the usual advice for a missing majority leaves out for this server.
+    #[must_use]
+    pub fn caveat(&self) -> Option<&'static str> {
+        self.membership.caveat(self.unready()?, &self.config, &self.peers)
+    }
+
+    /// Returns whether this restored server has waited in vain for a majority that only its settings name.
+    pub(crate) fn is_outnumbered(&self) -> bool {
+        self.membership.lifecycle.is_outnumbered()
+            && self.config.restored.as_ref().is_some_and(|copy| copy.listed == 0)
+    }
+
+    /// Returns the answer to a dial from another cluster, if this cluster has replaced that one.
+    #[must_use]
+    pub fn predecessor_for(&self, dial: &ForeignDial) -> Option<Predecessor> {
+        predecessor_for(dial, &self.raft.configuration().roster)
+    }
+
+    /// Returns the members of a replaced cluster that keep dialing this server, with their hosts.
+    pub fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
+        self.membership.succession.former_members(now_ms)
+    }
+
+    /// Returns the members of other clusters that answer at the address of a seed or a member.
+    pub fn neighbours(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
+        self.membership.neighbours.current(now_ms)
+    }
+}
+
+/// Transfers, stops and removals.
+impl<R> Replica<R> {
+    /// Transfers leadership to `to`, or else to the most up-to-date voter that is not stopping. Returns the target.
+    ///
+    /// # Errors
+    /// When this server does not lead, or there is no valid target.
+    pub fn transfer_leadership(
+        &mut self,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<NodeId, TransferError> {
+        self.with_membership(now_ms, |membership, cx| membership.departures.transfer(to, cx))
+    }
+
+    /// Asks the leader, which may be this server, to transfer leadership as
+    /// [`Replica::transfer_leadership`] does. Returns that leader, for [`Replica::is_transferred`].
+    ///
+    /// # Errors
+    /// When no leader takes the request, or there is no valid target.
+    pub fn request_transfer(
+        &mut self,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<NodeId, TransferError> {
+        self.with_membership(now_ms, |membership, cx| {
+            membership.departures.request_transfer(to, cx)
+        })
+    }
+
+    /// Returns whether `to` leads or, if it is `None`, any member but `from`.
+    #[must_use]
+    pub fn is_transferred(&self, from: NodeId, to: Option<NodeId>) -> bool {
+        self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
+    }
+
+    /// Tells the peers that this server shuts down.
+    pub(crate) fn announce_stop(&mut self) {
+        if !std::mem::replace(&mut self.config.profile.is_draining, true) {
+            self.announce_profile();
         }
-        wanted.remove(&self.id);
-        self.peers.set_links(&wanted, &mut self.output);
+    }
+
+    /// Sends this server's changed profile to all connected peers.
+    pub(crate) fn announce_profile(&mut self) {
+        self.with_membership(self.pace.now_ms(), |membership, cx| {
+            membership.links.announce_profile(cx)
+        });
+    }
+
+    /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
+    pub(crate) fn stop(&mut self, now_ms: u64) {
+        self.announce_stop();
+        self.with_membership(now_ms, |membership, cx| membership.departures.stop(cx));
+    }
+
+    /// Returns whether all requests are answered, all applied entries are durable, the end of the log is
+    /// marked, and a leader with other voters has stepped down.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let alone = self.raft.configuration().voters.len() <= 1;
+        self.requests.is_drained()
+            && !self.applier.has_waiters()
+            && self.raft.durable_index() >= self.applier.applied().index
+            && !self.persistence.is_mark_coming()
+            && (alone || !self.is_leader())
+    }
+
+    /// Asks to be removed from the cluster for good. Returns whether that is done. Until then, the
+    /// call must be repeated within a second, or the request expires. A removal may go on even so.
+    ///
+    /// # Errors
+    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one is
+    /// enough.
+    pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
+        self.with_membership(now_ms, |membership, cx| membership.departures.leave(is_forced, cx))
+    }
+
+    /// Withdraws the request to remove `member`, or this server. A removal that has begun goes on.
+    pub fn stay(&mut self, member: Option<NodeId>) {
+        let id = member.unwrap_or(self.id);
+        self.with_membership(self.pace.now_ms(), |membership, cx| {
+            membership.departures.stay(id, cx)
+        });
+    }
+
+    /// Removes a dead member from the cluster for good. Returns whether that is done. Until then,
+    /// the caller must repeat the call within a second.
+    ///
+    /// # Errors
+    /// When no leader takes the request, the member is alive, or too few voters would remain.
+    pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
+        self.with_membership(now_ms, |membership, cx| {
+            membership.departures.remove(id, is_forced, cx)
+        })
+    }
+
+    /// Returns whether `id` is this server, is alive as far as gossip knows, or has lately stored
+    /// entries of this leader.
+    #[must_use]
+    pub fn is_alive(&self, id: NodeId, now_ms: u64) -> bool {
+        id == self.id || is_alive(id, &self.gossip, &self.raft, now_ms)
+    }
+}
+
+/// The members of etcd's API.
+impl<R> Replica<R> {
+    /// Returns the members and the reservations of the latest configuration, by member id.
+    #[must_use]
+    pub fn seats(&self) -> Vec<Seat> {
+        seats(self.raft.configuration(), &self.config, &self.peers)
+    }
+
+    /// Returns the id of a member in etcd's API.
+    #[must_use]
+    pub fn member_id(&self, node: NodeId) -> u64 {
+        self.raft.configuration().roster.member_id(node)
+    }
+
+    /// Returns an id for a new member.
+    pub fn new_member_id(&mut self) -> u64 {
+        self.membership.seating.new_member_id()
+    }
+
+    /// Asks the leader, if there is one, for a change. It gives no answer while it is busy with another,
+    /// so the caller repeats this until there is an [outcome](Replica::outcome_of).
+    pub fn ask_for_change(&mut self, change: &mut MemberChange, now_ms: u64) {
+        self.with_membership(now_ms, |membership, cx| {
+            membership.seating.ask(change, &membership.departures, cx)
+        });
+    }
+
+    /// Returns whether a change is committed, or the last request for it was refused.
+    #[must_use]
+    pub fn outcome_of(&self, change: &MemberChange) -> Option<Result<(), ChangeRefusal>> {
+        self.membership.outcome_of(change, self.id, &self.applier.applied().configuration)
     }
 }

@@ -9,7 +9,6 @@
 use super::Replica;
 use crate::gossip::State;
 use crate::replica::action::Event;
-use crate::replica::config::Bootstrap;
 use crate::replica::failure::Unready;
 use crate::types::{LogRoom, NodeId};
 
@@ -25,7 +24,7 @@ impl<R> Replica<R> {
         };
         Some(if self.is_stopping() {
             Unready::Stopping
-        } else if self.membership.is_restored() {
+        } else if self.is_restored() {
             Unready::Restored
         } else if !self.is_admitted() {
             Unready::NotAdmitted
@@ -69,7 +68,7 @@ impl<R> Replica<R> {
             || self.requests.is_undelivered()
             || self.requests.lacks_majority()
             || self.storage().log_room() < LogRoom::Deletes
-            || self.membership.is_restored()
+            || self.is_restored()
             || !self.is_admitted();
         has_outage.then(|| self.unready())?.filter(|reason| match reason {
             Unready::NotAdmitted => !self.requests.awaits_first_entry(),
@@ -109,15 +108,6 @@ impl<R> Replica<R> {
         };
         self.requests.awaits_election(&self.leadership, now_ms)
             && voters.iter().filter(is_alive).count() > voters.len() / 2
-    }
-
-    /// Notes that this server has entered a cluster, of which it may be a founder.
-    pub(super) fn await_founding(&mut self, now_ms: u64) {
-        let founds =
-            matches!(self.config.bootstrap, Bootstrap::Together(_) | Bootstrap::Majority(_));
-        if founds && !self.config.is_former_member {
-            self.requests.await_first_entry(self.raft.timing(), now_ms);
-        }
     }
 
     /// Updates the evidence, and sends the clients of waiting requests away if this server cannot serve them.

@@ -29,7 +29,7 @@ impl<R> Replica<R> {
         Status {
             name: self.gossip.name().to_owned(),
             id: self.id,
-            cluster: self.membership.cluster(),
+            cluster: self.cluster(),
             role: self.role(&raft),
             leader: raft.leader,
             leader_name: leader.map(|member| member.name.clone()).unwrap_or_default(),
@@ -87,7 +87,7 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
         ResponseHeader {
-            cluster_id: self.membership.cluster().map_or(0, |cluster| cluster.0),
+            cluster_id: self.cluster().map_or(0, |cluster| cluster.0),
             member_id: self.member_id(self.id),
             revision: self.store().revision().0.cast_signed(),
             raft_term: self.leadership.term.0,
@@ -146,12 +146,12 @@ impl<R> Replica<R> {
     }
 
     fn role(&self, raft: &raft::Status<'_>) -> Role {
-        if self.membership.is_removed() {
+        if self.membership.departures.has_left() {
             return Role::Removed;
         } else if self.is_outnumbered() {
             return Role::Restored;
         }
-        if self.membership.cluster().is_none() || !raft.configuration.contains(self.id) {
+        if self.cluster().is_none() || !raft.configuration.contains(self.id) {
             return Role::Joining;
         }
         match raft.role {

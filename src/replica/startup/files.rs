@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 
 use crate::storage::{Disk, DiskOp, FileName, SnapshotPart};
-use crate::types::{Seat, Standing};
+use crate::types::{Seat, ServerInfo};
 
 /// The most bytes of a mark. The largest has a configuration.
 const MAX_MARK_BYTES: usize = 8 << 20;
@@ -118,8 +118,8 @@ pub struct Backup {
 
 impl EtcdMember {
     /// Notes a server that has asked at this member's address, if the database names no other one.
-    pub(super) fn meet(&mut self, asker: Standing) {
-        if self.others.is_empty() && asker.has_leader {
+    pub(super) fn meet(&mut self, asker: ServerInfo) {
+        if self.others.is_empty() && asker.has_leader() {
             self.others.push(asker.peer_addr);
         }
     }

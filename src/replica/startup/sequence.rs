@@ -27,7 +27,10 @@ use crate::replica::config::Restored;
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
-use crate::types::{ClusterId, Index, NodeId, Predecessor, Roster, Standing, StoredLog};
+use crate::types::{
+    ClusterId, Index, Member, NodeId, Predecessor, Roster, ServerInfo, ServerState, StateReply,
+    StateRequest, StoredLog,
+};
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
 /// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
@@ -204,9 +207,11 @@ impl Startup {
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
             Some(Inquiry::Seat(member, addr, end_ms, _)) => {
                 end_ms.get_or_insert(now_ms + 3 * WATCH_MS);
-                let (node, peer_addr) = (self.new.node.0, addr.clone());
-                let own = Standing { node, peer_addr, etcd_id: member.id, ..Standing::default() };
-                found.addrs().into_iter().map(|addr| (addr.clone(), own.to_bytes())).collect()
+                let unnamed = Member { peer_addr: addr.clone(), ..Member::default() };
+                let own = ServerInfo::new(self.new.node, unnamed)
+                    .in_state(ServerState::Unfrozen(member.id));
+                let request = StateRequest::from(own).into_bytes();
+                found.addrs().into_iter().map(|addr| (addr.clone(), request.clone())).collect()
             }
             None => Vec::new(),
         }
@@ -215,14 +220,20 @@ impl Startup {
     /// Handles the reply of the server at `from`, or `None` if it gave none.
     pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching)) => drop(reply.map(|it| watching.meet(&it))),
+            Some(Inquiry::Leader(watching)) => {
+                if let Some(reply) = reply.and_then(|bytes| StateReply::from_bytes(&bytes)) {
+                    watching.replied(&reply);
+                }
+            }
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
             Some(Inquiry::Seat(member, _, end_ms, _)) => {
                 // Until an exchange has ended, the network may only be slow.
                 *end_ms = (*end_ms).min(Some(now_ms + WATCH_MS));
-                let answer = reply.and_then(|it| Standing::from_bytes(&it));
-                let host = answer.filter(|it| it.reserves(member.id));
-                self.new.cluster = host.map(|it| ClusterId(it.cluster)).or(self.new.cluster);
+                if let Some(reply) = reply.and_then(|bytes| StateReply::from_bytes(&bytes))
+                    && reply.reserved_id == Some(member.id)
+                {
+                    self.new.cluster = reply.from.cluster();
+                }
             }
             None => {}
         }
@@ -230,20 +241,21 @@ impl Startup {
 
     /// Returns the reply to a push-pull, if it gets one.
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
+        let request = StateRequest::from_bytes(request)?;
         match self.inquiry.as_mut()? {
-            Inquiry::Leader(watching) => return watching.meet(request),
-            Inquiry::Seat(member, ..) => member.meet(Standing::from_bytes(request)?),
+            Inquiry::Leader(watching) => return Some(watching.asked(&request)),
+            Inquiry::Seat(member, ..) => member.meet(request.from),
             Inquiry::Heal(..) => {}
         }
         None
     }
 
-    /// Returns the reply to every `Standing` from now until the replica runs, once a force is decided. The
+    /// Returns the reply to every [`StateRequest`] from now until the replica runs, once a force is decided. The
     /// next call of [`advance`](Startup::advance) may take minutes.
     #[must_use]
     pub fn announcement(&self) -> Option<Bytes> {
         let Some(Inquiry::Leader(watching)) = &self.inquiry else { return None };
-        watching.is_decided().then(|| watching.own.to_bytes())
+        watching.is_decided().then(|| watching.reply())
     }
 
     /// Notes the sender of a gossip packet.
@@ -308,14 +320,14 @@ impl Startup {
     /// Stages all that the member has in its log as the first state of a new cluster. That gets new ids,
     /// so the former members cannot join it with their logs.
     fn force(&mut self, files: &mut impl Files, survivor: Watching) -> Result<(), Refusal> {
-        let Watching { home, log, own, configuration, advertised, .. } = survivor;
-        let (own, earlier) = (own.forces.expect("it is forced"), configuration.roster.predecessors);
+        let Watching { home, log, last, configuration, advertised, .. } = survivor;
+        let earlier = configuration.roster.predecessors;
         let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, home);
         let state = Rebuilt::of(&Folder(&*files, home.dir()), &log, self.prng.next_u64());
         let state = state
             .map_err(|it| it.downcast().map_or_else(Refusal::failed, |it| unrecovered(*it)))?;
         let mut roster = Roster { predecessors: earlier, ..Roster::default() };
-        roster.succeed(Predecessor { revision: state.store.revision().0, ..own });
+        roster.succeed(Predecessor { revision: state.store.revision().0, ..last });
         self.stage_forced(files, home, &advertised, Source::Parts(state.into_parts()), roster)
     }
 

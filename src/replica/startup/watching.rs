@@ -17,7 +17,8 @@ use crate::replica::config::Presence;
 use crate::replica::seeds::Seeds;
 use crate::storage::{Recovered, remains};
 use crate::types::{
-    Configuration, Index, ListedMember, NodeId, Predecessor, Standing, StoredLog, Term,
+    Configuration, Index, Member, MemberState, NodeId, Predecessor, ServerInfo, ServerState,
+    StateReply, StateRequest, StoredLog, Term,
 };
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
@@ -29,7 +30,10 @@ pub(super) struct Watching {
     pub(super) home: Home,
     pub(super) log: Recovered<StoredLog>,
     pub(super) configuration: Configuration,
-    pub(super) own: Standing,
+    /// The end of the log.
+    pub(super) last: Predecessor,
+    own: ServerInfo,
+    state: MemberState,
     pub(super) advertised: Advertised,
     /// The directory is not at its stored address, so it may be a copy.
     is_displaced: bool,
@@ -55,66 +59,100 @@ impl Watching {
         let log = log.map_err(unrecovered)?.ok_or_else(Refusal::nothing_to_force)?;
         let last = log.last();
         let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
-        let (node, cluster, configuration) = (id.0, cluster.0, found.configuration);
-        let (name, peer_addr) = (intent.name.clone(), advertised.addr.clone());
-        let is_displaced = advertised.presence == Presence::Displaced
-            || configuration.has_elsewhere(id, &peer_addr);
-        let is_apart = intent.confirms_moves && is_displaced;
-        let others = configuration.members.iter().filter(|it| *it.0 != id && !is_apart);
-        let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
         // The revision is known only once the log is applied.
-        let forces = Some(Predecessor { cluster, node, index, term, revision: 0 });
-        let replaces = configuration.roster.predecessors.iter().map(|it| it.cluster).collect();
-        let own = Standing { node, cluster, name, peer_addr, forces, replaces, ..<_>::default() };
-        let own = Standing { members: ListedMember::all(&configuration), ..own };
-        let (running, refusal, end_ms) = Default::default();
+        let last = Predecessor { cluster: cluster.0, node: id.0, index, term, revision: 0 };
+
+        let configuration = found.configuration;
+        let is_displaced = advertised.presence == Presence::Displaced
+            || configuration.has_elsewhere(id, &advertised.addr);
+        let is_apart = intent.confirms_moves && is_displaced;
+        let others = configuration.members.iter().filter(|(other, _)| **other != id && !is_apart);
+        let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
+
+        // It serves no clients yet, and no restored copy may take it for its own cluster.
+        let own = Member { rpc_addr: String::new(), ..intent.server(&advertised.addr) };
+        let state = MemberState {
+            origin: 0,
+            forcing: Some(last),
+            ..MemberState::new(cluster, &configuration)
+        };
         Ok(Some(Watching {
             home,
             log,
             configuration,
-            own,
+            last,
+            own: ServerInfo::new(id, own),
+            state,
             advertised,
             is_displaced,
             members,
-            running,
-            refusal,
-            end_ms,
+            running: BTreeSet::new(),
+            refusal: None,
+            end_ms: None,
         }))
+    }
+
+    fn describe(&self) -> ServerInfo {
+        self.own.in_state(ServerState::Member(self.state.clone()))
+    }
+
+    /// Returns the reply of this server to any request.
+    pub(super) fn reply(&self) -> Bytes {
+        StateReply::from(self.describe()).into_bytes()
     }
 
     pub(super) fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         let is_alone = found.unresolved == 0 && found.addrs().is_empty();
         self.end_ms.get_or_insert(now_ms + if is_alone { 0 } else { WATCH_MS });
-        let asked = found.addrs().into_iter().filter(|_| !self.is_decided());
-        asked.map(|addr| (addr.clone(), self.own.to_bytes())).collect()
+        if self.is_decided() {
+            return Vec::new();
+        }
+
+        let request = StateRequest::from(self.describe()).into_bytes();
+        found.addrs().into_iter().map(|addr| (addr.clone(), request.clone())).collect()
     }
 
-    /// Handles the question or the answer of another server, and returns this server's answer.
-    pub(super) fn meet(&mut self, message: &[u8]) -> Option<Bytes> {
-        let (other, own) = (Standing::from_bytes(message)?, &self.own);
+    /// Handles the request of another server, and returns the reply.
+    pub(super) fn asked(&mut self, request: &StateRequest) -> Bytes {
+        self.meet(&request.from, request.former_addr.is_some());
+        self.reply()
+    }
+
+    pub(super) fn replied(&mut self, reply: &StateReply) {
+        self.meet(&reply.from, false);
+    }
+
+    /// Notes the objection that follows from the state of another server, if there is one.
+    fn meet(&mut self, server: &ServerInfo, is_displaced: bool) {
+        let Some(other) = server.as_member() else { return };
+        let own = &self.state;
+        let is_member = other.cluster == own.cluster;
+        if is_member && other.forcing.is_none() && !is_displaced {
+            self.running.insert(server.id);
+        }
+
         let Configuration { members, voters, .. } = &self.configuration;
-        let (name, is_member) = (&other.name, other.cluster == own.cluster);
+        let name = &server.name;
         let is_peer =
-            members.values().any(|it| it.name == *name || it.peer_addr == other.peer_addr);
-        let rank = |it: &Standing| it.forces.map(|log| (log.term, log.index, log.node));
-        let may_vote = other.forces.is_none() && other.former_addr.is_none();
-        self.running.extend((is_member && may_vote).then_some(NodeId(other.node)));
+            members.values().any(|peer| peer.name == *name || peer.peer_addr == server.peer_addr);
+        let rank = |member: &MemberState| member.forcing.map(|log| (log.term, log.index, log.node));
         let has_majority = self.running.intersection(voters).count() > voters.len() / 2;
         let refusal = if other.replaces.contains(&own.cluster) {
             Refusal::outranked(name, "belongs to a cluster that was forced from this one")
-        } else if is_member && rank(&other) > rank(own) {
+        } else if is_member && rank(other) > rank(own) {
             Refusal::outranked(name, "is being forced too, and has all that this one has")
         } else if is_member && (other.has_leader || has_majority) {
             Refusal::needless(name, "has a leader or can elect one, so the cluster works")
         } else if is_peer && other.has_leader && !own.replaces.contains(&other.cluster) {
             Refusal::needless(name, "serves another cluster, and this would be a second one")
         } else {
-            return Some(own.to_bytes());
+            return;
         };
+
         // A cluster that works refuses the other forced members too, so they supersede nothing.
-        self.refusal =
-            self.refusal.take().filter(|it| it.remedy == Remedy::Unforce).or(Some(refusal));
-        Some(own.to_bytes())
+        if self.refusal.as_ref().is_none_or(|earlier| earlier.remedy != Remedy::Unforce) {
+            self.refusal = Some(refusal);
+        }
     }
 
     /// Refuses the force or decides on it, if that is due.
@@ -123,11 +161,13 @@ impl Watching {
         if let Some(refusal) = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce) {
             return Err(if self.is_displaced { refusal.of_copy() } else { refusal });
         }
-        self.own.replaces.extend(is_over.then_some(self.own.cluster));
+        if is_over {
+            self.state.replaces.push(self.state.cluster);
+        }
         Ok(())
     }
 
     pub(super) fn is_decided(&self) -> bool {
-        self.own.replaces.contains(&self.own.cluster)
+        self.state.replaces.contains(&self.state.cluster)
     }
 }

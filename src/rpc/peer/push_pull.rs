@@ -14,7 +14,7 @@ use super::frame;
 use super::hello::Purpose;
 use super::local::LocalNode;
 use crate::runtime::wait::within;
-use crate::types::Standing;
+use crate::types::StateRequest;
 
 /// The longest request or reply, in bytes.
 pub const MAX_PUSH_PULL_BYTES: usize = 1 << 20;
@@ -72,7 +72,7 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
 
 async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, Broken> {
     let mut hello = hello(local, Purpose::PushPull, None);
-    hello.cluster.take_if(|_| Standing::is_in(request));
+    hello.cluster.take_if(|_| StateRequest::is_in(request));
     let connection = call_with(local, to, &hello).await?;
     connection.allow(MAX_PUSH_PULL_BYTES);
     let timeout = local.timeout.get();

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::rpc::peer::{PeerConfig, PeerError, PeerEvents, PeerTransport};
 use crate::runtime::{self, Io};
-use crate::types::Standing;
+use crate::types::StateRequest;
 
 /// A thread that serves the peer port. Dropping it frees the port.
 pub(in crate::server) struct Announcer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
@@ -47,6 +47,6 @@ impl Drop for Announcer {
 
 impl PeerEvents for Announcement {
     fn push_pull_request(&self, _: &str, request: Bytes) -> Option<Bytes> {
-        Standing::is_in(&request).then(|| self.0.clone())
+        StateRequest::is_in(&request).then(|| self.0.clone())
     }
 }

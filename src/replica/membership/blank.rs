@@ -1,0 +1,70 @@
+//! Decides when a member without data gives its cluster up.
+//!
+//! Only data binds a server. A blank one has no entry, snapshot or vote, and keeps asking its seeds. The cluster id
+//! that it has stored keeps it from bootstrapping, until their answers show that the cluster is lost.
+
+use std::collections::BTreeSet;
+
+use super::discovery::Discovery;
+use crate::raft::Raft;
+use crate::replica::action::Ending;
+use crate::types::{ClusterId, Index, ServerInfo};
+
+/// The time for which the answers must show that a cluster is lost. Its members may be restarting.
+const CONFIRM_MS: u64 = 3_000;
+
+/// The time since when the cluster of a blank member seems lost.
+#[derive(Debug, Default)]
+pub(super) struct LossTimer(Option<u64>);
+
+impl LossTimer {
+    /// Returns the ending of a member that gives `cluster` up now.
+    pub(super) fn advance(
+        &mut self,
+        cluster: ClusterId,
+        raft: &Raft,
+        discovery: &Discovery,
+        now_ms: u64,
+    ) -> Option<Ending> {
+        let is_unbound = is_blank(raft) && raft.leadership().1.is_none();
+        if !is_unbound || !is_lost(cluster, discovery) {
+            self.0 = None;
+            return None;
+        }
+
+        let since_ms = *self.0.get_or_insert(now_ms);
+        let is_sure = now_ms >= since_ms + CONFIRM_MS && discovery.poll.is_newer_than(since_ms);
+        let heirs = heirs(cluster, discovery);
+        (is_sure && heirs.len() <= 1).then(|| Ending::Blank(heirs.first().copied()))
+    }
+}
+
+/// Returns whether a server has no entry, snapshot or vote.
+pub(super) fn is_blank(raft: &Raft) -> bool {
+    let outline = raft.outline();
+    outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
+}
+
+/// Returns whether no seed has data of `cluster`, and either all seeds answer and say the same of theirs, or
+/// another cluster serves in its place.
+pub(super) fn is_lost(cluster: ClusterId, discovery: &Discovery) -> bool {
+    let is_successor =
+        |seed: &ServerInfo| seed.has_leader() || seed.copy().is_some() && seed.hears_all_seeds();
+    let are_all_heard = discovery.all_answer(|seed| {
+        seed.as_member().is_none_or(|member| member.cluster != cluster || member.seeds_lack_data)
+    });
+    discovery.has_tried_all()
+        && !discovery.poll.servers().any(|seed| seed.has_data_of(cluster))
+        && (are_all_heard && discovery.has_seeds() || discovery.poll.servers().any(is_successor))
+}
+
+/// Returns the serving clusters that a server may enter in place of the `lost` one: its successors, or else all.
+fn heirs(lost: ClusterId, discovery: &Discovery) -> BTreeSet<ClusterId> {
+    let members = discovery.poll.servers().filter_map(ServerInfo::as_member);
+    let serving = members.filter(|member| member.has_leader);
+    let has_successor = serving.clone().any(|member| member.replaces.contains(&lost));
+    serving
+        .filter(|member| member.replaces.contains(&lost) == has_successor)
+        .map(|member| member.cluster)
+        .collect()
+}

@@ -1,0 +1,99 @@
+//! Lets a server with damaged data copy it from the others. `startup/healing.rs` has that server's side.
+//!
+//! ```text
+//!   damaged server                            leader
+//!   HealRequest(new id) ────────────────────> the old member is silent, and no other one heals
+//!                                             the hashes of a majority agree      (`comparison`)
+//!                                             logs the new id as a learner        (`policy`)
+//!   HealRequest(new id) ────────────────────> that entry is committed
+//!   sets its files aside <─────────────────── Granted
+//!   starts empty, catches up, deletes them    replaces the old member by name     (`policy`)
+//! ```
+//!
+//! The commit is the proof of a healthy majority: the entry was created after the request, the old
+//! member cannot have stored it, and each voter that has stored it has all earlier entries. The
+//! learner in the configuration also tells each later leader that a member is healing.
+//!
+//! The damaged server runs no replica and writes nothing until the grant, so it never votes with
+//! state that it may have lost. Its requests travel as push-pulls, which need no cluster.
+
+use super::admission::{Refusal, Request, admit};
+use super::departure::Departures;
+use super::scope::{Effect, Scope};
+use crate::types::{ClusterId, Configuration, HealAnswer, HealReply, HealRequest, NodeId};
+
+/// The data from which a damaged server would get its copy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Original {
+    /// The disk space that the copy needs.
+    pub(crate) copy_bytes: u64,
+    /// The alarm `CORRUPT` is raised.
+    pub(crate) is_corrupt: bool,
+    /// The hashes of a majority have agreed recently.
+    pub(crate) is_agreed: bool,
+}
+
+/// Returns the reply to a server with damaged data, or `None` if this one has no cluster.
+pub(crate) fn reply<R>(
+    request: &HealRequest,
+    original: Original,
+    departures: &Departures,
+    cx: &mut Scope<'_, R>,
+) -> Option<HealReply> {
+    let cluster = cx.cluster?;
+    if request.node == 0 || !request.member().is_within_limits() {
+        return None;
+    }
+
+    let configuration = cx.raft.configuration();
+    let mut members = Vec::new();
+    let (answer, reason) = if has_data_of(request, cluster, configuration) {
+        members.extend(configuration.members.values().map(|member| member.peer_addr.clone()));
+        decide(request, original, departures, cx)
+    } else {
+        (HealAnswer::Unconfirmed, format!("the data is not that of cluster {cluster}"))
+    };
+    Some(HealReply { answer: answer.into(), reason, cluster: cluster.0, members })
+}
+
+/// Returns whether the damaged files hold nothing but data of this cluster.
+fn has_data_of(request: &HealRequest, cluster: ClusterId, configuration: &Configuration) -> bool {
+    match (request.cluster, request.old_node.map(NodeId)) {
+        (Some(named), _) => named == 0 || named == cluster.0,
+        (None, Some(old)) => configuration.contains(old) || configuration.has_removed(old),
+        (None, None) => configuration
+            .members
+            .values()
+            .any(|member| member.name == request.name && member.peer_addr == request.peer_addr),
+    }
+}
+
+fn decide<R>(
+    request: &HealRequest,
+    original: Original,
+    departures: &Departures,
+    cx: &mut Scope<'_, R>,
+) -> (HealAnswer, String) {
+    if !cx.is_leader() {
+        return (HealAnswer::Unconfirmed, String::new());
+    } else if original.is_corrupt {
+        return (HealAnswer::Unconfirmed, "the alarm CORRUPT is raised".to_owned());
+    }
+
+    let id = NodeId(request.node);
+    let pending = |why: &str| (HealAnswer::Pending, why.to_owned());
+    let status = cx.raft.status();
+    let view = cx.view(&status, departures.leaving()).expect("the caller has found a cluster");
+    match admit(&view, &Request::Heal(request, original.copy_bytes)) {
+        Err(refusal @ Refusal::Expelled) => return refusal.to_heal_answer(),
+        _ if cx.applied.learners.contains(&id) => return (HealAnswer::Granted, String::new()),
+        _ if !cx.is_current || status.configuration.contains(id) => {}
+        Err(refusal) => return refusal.to_heal_answer(),
+        Ok(_) if !original.is_agreed => {
+            cx.effects.push(Effect::CompareStores);
+            return pending("the hashes of a majority have not been compared");
+        }
+        Ok(change) => cx.propose(change),
+    }
+    pending("no majority has answered the leader")
+}

@@ -1,0 +1,90 @@
+//! Chooses the servers that a member dials, and introduces it to them.
+//!
+//! A displaced server has started at an address that its log does not list for it. It may be a copy, which must not
+//! reach the members of its original. So it dials only the servers that gossip knows, and those that have dialed it.
+
+use std::collections::BTreeMap;
+
+use super::scope::Scope;
+use crate::raft::Raft;
+use crate::replica::config::{Config, Presence};
+use crate::replica::message::PeerMessage;
+use crate::types::{Format, NodeId};
+
+/// The rule by which this server dials others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Links {
+    /// It dials all members.
+    InPlace,
+    /// It may be a copy.
+    Displaced,
+}
+
+impl Links {
+    pub(super) fn new(config: &Config, raft: &Raft) -> Links {
+        let own = &config.gossip.identity;
+        let has_moved = config.presence == Presence::Displaced
+            || raft.configuration().has_elsewhere(own.id, &own.peer_addr);
+        if has_moved && config.membership.confirms_moves {
+            Links::Displaced
+        } else {
+            Links::InPlace
+        }
+    }
+
+    /// Returns whether this server contacts a member at its address in the log.
+    pub(super) fn trusts_log<R>(self, id: NodeId, cx: &Scope<'_, R>) -> bool {
+        let is_caller = || {
+            cx.peers.has_dialed_from_home(id, cx.raft.configuration())
+                && cx.gossip.member(id).is_none()
+        };
+        id != cx.id() && (self == Links::InPlace || is_caller())
+    }
+
+    /// Keeps links to all members of the configuration, and to all living servers of the cluster in
+    /// gossip: a new server must answer a leader that is not in its log yet.
+    pub(crate) fn refresh<R>(self, cx: &mut Scope<'_, R>) {
+        let Some(cluster) = cx.cluster else { return };
+        let configuration = cx.raft.configuration();
+        let trusted = configuration.members.iter().filter(|(id, _)| self.trusts_log(**id, cx));
+        let mut wanted = BTreeMap::from_iter(trusted.map(|(id, member)| (id, &member.peer_addr)));
+
+        // Gossip has newer addresses than the log.
+        for member in cx.gossip.members() {
+            let is_wanted = member.state.is_live() || configuration.contains(member.id);
+            if member.cluster == Some(cluster) && is_wanted {
+                wanted.insert(&member.id, &member.peer_addr);
+            }
+        }
+
+        // `MemberUpdate` must not cut off a member that still answers at its old address.
+        let updated =
+            configuration.roster.seats.iter().filter(|seat| seat.peer_urls != seat.advertised);
+        let moved =
+            Vec::from_iter(updated.filter_map(|seat| Some((NodeId(seat.node), seat.moved_to()?))));
+        for (id, addr) in moved.iter().filter(|(id, _)| configuration.contains(*id)) {
+            if !cx.gossip.member(*id).is_some_and(|member| member.state.is_live()) {
+                wanted.entry(id).and_modify(|known| *known = addr);
+            }
+        }
+
+        wanted.remove(&cx.id());
+        cx.peers.set_links(&wanted, cx.output);
+    }
+
+    /// Sends this server's changed profile to all connected peers.
+    pub(crate) fn announce_profile<R>(self, cx: &mut Scope<'_, R>) {
+        for peer in Vec::from_iter(cx.peers.connected()) {
+            self.introduce(peer, cx);
+        }
+    }
+
+    /// Sends this server's profile to a peer, once both links are up and the peer can read it.
+    pub(crate) fn introduce<R>(self, peer: NodeId, cx: &mut Scope<'_, R>) {
+        // Another copy must not take this one for its original, and dial that.
+        let is_urgent = self == Links::Displaced && cx.peers.format_of(peer).is_none();
+        if cx.peers.is_connected(peer) && (is_urgent || cx.peers.knows(peer, Format::SEATED)) {
+            cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
+        }
+    }
+}

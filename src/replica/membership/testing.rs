@@ -1,0 +1,52 @@
+//! Builds the replies of other servers for tests.
+
+use crate::types::{
+    Acceptor, ClusterId, Configuration, CopyState, Member, MemberState, NodeId, RestoredCopy,
+    SearchState, ServerInfo, ServerState, StateReply,
+};
+
+pub(super) fn addr(id: u64) -> String {
+    format!("10.0.0.{id}:8401")
+}
+
+fn server(id: u64) -> ServerInfo {
+    let member = Member { name: format!("n{id}"), peer_addr: addr(id), rpc_addr: addr(id) };
+    ServerInfo::new(NodeId(id), member)
+}
+
+/// Returns the reply of an empty server that takes part in any ballot.
+pub(super) fn empty(id: u64) -> StateReply {
+    let reply = StateReply { consents: true, ..server(id).into() };
+    reply.with_search(|search| search.acceptor = Some(Acceptor::default()))
+}
+
+pub(super) fn restored(id: u64, origin: u64) -> StateReply {
+    let copy =
+        RestoredCopy { origin, state: Some(CopyState::default()), ..RestoredCopy::default() };
+    empty(id).with_search(|search| search.copy = Some(copy))
+}
+
+/// Returns the reply of a member that has a leader, and states no list.
+pub(super) fn member(id: u64, cluster: u64) -> StateReply {
+    let state = MemberState::new(ClusterId(cluster), &Configuration::default());
+    server(id).in_state(ServerState::Member(MemberState { has_leader: true, ..state })).into()
+}
+
+impl StateReply {
+    pub(super) fn with_sender(mut self, change: impl FnOnce(&mut ServerInfo)) -> StateReply {
+        change(&mut self.from);
+        self
+    }
+
+    pub(super) fn with_search(mut self, change: impl FnOnce(&mut SearchState)) -> StateReply {
+        let ServerState::Searching(search) = &mut self.from.state else { panic!("it searches") };
+        change(search);
+        self
+    }
+
+    pub(super) fn with_member(mut self, change: impl FnOnce(&mut MemberState)) -> StateReply {
+        let ServerState::Member(member) = &mut self.from.state else { panic!("it is a member") };
+        change(member);
+        self
+    }
+}

@@ -1,0 +1,239 @@
+//! Encodes the messages of `discovery.rs`, and tells them from the other push-pulls.
+//!
+//! Released servers use one flat message for requests and replies, in any state. A cluster id marks a member, and
+//! an origin without one marks a restored copy.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{
+    Acceptor, ClusterId, CopyState, HealRequest, ListedMember, MemberState, NodeId, Predecessor,
+    RestoredCopy, SearchState, Seat, ServerInfo, ServerState, StateReply, StateRequest,
+};
+
+/// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
+/// close the connection.
+const PREFIX: &[u8] = b"mokv-found";
+/// The longest name or address, in bytes.
+const MAX_LABEL_BYTES: usize = 255;
+
+/// The request of a push-pull.
+#[derive(Debug)]
+pub enum PushPull<'a> {
+    /// The full gossip state of a peer, or bytes that gossip will refuse.
+    Gossip(&'a [u8]),
+    /// A request for the receiver's state.
+    State(Box<StateRequest>),
+    /// A request to rebuild damaged data from the cluster.
+    Heal(HealRequest),
+}
+
+/// The encoding. Earlier releases also use the fields 4, 8, 9, 11, 22, 23 and 25.
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Standing {
+    #[prost(fixed64, tag = "1")]
+    node: u64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, tag = "3")]
+    peer_addr: String,
+    #[prost(fixed64, tag = "5")]
+    origin: u64,
+    #[prost(fixed64, tag = "6")]
+    cluster: u64,
+    #[prost(bool, tag = "7")]
+    has_leader: bool,
+    #[prost(bool, tag = "10")]
+    sees_all: bool,
+    #[prost(string, tag = "12")]
+    rpc_addr: String,
+    #[prost(message, optional, tag = "13")]
+    acceptor: Option<Acceptor>,
+    #[prost(message, optional, tag = "14")]
+    state: Option<CopyState>,
+    #[prost(bool, tag = "15")]
+    is_candidate: bool,
+    #[prost(bool, tag = "16")]
+    consents: bool,
+    #[prost(bool, tag = "17")]
+    asks_seed: bool,
+    #[prost(bool, tag = "18")]
+    is_blank: bool,
+    #[prost(fixed64, repeated, tag = "19")]
+    replaces: Vec<u64>,
+    #[prost(bool, tag = "20")]
+    has_namesake: bool,
+    #[prost(message, optional, tag = "21")]
+    forces: Option<Predecessor>,
+    #[prost(string, repeated, tag = "24")]
+    list: Vec<String>,
+    #[prost(fixed64, tag = "26")]
+    etcd_id: u64,
+    #[prost(message, repeated, tag = "27")]
+    members: Vec<ListedMember>,
+    #[prost(message, optional, boxed, tag = "28")]
+    seat: Option<Box<Seat>>,
+    #[prost(string, optional, tag = "29")]
+    former_addr: Option<String>,
+    #[prost(bool, tag = "30")]
+    has_removed_asker: bool,
+}
+
+impl PushPull<'_> {
+    /// Decodes a request.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> PushPull<'_> {
+        if let Some(request) = HealRequest::from_bytes(bytes) {
+            PushPull::Heal(request)
+        } else if let Some(request) = StateRequest::from_bytes(bytes) {
+            PushPull::State(request.into())
+        } else {
+            PushPull::Gossip(bytes)
+        }
+    }
+}
+
+impl StateRequest {
+    /// Returns whether a push-pull has such a request. Servers of any two clusters may exchange it.
+    #[must_use]
+    pub fn is_in(bytes: &[u8]) -> bool {
+        bytes.starts_with(PREFIX)
+    }
+
+    /// Encodes the request as the body of a push-pull.
+    #[must_use]
+    pub fn into_bytes(self) -> Bytes {
+        let StateRequest { from, asks_seed, former_addr } = self;
+        Standing { asks_seed, former_addr, ..Standing::of(from) }.to_bytes()
+    }
+
+    /// Decodes the body of a push-pull. Returns `None` if it is anything else.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<StateRequest> {
+        let mut standing = Standing::from_bytes(bytes)?;
+        Some(StateRequest {
+            asks_seed: standing.asks_seed,
+            former_addr: standing.former_addr.take(),
+            from: standing.into_sender()?,
+        })
+    }
+}
+
+impl StateReply {
+    /// Encodes the reply as the body of a push-pull.
+    #[must_use]
+    pub fn into_bytes(self) -> Bytes {
+        let sender = Standing::of(self.from);
+        let standing = Standing {
+            consents: self.consents,
+            has_namesake: self.has_namesake,
+            forces: self.forced_from.or(sender.forces),
+            etcd_id: self.reserved_id.unwrap_or(sender.etcd_id),
+            has_removed_asker: self.has_removed_requester,
+            ..sender
+        };
+        standing.to_bytes()
+    }
+
+    /// Decodes the body of a push-pull. Returns `None` if it is anything else.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<StateReply> {
+        let mut standing = Standing::from_bytes(bytes)?;
+        let reserves = standing.cluster != 0 && standing.etcd_id != 0;
+        Some(StateReply {
+            consents: standing.consents,
+            has_namesake: standing.has_namesake,
+            // A log of the sender's own cluster belongs to its state.
+            forced_from: standing.forces.take_if(|log| log.cluster != standing.cluster),
+            reserved_id: reserves.then_some(standing.etcd_id),
+            has_removed_requester: standing.has_removed_asker,
+            from: standing.into_sender()?,
+        })
+    }
+}
+
+impl Standing {
+    fn to_bytes(&self) -> Bytes {
+        [PREFIX, &self.encode_to_vec()].concat().into()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Standing> {
+        Standing::decode(bytes.strip_prefix(PREFIX)?).ok().filter(Standing::is_valid)
+    }
+
+    fn is_valid(&self) -> bool {
+        let mut labels = [&self.name, &self.peer_addr].into_iter().chain(&self.former_addr);
+        self.node != 0
+            && labels.all(|label| label.len() <= MAX_LABEL_BYTES)
+            && self.acceptor.as_ref().is_none_or(Acceptor::is_valid)
+            && self.seat.as_ref().is_none_or(|seat| seat.is_of_founder(self.node))
+    }
+
+    fn of(ServerInfo { id, name, peer_addr, rpc_addr, state }: ServerInfo) -> Standing {
+        let sender = Standing { node: id.0, name, peer_addr, rpc_addr, ..Standing::default() };
+        match state {
+            ServerState::Searching(search) => {
+                let copy = search.copy.unwrap_or_default();
+                Standing {
+                    acceptor: search.acceptor,
+                    is_candidate: search.is_candidate,
+                    sees_all: search.hears_all_seeds,
+                    origin: copy.origin,
+                    state: copy.state,
+                    list: copy.list,
+                    etcd_id: copy.etcd_id.unwrap_or(0),
+                    seat: copy.seat,
+                    ..sender
+                }
+            }
+            ServerState::Unfrozen(etcd_id) => Standing { etcd_id, ..sender },
+            ServerState::Member(member) => Standing {
+                cluster: member.cluster.0,
+                origin: member.origin,
+                has_leader: member.has_leader,
+                is_blank: member.is_blank,
+                sees_all: member.seeds_lack_data,
+                replaces: member.replaces.iter().map(|cluster| cluster.0).collect(),
+                forces: member.forcing,
+                members: member.members,
+                ..sender
+            },
+        }
+    }
+
+    /// Returns the sender, unless it takes part in ballots although no configuration could hold it.
+    fn into_sender(self) -> Option<ServerInfo> {
+        let state = if self.cluster != 0 {
+            ServerState::Member(MemberState {
+                cluster: ClusterId(self.cluster),
+                origin: self.origin,
+                has_leader: self.has_leader,
+                is_blank: self.is_blank,
+                seeds_lack_data: self.sees_all,
+                replaces: self.replaces.into_iter().map(ClusterId).collect(),
+                forcing: self.forces,
+                members: self.members,
+            })
+        } else if self.origin == 0 && self.etcd_id != 0 {
+            ServerState::Unfrozen(self.etcd_id)
+        } else {
+            let copy = RestoredCopy {
+                origin: self.origin,
+                state: self.state,
+                list: self.list,
+                etcd_id: (self.etcd_id != 0).then_some(self.etcd_id),
+                seat: self.seat,
+            };
+            ServerState::Searching(SearchState {
+                copy: (self.origin != 0).then_some(copy),
+                acceptor: self.acceptor,
+                is_candidate: self.is_candidate,
+                hears_all_seeds: self.sees_all,
+            })
+        };
+
+        let Standing { node, name, peer_addr, rpc_addr, .. } = self;
+        let sender = ServerInfo { id: NodeId(node), name, peer_addr, rpc_addr, state };
+        (sender.acceptor().is_none() || sender.to_member().is_within_limits()).then_some(sender)
+    }
+}
