@@ -7,7 +7,7 @@ use super::address::{Advertised, Listing, Lookup};
 use super::files::{Durable, EtcdMember, Files, Folder, join};
 use super::layout::{Home, is_data};
 use super::refusal::Refusal;
-use super::state::DirState;
+use super::state::Directory;
 use super::table::{Intent, Step, next};
 use crate::storage::{BLOCK_BYTES, Recovered, RecoveryError, Storage, remains};
 use crate::types::{Configuration, StoredLog};
@@ -22,7 +22,7 @@ pub(super) type Log = Result<Option<Recovered<StoredLog>>, RecoveryError>;
 #[derive(Debug)]
 pub struct Decision {
     /// The state of the directory.
-    pub state: DirState,
+    pub state: Directory,
     /// The next step.
     pub step: Step,
     /// The stored entry of this server.
@@ -39,7 +39,7 @@ impl Decision {
     /// # Errors
     /// When a folder, a mark or a file of etcd cannot be read.
     pub fn read(files: &impl Files, intent: &Intent, lookup: Lookup<'_>) -> io::Result<Decision> {
-        let state = DirState::read(files, intent.home)?;
+        let state = Directory::read(files, intent.home)?;
         let (step, mut log) = (next(&state, intent), Ok(None));
         let listing = match step {
             Step::Open | Step::Force => {
@@ -57,7 +57,7 @@ impl Decision {
 }
 
 /// Returns the entry of a server in its own files, or else in those that it replaces.
-fn stored_listing(files: &impl Files, state: &DirState, log: &Log) -> io::Result<Option<Listing>> {
+fn stored_listing(files: &impl Files, state: &Directory, log: &Log) -> io::Result<Option<Listing>> {
     let salvaged = |dir: &str| {
         let found = remains(&Folder(files, dir)).ok()?;
         Listing::of(&found.configuration, found.node?)

@@ -5,11 +5,11 @@ use std::io;
 use super::files::{Durable, EtcdFiles, FileOp, Files};
 use super::layout::{self, Home};
 use super::stage::guard;
-use super::state::DirState;
+use super::state::Directory;
 use super::switch;
 
 /// Returns the mark that says that a member has the data of the etcd beside it.
-pub(super) fn import_record(state: &DirState) -> Vec<u8> {
+pub(super) fn import_record(state: &Directory) -> Vec<u8> {
     state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
 }
 
@@ -17,7 +17,7 @@ pub(super) fn import_record(state: &DirState) -> Vec<u8> {
 /// whose guard was deleted. Behind a guard, a member renames the database that it began with.
 pub(super) fn remember_etcd(
     files: &mut impl Files,
-    state: &DirState,
+    state: &Directory,
     preferred: Home,
 ) -> io::Result<()> {
     if state.frozen_copy().is_some() {
@@ -38,7 +38,7 @@ pub(super) fn remember_etcd(
     // A `member` that seems empty may be one that this user cannot read.
     let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
     let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
-    if state.is_imported_earlier || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
+    if state.legacy.has_imported || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
         files.replace(layout::IMPORTED, import_record(state))?;
         switch::mark_taken_over(files, Home::Top)?;
     }

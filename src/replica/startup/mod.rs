@@ -3,7 +3,7 @@
 //! ```text
 //!        +────────────────────────── execute <──────────────────────────+
 //!        v                                                              |
-//!   DirState::read ──> next(state, intent) ──> finish, import, ask for a seat, force, adopt
+//!   Directory::read ──> next(state, intent) ──> finish, import, ask for a seat, force, adopt
 //!                                         ├──> open ──> Launch ──> the replica runs ──> Ending
 //!                                         |      └── damage ──> ask to heal ──> archive ──> Launch
 //!                                         └──> Refusal, with its remedy
@@ -15,7 +15,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `layout`, `state` | name the files, and read their state |
+//! | `layout`, `state`, `legacy` | name the files, and read their state, also as release 0.3.0 leaves it |
 //! | `table`, `refusal` | choose the next step |
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
@@ -31,6 +31,7 @@ mod healing;
 mod imported;
 mod launch;
 mod layout;
+mod legacy;
 mod rebuilt;
 mod refusal;
 mod sequence;
@@ -52,5 +53,5 @@ pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use sequence::{Startup, restore};
 pub use stage::{guard, snapshot_bytes};
-pub use state::{DirState, awaited_archives, find_home};
+pub use state::{Directory, awaited_archives, find_home};
 pub use table::{Intent, Step, next};

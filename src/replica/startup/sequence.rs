@@ -16,7 +16,7 @@ use super::layout::{self, Archive, Home};
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
 use super::stage::{Source, Successor, guard};
-use super::state::{DirState, Staged, find_home};
+use super::state::{DirState, Directory, Staged, find_home};
 use super::switch::{self, free_archive};
 use super::table::{Intent, Step};
 use super::watching::{WATCH_MS, Watching};
@@ -268,7 +268,7 @@ impl Startup {
     fn import(
         &mut self,
         files: &mut impl Files,
-        state: &DirState,
+        state: &Directory,
         advertised: &Advertised,
     ) -> Result<(), Refusal> {
         let unreadable = |cause| Refusal::unreadable_restore(&self.intent.dir, cause);
@@ -306,7 +306,7 @@ impl Startup {
 
     /// Stages a former member without data, in the cluster that reserves its seat.
     fn take_seat(&mut self, files: &mut impl Files) -> Result<(), Refusal> {
-        let state = DirState::read(files, Home::Member)?;
+        let state = Directory::read(files, Home::Member)?;
         let marks =
             vec![(layout::IMPORTED, import_record(&state)), (layout::FORMER_MEMBER, vec![])];
         let archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
@@ -339,7 +339,7 @@ impl Startup {
         state: Source,
         roster: Roster,
     ) -> Result<(), Refusal> {
-        let old = DirState::read(files, home)?.identity.unwrap_or(self.new);
+        let old = Directory::read(files, home)?.identity.unwrap_or(self.new);
         let forced = Successor {
             marks: vec![(layout::FORCED, Vec::new())],
             archive: Some(free_archive(files, old.node)?),
@@ -354,7 +354,7 @@ impl Startup {
     }
 
     /// Makes a restored copy a member. Without a decision of several founders, its own cluster counts.
-    fn adopt(&mut self, files: &mut impl Files, state: DirState) -> Result<(), Refusal> {
+    fn adopt(&mut self, files: &mut impl Files, state: Directory) -> Result<(), Refusal> {
         let (old, own) = (state.home, state.identity.expect("a restored copy has an identity"));
         let found = remains(&Folder(files, old.dir()));
         let alone = Founded {
@@ -363,7 +363,10 @@ impl Startup {
             seed: None,
         };
         let home = if state.etcd.is_some() || old == Home::Member { old } else { self.intent.home };
-        let Founded { cluster, first, seed } = state.founded.unwrap_or_else(|| alone.clone());
+        let Founded { cluster, first, seed } = match state.state {
+            DirState::Restored { founded: Some(founded), .. } => *founded,
+            _ => alone.clone(),
+        };
         self.notes.push_back(Note::Adopted(cluster, first.is_some()));
         if self.intent.is_forced {
             files.set(&old.path(layout::FORCED))?;
@@ -431,7 +434,7 @@ impl Startup {
         new: Identity,
         members: Vec<String>,
     ) -> io::Result<()> {
-        let home = DirState::read(files, self.intent.home)?.home;
+        let home = Directory::read(files, self.intent.home)?.home;
         // Spare segments hold no data, and the copy needs the room.
         for name in files.names(home.dir())? {
             if let Some(FileName::Spare(_)) = FileName::parse(&name) {
@@ -448,7 +451,7 @@ impl Startup {
     fn launch(
         &mut self,
         files: &mut impl Files,
-        state: DirState,
+        state: Directory,
         advertised: Advertised,
         found: Option<Recovered<StoredLog>>,
     ) -> Result<Launch, Refusal> {
@@ -491,7 +494,7 @@ impl Startup {
     }
 
     /// Sets and removes the marks whose state is outdated.
-    fn mark_state(&self, files: &mut impl Files, state: &DirState) -> io::Result<()> {
+    fn mark_state(&self, files: &mut impl Files, state: &Directory) -> io::Result<()> {
         let is_restored = state.restored.is_some();
         for (name, is_due) in [
             (layout::FORCED, self.intent.is_forced && (state.is_forced || !is_restored)),
@@ -540,12 +543,15 @@ pub fn restore(
     seed: u64,
 ) -> Result<(Identity, Home), BoxedError> {
     switch::settle(files)?;
-    let state = DirState::read(files, intent.home)?;
-    if state.has_data || state.has_forced_backup || matches!(state.staged, Staged::Complete(_)) {
+    let state = Directory::read(files, intent.home)?;
+    if state.has_data
+        || state.legacy.has_forced_backup
+        || matches!(state.staged, Staged::Complete(_))
+    {
         let dir = &intent.dir;
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
-    if let Some((home, path)) = &state.unfinished {
+    if let DirState::InterruptedArchive(home, path) = &state.state {
         switch::finish_archive(files, *home, path)?;
     }
     let identity = draw(&mut Prng::new(seed));

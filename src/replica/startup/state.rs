@@ -1,5 +1,12 @@
-//! Reads the state of a data directory. Times of files count only where release 0.3.0 may have run
-//! last: it ignores files of etcd that are older than its last start, and records nothing.
+//! Reads a data directory, and names its state. docs/life-cycle.md explains the states to operators.
+//!
+//! ```text
+//!   frozen etcd, restored by etcdutl ──> restored ──┐        ┌──> former member ──> member
+//!                                                   ├─> member ─> healing ────────> member
+//!   empty ─────────────────────> in no cluster yet ─┘        └──> removed, superseded
+//! ```
+//!
+//! A crash during a change of state leaves the directory interrupted, and the next start finishes the change.
 //!
 //! Data that was set aside may be the last copy. So only the operator deletes it, or a voter of the
 //! same cluster that has caught up.
@@ -9,25 +16,59 @@ use std::io;
 
 use super::files::{Durable, EtcdFiles, EtcdMember, Files, Folder, join};
 use super::layout::{self, Archive, Home};
+use super::legacy::{Legacy, RestoreAge};
 use crate::replica::action::Founded;
 use crate::replica::config::Restored;
-use crate::storage::{FileName, Identity, read_identity, remains};
+use crate::storage::{Identity, read_identity, remains};
+use crate::types::ClusterId;
 
-/// The facts from which [`next`](super::next) chooses.
+/// The state of a data directory. If several apply, the first one counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum DirState {
+    /// This archive of this home lacks some files.
+    InterruptedArchive(Home, String),
+    /// The files of the next server are complete, and have not replaced those of this home yet.
+    InterruptedSwitch(Home),
+    /// Both homes have data.
+    TwoMembers,
+    RestoredByEtcdutl(RestoreAge),
+    FrozenEtcd,
+    UsedByEtcd(EtcdFiles),
+    /// A tool has removed the member.
+    Removed,
+    /// A forced cluster has replaced the member's, as this text explains.
+    Superseded(String),
+    /// Release 0.3.0 has begun to force a cluster.
+    InterruptedForce,
+    /// The description of a restored copy cannot be read, for this reason.
+    DamagedRestore(String),
+    /// A copy for so many members, and the cluster that it has founded or found.
+    Restored {
+        listed: usize,
+        founded: Option<Box<Founded>>,
+    },
+    Healing,
+    Member(ClusterId),
+    /// There is data, but its ids cannot be read.
+    Unidentified,
+    FormerMember,
+    /// A server has started here, and has found no cluster.
+    Searching,
+    Empty,
+}
+
+/// A data directory: its state, and the details that the steps of a start need.
 #[derive(Clone, Debug)]
-pub struct DirState {
+pub struct Directory {
+    pub(super) state: DirState,
     /// The folder that has the member's files, or gets them.
     pub home: Home,
     /// The ids in the home, unless they are missing or damaged.
     pub identity: Option<Identity>,
     /// The home has a file that a server would recover.
     pub has_data: bool,
-    /// The other home has one, too.
-    pub(super) has_rival: bool,
     /// A server of this home has set its files aside.
     pub is_former_member: bool,
-    /// An archive that lacks some files, and its home.
-    pub(super) unfinished: Option<(Home, String)>,
     pub(super) staged: Staged,
     /// The archives that stand for the member's data until it has caught up.
     pub awaited: Vec<String>,
@@ -36,19 +77,14 @@ pub struct DirState {
     /// The etcd that has run here, unless a member of mökv has data.
     pub(super) etcd_member: Option<EtcdMember>,
     /// The member has their data.
-    pub(super) is_imported: bool,
-    /// Release 0.3.0 has taken them over, or ignored them.
-    pub(super) is_imported_earlier: bool,
-    /// A later release has left a file in the home.
-    pub(super) is_upgraded: bool,
+    is_imported: bool,
+    /// Files of etcd are one folder too deep.
     pub(super) is_misplaced: bool,
-    pub(super) is_expelled: bool,
-    pub(super) superseded: Option<String>,
+    /// `force-new-cluster` is spent.
     pub(super) is_forced: bool,
-    pub(super) has_forced_backup: bool,
     /// The description of a restored copy, or the reason why it cannot be read.
     pub(super) restored: Option<Result<Restored, String>>,
-    pub(super) founded: Option<Founded>,
+    pub(super) legacy: Legacy,
 }
 
 /// The progress of the files of the next server.
@@ -61,68 +97,117 @@ pub(super) enum Staged {
     Complete(Home),
 }
 
-impl DirState {
+impl Directory {
     /// Reads a directory. A new member gets the home `preferred`.
     ///
     /// # Errors
     /// When a folder or a mark cannot be read.
-    pub fn read(files: &impl Files, preferred: Home) -> io::Result<DirState> {
+    pub fn read(files: &impl Files, preferred: Home) -> io::Result<Directory> {
         let home = find_home(files, preferred)?;
         let names = files.names(home.dir())?;
-        let has = |name: &str| names.iter().any(|it| it == name);
-        let mark = |name| files.read_mark(&home.path(name));
-        let has_data = names.iter().any(|name| layout::is_data(name));
-        let identity =
-            has_data.then(|| read_identity(&Folder(files, home.dir()))).transpose()?.flatten();
-        let is_former_member =
-            has(layout::FORMER_MEMBER) || names.iter().any(|it| Archive::parse(it).is_some());
-        let restored = mark(layout::RESTORED)?
-            .map(|json| serde_json::from_slice::<Restored>(&json).map_err(|it| it.to_string()))
-            .filter(|it| {
-                it.as_ref().map_or(true, |it| identity.is_some_and(|id| id.node.0 == it.node))
-            });
         let etcd = files.etcd()?;
-        let record = mark(layout::IMPORTED)?
-            .and_then(|text| u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok());
-        let is_taken_over = files.has(layout::TAKEN_OVER)?;
-        let is_imported_earlier = etcd.is_some_and(|etcd| etcd.is_restored)
-            && files.read_mark(layout::TAKEN_OVER_EARLIER)?.is_some_and(|text| text.is_empty());
-        let may_move = etcd.is_some_and(|it| !it.is_restored) && (!has_data || restored.is_some());
-        let etcd_member = may_move.then(|| files.etcd_member()).transpose()?.flatten();
-        let is_frozen = etcd_member.as_ref().is_some_and(|it| it.is_frozen);
-        let is_imported = etcd.is_some_and(|etcd| match record {
-            // A fingerprint covers only a part of the log.
-            _ if !is_frozen && matches!(restored, Some(Ok(Restored { etcd_id: 1.., .. }))) => false,
-            // Release 0.3.0 keeps no fingerprint.
-            _ if is_imported_earlier => true,
-            None if etcd.is_restored => is_taken_over && has_data,
-            None => !etcd.is_newer && home == Home::Top && (has_data || is_former_member),
-            Some(record) => etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored),
-        });
-        Ok(DirState {
+        let legacy = Legacy::read(files, &names, etcd)?;
+
+        let has_data = names.iter().any(|name| layout::is_data(name));
+        let identity = if has_data { read_identity(&Folder(files, home.dir()))? } else { None };
+        let restored = read_restored(files, home, identity)?;
+        let may_migrate =
+            etcd.is_some_and(|etcd| !etcd.is_restored) && (!has_data || restored.is_some());
+        let is_trace =
+            |name: &String| name == layout::FORMER_MEMBER || Archive::parse(name).is_some();
+        let mut dir = Directory {
+            state: DirState::Empty,
             home,
             identity,
             has_data,
-            has_rival: home == Home::Member
-                && has_data
-                && files.names("")?.iter().any(|name| layout::is_data(name)),
-            is_former_member,
-            unfinished: unfinished_archive(files)?,
+            is_former_member: names.iter().any(is_trace),
             staged: staged(files)?,
             awaited: awaited_archives(files, home, identity)?,
             etcd,
-            etcd_member,
-            is_imported,
-            is_imported_earlier,
-            is_upgraded: record.is_some() || has(&FileName::LogEnd.to_string()),
+            etcd_member: if may_migrate { files.etcd_member()? } else { None },
+            is_imported: false,
             is_misplaced: files.has(layout::MISPLACED)?,
-            is_expelled: files.has(layout::EXPELLED)?,
-            superseded: mark(layout::SUPERSEDED)?.map(|it| String::from_utf8_lossy(&it).into()),
-            is_forced: has(layout::FORCED),
-            has_forced_backup: has(layout::FORCED_BACKUP),
+            is_forced: names.iter().any(|name| name == layout::FORCED),
             restored,
-            founded: mark(layout::FOUNDED)?.and_then(|bytes| Founded::decode(&bytes)),
+            legacy,
+        };
+
+        let record = files.read_mark(&home.path(layout::IMPORTED))?;
+        let record = record
+            .and_then(|text| u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok());
+        dir.is_imported = dir.has_imported(record, files.has(layout::TAKEN_OVER)?);
+        dir.state = dir.classify(files, record.is_some())?;
+        Ok(dir)
+    }
+
+    /// Returns whether the member has the data of the etcd beside it. `record` is the fingerprint of its import.
+    fn has_imported(&self, record: Option<u64>, is_taken_over: bool) -> bool {
+        let Some(etcd) = self.etcd else { return false };
+        match record {
+            // A fingerprint covers only a part of the log, so it may miss a thaw.
+            _ if self.frozen_copy().is_some() && !self.is_frozen() => false,
+            _ if self.legacy.has_imported => true,
+            Some(record) => etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored),
+            None if etcd.is_restored => is_taken_over && self.has_data,
+            None => {
+                self.home == Home::Top
+                    && (self.has_data || self.is_former_member)
+                    && Legacy::has_seen(etcd)
+            }
+        }
+    }
+
+    fn classify(&self, files: &impl Files, has_import_record: bool) -> io::Result<DirState> {
+        let superseded = files.read_mark(&self.home.path(layout::SUPERSEDED))?;
+        let founded = files.read_mark(&self.home.path(layout::FOUNDED))?;
+        let has_data_at_top = files.names("")?.iter().any(|name| layout::is_data(name));
+
+        Ok(if let Some((home, path)) = unfinished_archive(files)? {
+            DirState::InterruptedArchive(home, path)
+        } else if let Staged::Complete(home) = self.staged {
+            DirState::InterruptedSwitch(home)
+        } else if self.home == Home::Member && self.has_data && has_data_at_top {
+            DirState::TwoMembers
+        } else if let Some(etcd) = self.etcd
+            && !self.is_imported
+        {
+            match etcd.is_restored {
+                true if has_data_at_top => {
+                    DirState::RestoredByEtcdutl(self.legacy.restore_age(etcd, has_import_record))
+                }
+                true => DirState::RestoredByEtcdutl(RestoreAge::New),
+                false if self.is_frozen() => DirState::FrozenEtcd,
+                false => DirState::UsedByEtcd(etcd),
+            }
+        } else if files.has(layout::EXPELLED)? {
+            DirState::Removed
+        } else if let Some(text) = superseded {
+            DirState::Superseded(String::from_utf8_lossy(&text).into())
+        } else if self.legacy.has_forced_backup {
+            DirState::InterruptedForce
+        } else {
+            self.classify_data(founded.and_then(|bytes| Founded::decode(&bytes)))
         })
+    }
+
+    /// Names the state of a directory in which only the member's own data counts.
+    fn classify_data(&self, founded: Option<Founded>) -> DirState {
+        match (&self.restored, self.identity) {
+            (Some(Err(cause)), _) => DirState::DamagedRestore(cause.clone()),
+            (Some(Ok(copy)), _) => {
+                DirState::Restored { listed: copy.listed, founded: founded.map(Box::new) }
+            }
+            _ if !self.awaited.is_empty() => DirState::Healing,
+            (_, Some(Identity { cluster: Some(cluster), .. })) => DirState::Member(cluster),
+            (_, None) if self.has_data => DirState::Unidentified,
+            _ if self.is_former_member => DirState::FormerMember,
+            (_, Some(_)) => DirState::Searching,
+            (_, None) => DirState::Empty,
+        }
+    }
+
+    fn is_frozen(&self) -> bool {
+        self.etcd_member.as_ref().is_some_and(|member| member.is_frozen)
     }
 
     /// Returns whether the server needs no list of members to find its cluster.
@@ -145,35 +230,46 @@ impl DirState {
 }
 
 /// Names the state for an operator.
-impl fmt::Display for DirState {
+impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let new_etcd = self.etcd.filter(|_| !self.is_imported);
-        let state = match (new_etcd, self.identity.and_then(|it| it.cluster)) {
-            _ if self.unfinished.is_some() => "interrupted while it set files aside",
-            _ if matches!(self.staged, Staged::Complete(_)) || self.has_forced_backup => {
+        f.write_str(match self.state {
+            DirState::InterruptedArchive(..) => "interrupted while it set files aside",
+            DirState::InterruptedSwitch(_) | DirState::InterruptedForce => {
                 "interrupted while it replaced its data"
             }
-            _ if self.has_rival => "two members",
-            (Some(etcd), _) if etcd.is_restored => "restored by etcdutl",
-            (Some(_), _) if self.etcd_member.iter().any(|it| it.is_frozen) => {
-                "used by etcd, frozen"
+            DirState::TwoMembers => "two members",
+            DirState::RestoredByEtcdutl(_) => "restored by etcdutl",
+            DirState::FrozenEtcd => "used by etcd, frozen",
+            DirState::UsedByEtcd(_) => "used by etcd",
+            DirState::Removed => "removed from its cluster",
+            DirState::Superseded(_) => "superseded by a forced cluster",
+            DirState::DamagedRestore(_) | DirState::Restored { .. } => {
+                "restored, and in no cluster yet"
             }
-            (Some(_), _) => "used by etcd",
-            _ if self.is_expelled => "removed from its cluster",
-            _ if self.superseded.is_some() => "superseded by a forced cluster",
-            _ if self.restored.is_some() => "restored, and in no cluster yet",
-            _ if !self.awaited.is_empty() => "healing",
-            (None, Some(cluster)) if self.is_forced && self.is_former_member => {
+            DirState::Healing => "healing",
+            DirState::Member(cluster) if self.is_forced && self.is_former_member => {
                 return write!(f, "member of the forced cluster {cluster}");
             }
-            (None, Some(cluster)) => return write!(f, "member of cluster {cluster}"),
-            _ if self.has_data && self.identity.is_none() => "data without a readable identity",
-            _ if self.is_former_member => "former member",
-            _ if self.has_data => "in no cluster yet",
-            _ => "empty",
-        };
-        f.write_str(state)
+            DirState::Member(cluster) => return write!(f, "member of cluster {cluster}"),
+            DirState::Unidentified => "data without a readable identity",
+            DirState::FormerMember => "former member",
+            DirState::Searching => "in no cluster yet",
+            DirState::Empty => "empty",
+        })
     }
+}
+
+/// Reads the description of a restored copy, unless it is left over from another server than `identity`.
+fn read_restored(
+    files: &impl Files,
+    home: Home,
+    identity: Option<Identity>,
+) -> io::Result<Option<Result<Restored, String>>> {
+    let Some(json) = files.read_mark(&home.path(layout::RESTORED))? else { return Ok(None) };
+    Ok(match serde_json::from_slice::<Restored>(&json) {
+        Ok(copy) => identity.is_some_and(|own| own.node.0 == copy.node).then_some(Ok(copy)),
+        Err(error) => Some(Err(error.to_string())),
+    })
 }
 
 /// Returns the folder that has a member's files, or else `preferred`.

@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use super::address::PeerSettings;
 use super::files::EtcdFiles;
 use super::layout::{self, Home};
+use super::legacy::RestoreAge;
 use super::refusal::Refusal;
-use super::state::{DirState, Staged};
+use super::state::{DirState, Directory, Staged};
 use crate::replica::membership::newcomer::is_local;
 use crate::types::Member;
 
@@ -82,58 +83,65 @@ pub enum Step {
 
 /// Returns the next step. The first rule that matches wins.
 #[must_use]
-pub fn next(state: &DirState, intent: &Intent) -> Step {
-    if let Some((home, archive)) = state.unfinished.clone() {
-        return Step::FinishArchive(home, archive);
+pub fn next(dir: &Directory, intent: &Intent) -> Step {
+    let path = &intent.dir;
+    let forces = intent.is_forced && !dir.is_forced;
+    if let Staged::Unfinished(home) = dir.staged
+        && !matches!(dir.state, DirState::InterruptedArchive(..))
+    {
+        return Step::DropStaged(home);
     }
-    match state.staged {
-        Staged::Unfinished(home) => return Step::DropStaged(home),
-        Staged::Complete(home) => return Step::Switch(home),
-        Staged::Nothing => {}
-    }
-    let new_etcd = state.etcd.filter(|_| !state.is_imported);
-    let forces = intent.is_forced && !state.is_forced;
-    // The database of an emptied member may list no members, and the flags of a first member list none.
-    let may_be_emptied = |etcd: EtcdFiles| {
-        !state.has_data && (intent.has_others || !etcd.has_keys() && !is_local(&intent.peers.addr))
-    };
-    let refusal = match (new_etcd, &state.superseded, &state.restored) {
-        _ if state.has_rival => Refusal::two_members(&intent.dir),
-        _ if state.is_misplaced => Refusal::misplaced(&intent.dir),
-        (Some(etcd), ..) if etcd.is_restored => match (state.is_upgraded, etcd.is_newer) {
-            _ if !state.has_data || state.home == Home::Member => return Step::Import,
-            (true, is_newer) if is_newer || !etcd.may_be_ignored => return Step::Import,
-            (false, false) => return Step::IgnoreRestore,
-            // A copy may have changed the times, or a downgrade may have ignored the restore.
-            _ => Refusal::ambiguous_restore(&intent.dir),
-        },
-        (Some(etcd), ..) => match &state.etcd_member {
-            Some(member) if member.is_frozen => return Step::Import,
-            Some(member) if !member.others.is_empty() || may_be_emptied(etcd) => {
-                return Step::AskForSeat(Refusal::used_by_etcd(&intent.dir));
-            }
-            _ if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
-            _ => Refusal::used_by_etcd(&intent.dir),
-        },
-        _ if state.is_expelled => Refusal::expelled(&intent.dir),
-        (_, Some(text), _) => Refusal::superseded(text),
-        _ if state.has_forced_backup => return Step::FinishForce,
-        (.., Some(Err(cause))) => {
-            let mark = format!("{}/{}", intent.dir, state.home.path(layout::RESTORED));
-            Refusal::damaged_restore(&mark, cause)
+
+    match &dir.state {
+        DirState::InterruptedArchive(home, archive) => Step::FinishArchive(*home, archive.clone()),
+        DirState::InterruptedSwitch(home) => Step::Switch(*home),
+        DirState::TwoMembers => Step::Refuse(Refusal::two_members(path)),
+        _ if dir.is_misplaced => Step::Refuse(Refusal::misplaced(path)),
+
+        DirState::RestoredByEtcdutl(RestoreAge::New) | DirState::FrozenEtcd => Step::Import,
+        DirState::RestoredByEtcdutl(RestoreAge::Ignored) => Step::IgnoreRestore,
+        DirState::RestoredByEtcdutl(RestoreAge::Unknown) => {
+            Step::Refuse(Refusal::ambiguous_restore(path))
+        }
+        DirState::UsedByEtcd(etcd) if may_have_seat(dir, *etcd, intent) => {
+            Step::AskForSeat(Refusal::used_by_etcd(path))
+        }
+        DirState::UsedByEtcd(_) if dir.has_data => {
+            Step::Refuse(Refusal::used_by_both(path, dir.home))
+        }
+        DirState::UsedByEtcd(_) => Step::Refuse(Refusal::used_by_etcd(path)),
+
+        DirState::Removed => Step::Refuse(Refusal::expelled(path)),
+        DirState::Superseded(text) => Step::Refuse(Refusal::superseded(text)),
+        DirState::InterruptedForce => Step::FinishForce,
+
+        DirState::DamagedRestore(cause) => {
+            let mark = format!("{path}/{}", dir.home.path(layout::RESTORED));
+            Step::Refuse(Refusal::damaged_restore(&mark, cause))
         }
         // The other founders rely on this server's id.
-        (.., Some(Ok(_))) if state.founded.is_some() => return Step::Adopt,
-        (.., Some(Ok(copy))) if intent.founds_alone(copy.listed) => return Step::Adopt,
+        DirState::Restored { founded: Some(_), .. } => Step::Adopt,
+        DirState::Restored { listed, .. } if intent.founds_alone(*listed) => Step::Adopt,
         // A forced copy takes part in the ballots too, or other copies would found a second cluster.
-        (.., Some(Ok(_))) => return Step::Open,
-        _ if forces && !state.awaited.is_empty() => {
-            Refusal::still_healing(&intent.dir, &state.awaited)
-        }
-        _ if forces && state.has_data => return Step::Force,
-        _ => return Step::Open,
-    };
-    Step::Refuse(refusal)
+        DirState::Restored { .. } => Step::Open,
+
+        DirState::Healing if forces => Step::Refuse(Refusal::still_healing(path, &dir.awaited)),
+        _ if forces && dir.has_data => Step::Force,
+        DirState::Healing
+        | DirState::Member(_)
+        | DirState::Unidentified
+        | DirState::FormerMember
+        | DirState::Searching
+        | DirState::Empty => Step::Open,
+    }
+}
+
+/// Returns whether the etcd of this directory may have other members, which have migrated without it.
+fn may_have_seat(dir: &Directory, etcd: EtcdFiles, intent: &Intent) -> bool {
+    // The database of an emptied member may list no members, and the flags of a first member list none.
+    let may_be_emptied =
+        !dir.has_data && (intent.has_others || !etcd.has_keys() && !is_local(&intent.peers.addr));
+    dir.etcd_member.as_ref().is_some_and(|member| !member.others.is_empty() || may_be_emptied)
 }
 
 impl Step {
@@ -145,31 +153,29 @@ impl Step {
     }
 }
 
-impl DirState {
+impl Directory {
     /// Says what a server does after [`Step::Open`], for an operator.
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
-        match self.identity.and_then(|identity| identity.cluster) {
-            _ if self.restored.is_some() && intent.is_forced && !self.is_forced => {
+        match self.state {
+            DirState::Restored { .. } if intent.is_forced && !self.is_forced => {
                 "founds a cluster with the servers that answer, or joins theirs"
             }
-            _ if self.frozen_copy().is_some() => {
+            DirState::Restored { .. } if self.frozen_copy().is_some() => {
                 "founds a cluster with a majority of frozen members, or joins theirs"
             }
-            _ if self.restored.is_some() => {
+            DirState::Restored { .. } => {
                 "founds a cluster with a majority of the servers, or joins theirs"
             }
-            _ if !self.awaited.is_empty() => {
-                "copies the data from the others, and then deletes the archive"
-            }
-            Some(_) if intent.is_forced => {
+            DirState::Healing => "copies the data from the others, and then deletes the archive",
+            DirState::Member(_) if intent.is_forced => {
                 "runs as that member; force-new-cluster is spent, and is ignored until the file `forced` is deleted"
             }
-            Some(_) => "runs as that member",
-            None if self.is_former_member => {
+            DirState::Member(_) => "runs as that member",
+            _ if self.is_former_member => {
                 "joins the cluster of its seeds as a new member, and founds none"
             }
-            None => "joins the cluster of its seeds, or founds one if its settings allow that",
+            _ => "joins the cluster of its seeds, or founds one if its settings allow that",
         }
     }
 }

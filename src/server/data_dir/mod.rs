@@ -21,7 +21,7 @@ pub(super) use start::{Stopped, start};
 
 use super::error::{ServeError, cannot_open};
 use super::settings::Settings;
-use crate::replica::startup::{self, DATABASE, DirState, Home, Intent, OUTDATED_DATABASE};
+use crate::replica::startup::{self, DATABASE, Directory, Home, Intent, OUTDATED_DATABASE};
 use crate::storage::SEGMENT_BYTES;
 
 /// Returns what the settings ask of a start.
@@ -46,19 +46,19 @@ pub(super) fn intent(settings: &Settings) -> Intent {
 /// Returns whether `dir` has a file that a server would recover, or may have one that cannot be read.
 #[must_use]
 pub fn has_data(dir: &Path) -> bool {
-    DirState::read(&StdFiles::at(dir), Home::Top).map_or(dir.is_dir(), |state| state.has_data)
+    Directory::read(&StdFiles::at(dir), Home::Top).map_or(dir.is_dir(), |state| state.has_data)
 }
 
 /// Returns whether a server of `dir` has set its files aside.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
-    DirState::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
+    Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
 }
 
 /// Returns whether a server with these settings needs no list of members to find its cluster.
 #[must_use]
 pub fn knows_members(settings: &Settings) -> bool {
-    let state = DirState::read(&StdFiles::new(settings), Home::Top);
+    let state = Directory::read(&StdFiles::new(settings), Home::Top);
     state.map_or(settings.data_dir.is_dir(), |state| state.knows_members())
 }
 
@@ -74,7 +74,7 @@ pub fn is_from_etcd(settings: &Settings) -> bool {
 /// When `dir` has no member, a server uses it, or it cannot be written.
 pub fn resume(dir: &Path) -> Result<bool, ServeError> {
     let (mut files, _lock) = (StdFiles::at(dir), lock_to_read(dir)?);
-    let state = DirState::read(&files, Home::Top).map_err(cannot_open)?;
+    let state = Directory::read(&files, Home::Top).map_err(cannot_open)?;
     if !state.has_data {
         return Err("this is not the data directory of a member".into());
     }

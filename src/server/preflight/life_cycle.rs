@@ -2,7 +2,7 @@
 
 use super::data_format::check_formats;
 use super::{Check, Outcome, Settings};
-use crate::replica::startup::{DirState, Home, Refusal, Remedy, Step, next};
+use crate::replica::startup::{Directory, Home, Refusal, Remedy, Step, next};
 use crate::server::data_dir::{self, StdFiles};
 
 const NAME: &str = "life cycle";
@@ -10,7 +10,7 @@ const NAME: &str = "life cycle";
 /// Fails if the directory has data of etcd that no start can use. It then gets no lock file.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     let intent = data_dir::intent(settings);
-    match next(&DirState::read(&StdFiles::new(settings), intent.home).ok()?, &intent) {
+    match next(&Directory::read(&StdFiles::new(settings), intent.home).ok()?, &intent) {
         Step::Refuse(Refusal {
             cause,
             fix: Some(fix),
@@ -21,11 +21,11 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
 }
 
 /// Verifies the files of a member, and names its state, which is read unless it is `known`. Changes nothing.
-pub(super) fn check_data(settings: &Settings, known: Option<DirState>) -> Vec<Check> {
+pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<Check> {
     let formats = check_formats(&settings.data_dir);
     let intent = data_dir::intent(settings);
     let state = match known
-        .map_or_else(|| DirState::read(&StdFiles::new(settings), intent.home), Ok)
+        .map_or_else(|| Directory::read(&StdFiles::new(settings), intent.home), Ok)
     {
         Ok(state) => state,
         Err(error) => return vec![formats, Check::fail(NAME, error.to_string(), "check the disk")],
