@@ -25,7 +25,7 @@
 //! ```
 //!
 //! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
-//! the options of a client, `input/` for what people type, `archive/` for archives, and `process/` for
+//! the options of a client, `input/` for what people type, `archive/` for archives, `https.rs` for HTTP clients, and `process/` for
 //! signals and children.
 //!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
@@ -38,6 +38,7 @@ mod config;
 mod exit;
 mod file;
 mod help;
+mod https;
 mod input;
 #[cfg(test)]
 mod manual;

@@ -5,7 +5,6 @@
 
 mod clock;
 mod directory;
-mod https;
 mod location;
 pub(super) mod messages;
 mod metrics;

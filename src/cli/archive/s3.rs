@@ -306,7 +306,7 @@ impl Agent {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(STALL_TIMEOUT))
             .timeout_per_write(Some(STALL_TIMEOUT));
-        Ok(Agent { http: super::https::agent(config)?, clock: Arc::default(), is_archiver })
+        Ok(Agent { http: crate::cli::https::agent(config)?, clock: Arc::default(), is_archiver })
     }
 
     fn send(&self, request: http::Request<Bytes>) -> Result<HttpResponse, ureq::Error> {

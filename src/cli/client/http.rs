@@ -1,14 +1,14 @@
 //! Sends one HTTP request to a client port, with the certificates of a command.
 
-use std::io::{Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::ClientConfig;
 
+use crate::cli::https;
 use crate::cli::input::values;
-use crate::server::{crypto_provider, host_and_port, pem, server_verifier};
+use crate::server::{crypto_provider, pem, server_verifier};
 
 /// The most bytes of a response that are read.
 const MAX_RESPONSE_BYTES: u64 = 4 << 10;
@@ -23,22 +23,28 @@ pub(crate) struct HttpClient {
 }
 
 impl HttpClient {
-    /// Returns the start of the response to a GET, with its head, or `None` after any failure. Blocks.
-    pub(crate) fn get(&self, endpoint: &str, path: &str) -> Option<String> {
+    /// Returns the status and the start of the body of the response to a GET, or `None` after any failure. Blocks.
+    pub(crate) fn get(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
+        let config = ureq::Agent::config_builder()
+            .timeout_global(Some(self.timeout))
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(None);
+        let (scheme, agent) = match self.cacert {
+            Some(_) => {
+                ("https", https::with_tls(config, self.tls()?, self.tls_server_name.clone()))
+            }
+            None => ("http", config.build().new_agent()),
+        };
+
         let addr = endpoint.rsplit("://").next()?.trim_end_matches('/');
-        let (host, port) = host_and_port(addr)?;
-        let connect = |addr| TcpStream::connect_timeout(&addr, self.timeout).ok();
-        let socket = (host, port).to_socket_addrs().ok()?.find_map(connect)?;
-        socket.set_read_timeout(Some(self.timeout)).ok()?;
-        // A response in HTTP/1.0 has no chunks.
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n");
-        match self.cacert {
-            Some(_) => exchange(StreamOwned::new(self.session(host)?, socket), &request),
-            None => exchange(socket, &request),
-        }
+        let mut response = agent.get(format!("{scheme}://{addr}{path}")).call().ok()?;
+        let mut body = Vec::new();
+        response.body_mut().as_reader().take(MAX_RESPONSE_BYTES).read_to_end(&mut body).ok()?;
+        Some((response.status().as_u16(), String::from_utf8_lossy(&body).into_owned()))
     }
 
-    fn session(&self, host: &str) -> Option<ClientConnection> {
+    fn tls(&self) -> Option<ClientConfig> {
         // A pipe cannot be read a second time.
         let read = |path: &Option<PathBuf>| {
             pem::read(&values::expand_home(path.clone()?).ok().filter(|it| it.is_file())?).ok()
@@ -53,14 +59,6 @@ impl HttpClient {
             }
             None => tls.with_no_client_auth(),
         };
-        let name = self.tls_server_name.as_deref().unwrap_or(host).to_owned();
-        ClientConnection::new(tls.into(), name.try_into().ok()?).ok()
+        Some(tls)
     }
-}
-
-fn exchange(mut stream: impl Read + Write, request: &str) -> Option<String> {
-    let mut response = Vec::new();
-    stream.write_all(request.as_bytes()).ok()?;
-    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).ok()?;
-    Some(String::from_utf8_lossy(&response).into_owned())
 }

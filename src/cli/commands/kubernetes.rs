@@ -4,13 +4,12 @@
 //! The role of the pod must allow it to get this one StatefulSet.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 
 use crate::cli::exit::CliError;
+use crate::cli::https;
 
 /// The directory where Kubernetes mounts the credentials of a service account.
 const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -142,23 +141,12 @@ impl Pod {
     fn request(&self) -> Result<Answer, ureq::Error> {
         let token = std::fs::read_to_string(self.credentials.join("token"))?;
         let authority = std::fs::read(self.credentials.join("ca.crt"))?;
-        let certificates: Vec<Certificate<'static>> = ureq::tls::parse_pem(&authority)
-            .filter_map(|item| match item {
-                Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
-                Ok(_) => None,
-                Err(error) => Some(Err(error)),
-            })
-            .collect::<Result<_, _>>()?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::from(certificates))
-            .unversioned_rustls_crypto_provider(provider)
-            .build();
-        let response = ureq::get(&self.url)
-            .config()
-            .tls_config(tls)
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .build()
+        let config = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT));
+        let agent = https::trusting(config, &authority)
+            .ok_or(ureq::Error::Tls("ca.crt has no certificate in PEM"))?;
+
+        let response = agent
+            .get(&self.url)
             .header("authorization", format!("Bearer {}", token.trim()))
             .header("accept", "application/json")
             .call();
@@ -176,6 +164,7 @@ mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
     use std::path::Path;
+    use std::sync::Arc;
 
     use rustls::pki_types::PrivateKeyDer;
     use rustls::{ServerConfig, ServerConnection, StreamOwned};

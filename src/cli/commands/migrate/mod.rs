@@ -127,7 +127,7 @@ async fn v2_warning(cluster: &Cluster, args: &ClientArgs) -> Option<String> {
     let http = args.http();
     let serving = cluster.members.iter().filter(|it| it.client().is_some());
     let endpoints = Vec::from_iter(serving.map(|it| it.endpoint.clone()));
-    let ask = move |at: &String| obstacles::v2_keys(&http.get(at, "/v2/keys/")?);
+    let ask = move |at: &String| obstacles::v2_keys(http.get(at, "/v2/keys/")?);
     spawn_blocking(move || endpoints.iter().find_map(ask)).await.expect("a request does not panic")
 }
 

@@ -40,10 +40,10 @@ pub(super) fn find(listed: &[Member], stored: &StoredCluster) -> Vec<String> {
 }
 
 /// Returns a warning if this response to `GET /v2/keys/` shows keys, or hides them behind a login.
-pub(super) fn v2_keys(response: &str) -> Option<String> {
-    let finding = match response.split(' ').nth(1)? {
-        "200" if response.contains(r#""nodes":[{"#) => "has",
-        "401" => "may have",
+pub(super) fn v2_keys((status, body): (u16, String)) -> Option<String> {
+    let finding = match status {
+        200 if body.contains(r#""nodes":[{"#) => "has",
+        401 => "may have",
         _ => return None,
     };
     Some(format!(

@@ -1,4 +1,4 @@
-//! Decides which certificates of a bucket are trusted.
+//! Builds the HTTP clients of the commands, and decides which certificates they trust.
 //!
 //! `openssl req -x509` marks a self-signed certificate as a CA, and rustls refuses a server with one even
 //! if it is in the trusted file. ureq takes no other verifier, so this file adds TLS to its connections.
@@ -47,8 +47,8 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
     trusting(config, &bundle).ok_or_else(|| format!("{} has no certificate in PEM", path.display()))
 }
 
-/// Returns `None` if the bundle has no usable certificate.
-fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Agent> {
+/// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.
+pub(super) fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Agent> {
     let (mut roots, provider) = (RootCertStore::empty(), Arc::new(default_provider()));
     let trusted = Vec::from_iter(CertificateDer::pem_slice_iter(bundle).flatten());
     roots.add_parsable_certificates(trusted.clone());
@@ -56,9 +56,22 @@ fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Ag
     let verifier = Arc::new(BundleVerifier { chains: chains.build().ok()?, trusted });
     let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let tls = tls.expect("ring has these versions").dangerous();
-    let tls = Https(tls.with_custom_certificate_verifier(verifier).with_no_client_auth().into());
+    Some(with_tls(
+        config,
+        tls.with_custom_certificate_verifier(verifier).with_no_client_auth(),
+        None,
+    ))
+}
+
+/// Returns an agent with these settings for TLS. A `server_name` replaces the host of each URL in the handshake.
+pub(super) fn with_tls(
+    config: ConfigBuilder<AgentScope>,
+    tls: ClientConfig,
+    server_name: Option<String>,
+) -> ureq::Agent {
+    let tls = Https { tls: tls.into(), server_name };
     let tcp = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
-    Some(ureq::Agent::with_parts(config.build(), tcp.chain(tls), DefaultResolver::default()))
+    ureq::Agent::with_parts(config.build(), tcp.chain(tls), DefaultResolver::default())
 }
 
 /// Accepts a chain to a trusted certificate, or a trusted certificate itself.
@@ -113,7 +126,10 @@ impl ServerCertVerifier for BundleVerifier {
 
 /// Begins TLS on the connections for `https` URLs.
 #[derive(Debug)]
-struct Https(Arc<ClientConfig>);
+struct Https {
+    tls: Arc<ClientConfig>,
+    server_name: Option<String>,
+}
 
 impl<Plain: Transport> Connector<Plain> for Https {
     type Out = Either<Plain, Session>;
@@ -129,9 +145,10 @@ impl<Plain: Transport> Connector<Plain> for Https {
             }
             plain => return Ok(plain.map(Either::A)),
         };
-        let host = to.uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let host = to.uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let host = self.server_name.as_deref().unwrap_or(host).to_owned();
         let name = host.try_into().map_err(|_| ureq::Error::Tls("the host name is invalid"))?;
-        let mut tls = ClientConnection::new(self.0.clone(), name)?;
+        let mut tls = ClientConnection::new(self.tls.clone(), name)?;
         socket.set_timeout(to.timeout);
         tls.complete_io(&mut socket)?;
         let buffers =
