@@ -47,8 +47,14 @@ pub(super) struct Host {
     pub(super) listed: usize,
     /// The others of these, with their addresses at its start.
     pub(super) list: Vec<Seat>,
-    /// Its settings name only the machines before this number as seeds.
-    pub(super) seeded: usize,
+    /// The machines that its settings name as seeds, unless they name all.
+    pub(super) seeded: Option<Vec<usize>>,
+    /// Its setting `cluster-name`.
+    pub(super) cluster_name: &'static str,
+    /// True if lists and reservations spell its address differently than it does.
+    pub(super) has_second_spelling: bool,
+    /// The number of machines that have had its place, under other names.
+    predecessors: u32,
     /// The latest format that the release of its process knows.
     pub(super) latest_format: Format,
     /// The format of the release that a scenario has installed.
@@ -166,7 +172,10 @@ impl Host {
             life: 0,
             may_bootstrap: plan.is_founder(number),
             listed: plan.servers,
-            seeded: usize::MAX,
+            seeded: None,
+            cluster_name: if plan.seed % 11 == 3 { "sim" } else { "" },
+            has_second_spelling: plan.seed % 11 > 8,
+            predecessors: 0,
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,
@@ -203,7 +212,22 @@ impl Host {
 
     /// Returns its name, which survives the loss of its disk.
     pub(super) fn name(&self) -> String {
-        format!("n{}", self.copy_of.unwrap_or(self.number) + 1)
+        let number = self.copy_of.unwrap_or(self.number) + 1;
+        match self.predecessors {
+            0 => format!("n{number}"),
+            count => format!("n{number}.{count}"),
+        }
+    }
+
+    /// Becomes another machine, with a new name and a new address.
+    pub(super) fn renew(&mut self) {
+        self.predecessors += 1;
+        self.moves = self.moves.wrapping_add(2);
+    }
+
+    /// Returns whether `host:port` is its present address for peers, in either spelling.
+    pub(super) fn is_called(&self, addr: &str) -> bool {
+        addr.replace(".lan:", ":") == self.peer_addr()
     }
 
     /// Returns its current address. Every other machine has an IPv6 address.
@@ -293,6 +317,7 @@ impl Host {
             dir: "DATA".to_owned(),
             home: if is_in_member { Home::Member } else { Home::Top },
             name: self.name(),
+            cluster_name: self.cluster_name.to_owned(),
             rpc_addr: format!("{}:8400", self.name()),
             peers: PeerSettings {
                 urls: vec![format!("http://{addr}")],
@@ -362,7 +387,12 @@ impl Host {
 
     /// Returns its entry in the list of other machines.
     pub(super) fn seat(&self) -> Seat {
-        Seat { name: self.name(), peer_urls: vec![self.peer_url()], ..Seat::default() }
+        let domain = if self.has_second_spelling { ".lan:8401" } else { ":8401" };
+        Seat {
+            name: self.name(),
+            peer_urls: vec![self.peer_url().replace(":8401", domain)],
+            ..Seat::default()
+        }
     }
 
     /// Returns the address that its own name has for it.
@@ -384,6 +414,16 @@ impl Host {
         }
     }
 
+    fn profile(&self, launch: &Launch, plan: &Plan) -> Profile {
+        Profile {
+            peer_urls: launch.advertised.urls.clone(),
+            client_urls: vec![format!("http://{}:8400", self.name())],
+            is_managed: plan.is_managed(),
+            generation: Profile::GENERATION,
+            ..Profile::default()
+        }
+    }
+
     fn config(&mut self, launch: &Launch, plan: &Plan, now_us: u64) -> replica::Config {
         let identity = launch.storage.identity();
         let bootstrap = match plan.founding {
@@ -401,15 +441,10 @@ impl Host {
             },
             gossip: gossip::Config::lan(member, self.prng.next_u64()),
             bootstrap,
+            cluster_name: self.cluster_name.to_owned(),
+            flag_names: replica::FlagNames::default(),
             listed: self.list.clone(),
-            profile: Profile {
-                peer_urls: launch.advertised.urls.clone(),
-                client_urls: vec![format!("http://{}:8400", self.name())],
-                is_managed: plan.is_managed(),
-                is_draining: false,
-                spared_bytes: 0,
-                generation: Profile::GENERATION,
-            },
+            profile: self.profile(launch, plan),
             presence: launch.advertised.presence,
             is_former_member: launch.is_former_member,
             is_force_spent: self.is_forced,

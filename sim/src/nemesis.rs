@@ -6,6 +6,7 @@ mod disks;
 use std::collections::BTreeMap;
 
 use self::disks::Ambush;
+use super::invariants::Seen;
 use super::plan::{Fault, Plan};
 use super::server::Input;
 use super::world::{Phase, World};
@@ -261,6 +262,10 @@ impl Nemesis {
             world.empty(host, "member");
         } else {
             world.wipe(host);
+        }
+        if world.plan.dead_after_ms > 0 && !world.plan.is_managed() && self.prng.below(2) == 0 {
+            world.hosts[host].renew();
+            world.watch.counts.add(Seen::RenewedMachine);
         }
         // The operator may stop the others at any time.
         if host == 0 && world.sessions.phase == Phase::Active && world.can_hear_of_cluster(host) {

@@ -20,8 +20,9 @@ pub(crate) const USERS: [&str; 3] = ["ann", "bob", "cy"];
 pub const MAX_USERS: usize = USERS.len();
 const MIN_SERVERS: u64 = 3;
 const MAX_SERVERS: u64 = 7;
-/// The time after which dead voters are removed, where enabled, in ms. Most return later.
-const DEAD_AFTER_MS: u64 = 3_000;
+/// The time after which dead voters are removed, where enabled, in ms. Most return after the first. With the
+/// second, they first lose their vote.
+const DEAD_AFTER_MS: [u64; 2] = [3_000, 25_000];
 /// The latency of messages in a slow network, in µs. A round trip still fits into an election
 /// timeout.
 const SLOW_LATENCY_US: (u64, u64) = (20_000, 100_000);
@@ -71,7 +72,7 @@ pub enum Fault {
     LostWrite,
     /// A write that was reported durable went to another position.
     MisdirectedWrite,
-    /// A machine loses its volume.
+    /// A machine loses its volume, or is replaced by one with another name.
     Wipe,
     /// Wall clocks differ, and are set to new times.
     Skew,
@@ -375,7 +376,7 @@ impl Plan {
             appends: 1 << (4 * prng.below(3)),
             founding: [Founding::One, Founding::Together, Founding::Majority]
                 [prng.below(3) as usize],
-            dead_after_ms: DEAD_AFTER_MS * prng.below(2),
+            dead_after_ms: DEAD_AFTER_MS[(seed / 7 % 2) as usize] * prng.below(2),
             history_ms: 1_000 * prng.below(2),
             max_memory_bytes: if prng.below(4) == 0 {
                 (8 << 10) << prng.below(4)

@@ -129,6 +129,7 @@ pub(super) enum Action {
     RemovePeer {
         id: NodeId,
     },
+    LookUp(Vec<String>),
     Resolve {
         members: Vec<String>,
     },
@@ -452,6 +453,7 @@ impl Server {
             Do::SetPeer { id, addr } => turn.actions.push(Action::SetPeer { id, addr }),
             Do::RemovePeer { id } => turn.actions.push(Action::RemovePeer { id }),
             Do::ResolveSeeds { members } => turn.actions.push(Action::Resolve { members }),
+            Do::LookUp(addrs) => turn.actions.push(Action::LookUp(addrs)),
             Do::EnterCluster { cluster } => self.enter(cluster, turn),
             Do::End(ending) => self.end_with(ending, turn),
             Do::Duplicate { at } => {

@@ -423,6 +423,7 @@ impl World {
             Action::RemovePeer { id } => {
                 self.links.remove(&(host, id));
             }
+            Action::LookUp(addrs) => self.look_up(host, addrs),
             Action::Resolve { members } => self.resolve(host, &members),
             Action::Answer { request, answer } => {
                 self.hosts[host].asked.remove(&request);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::advice::Caveat;
 use super::failure::{Failure, Unready};
 use super::file_read::FileRead;
 use super::log::{Persist, Rejection};
@@ -89,6 +90,8 @@ pub enum Action {
         /// `host:port` of the members in the latest configuration.
         members: Vec<String>,
     },
+    /// Resolve each `host:port`, then pass [`Addresses`](super::Input::Addresses), also after a failure.
+    LookUp(Vec<String>),
     /// Open the peer links. This server has entered a cluster.
     EnterCluster {
         /// Its cluster.
@@ -287,8 +290,8 @@ pub enum Event {
     SendsAway(Option<Unready>),
     /// This server has no leader, and has reached no majority for long. These voters are missing.
     NoMajority(Vec<String>),
-    /// The usual advice for that leaves this out.
-    Caveat(&'static str),
+    /// The operator should know this about this server.
+    Caveat(Caveat),
     /// The disk has become slow, and a durable write took this many ms; or it is fast again.
     SlowDisk(Option<u64>),
     /// The link of this peer has become slow, and took this many ms; or all are fast again.
@@ -349,6 +352,13 @@ pub enum Event {
     Barred(String),
     /// This leader has moved, and logs no new address until the member with this name answers.
     MoveAwaits(String),
+    /// A learner has caught up, and gets no vote yet.
+    LearnerWaits {
+        /// Its name.
+        name: String,
+        /// The name of a voter that does not keep up.
+        voter: String,
+    },
     /// A server wants to join with the name of a living member.
     NameTaken {
         /// The name.

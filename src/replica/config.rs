@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::advice::FlagNames;
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
 
@@ -24,7 +25,7 @@ pub const MAX_MEMBERS: usize = 32;
 /// The rules for adding, removing and moving members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MembershipPolicy {
-    /// A member that is dead, and silent towards the leader, for this long is removed; 0: never.
+    /// A member that is dead, and silent towards the leader, for this long is removed. With 0, it also keeps its vote.
     pub dead_after_ms: u64,
     /// Without force, a voter is removed only if at least this many remain.
     pub min_voters: usize,
@@ -54,6 +55,10 @@ pub struct Config {
     pub gossip: gossip::Config,
     /// Whether to create a cluster if no seed has one.
     pub bootstrap: Bootstrap,
+    /// An empty or restored server ignores servers with another name. An empty name matches any.
+    pub cluster_name: String,
+    /// The flags that advice names.
+    pub flag_names: FlagNames,
     /// The other listed servers, as reservations without an id.
     pub listed: Vec<Seat>,
     /// The URLs of this server, and whether a tool manages it.

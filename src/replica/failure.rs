@@ -14,20 +14,6 @@ pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the
 pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored; to use it again, \
     first start this server once without it, or delete its file `forced`";
 
-/// The advice for a server that may be a copy.
-pub const DISPLACED_REMEDY: &str = "it has a new address, and contacts only its seeds until a \
-    member dials it; if it has moved, list all members with their present addresses as its seeds \
-    (--initial-cluster), or run `etcdctl member update` if the others have a majority";
-
-/// The advice for a server whose settings may be from before a move.
-pub const FOREIGN_ADDRESS_REMEDY: &str = "it advertises an address that its machine does not have; \
-    if it has moved, give its new address (--initial-advertise-peer-urls), and list all members \
-    with their present addresses as its seeds (--initial-cluster)";
-
-/// The advice for a displaced member that its cluster has removed.
-pub(crate) const REMOVED_REMEDY: &str = "it has a new address, and its cluster has removed it; do not \
-    force a new cluster, but move its data directory away, and add it as a new member";
-
 /// The advice for a member whose cluster was replaced.
 pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, move this member's data \
     directory aside and start it with an empty one; under etcd's flags, run `etcdctl member add` \

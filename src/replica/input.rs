@@ -1,6 +1,8 @@
 //! The events that a driver passes to a replica.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 
@@ -41,6 +43,8 @@ pub enum Input {
     PushPullReply(String, Option<Bytes>),
     /// The result of [`Action::ResolveSeeds`](super::Action::ResolveSeeds).
     Seeds(Seeds),
+    /// The result of [`Action::LookUp`](super::Action::LookUp). A name that does not resolve has no address.
+    Addresses(BTreeMap<String, Vec<SocketAddr>>),
     /// The write in flight of a queue is durable.
     DiskDone(DiskQueue),
     /// The disk had no room for the write in flight of a queue.

@@ -29,13 +29,14 @@
 //! | `pace` | `Pace` | measures the disk, the links and pauses, for the timeouts and for operators |
 //! | `output` | `Output` | queues actions and answers |
 //! | `log` | `LogWriter` | orders and groups the writes of the log |
-//! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `waiting` | | define the values that enter and leave a replica |
+//! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `waiting`, `advice` | | define the values that enter and leave a replica |
 //!
 //! The fields of a part are private to its module, and no part sees the replica.
 //!
 //! `R` is the driver's reply handle of a request. A replica returns it with the answer.
 
 mod action;
+mod advice;
 mod apply;
 mod capacity;
 mod config;
@@ -59,13 +60,11 @@ mod status;
 mod waiting;
 
 pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
+pub use advice::{Caveat, FlagNames};
 pub use apply::Finishing;
 pub(crate) use capacity::BASE_BYTES;
 pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, Presence, SnapshotPolicy};
-pub use failure::{
-    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY,
-    Unready,
-};
+pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
 pub use file_read::FileRead;
 pub use input::Input;
 pub use log::{Persist, Rejection};

@@ -4,6 +4,7 @@
 //! connection may outlast gossip's memory of it. So the record of a *stranger*, which has no link and
 //! is unknown to gossip, is dropped only when there are too many.
 
+mod address_book;
 mod clocks;
 mod reports;
 mod udp;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+pub(crate) use address_book::AddressBook;
 pub use clocks::MAX_SKEW_MS;
 
 use super::action::Action;
@@ -76,6 +78,7 @@ pub(crate) struct Peers {
     epoch_ms: Option<u64>,
     questions: Questions,
     usage: Usage,
+    pub(crate) addresses: AddressBook,
 }
 
 impl Peers {
@@ -89,6 +92,7 @@ impl Peers {
             epoch_ms: None,
             questions,
             usage,
+            addresses: AddressBook::default(),
         }
     }
 
@@ -137,6 +141,12 @@ impl Peers {
     /// Returns whether the driver keeps a link to a peer. It may be down.
     pub(crate) fn has_link(&self, id: NodeId) -> bool {
         self.records.get(&id).is_some_and(|peer| peer.addr.is_some())
+    }
+
+    /// Returns the peer that the driver dials at this address.
+    pub(crate) fn linked_at(&self, addr: &str) -> Option<NodeId> {
+        let (id, _) = self.records.iter().find(|(_, peer)| peer.addr.as_deref() == Some(addr))?;
+        Some(*id)
     }
 
     /// Returns the peers to which the driver keeps a link.

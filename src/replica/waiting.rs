@@ -1,7 +1,7 @@
-//! Names the reasons why a server has no cluster yet. `server/event_log.rs` has their texts.
+//! Names the reasons why a server has no cluster yet. `advice.rs` has their texts.
 
-/// The reason why a server has neither entered nor founded a cluster. Each variant states its remedy.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The reason why a server has no cluster, or none of its data. Each variant states its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, strum::EnumIter)]
 pub enum Waiting {
     /// Its seeds belong to several clusters. Name only members of one.
     SeveralClusters,
@@ -11,8 +11,16 @@ pub enum Waiting {
     Unlisted(String),
     /// It has no seeds, and listens for a cluster that lists it. Wait.
     Listening,
-    /// It has no seeds, and the member with this name lists it, but has no leader. Start the others, or stop that one.
+    /// It has no seeds, and the member with this name has listed it. Start the others, or stop all and restart it.
     Awaited(String),
+    /// It has no seeds, and is a seed of the member with this name. Give it a seed, or set `confirm-joins`.
+    AskedFor(String),
+    /// The seed with this name has another `cluster-name`. Correct that, or the seeds.
+    OtherName(String),
+    /// It has entered the cluster of the member with this name, which has no leader. Start the others, or force one.
+    Leaderless(String),
+    /// It has entered a cluster, and no seed answers with its data. Start the members, or restore a backup.
+    DataAway,
     /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
     FormerMember,
     /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.

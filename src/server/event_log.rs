@@ -2,9 +2,10 @@
 
 use tracing::{debug, error, info, warn};
 
-use super::settings::FlagNames;
 use crate::raft::StepDown;
-use crate::replica::{Alarms, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting};
+use crate::replica::{
+    Alarms, Event, FlagNames, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready,
+};
 use crate::types::{ClusterId, Configuration, Corruption, Format, LogRoom, NodeId, Revision};
 
 /// Logs `event` as one line.
@@ -28,7 +29,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
         Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
         Event::NoCluster(waiting) => {
-            warn!("waiting for a cluster: {}", waiting_advice(waiting, flags))
+            warn!("waiting for a cluster: {}", waiting.advice(flags))
         }
         Event::SnapshotTaken { index, len_bytes, .. } => {
             info!(index = index.0, bytes = len_bytes, "took a snapshot");
@@ -44,10 +45,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::ChangeAsked(change, id) => {
             info!(?change, member = format!("{id:x}"), "asking for a change of the members")
         }
-        Event::Barred(name) => warn!(
-            name,
-            "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
-        ),
+        Event::Barred(name) => record_barred(name),
         Event::MoveAwaits(name) => record_awaited_member(name),
         Event::FormerMember { id, host } => record_former_member(*id, host),
         Event::Neighbour { name, at, cluster } => record_neighbour(name, at, *cluster),
@@ -60,7 +58,8 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::HistoryDropped(before) => record_dropped_history(*before),
         Event::SendsAway(reason) => record_serving(*reason),
         Event::NoMajority(missing) => record_lost_majority(missing),
-        Event::Caveat(text) => warn!("on this server: {text}"),
+        Event::Caveat(caveat) => warn!("on this server: {}", caveat.advice(flags)),
+        Event::LearnerWaits { name, voter } => record_waiting_learner(name, voter),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::ClockSkew(peer, ahead_ms) => record_clock(peer, *ahead_ms),
@@ -84,6 +83,21 @@ fn record_taken_name(name: &str, id: NodeId, flags: &FlagNames) {
         name, %id,
         "a server wants to join with the name of a living member; give it another {}",
         flags.name
+    );
+}
+
+fn record_barred(name: &str) {
+    warn!(
+        name,
+        "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
+    );
+}
+
+fn record_waiting_learner(name: &str, voter: &str) {
+    info!(
+        name,
+        voter,
+        "a learner has caught up, and gets its vote once this voter returns, is replaced or is removed"
     );
 }
 
@@ -259,78 +273,6 @@ fn record_integrity(event: Integrity) {
              discarded. Start the missing members, or see docs/runbook.md"
         ),
         Integrity::Alarm(Corruption::None) => info!("the alarm CORRUPT is cleared"),
-    }
-}
-
-/// Returns the reason why a server has no cluster, with the remedy.
-fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
-    let FlagNames { seeds, founders, name, to_join, to_create, .. } = flags;
-    match waiting {
-        Waiting::SeveralClusters => {
-            format!("the servers in {seeds} belong to more than one cluster; name only members of one")
-        }
-        Waiting::Uninvited => format!(
-            "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
-             belongs to another server: correct it, here or on those members, or stop them"
-        ),
-        Waiting::Unlisted(other) => format!(
-            "the cluster of {other:?} has no member at this server's address. To join it, run `etcdctl member add`, \
-             after `member remove` for a member of this name. Otherwise remove that server from {seeds}"
-        ),
-        Waiting::Listening => "a cluster dials this address; this server joins it if it is listed there".to_owned(),
-        Waiting::Awaited(other) => format!(
-            "the cluster of {other:?} lists this server, and has no leader; start its other members. To create a \
-             new cluster here, stop them all"
-        ),
-        Waiting::FormerMember => format!(
-            "the data directory has belonged to a cluster, so this server creates no other. To join again, \
-             {to_join}. To start afresh, give it an empty --data-dir"
-        ),
-        Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
-        Waiting::TooFew { found, needed } => format!(
-            "{founders} needs {needed} servers, and {found} have met; start the others, and check {seeds}. A \
-             server that has left a cluster does not count"
-        ),
-        Waiting::SilentSeeds => format!(
-            "each of {seeds} must resolve and answer, and none may have left a cluster; start the missing \
-             servers with this release, or remove them from that list"
-        ),
-        Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
-        Waiting::EarlierRelease(other) => {
-            format!("{other:?} runs an earlier release; found a cluster with one release on all servers")
-        }
-        Waiting::AbsentFounders(names) => format!(
-            "a cluster may have been founded with {names:?}; start them, or if they are lost, begin again with a \
-             new --data-dir on all servers"
-        ),
-        Waiting::BesideRestored(other) => format!(
-            "{other:?} has restored a backup, so this server creates no empty cluster; see the log of that \
-             server. If the restore was given up, stop that server and give this one an empty --data-dir"
-        ),
-        Waiting::OtherBackup(other) => {
-            format!("{other:?} has the data of another backup; restore the same one on all, or stop that server")
-        }
-        Waiting::OtherList(other) => format!(
-            "{other:?} was restored for other members; restore and start all with the same list in \
-             --initial-cluster, or stop that server"
-        ),
-        Waiting::RestoredAgain(other) => format!(
-            "{other:?} is in the cluster of an earlier restore of this backup. To replace that cluster, stop its \
-             members, and restore or empty them; to join it, give this server an empty --data-dir"
-        ),
-        Waiting::RestoredMinority { found, needed } => format!(
-            "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
-             {found} have met. Start the others, with the same backup or an empty --data-dir, and stop \
-             the members of the old cluster. An empty server that may found no cluster counts only once all its \
-             seeds answer. To begin with fewer, start this server with --force-new-cluster"
-        ),
-        Waiting::FrozenMinority { found, needed } => format!(
-            "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \
-             met; start mokv on the others. If too few were, start etcd on all, and run `mokv migrate freeze` again"
-        ),
-        Waiting::Ballot => {
-            "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()
-        }
     }
 }
 

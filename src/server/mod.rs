@@ -37,7 +37,7 @@ mod spool;
 
 use std::sync::Arc;
 
-pub use crate::replica::LOST_MAJORITY_REMEDY;
+pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, Waiting};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{
@@ -51,7 +51,7 @@ pub use host::machine::memory_limit_bytes;
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
-pub use settings::{FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError};
+pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError};
 // `cli::manual` generates the tables of docs/errors.md from these.
 pub use {
     crate::service::Code,

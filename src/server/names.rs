@@ -122,6 +122,15 @@ pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> Soc
     SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
 }
 
+/// Returns the IP addresses of each `host:port`; none if it does not resolve. May block.
+pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
+    let resolve = |addr: String| {
+        let found = addr.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+        (addr, found)
+    };
+    addrs.into_iter().map(resolve).collect()
+}
+
 /// Returns the addresses of `names`, and the names without one. Logs those not in `reported`. May block.
 pub(super) fn resolve_seeds(
     names: &[String],

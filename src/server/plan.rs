@@ -195,6 +195,8 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
             expected if settings.listed.is_empty() => Bootstrap::Together(expected),
             listed => Bootstrap::Majority(listed),
         },
+        cluster_name: settings.cluster_name.clone(),
+        flag_names: settings.flag_names,
         listed: settings.listed.iter().map(seat).collect(),
         profile: profile(settings, launch),
         presence: launch.advertised.presence,

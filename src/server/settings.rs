@@ -9,7 +9,7 @@ use tracing::Level;
 
 use super::jwt::JwtConfig;
 use super::network::Network;
-use crate::replica::MAX_MEMBERS;
+use crate::replica::{FlagNames, MAX_MEMBERS};
 use crate::rpc::client;
 use crate::runtime::Io;
 use crate::store::TxnLimits;
@@ -40,42 +40,6 @@ pub enum LogFormat {
     Json,
 }
 
-/// The user's flags, as the log names them in its advice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FlagNames {
-    /// The flag that has the seeds.
-    pub seeds: &'static str,
-    /// The flag that has the number of founders.
-    pub founders: &'static str,
-    /// The flag that has the server's name.
-    pub name: &'static str,
-    /// The steps to join a cluster.
-    pub to_join: &'static str,
-    /// The steps to create one.
-    pub to_create: &'static str,
-    /// The flags that turn TLS on.
-    pub tls: &'static str,
-    /// The flags with which peers need a certificate.
-    pub peer_ca: &'static str,
-    /// The step after which peers with certificates refuse plaintext.
-    pub to_require_tls: &'static str,
-}
-
-impl Default for FlagNames {
-    fn default() -> Self {
-        FlagNames {
-            seeds: "--start-join-addrs",
-            founders: "--bootstrap-expect",
-            name: "--node-name",
-            to_join: "name a member with --start-join-addrs",
-            to_create: "start one server with --bootstrap, or all with --bootstrap-expect",
-            tls: "--tls-cert-file and --tls-allow-plaintext",
-            peer_ca: "--tls-cert-file",
-            to_require_tls: "remove --tls-allow-plaintext",
-        }
-    }
-}
-
 /// The history that a cluster keeps without a request to compact it. Only etcd's flags change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
@@ -100,6 +64,8 @@ pub struct Settings {
     pub etcd_wal_dir: Option<PathBuf>,
     /// The name of the server, for people. Its identity is in `data_dir`.
     pub node_name: String,
+    /// An empty server ignores servers with another name. An empty name matches any.
+    pub cluster_name: String,
     /// The `host:port` or `unix://path` that other members dial. They resolve it for themselves.
     pub bind_addr: String,
     /// The address that clients are told to dial.
@@ -211,6 +177,7 @@ impl Default for Settings {
             has_data_in_member: false,
             etcd_wal_dir: None,
             node_name: host_name(),
+            cluster_name: String::new(),
             bind_addr: "127.0.0.1:8401".to_owned(),
             advertise_rpc_addr: String::new(),
             host_whitelist: Vec::new(),
@@ -286,8 +253,9 @@ impl Settings {
         let (key, problem) = if self.data_dir.as_os_str().is_empty() {
             ("data-dir", "it is empty; give a directory".to_owned())
         } else if !is_name(&self.node_name) {
-            let limit = format!("give 1 to {MAX_NODE_NAME_BYTES} bytes without spaces");
-            ("node-name", format!("{:?} is not a name: {limit}", self.node_name))
+            ("node-name", no_name(&self.node_name))
+        } else if !self.cluster_name.is_empty() && !is_name(&self.cluster_name) {
+            ("cluster-name", no_name(&self.cluster_name))
         } else if let Some(problem) = undialable(&self.bind_addr) {
             ("bind-addr", problem)
         } else if !self.advertise_rpc_addr.is_empty()
@@ -389,6 +357,10 @@ fn undialable(addr: &str) -> Option<String> {
 
 fn no_addr(addr: &str) -> String {
     format!("{addr:?} is not host:port, such as 127.0.0.1:8401 or node-1.kv:8401")
+}
+
+fn no_name(name: &str) -> String {
+    format!("{name:?} is not a name: give 1 to {MAX_NODE_NAME_BYTES} bytes without spaces")
 }
 
 fn is_name(name: &str) -> bool {

@@ -40,6 +40,8 @@ impl Solo {
             raft: raft::Config::lan(id, 1),
             gossip: gossip::Config::lan(member, 1),
             bootstrap: Bootstrap::Alone,
+            cluster_name: String::new(),
+            flag_names: replica::FlagNames::default(),
             listed: Vec::new(),
             profile: Profile {
                 peer_urls: vec!["http://127.0.0.1:8401".to_owned()],

@@ -92,8 +92,13 @@ impl Configuration {
     /// Returns whether a member or a reservation has this address for peers.
     #[must_use]
     pub fn lists(&self, addr: &str) -> bool {
-        self.members.values().any(|member| member.peer_addr == addr)
-            || self.roster.seats.iter().any(|seat| seat.is_at(addr))
+        self.has_member_at(addr) || self.roster.reservations().any(|seat| seat.is_at(addr))
+    }
+
+    /// Returns whether a member has this address for peers.
+    #[must_use]
+    pub fn has_member_at(&self, addr: &str) -> bool {
+        self.members.keys().any(|id| !self.has_elsewhere(*id, addr))
     }
 
     /// Returns whether `id` is a member, and has only other addresses than `addr`.
@@ -125,6 +130,12 @@ impl Configuration {
     #[must_use]
     pub fn has_removed(&self, id: NodeId) -> bool {
         self.removed.contains(&id) && !self.contains(id)
+    }
+
+    /// Makes a voter a learner.
+    pub fn demote(&mut self, id: NodeId) {
+        self.voters.remove(&id);
+        self.learners.insert(id);
     }
 
     /// Removes a member for good.

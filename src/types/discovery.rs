@@ -50,6 +50,8 @@ pub struct ServerInfo {
     pub peer_addr: String,
     /// Its `host:port` for clients.
     pub rpc_addr: String,
+    /// Its setting `cluster-name`, or empty.
+    pub cluster_name: String,
     /// Its place in the life cycle.
     pub state: ServerState,
 }
@@ -76,6 +78,8 @@ pub struct SearchState {
     pub is_candidate: bool,
     /// All its seeds answer it.
     pub hears_all_seeds: bool,
+    /// The addresses of its seeds. Release 0.6.0 and earlier ones state none.
+    pub seeds: Vec<String>,
 }
 
 /// The data of a restored server.
@@ -152,7 +156,7 @@ impl ServerInfo {
     #[must_use]
     pub fn new(id: NodeId, Member { name, peer_addr, rpc_addr }: Member) -> ServerInfo {
         let state = ServerState::Searching(SearchState::default());
-        ServerInfo { id, name, peer_addr, rpc_addr, state }
+        ServerInfo { id, name, peer_addr, rpc_addr, cluster_name: String::new(), state }
     }
 
     /// Describes the same server in another state.
@@ -180,6 +184,12 @@ impl ServerInfo {
     pub fn as_searching(&self) -> Option<&SearchState> {
         let ServerState::Searching(search) = &self.state else { return None };
         Some(search)
+    }
+
+    /// Returns whether the server's `cluster-name` allows a cluster with a server that has this one.
+    #[must_use]
+    pub fn matches(&self, cluster_name: &str) -> bool {
+        self.cluster_name.is_empty() || cluster_name.is_empty() || self.cluster_name == cluster_name
     }
 
     /// Returns the server's cluster.

@@ -233,15 +233,13 @@ impl Roster {
         &mut self.seats[at]
     }
 
-    /// Gives a node the reservation that has its address or one of its URLs, if there is one.
-    pub fn take(&mut self, node: NodeId, addr: &str, profile: &Profile) {
-        let is_its = |seat: &&mut Seat| {
-            seat.node == 0 && (seat.is_at(addr) || overlap(&seat.peer_urls, &profile.peer_urls))
-        };
-        if let Some(seat) = self.seats.iter_mut().find(is_its) {
-            let Profile { peer_urls, client_urls, .. } = profile.clone();
-            (seat.node, seat.advertised, seat.client_urls) = (node.0, peer_urls, client_urls);
-        }
+    /// Gives a node the reservation with this member id.
+    pub fn take(&mut self, id: u64, node: NodeId, profile: &Profile) {
+        let seat = self.seat_mut(id);
+        assert_eq!(seat.node, 0, "a reservation is taken once");
+        seat.node = node.0;
+        seat.advertised.clone_from(&profile.peer_urls);
+        seat.client_urls.clone_from(&profile.client_urls);
     }
 
     /// Notes the removal of a node by a tool. `urls` stay out, too.
@@ -294,7 +292,8 @@ impl Seat {
         self.addrs().any(|it| it == addr)
     }
 
-    pub(super) fn addrs(&self) -> impl Iterator<Item = String> {
+    /// Returns the addresses in the member list and in the node's settings.
+    pub fn addrs(&self) -> impl Iterator<Item = String> {
         addresses(&self.peer_urls).chain(addresses(&self.advertised))
     }
 
@@ -389,14 +388,12 @@ mod tests {
     }
 
     #[test]
-    fn a_reservation_is_taken_once_and_only_with_its_url() {
+    fn a_taken_seat_keeps_its_id_and_follows_an_update() {
         let urls = |url: &str| vec![url.to_owned()];
         let profile = |url| Profile { peer_urls: urls(url), ..Profile::default() };
         let seat = Seat { id: 9, peer_urls: urls("http://a:1"), ..Seat::default() };
         let mut roster = Roster { seats: vec![seat], ..Roster::default() };
-        for (node, url) in [(1, "http://b:1"), (2, "https://a:1"), (3, "http://a:1")] {
-            roster.take(NodeId(node), "z:1", &profile(url));
-        }
+        roster.take(9, NodeId(2), &profile("https://a:1"));
         assert_eq!([1, 2, 3].map(|node| roster.member_id(NodeId(node))), [1, 9, 3]);
         assert_eq!(roster.seats[0].moved_to(), None);
         roster.seat_mut(9).peer_urls = urls("http://c:1");

@@ -77,6 +77,10 @@ struct Standing {
     former_addr: Option<String>,
     #[prost(bool, tag = "30")]
     has_removed_asker: bool,
+    #[prost(string, tag = "31")]
+    cluster_name: String,
+    #[prost(string, repeated, tag = "32")]
+    seeds: Vec<String>,
 }
 
 impl PushPull<'_> {
@@ -162,15 +166,21 @@ impl Standing {
     }
 
     fn is_valid(&self) -> bool {
-        let mut labels = [&self.name, &self.peer_addr].into_iter().chain(&self.former_addr);
+        let mut labels = [&self.name, &self.peer_addr, &self.cluster_name]
+            .into_iter()
+            .chain(&self.former_addr)
+            .chain(&self.seeds);
         self.node != 0
             && labels.all(|label| label.len() <= MAX_LABEL_BYTES)
             && self.acceptor.as_ref().is_none_or(Acceptor::is_valid)
             && self.seat.as_ref().is_none_or(|seat| seat.is_of_founder(self.node))
     }
 
-    fn of(ServerInfo { id, name, peer_addr, rpc_addr, state }: ServerInfo) -> Standing {
-        let sender = Standing { node: id.0, name, peer_addr, rpc_addr, ..Standing::default() };
+    fn of(
+        ServerInfo { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerInfo,
+    ) -> Standing {
+        let sender =
+            Standing { node: id.0, name, peer_addr, rpc_addr, cluster_name, ..Standing::default() };
         match state {
             ServerState::Searching(search) => {
                 let copy = search.copy.unwrap_or_default();
@@ -178,6 +188,7 @@ impl Standing {
                     acceptor: search.acceptor,
                     is_candidate: search.is_candidate,
                     sees_all: search.hears_all_seeds,
+                    seeds: search.seeds,
                     origin: copy.origin,
                     state: copy.state,
                     list: copy.list,
@@ -229,11 +240,13 @@ impl Standing {
                 acceptor: self.acceptor,
                 is_candidate: self.is_candidate,
                 hears_all_seeds: self.sees_all,
+                seeds: self.seeds,
             })
         };
 
-        let Standing { node, name, peer_addr, rpc_addr, .. } = self;
-        let sender = ServerInfo { id: NodeId(node), name, peer_addr, rpc_addr, state };
+        let Standing { node, name, peer_addr, rpc_addr, cluster_name, .. } = self;
+        let sender =
+            ServerInfo { id: NodeId(node), name, peer_addr, rpc_addr, cluster_name, state };
         (sender.acceptor().is_none() || sender.to_member().is_within_limits()).then_some(sender)
     }
 }

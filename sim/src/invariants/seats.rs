@@ -51,6 +51,9 @@ impl Seats {
                 counts.add(Seen::PromotedSeat);
             }
         }
+        if !next.learners.is_disjoint(&last.voters) {
+            counts.add(Seen::Demotion);
+        }
         if next.roster.expelled != last.roster.expelled {
             counts.add(Seen::ExpelledMember);
         } else if last.members.is_empty() && next.roster.reservations().next().is_some() {

@@ -48,6 +48,8 @@ situations! {
     CrashInDirectory "crashes between file operations",
     DeletedCopy "deletions of data that the disk keeps",
     RestoredCopy "copies restored by mokv",
+    RenewedMachine "machines replaced under a new name",
+    Demotion "voters that became learners",
     Import "restores of etcdutl taken over",
     ReplacedCopy "restored copies replaced by another",
     Force "clusters forced",

@@ -19,7 +19,10 @@ impl Operator<'_> {
         let mut states = self.save_states()?.into_iter();
         let mut etcd = Etcd::new(self.world, states.next().expect("there is one"));
         let style = self.prng.below(3) as usize;
-        self.world.hosts.iter_mut().for_each(|it| it.seeded = [usize::MAX, it.number, 0][style]);
+        self.world.hosts.iter_mut().for_each(|it| {
+            it.seeded =
+                [None, Some(it.number), Some(0)][style].map(|count| Vec::from_iter(0..count))
+        });
         if !self.one_in(4) {
             self.begin_faults();
         }

@@ -4,13 +4,17 @@ use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
 use crate::host::PeerFlags;
 use crate::plan::Founding;
-use mokv::replica::{DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY};
+use mokv::replica::Caveat;
 
 /// Returns three members, whose next starts get these flags and no seeds.
 fn with_flags(founding: Founding, flags: PeerFlags) -> Cluster {
     let mut cluster = Cluster::with_key(3, founding, 0);
     (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
-    cluster.world.hosts.iter_mut().for_each(|host| (host.peer_flags, host.seeded) = (flags, 0));
+    cluster
+        .world
+        .hosts
+        .iter_mut()
+        .for_each(|host| (host.peer_flags, host.seeded) = (flags, Some(Vec::new())));
     cluster
 }
 
@@ -56,7 +60,7 @@ fn a_directory_without_flags_dials_no_member_from_another_machine() {
     // Every other move changes the host name.
     (0..2).for_each(|_| cluster.world.hosts[0].move_away());
     cluster.start(0);
-    cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(DISPLACED_REMEDY));
+    cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(Caveat::Displaced));
     assert!(cluster.world.peers_of(0).is_empty());
 }
 
@@ -65,5 +69,5 @@ fn a_member_without_a_majority_names_its_outdated_flag() {
     let mut cluster = with_flags(Founding::One, PeerFlags::Outdated);
     ALL.into_iter().for_each(|at| cluster.stop(at));
     cluster.start(0);
-    cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(FOREIGN_ADDRESS_REMEDY));
+    cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(Caveat::ForeignAddress));
 }

@@ -14,7 +14,7 @@ impl Cluster {
         let mut cluster = Cluster::with_key(GONE + 1, Founding::Majority, 0);
         let id = cluster.id(GONE);
         cluster.world.watch.is_unattended = true;
-        cluster.world.hosts.iter_mut().for_each(|host| host.seeded = 0);
+        cluster.world.hosts.iter_mut().for_each(|host| host.seeded = Some(vec![]));
         cluster.stop(GONE);
         cluster.run_for(DEAD_AFTER_MS + 10_000);
         assert_eq!(cluster.voter_count(), GONE);
@@ -145,7 +145,7 @@ fn a_removed_member_that_may_be_a_copy_reports_the_removal_and_changes_nothing()
     let copy = cluster.world.clone_hosts(&[GONE])[0];
     cluster.world.start_in(copy, 0);
     cluster.run_for(30_000);
-    assert!(cluster.replica(copy).caveat().is_some_and(|it| it.contains("has removed")));
+    assert!(cluster.replica(copy).advice().is_some_and(|it| it.contains("has removed")));
     assert_eq!(cluster.id(copy), id);
     assert!((0..GONE).all(|at| cluster.replica(at).gossip().members().count() == GONE));
 }

@@ -19,7 +19,7 @@ impl Cluster {
         (self.world.is_fragile, self.world.watch.is_unattended) = (true, true);
         let (data, later) = (self.save_and_spoil(), self.world.save(0).expect("it has data"));
         let mut etcd = Etcd::new(&mut self.world, data);
-        self.world.hosts.iter_mut().for_each(|host| host.seeded = 0);
+        self.world.hosts.iter_mut().for_each(|host| host.seeded = Some(vec![]));
         etcd.freeze(&mut self.world, quorum);
         (etcd, later)
     }

@@ -16,7 +16,9 @@ mod log_end;
 mod migration;
 mod reads;
 mod recovery;
+mod renewal;
 mod room;
+mod seeds;
 mod service;
 mod serving;
 mod snapshots;
@@ -163,7 +165,8 @@ fn voters_that_stay_dead_are_removed_one_by_one_down_to_three() {
         cluster.stop(*at);
     }
     cluster.run_for(DEAD_AFTER_MS / 2);
-    assert_eq!(cluster.voter_count(), 6, "they may come back");
+    assert_eq!(cluster.replica(cluster.leader()).servers().len(), 6, "they may come back");
+    assert_eq!(cluster.voter_count(), 5, "an odd number needs a smaller quorum");
     cluster.run_until("both are removed", |cluster| cluster.voter_count() == 4);
     let next = cluster.followers()[0];
     cluster.stop(next);
@@ -441,7 +444,7 @@ fn a_newcomer_does_not_cost_the_quorum_while_a_voter_is_dead() {
     cluster.stop(dead);
     cluster.run_for(2_000);
     let added = cluster.add();
-    cluster.run_for(DEAD_AFTER_MS / 2);
+    cluster.run_for(7_000);
     let voters = cluster.voters();
     assert!(!voters.contains(&added), "four voters of which one is dead tolerate no loss");
     cluster.run_until("it takes the dead one's place", |cluster| cluster.voters().contains(&added));

@@ -5,7 +5,7 @@ use super::recovery::{ALL, SAVED};
 use crate::invariants::Seen;
 use crate::plan::Founding;
 use mokv::replica::startup::Remedy;
-use mokv::replica::{DISPLACED_REMEDY, Neighbour, SPENT_FORCE_REMEDY, Waiting};
+use mokv::replica::{Caveat, Neighbour, Waiting};
 
 /// Returns three members under etcd's flags, each with key 0.
 fn supervised() -> Cluster {
@@ -20,7 +20,7 @@ fn wipe_and_start(cluster: &mut Cluster, machines: &[usize]) {
     machines.iter().for_each(|at| cluster.switch_on(*at));
 }
 
-fn until_caveat(cluster: &mut Cluster, at: usize, caveat: &str) {
+fn until_caveat(cluster: &mut Cluster, at: usize, caveat: Caveat) {
     cluster.run_until("it says why", |it| it.runs(at) && it.replica(at).caveat() == Some(caveat));
 }
 
@@ -41,7 +41,7 @@ fn a_refused_force_is_spent_and_says_so() {
     let later = cluster.write(1, 0);
     (1..3).for_each(|at| cluster.stop(at));
     cluster.switch_on(0);
-    until_caveat(&mut cluster, 0, SPENT_FORCE_REMEDY);
+    until_caveat(&mut cluster, 0, Caveat::SpentForce);
     cluster.switch_on(1);
     assert_eq!(cluster.served(0), Some(later));
 }
@@ -83,10 +83,12 @@ fn emptied_members_wait_for_a_silent_survivor_and_found_a_cluster_once_it_is_emp
     let mut cluster = supervised();
     wipe_and_start(&mut cluster, &[1, 2]);
     cluster.run_for(4_000);
+    assert_eq!(cluster.replica(1).waiting(), Some(&Waiting::Leaderless("n1".to_owned())));
     cluster.stop(0);
     (1..3).for_each(|at| cluster.restart(at));
     cluster.run_for(30_000);
     assert_eq!(cluster.world.watch.counts[Seen::Blank], 0);
+    assert_eq!(cluster.replica(1).waiting(), Some(&Waiting::DataAway));
     wipe_and_start(&mut cluster, &[0]);
     assert_eq!(ALL.map(|at| cluster.served(at)), [None; 3]);
 }
@@ -97,7 +99,7 @@ fn a_copy_at_another_address_dials_no_member() {
     cluster.stop(0);
     let copy = cluster.world.clone_hosts(&[0])[0];
     cluster.world.start_in(copy, 0);
-    until_caveat(&mut cluster, copy, DISPLACED_REMEDY);
+    until_caveat(&mut cluster, copy, Caveat::Displaced);
     cluster.run_for(10_000);
     assert!(cluster.world.peers_of(copy).is_empty() && cluster.replica(copy).gossip().is_alone());
 }
@@ -203,11 +205,11 @@ fn a_newcomer_stays_unknown_until_its_list_has_every_voter() {
 }
 
 #[test]
-fn an_emptied_first_member_without_seeds_waits_for_its_cluster_while_that_runs() {
+fn an_emptied_first_member_without_seeds_waits_for_its_cluster_until_it_is_restarted() {
     for returns in [true, false] {
         let mut cluster = Cluster::with_key(3, Founding::One, 2);
         (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
-        cluster.world.hosts[0].seeded = 0;
+        cluster.world.hosts[0].seeded = Some(vec![]);
         cluster.stop(2);
         cluster.stop(0);
         cluster.run_for(3_000);
@@ -217,7 +219,10 @@ fn an_emptied_first_member_without_seeds_waits_for_its_cluster_while_that_runs()
         if returns {
             cluster.switch_on(2)
         } else {
-            cluster.stop(1)
+            cluster.stop(1);
+            cluster.run_for(60_000);
+            assert_eq!(cluster.replica(0).waiting(), Some(&Waiting::Awaited("n2".to_owned())));
+            cluster.restart(0);
         }
         assert_eq!(cluster.served(0), SAVED.filter(|_| returns));
     }

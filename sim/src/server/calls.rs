@@ -11,6 +11,7 @@ use crate::invariants::Seen;
 use crate::rpc::{Pace, Reply, Rpc};
 use crate::violation::Property;
 use crate::workload::RequestId;
+use mokv::replica::Unready;
 use mokv::service::{
     self, CallId, Encode, Error, Message, Method, Occasion, Output, Record, Request, Response,
     SERVICE_EXECUTOR, Shape, Verdict,
@@ -178,11 +179,12 @@ impl Server {
     }
 
     /// Notes that the open writes may end with an unknown outcome: the cluster has an old format, or this
-    /// server stops, installs a snapshot, or cannot store the log.
+    /// server stops, was removed, installs a snapshot, or cannot store the log.
     pub(super) fn excuse_unknown_outcomes(&mut self) {
         let replica = self.service.replica();
         if replica.store().format() < Format::CLAIMED
             || self.is_stopping
+            || replica.unready() == Some(Unready::Stopping)
             || replica.raft().is_installing()
             || replica.storage().log_room() < LogRoom::Deletes
         {

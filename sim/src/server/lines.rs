@@ -27,6 +27,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::ChangeAsked(..)
         | Event::Barred(_)
         | Event::MoveAwaits(_)
+        | Event::LearnerWaits { .. }
         | Event::FormerMember { .. }
         | Event::Neighbour { .. }
         | Event::DamagedSnapshot(_)

@@ -348,10 +348,13 @@ impl World {
     pub(super) fn resolve(&mut self, host: usize, members: &[String]) {
         let is_first_life = self.hosts[host].life == FIRST_LIFE;
         let knows_few = self.plan.seed % 2 == 1 && is_first_life && !self.plan.is_managed();
-        let seeds = if knows_few { FEW_SEEDS } else { self.hosts[host].seeded };
+        let seeds = if knows_few { FEW_SEEDS } else { usize::MAX };
+        let is_seed = |seed: &&Host| {
+            self.hosts[host].seeded.as_ref().is_none_or(|seeds| seeds.contains(&seed.number))
+        };
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
         let is_listed = |it: &&Host| it.copy_of.is_some() == self.hosts[host].copy_of.is_some();
-        let machines = self.hosts.iter().filter(is_known).filter(is_listed);
+        let machines = self.hosts.iter().filter(is_known).filter(is_listed).filter(is_seed);
         let mut addrs: BTreeSet<_> = machines.take(seeds).map(Host::addr).collect();
         let names = members.iter().chain(&self.hosts[host].seeds);
         let named = names.filter_map(|name| self.host_named(name));
@@ -372,6 +375,18 @@ impl World {
         self.plan_event(after_us, Event::Arrive { host, life, input });
     }
 
+    /// Resolves addresses for a comparison.
+    pub(super) fn look_up(&mut self, host: usize, addrs: Vec<String>) {
+        let resolve = |addr: String| {
+            let found = self.host_at(&addr).map(|at| self.hosts[at].addr());
+            (addr, Vec::from_iter(found))
+        };
+        let input =
+            Input::Replica(replica::Input::Addresses(addrs.into_iter().map(resolve).collect()));
+        let after_us = self.network.delay_us();
+        self.plan_event(after_us, Event::Arrive { host, life: Some(self.hosts[host].life), input });
+    }
+
     fn host_named(&self, target: &str) -> Option<usize> {
         let name = target.split('.').next()?;
         let number: usize = name.strip_prefix('n')?.parse().ok()?;
@@ -381,7 +396,7 @@ impl World {
     /// Returns the machine that has an address or a name now.
     pub(super) fn host_at(&self, target: &str) -> Option<usize> {
         let Ok(addr) = target.parse() else {
-            return self.host_named(target).filter(|at| self.hosts[*at].peer_addr() == target);
+            return self.host_named(target).filter(|at| self.hosts[*at].is_called(target));
         };
         let at = Host::number_at(addr)?;
         self.hosts.get(at).filter(|host| host.addr() == addr).map(|host| host.number)

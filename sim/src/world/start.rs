@@ -30,7 +30,7 @@ impl World {
     pub(super) fn restart(&mut self, at: usize, damage: Option<String>) {
         self.kill(at);
         self.tally.starts += 1;
-        let has_others = self.hosts.len() > 1 && self.hosts[at].seeded > 0;
+        let has_others = self.hosts.len() > 1 && self.hosts[at].seeded != Some(Vec::new());
         let listed = self.hosts.iter().take(self.hosts[at].listed).filter(|it| it.number != at);
         self.hosts[at].list = listed.filter(|_| self.plan.is_managed()).map(Host::seat).collect();
         if self.hosts[at].is_forced {
@@ -54,7 +54,9 @@ impl World {
         };
         let now_ms = host.clock.steady_ms(self.now_us);
         let (own, ip) = (host.peer_addr(), host.addr().ip());
-        let is_own = |name: &str| host_and_port(&own).is_some_and(|it| it.0 == name);
+        let is_own = |name: &str| {
+            host_and_port(&own).is_some_and(|it| it.0 == name.trim_end_matches(".lan"))
+        };
         let lookup = |name: &str| Some(Vec::from_iter(is_own(name).then_some(ip)));
         let result = self.in_dir(at, |dir| asking.startup.advance(dir, &lookup, now_ms));
         while let Some(note) = asking.startup.poll() {

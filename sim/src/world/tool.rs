@@ -4,7 +4,7 @@
 
 use super::{Event, Phase, World};
 use crate::server::Input;
-use mokv::types::{ChangeKind, MemberChange, NodeId, Seat};
+use mokv::types::{ChangeKind, MemberChange, NodeId, Seat, addresses};
 
 /// The longest pause between two requests, in µs.
 const PAUSE_US: u64 = 300_000;
@@ -40,13 +40,14 @@ impl World {
         // The tool is slow while there are faults, so that they meet each state.
         let mut is_time = |one_in| is_active && self.prng.below(one_in) == 0;
         let own = seats.iter().find(|seat| Some(NodeId(seat.node)) == host.identity);
-        let listed = seats.iter().find(|seat| seat.peer_urls.contains(&url));
+        let listed =
+            seats.iter().find(|seat| addresses(&seat.peer_urls).any(|addr| host.is_called(&addr)));
         match (own, listed) {
-            (Some(seat), _) if seat.is_learner && (!is_active || is_time(4)) => {
-                Some((ChangeKind::Promote, seat.id, Vec::new()))
-            }
             (Some(seat), None) if host.server().is_none() && (!is_active || is_time(4)) => {
                 Some((ChangeKind::Update, seat.id, vec![url]))
+            }
+            (Some(seat), _) if seat.is_learner && (!is_active || is_time(4)) => {
+                Some((ChangeKind::Promote, seat.id, Vec::new()))
             }
             (Some(seat), _) if is_time(32) => {
                 let alias = format!("https://{}.alias:{}", host.name(), seat.peer_urls.len());
@@ -61,7 +62,7 @@ impl World {
                 } else {
                     ChangeKind::AddLearner
                 };
-                Some((kind, self.prng.next_u64(), vec![url]))
+                Some((kind, self.prng.next_u64(), host.seat().peer_urls))
             }
             _ => None,
         }

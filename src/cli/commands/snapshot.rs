@@ -430,10 +430,11 @@ fn restore(
     etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
     printer.line(format_args!(
         "restored in {} as {} ({}); start it with the same options, and others with empty data \
-         directories",
+         directories once `mokv status` succeeds here. Give each server all members as seeds ({})",
         settings.data_dir.display(),
         settings.node_name,
-        identity.node
+        identity.node,
+        settings.flag_names.seeds
     ))?;
     printer.finish()
 }

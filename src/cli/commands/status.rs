@@ -273,6 +273,11 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     {
         return vec![format!("{addr} and {other} belong to different clusters")];
     }
+
+    // The remedy for a lost majority includes the caveats of all members.
+    let statuses = answered(answers).map(|(_, status)| status);
+    let remedy = has_lost_majority(statuses.clone()).then(|| lost_majority(statuses));
+
     let led = answered(answers).filter(|(_, status)| !status.leader.is_empty());
     let term = led.map(|(_, status)| status.term).max().unwrap_or(0);
     let fault = |(addr, status): (&String, &Status)| {
@@ -290,7 +295,13 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
             _ => return None,
         };
         let is_new = !status.unready.is_empty() && !status.leader.is_empty();
-        let cause = if is_new { format!(" ({})", status.unready) } else { String::new() };
+        let cause = if is_new {
+            format!(" ({})", status.unready)
+        } else if !status.unready_caveat.is_empty() && remedy.is_none() {
+            format!(" ({})", status.unready_caveat)
+        } else {
+            String::new()
+        };
         Some(format!("{} ({addr}) {problem}{cause}", status.name))
     };
     let alarms = [
@@ -304,8 +315,6 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
             format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
         })
     });
-    let statuses = answered(answers).map(|(_, status)| status);
-    let remedy = has_lost_majority(statuses.clone()).then(|| lost_majority(statuses));
     let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
     let former = dialed.map(|(_, status)| {
         let (name, servers) = (&status.name, status.former_members.join(", "));
@@ -313,7 +322,12 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     });
     let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
     let others = former.chain(second.map(|(_, status)| second_cluster(status)));
-    answered(answers).filter_map(fault).chain(no_space).chain(others).chain(remedy).collect()
+    answered(answers)
+        .filter_map(fault)
+        .chain(no_space)
+        .chain(others)
+        .chain(remedy.clone())
+        .collect()
 }
 
 fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {

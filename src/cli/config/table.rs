@@ -78,12 +78,14 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
     "force-new-cluster" => server.force_new_cluster: SWITCH,
         "Create a cluster from this member's data, after the loss of a majority; acts once";
+    "cluster-name" => server.cluster_name: text("NAME"),
+        "When empty or restored, ignore servers that have another name here", default "none, which matches any";
     "confirm-moves" => server.confirm_moves: SWITCH,
         "At a new address, contact only the seeds until a member dials this server; on by default under etcd's flags";
     "confirm-joins" => server.confirm_joins: SWITCH,
         "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
-        "Remove a member that is dead for this long; 0 is never";
+        "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
     "heal-timeout" => server.heal_timeout_ms: TIME_WITH_UNIT,
         "After corruption, wait this long for a leader to allow a rebuild from peers; 0 never rebuilds";

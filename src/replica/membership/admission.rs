@@ -1,8 +1,9 @@
 //! Decides whether a change of the members is allowed. Each rule stands here once, for requests of
 //! servers, operators, etcd's tools and the leader itself.
 //!
-//! - A new server is a learner first, so adding it cannot cost a quorum. It becomes a voter once
-//!   the quorum does not depend on it, or in place of a voter that has been dead for long.
+//! - A new server is a learner first, so adding it cannot cost a quorum. Once it has caught up, it takes the vote
+//!   of a dead voter. Otherwise it is added, if no voter is failing and the quorum does not depend on it.
+//! - A dead voter that loses its vote becomes a learner. It keeps its data, and votes again if it returns.
 //! - A server joins only if it knows the format that the members use, or are about to use.
 //! - No server joins with the name of a living member, with a removed id, or at a barred URL.
 //! - A server with a reservation takes it when it joins.
@@ -10,7 +11,7 @@
 //!   one joint change, once it has caught up and the old member is not alive.
 //! - A server with damaged data becomes a learner at its request, while no other member heals.
 //! - A voter is removed only if a majority is healthy before and after, and `min-voters` remain.
-//!   Force and `MemberRemove` ignore `min-voters`.
+//!   Force and `MemberRemove` ignore `min-voters`. A request to leave may promote a learner to keep that number.
 //!
 //! A living voter is removed only at its own request, or by `MemberRemove`. A dead one is removed at an
 //! operator's request, or after `dead-server-timeout-ms`.
@@ -34,6 +35,8 @@ pub(crate) enum Request<'a> {
     Heal(&'a HealRequest, u64),
     /// Makes a learner a voter.
     Promote(NodeId),
+    /// Makes a dead voter a learner.
+    Demote(NodeId),
     Remove(NodeId, Cause),
     /// A request of etcd's tools that is not [done](Configuration::has_done).
     Tool(&'a MemberChange),
@@ -81,12 +84,14 @@ pub(crate) enum Refusal {
     RemovedId,
     #[error("the cluster cannot admit this server")]
     TooManyMembers,
-    #[error("the server has not sent its format or its URLs yet")]
+    #[error("the server's format or addresses are not known yet")]
     Unintroduced,
     #[error("the learner has not caught up")]
     Behind,
     #[error("the change could cost the quorum")]
     Unhealthy,
+    #[error("the voter {0} does not keep up")]
+    AwaitsVoter(String),
     #[error("the member is the only voter")]
     LastVoter,
     #[error("fewer than min-voters would remain")]
@@ -160,11 +165,14 @@ impl Refusal {
         }
     }
 
-    /// Returns the leader's log event for a server that cannot join until an operator acts.
+    /// Returns the leader's log event for a server that cannot join or vote, if an operator can change that.
     pub(super) fn to_event(&self, id: NodeId, name: String) -> Option<Event> {
         match *self {
             Self::TooOld { known, required } => Some(Event::TooOld { name, known, required }),
             Self::NameTaken(_) => Some(Event::NameTaken { name, id }),
+            Self::AwaitsVoter(ref voter) => {
+                Some(Event::LearnerWaits { name, voter: voter.clone() })
+            }
             Self::Barred => Some(Event::Barred(name)),
             _ => None,
         }
@@ -179,6 +187,7 @@ pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
         Request::Join(id, ref member) => join(view, id, member),
         Request::Heal(request, copy_bytes) => heal(view, request, copy_bytes),
         Request::Promote(id) => promote(view, id),
+        Request::Demote(id) => demote(view, id),
         Request::Remove(id, cause) => remove(view, id, cause),
         Request::Tool(change) => manage(view, change),
     }?;
@@ -197,7 +206,11 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
     let target = with_learner(view, id, member, known, managed_urls)?;
     let roster = &view.configuration.roster;
     let needs_urls = !roster.barred.is_empty() || roster.reservations().next().is_some();
-    if known.is_none() || needs_urls && profile.is_none() {
+    let awaits_lookup = view
+        .unmatched_addrs(id, &member.peer_addr)
+        .iter()
+        .any(|addr| view.addresses.is_pending(addr));
+    if known.is_none() || needs_urls && profile.is_none() || awaits_lookup {
         return Err(Refusal::Unintroduced);
     }
     Ok(Change { target, reason: format!("{} joins as a learner", member.name) })
@@ -261,10 +274,11 @@ fn with_learner(
     let moved = seats.find(|it| it.moved_to().as_ref() == Some(&member.peer_addr));
     let inherited = held.or(moved).map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
     old_learners.into_iter().for_each(|old| target.remove(old));
-    view.profiles
-        .get(&id)
-        .into_iter()
-        .for_each(|profile| target.roster.take(id, &member.peer_addr, profile));
+    if let Some((seat, profile)) =
+        view.reservation_for(id, &member.peer_addr).zip(view.profiles.get(&id))
+    {
+        target.roster.take(seat.id, id, profile);
+    }
     if target.roster.seat_of(id).is_none() {
         target.roster.seats.extend(inherited);
     }
@@ -283,46 +297,85 @@ fn is_listed(view: &View<'_>, urls: &[String], except: Option<u64>) -> bool {
 
 fn promote(view: &View<'_>, id: NodeId) -> Admitted {
     let name = view.name(id);
-    let old_selves: Vec<NodeId> = view.namesakes(name, id).collect();
-    if !view.caught_up(id) {
-        return Err(Refusal::Behind);
-    } else if old_selves.iter().any(|old| view.may_be_alive(*old)) {
-        return Err(Refusal::NameTaken(name.to_owned()));
-    }
-    let mut target = view.configuration.clone();
-    target.learners.remove(&id);
-    target.voters.insert(id);
-    let seats = target.roster.seats.iter_mut();
-    seats.filter(|seat| seat.node == id.0).for_each(|seat| seat.is_learner = false);
-    old_selves.iter().for_each(|old| target.remove(*old));
-    let reason = if let Some(old) = old_selves.first() {
+    let mut target = with_voter(view, id)?;
+
+    let replaced = view.namesakes(name, id).find(|old| view.configuration.voters.contains(old));
+    let reason = if let Some(old) = replaced {
         format!("{name} has caught up and replaces its old member {old}")
-    } else if view.has_quorum_beside_another() {
-        format!("{name} has caught up")
-    } else {
-        let mut voters = view.configuration.voters.iter();
-        let dead = *voters.find(|voter| view.is_long_dead(**voter)).ok_or(Refusal::Unhealthy)?;
-        target.remove(dead);
+    } else if let Some(dead) = view.dead_voter() {
+        if !view.has_healthy_majority() {
+            return Err(Refusal::Unhealthy);
+        }
+        target.demote(dead);
         format!("{name} has caught up and replaces {}, which is dead", view.name(dead))
+    } else if let Some(voter) = view.failing_voter(id).or_else(|| view.indispensable_voter()) {
+        return Err(Refusal::AwaitsVoter(view.name(voter).to_owned()));
+    } else {
+        format!("{name} has caught up")
     };
     Ok(Change { target, reason })
 }
 
-fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
-    let (voters, name) = (&view.configuration.voters, view.name(id));
-    let is_forced = matches!(cause, Cause::Leaves { is_forced: true } | Cause::Expelled);
-    let min_voters = if is_forced { 1 } else { view.policy.min_voters };
-    // A dead or abandoned learner goes even while the voters are unhealthy.
-    let needs_health = voters.contains(&id) || !matches!(cause, Cause::Dead | Cause::Returned);
-    if voters.iter().eq([&id]) {
-        return Err(Refusal::LastVoter);
-    } else if voters.contains(&id) && voters.len() <= min_voters {
-        return Err(Refusal::TooFewVoters { remaining: voters.len() - 1, min_voters });
-    } else if needs_health && !view.survives_without(id) {
-        return Err(Refusal::Unhealthy);
-    } else if id == view.local {
-        return Err(Refusal::Leads);
+/// Returns the configuration in which a learner votes, in place of the members with its name.
+fn with_voter(view: &View<'_>, id: NodeId) -> Result<Configuration, Refusal> {
+    let name = view.name(id);
+    if !view.caught_up(id) {
+        return Err(Refusal::Behind);
+    } else if view.namesakes(name, id).any(|old| view.may_be_alive(old)) {
+        return Err(Refusal::NameTaken(name.to_owned()));
     }
+
+    let mut target = view.configuration.clone();
+    target.learners.remove(&id);
+    target.voters.insert(id);
+    for seat in target.roster.seats.iter_mut().filter(|seat| seat.node == id.0) {
+        seat.is_learner = false;
+    }
+    for old in view.namesakes(name, id) {
+        target.remove(old);
+    }
+    Ok(target)
+}
+
+fn demote(view: &View<'_>, id: NodeId) -> Admitted {
+    check_loss_of(view, id, view.policy.min_voters)?;
+    let mut target = view.configuration.clone();
+    target.demote(id);
+    Ok(Change {
+        target,
+        reason: format!("{} is dead, and loses its vote until it returns", view.name(id)),
+    })
+}
+
+/// Checks that the cluster can do without a member, and keeps `min_voters`.
+fn check_loss_of(view: &View<'_>, id: NodeId, min_voters: usize) -> Result<(), Refusal> {
+    let voters = &view.configuration.voters;
+    if voters.iter().eq([&id]) {
+        Err(Refusal::LastVoter)
+    } else if voters.contains(&id) && voters.len() <= min_voters {
+        Err(Refusal::TooFewVoters { remaining: voters.len() - 1, min_voters })
+    } else if !view.survives_without(id) {
+        Err(Refusal::Unhealthy)
+    } else if id == view.local {
+        Err(Refusal::Leads)
+    } else {
+        Ok(())
+    }
+}
+
+fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
+    let is_forced = matches!(cause, Cause::Leaves { is_forced: true } | Cause::Expelled);
+    let is_learner = !view.configuration.voters.contains(&id);
+    match (check_loss_of(view, id, if is_forced { 1 } else { view.policy.min_voters }), cause) {
+        (Err(refusal @ Refusal::TooFewVoters { .. }), Cause::Leaves { .. }) => {
+            return replace(view, id).unwrap_or(Err(refusal));
+        }
+        // A dead or abandoned learner goes even while the voters are unhealthy.
+        (Err(Refusal::Unhealthy), Cause::Dead | Cause::Returned) if is_learner => {}
+        (result, _) => result?,
+    }
+
+    let name = view.name(id);
     let mut target = view.configuration.clone();
     target.remove(id);
     let reason = match cause {
@@ -337,6 +390,23 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
         }
     };
     Ok(Change { target, reason })
+}
+
+/// Removes a voter, and promotes a learner in the same change. Returns `None` if no learner could take its vote.
+fn replace(view: &View<'_>, id: NodeId) -> Option<Admitted> {
+    let is_free =
+        |learner: &NodeId| view.namesakes(view.name(*learner), *learner).all(|old| old == id);
+    let living = view.aspirants().filter(|learner| view.may_be_alive(*learner));
+    let heir = living.filter(is_free).max_by_key(|learner| view.caught_up(*learner))?;
+
+    Some(with_voter(view, heir).and_then(|mut target| {
+        check_loss_of(view, id, 1)?;
+        target.remove(id);
+        Ok(Change {
+            target,
+            reason: format!("{} leaves, and {} takes its vote", view.name(id), view.name(heir)),
+        })
+    }))
 }
 
 fn manage(view: &View<'_>, change: &MemberChange) -> Admitted {

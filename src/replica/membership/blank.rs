@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::discovery::Discovery;
 use crate::raft::Raft;
 use crate::replica::action::Ending;
+use crate::replica::waiting::Waiting;
 use crate::types::{ClusterId, Index, ServerInfo};
 
 /// The time for which the answers must show that a cluster is lost. Its members may be restarting.
@@ -36,6 +37,21 @@ impl LossTimer {
         let is_sure = now_ms >= since_ms + CONFIRM_MS && discovery.poll.is_newer_than(since_ms);
         let heirs = heirs(cluster, discovery);
         (is_sure && heirs.len() <= 1).then(|| Ending::Blank(heirs.first().copied()))
+    }
+}
+
+/// Returns the reason why no leader admits a blank member of `cluster`, if its seeds show one.
+pub(super) fn waiting(cluster: ClusterId, raft: &Raft, discovery: &Discovery) -> Option<Waiting> {
+    let is_unbound = is_blank(raft) && raft.leadership().1.is_none();
+    if !is_unbound || !discovery.has_seeds() || !discovery.has_tried_all() {
+        return None;
+    }
+
+    let survivors = discovery.poll.servers().filter(|seed| seed.has_data_of(cluster));
+    match survivors.max_by_key(|seed| seed.has_leader()) {
+        Some(seed) if seed.has_leader() => None,
+        Some(seed) => Some(Waiting::Leaderless(seed.name.clone())),
+        None => Some(Waiting::DataAway),
     }
 }
 

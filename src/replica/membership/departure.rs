@@ -26,8 +26,8 @@ use super::view::{LeaveRequest, follows};
 use crate::gossip::{Gossip, State};
 use crate::raft::{Raft, TransferError};
 use crate::replica::action::{Action, Ending, Event};
+use crate::replica::advice::Caveat;
 use crate::replica::config::MAX_MEMBERS;
-use crate::replica::failure::REMOVED_REMEDY;
 use crate::replica::message::PeerMessage;
 use crate::types::{Format, NodeId, ServerInfo, StateRequest};
 
@@ -326,7 +326,7 @@ impl Departures {
     /// Logs the first reply which says that this displaced server was removed.
     pub(super) fn report_removal<R>(&mut self, cx: &mut Scope<'_, R>) {
         if !std::mem::replace(&mut self.is_reported_removed, true) {
-            cx.output.event(Event::Caveat(REMOVED_REMEDY));
+            cx.output.event(Event::Caveat(Caveat::Removed));
         }
     }
 }

@@ -114,6 +114,13 @@ impl Discovery {
         server.is_some_and(|server| server.state == State::Alive)
     }
 
+    /// Returns whether a seed is no living member of any cluster. It may start empty at any moment.
+    pub(super) fn misses_seed(&self, gossip: &Gossip) -> bool {
+        let has_cluster =
+            |addr: &str| self.poll.at(addr).is_some_and(|answer| answer.from.cluster().is_some());
+        !self.seeds.are_all(|addr| self.is_alive(addr, gossip) || has_cluster(addr))
+    }
+
     /// Returns the cluster that each seed has reported, and whether that seed has only its id.
     pub(super) fn clusters(&self) -> impl Iterator<Item = (ClusterId, bool)> {
         self.reported.values().filter_map(|report| Some((report.cluster?, report.is_blank)))

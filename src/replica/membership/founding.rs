@@ -154,7 +154,24 @@ impl Founding {
             acceptor: Some(self.acceptor.clone()),
             is_candidate: self.is_candidate,
             hears_all_seeds: discovery.all_answer(|_| true),
+            seeds: discovery.others().take(MAX_LEARNED).cloned().collect(),
         }))
+    }
+
+    /// Returns the seeds of other servers that this one lacks, if neither gossip nor a list tells it of all founders.
+    /// They are asked too, but enlarge no quorum.
+    fn seeds_of_seeds(&self, discovery: &Discovery) -> BTreeSet<String> {
+        let Founder { own, copy, seats, .. } = &self.founder;
+        let gossips = copy.is_none() && own.cluster_name.is_empty();
+        if gossips || !seats.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let searching = discovery.poll.servers().filter_map(ServerInfo::as_searching);
+        let mut addrs = BTreeSet::from_iter(searching.flat_map(|search| &search.seeds));
+        let seeds = discovery.seeds.addrs();
+        addrs.retain(|addr| !seeds.contains(addr) && !discovery.is_local(addr));
+        addrs.into_iter().take(MAX_LEARNED).cloned().collect()
     }
 
     /// Returns the push-pulls that are due. `gossiped` has the addresses of further servers without a cluster.
@@ -168,7 +185,8 @@ impl Founding {
         let seeded = seeds.iter().filter_map(|addr| Some(discovery.poll.at(addr)?.from.id));
         let seeded: BTreeSet<_> = seeded.chain([self.founder.own.id]).collect();
         let others = self.learned.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
-        let addrs = others.map(|(_, addr)| addr).chain(&seeds).collect();
+        let further = self.seeds_of_seeds(discovery);
+        let addrs = others.map(|(_, addr)| addr).chain(&seeds).chain(&further).collect();
         let due = discovery.poll.due(&addrs, now_ms);
 
         let own = self.describe(discovery);
@@ -273,9 +291,7 @@ impl Founding {
 
         // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
         let may_found = copy.is_some() || *bootstrap != Bootstrap::Never && !is_former_member;
-        let knows_all = asker.hears_all_seeds()
-            || asker.as_member().is_some_and(|member| member.seeds_lack_data);
-        is_welcome && (may_found || knows_all) && !self.is_stalled(now_ms)
+        is_welcome && (may_found || asker.hears_all_seeds()) && !self.is_stalled(now_ms)
     }
 
     fn is_stalled(&self, now_ms: u64) -> bool {
@@ -430,8 +446,10 @@ impl Founding {
     ) -> Option<Step> {
         let own = census.own;
         let needs_all = own.origin() == 0 && matches!(census.electorate, Electorate::Expected(_));
+        let further = self.seeds_of_seeds(census.discovery);
+        let has_asked_further = further.iter().all(|addr| census.discovery.poll.has_tried(addr));
         let may_begin = |servers: &Servers<'_>| match census.is_complete(servers) {
-            true => has_waited || servers.len() == present.len(),
+            true => has_waited || servers.len() == present.len() && has_asked_further,
             false => has_waited && !needs_all && census.is_quorum(servers),
         };
 

@@ -1,247 +1,268 @@
-//! Finds a cluster for a server that has none, or lets it found one.
+//! Decides whether an empty or restored server joins a cluster, founds one, or waits. The first row that applies
+//! wins, and its reason is what the log, `/readyz` and `mokv status` show.
 //!
-//! ```text
-//!              the seeds belong to one cluster
-//!   +──────────────────────────────────────────────────────> enter it
-//!   |
-//!  search ── no cluster is known, and enough servers search ─> ballots (`founding`) ─> enter it as a voter
-//!   |
-//!   +── otherwise, or the seeds disagree ──> keep searching, and report why
-//! ```
+//! | | the server | and | so it |
+//! |---|---|---|---|
+//! | 1 | has accepted a first entry | that cluster exists | joins it |
+//! | 2 | is restored | a cluster has begun with its backup, and without its name | joins it |
+//! | 3 | is restored | | founds one with a majority |
+//! | 4 | is invited by several clusters | | waits |
+//! | 5 | is invited by one without a leader | a restore or a ballot is under way | waits |
+//! | 6 | is invited by one | most seeds report it, or all have answered or timed out | joins it |
+//! | 7 | knows of any cluster | | waits |
+//! | 8 | has no seeds | a cluster has listed it or asked for it, or still may | waits |
+//! | 9 | lists most voters of a cluster | that does not expect it | waits |
+//! | 10 | has heard of a restored server | | waits |
+//! | 11 | is a former member, or has no setting to bootstrap | | waits |
+//! | 12 | expects other founders | | founds one with them |
+//! | 13 | has `bootstrap` | its seeds have answered or timed out | founds one alone |
 //!
-//! Another server may take over an address. So a server with seeds enters only a cluster that its
-//! seeds report, or one whose first entry or configuration has its id, as no founder need be a seed. Any
-//! other cluster that contacts it only keeps it from founding one.
+//! Another server may take over an address. So only its seeds invite a server, or a cluster that dials it by its id.
+//! Without seeds, any cluster that contacts it does. `newcomer` filters both, and `founding` runs the ballots.
 //!
-//! A server that bootstraps alone may have done so before and lost its volume. So it first asks its seeds, but
-//! waits only until one exchange with each has ended.
-//!
-//! A server whose data directory has belonged to a cluster founds no empty one: its clients would take that
-//! for the old one. Gossip hides it from servers without a cluster.
-//!
-//! A restored server does not gossip, and enters only a cluster of its own backup that has no server of its name.
-//! Otherwise the backup was restored for the second time. An empty server prefers it to a cluster without a
-//! leader, which the restore is about to replace.
+//! A restore replaces the cluster that it was taken from, even if that still runs. A former member founds no empty
+//! cluster, because its clients would take that for the old one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
 
 use super::discovery::Discovery;
 use super::electorate::{Electorate, Servers, absent_founders};
 use super::founding::{Founding, Step};
+use super::newcomer::{AddressClaim, Mismatch};
 use crate::replica::action::Founded;
 use crate::replica::config::Bootstrap;
 use crate::replica::waiting::Waiting;
-use crate::types::{Acceptor, ClusterId, FirstEntry, NodeId, ServerInfo, StateReply};
+use crate::types::{
+    Acceptor, ClusterId, FirstEntry, MemberState, NodeId, RestoredCopy, ServerInfo, StateReply,
+};
 
-/// The least time for which a server that bootstraps alone waits for silent seeds.
+/// The time for which a server waits for seeds that do not resolve. One that bootstraps alone also waits this long
+/// for those that refuse it.
 const SEED_TIMEOUT_MS: u64 = 3_000;
-/// The longest time for which a server waits for further seeds before it enters a cluster without a leader.
-const LEADERLESS_MS: u64 = 1_000;
-/// The delay before a server reports that it has found no cluster, and before it reports another reason.
-const WAITING_DELAY_MS: u64 = 5_000;
-/// The interval between two reports of the same reason.
-const WAITING_INTERVAL_MS: u64 = 60_000;
 
-/// The findings of gossip and of `newcomer` that a server without a cluster needs.
+/// The findings of gossip, of the links and of `newcomer`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DiscoveryView {
+pub(super) struct Evidence {
+    /// The time at which the search has begun.
+    pub(super) since_ms: u64,
     /// The clusters of the living servers that contact this one.
     pub(super) clusters: BTreeSet<ClusterId>,
+    /// A cluster whose configuration has this server's id.
+    pub(super) named_by: Option<ClusterId>,
     /// The addresses of the living servers without a cluster, by id.
     pub(super) searching: BTreeMap<NodeId, String>,
-    /// Whether every seed is resolved and alive.
+    /// Every seed is resolved and alive.
     pub(super) seeds_answer: bool,
-    /// The reason why this server may found no cluster now.
-    pub(super) obstacle: Option<Waiting>,
-    /// The name of a seed whose cluster it may not join.
-    pub(super) refuser: Option<String>,
+    pub(super) claim: Option<AddressClaim>,
+    /// The reason why the seed with this name counts as silent.
+    pub(super) mismatch: Option<(Mismatch, String)>,
 }
 
 /// The next step of a search.
 #[derive(Debug)]
 pub(super) enum SearchStep {
+    Enter(Founded),
     /// Store this state of the ballots.
     Store(Acceptor),
-    Enter(Founded),
-    Report(Waiting),
+    Wait(Waiting),
 }
 
-/// The search for a cluster.
-#[derive(Debug, Default)]
-pub(super) struct Joining {
-    started_ms: u64,
-    /// A cluster whose configuration has this server's id.
-    pub(super) named_by: Option<ClusterId>,
-    /// The time since when this server may enter exactly one cluster.
-    invited_ms: Option<u64>,
-    pub(super) waiting: Option<Waiting>,
-    /// The last reason that was reported, and the time of that.
-    reported: Option<(Waiting, u64)>,
-    /// This server is restored, and has waited in vain for a majority.
-    pub(super) is_outnumbered: bool,
+/// The result of the table.
+#[expect(clippy::large_enum_variant, reason = "it is only returned")]
+enum Verdict {
+    Join(Founded),
+    FoundWith(Electorate),
+    Wait(Waiting),
 }
 
-impl Joining {
-    pub(super) fn new(now_ms: u64) -> Joining {
-        Joining { started_ms: now_ms, ..Joining::default() }
-    }
-
-    /// Returns the next step, if one is due.
-    pub(super) fn advance(
-        &mut self,
-        founding: &mut Founding,
-        discovery: &Discovery,
-        view: &DiscoveryView,
-        now_ms: u64,
-    ) -> Option<SearchStep> {
-        let existing = self.existing(founding, discovery, view, now_ms);
-        let reason = match existing.or(view.obstacle.clone().map(Err)) {
-            Some(Ok(found)) => return Some(SearchStep::Enter(found)),
-            Some(Err(reason)) => {
-                founding.withdraw();
-                reason
-            }
-            None => {
-                // On a slow link the first answer may take longer.
-                let is_late =
-                    now_ms >= self.started_ms + SEED_TIMEOUT_MS && discovery.has_tried_all();
-                match found(founding, discovery, view.seeds_answer || is_late, now_ms) {
-                    Step::Store(acceptor) => return Some(SearchStep::Store(acceptor)),
-                    Step::Chosen(entry) => {
-                        return Some(SearchStep::Enter(chosen(
-                            &founding.describe(discovery),
-                            &entry,
-                        )));
-                    }
-                    Step::Wait(
-                        reason @ (Waiting::NoBootstrap
-                        | Waiting::FormerMember
-                        | Waiting::TooFew { .. }),
-                    ) => view.refuser.clone().map_or(reason, Waiting::Unlisted),
-                    Step::Wait(reason) => reason,
-                }
-            }
-        };
-        self.is_outnumbered = matches!(reason, Waiting::RestoredMinority { .. })
-            && now_ms >= self.started_ms + founding.founder.wait_ms;
-        let due_ms = match &self.reported {
-            Some((last, at_ms)) if discriminant(last) == discriminant(&reason) => {
-                at_ms + WAITING_INTERVAL_MS
-            }
-            Some((_, at_ms)) => at_ms + WAITING_DELAY_MS,
-            // No answer is outstanding.
-            None if reason == Waiting::FormerMember && !discovery.has_seeds() => self.started_ms,
-            // A candidate may wait that long for absent servers.
-            None if reason == Waiting::Ballot => {
-                self.started_ms + founding.founder.wait_ms + WAITING_DELAY_MS
-            }
-            None => self.started_ms + WAITING_DELAY_MS,
-        };
-        self.waiting = Some(reason.clone());
-        (now_ms >= due_ms).then(|| {
-            self.reported = Some((reason.clone(), now_ms));
-            SearchStep::Report(reason)
-        })
-    }
-
-    /// Returns the cluster to enter, or the reason why the known ones are not entered. Returns `None` if no
-    /// cluster keeps this server from founding one.
-    fn existing(
-        &mut self,
-        founding: &Founding,
-        discovery: &Discovery,
-        view: &DiscoveryView,
-        now_ms: u64,
-    ) -> Option<Result<Founded, Waiting>> {
-        let own = founding.describe(discovery);
-        if own.is_hashing() {
-            return None;
-        }
-        let mut members = discovery.poll.servers().filter_map(ServerInfo::as_member);
-        let answering = members.clone().map(|member| member.cluster);
-        let reported = discovery.clusters().map(|(cluster, _)| cluster);
-        let mut known = view.clusters.clone();
-        known.extend(answering.chain(reported).chain(self.named_by));
-        if let Some(entry) = founding.accepted().filter(|it| known.contains(&ClusterId(it.cluster)))
-        {
-            return Some(Ok(chosen(&own, entry)));
-        } else if let Some(copy) = own.copy() {
-            // A restore replaces the cluster that it was taken from, even if that still runs.
-            let is_own = |answer: &&StateReply| {
-                answer.from.origin() == copy.origin && !answer.has_namesake
-                    || copy.etcd_id.is_some() && answer.reserved_id == copy.etcd_id
-            };
-            return discovery.poll.answers().filter(is_own).find_map(|answer| {
-                let seed = Some(answer.from.peer_addr.clone());
-                Some(Ok(Founded { cluster: answer.from.cluster()?, first: None, seed }))
-            });
-        }
-        let mut invitations = self.invitations(discovery, view);
-        if invitations.len() > 1 && discovery.has_seeds() && discovery.has_tried_all() {
-            // The members of a replaced cluster stop, and never take their answers back.
-            invitations.retain(|cluster| members.clone().any(|it| it.cluster == *cluster));
-        }
-        let cluster = invitations.first().copied().filter(|_| invitations.len() == 1);
-        self.invited_ms = cluster.map(|_| self.invited_ms.unwrap_or(now_ms));
-        let restored = discovery.poll.servers().find(|server| server.copy().is_some());
-        let Some((cluster, since_ms)) = cluster.zip(self.invited_ms) else {
-            return Some(Err(match (invitations.is_empty(), restored) {
-                (false, _) => Waiting::SeveralClusters,
-                _ if known.is_empty() => return None,
-                (true, Some(restored)) => Waiting::BesideRestored(restored.name.clone()),
-                _ if discovery.clusters().next().is_some() => Waiting::SilentSeeds,
-                (true, None) => Waiting::Uninvited,
-            }));
-        };
-        let is_needed = self.named_by == Some(cluster)
-            || members.any(|it| it.cluster == cluster && it.has_leader);
-        let has_asked = now_ms >= since_ms + LEADERLESS_MS || discovery.has_tried_all();
-        Some(match restored {
-            Some(restored) if !is_needed => Err(Waiting::BesideRestored(restored.name.clone())),
-            // Its entry may be chosen, and that cluster needs its vote.
-            _ if !is_needed && founding.accepted().is_some() => Err(Waiting::SeveralClusters),
-            _ if is_needed || has_asked => Ok(Founded { cluster, first: None, seed: None }),
-            _ => Err(Waiting::SilentSeeds),
-        })
-    }
-
-    /// Returns the clusters that this server may enter: those of which a seed has data, and the one that has
-    /// dialed it by its id. Without seeds, it may enter any cluster that contacts it.
-    fn invitations(&self, discovery: &Discovery, view: &DiscoveryView) -> BTreeSet<ClusterId> {
-        if discovery.has_seeds() {
-            let with_data = discovery.clusters().filter(|(_, is_blank)| !is_blank);
-            with_data.map(|(cluster, _)| cluster).chain(self.named_by).collect()
-        } else {
-            view.clusters.clone()
-        }
-    }
+/// The inputs of the table.
+struct Situation<'a> {
+    own: &'a ServerInfo,
+    founding: &'a Founding,
+    discovery: &'a Discovery,
+    evidence: &'a Evidence,
+    now_ms: u64,
 }
 
-/// Returns the next step of a server that knows of no cluster.
-fn found(founding: &mut Founding, discovery: &Discovery, may_go_alone: bool, now_ms: u64) -> Step {
+/// Returns the next step of a server without a cluster.
+pub(super) fn next_step(
+    founding: &mut Founding,
+    discovery: &Discovery,
+    evidence: &Evidence,
+    now_ms: u64,
+) -> SearchStep {
     let own = founding.describe(discovery);
-    let founder = &founding.founder;
-    let electorate = match (founder.restores, founding.restored_peer(), founder.bootstrap) {
-        (Some(electorate), ..) => Ok(electorate),
-        (_, Some(name), _) => Err(Waiting::BesideRestored(name.clone())),
-        _ if founder.is_former_member => Err(Waiting::FormerMember),
-        (.., Bootstrap::Never) => Err(Waiting::NoBootstrap),
-        (.., Bootstrap::Together(count)) => Ok(Electorate::Expected(count)),
-        (.., Bootstrap::Majority(count)) => Ok(Electorate::Listed(count)),
-        (.., Bootstrap::Alone) => match founding.accepted() {
-            Some(entry) => Err(absent_founders(entry, &[(own.id, &own)].into())),
-            None if founding.is_storing() => Err(Waiting::Ballot),
-            None if may_go_alone => return Step::Chosen(founding.new_entry(&own, &Servers::new())),
-            None => Err(Waiting::SilentSeeds),
+    let situation = Situation { own: &own, founding, discovery, evidence, now_ms };
+    let reason = match situation.verdict() {
+        Verdict::Join(found) => return SearchStep::Enter(found),
+        Verdict::FoundWith(electorate) => match founding.step(electorate, discovery, now_ms) {
+            Step::Chosen(entry) => return SearchStep::Enter(chosen(&own, &entry)),
+            Step::Store(acceptor) => return SearchStep::Store(acceptor),
+            Step::Wait(reason) => reason,
         },
-    };
-    match electorate {
-        Ok(electorate) => founding.step(electorate, discovery, now_ms),
-        Err(reason) => {
+        Verdict::Wait(reason) => {
             founding.withdraw();
-            Step::Wait(reason)
+            reason
         }
+    };
+
+    // A seed that only counts as silent explains more than a lack of servers does.
+    let lacks_servers = matches!(
+        reason,
+        Waiting::NoBootstrap
+            | Waiting::FormerMember
+            | Waiting::TooFew { .. }
+            | Waiting::SilentSeeds
+    );
+    SearchStep::Wait(match evidence.mismatch.clone() {
+        Some((Mismatch::OtherName, seed)) if lacks_servers => Waiting::OtherName(seed),
+        Some((_, seed)) if lacks_servers => Waiting::Unlisted(seed),
+        _ => reason,
+    })
+}
+
+impl Situation<'_> {
+    fn verdict(&self) -> Verdict {
+        let known = self.known_clusters();
+
+        // Rows 1 to 3. A copy that is not hashed yet would be set aside as different.
+        if !self.own.is_hashing() {
+            let accepted =
+                self.founding.accepted().filter(|entry| known.contains(&ClusterId(entry.cluster)));
+            let accepted = accepted.map(|entry| chosen(self.own, entry));
+            if let Some(found) = accepted.or_else(|| self.cluster_of(self.own.copy()?)) {
+                return Verdict::Join(found);
+            }
+        }
+        if let Some(electorate) = self.founding.founder.restores {
+            return Verdict::FoundWith(electorate);
+        }
+
+        if known.is_empty() { self.without_cluster() } else { self.beside_cluster() }
+    }
+
+    /// Decides rows 4 to 7.
+    fn beside_cluster(&self) -> Verdict {
+        let invitations = Vec::from_iter(self.invitations());
+        let restored = self.discovery.poll.servers().find(|server| server.copy().is_some());
+        let is_needed = invitations.first().is_some_and(|cluster| self.is_needed_by(*cluster));
+
+        Verdict::Wait(match (&invitations[..], restored) {
+            ([_, _, ..], _) => Waiting::SeveralClusters,
+            (_, Some(restored)) if !is_needed => Waiting::BesideRestored(restored.name.clone()),
+            // Its entry may be chosen, and that cluster needs its vote.
+            ([_], _) if !is_needed && self.founding.accepted().is_some() => {
+                Waiting::SeveralClusters
+            }
+            (&[cluster], _)
+                if self.has_heard_seeds() || is_needed && self.is_confirmed(cluster) =>
+            {
+                return Verdict::Join(Founded { cluster, first: None, seed: None });
+            }
+            ([], _) if self.discovery.clusters().next().is_none() => Waiting::Uninvited,
+            _ => Waiting::SilentSeeds,
+        })
+    }
+
+    /// Decides rows 8 to 13.
+    fn without_cluster(&self) -> Verdict {
+        let founder = &self.founding.founder;
+        let Evidence { claim, mismatch, .. } = self.evidence;
+        Verdict::Wait(match (claim, mismatch, self.founding.restored_peer(), founder.bootstrap) {
+            (Some(AddressClaim::ListedBy(name)), ..) => Waiting::Awaited(name.clone()),
+            (Some(AddressClaim::SeedOf(name)), ..) => Waiting::AskedFor(name.clone()),
+            (Some(AddressClaim::Unknown), ..) => Waiting::Listening,
+            (_, Some((Mismatch::Unlisted, name)), ..) => Waiting::Unlisted(name.clone()),
+            (.., Some(name), _) => Waiting::BesideRestored(name.clone()),
+            _ if founder.is_former_member => Waiting::FormerMember,
+            (.., Bootstrap::Never) => Waiting::NoBootstrap,
+            (.., Bootstrap::Together(count)) => {
+                return Verdict::FoundWith(Electorate::Expected(count));
+            }
+            (.., Bootstrap::Majority(count)) => {
+                return Verdict::FoundWith(Electorate::Listed(count));
+            }
+            (.., Bootstrap::Alone) => return self.alone(),
+        })
+    }
+
+    /// Decides row 13. The server may have helped other founders, or may have lost its disk.
+    fn alone(&self) -> Verdict {
+        let founders = Servers::from([(self.own.id, self.own)]);
+        if let Some(entry) = self.founding.accepted() {
+            Verdict::Wait(absent_founders(entry, &founders))
+        } else if self.founding.is_storing() {
+            Verdict::Wait(Waiting::Ballot)
+        } else if self.evidence.seeds_answer || self.is_late() && self.has_heard_seeds() {
+            Verdict::Join(chosen(self.own, &self.founding.new_entry(self.own, &founders)))
+        } else {
+            Verdict::Wait(Waiting::SilentSeeds)
+        }
+    }
+
+    /// Returns the servers with a cluster that answer now.
+    fn members(&self) -> impl Iterator<Item = &MemberState> {
+        self.discovery.poll.servers().filter_map(ServerInfo::as_member)
+    }
+
+    fn known_clusters(&self) -> BTreeSet<ClusterId> {
+        let answering = self.members().map(|member| member.cluster);
+        let reported = self.discovery.clusters().map(|(cluster, _)| cluster);
+        let contacting = self.evidence.clusters.iter().copied().chain(self.evidence.named_by);
+        answering.chain(reported).chain(contacting).collect()
+    }
+
+    /// Returns the cluster that has begun with a copy's backup, or that reserves its seat. A cluster with this
+    /// server's name comes from an earlier restore.
+    fn cluster_of(&self, copy: &RestoredCopy) -> Option<Founded> {
+        let is_own = |answer: &&StateReply| {
+            answer.from.origin() == copy.origin && !answer.has_namesake
+                || copy.etcd_id.is_some() && answer.reserved_id == copy.etcd_id
+        };
+        self.discovery.poll.answers().filter(is_own).find_map(|answer| {
+            let seed = Some(answer.from.peer_addr.clone());
+            Some(Founded { cluster: answer.from.cluster()?, first: None, seed })
+        })
+    }
+
+    /// Returns the clusters that invite this server.
+    fn invitations(&self) -> BTreeSet<ClusterId> {
+        if !self.discovery.has_seeds() {
+            return self.evidence.clusters.clone();
+        }
+
+        let with_data = self.discovery.clusters().filter(|(_, is_blank)| !is_blank);
+        let mut clusters = BTreeSet::from_iter(
+            with_data.map(|(cluster, _)| cluster).chain(self.evidence.named_by),
+        );
+        // The members of a replaced cluster stop, and never take their answers back.
+        if clusters.len() > 1 && self.discovery.has_tried_all() {
+            clusters.retain(|cluster| self.members().any(|member| member.cluster == *cluster));
+        }
+        clusters
+    }
+
+    /// Returns whether a cluster serves, or has this server's id.
+    fn is_needed_by(&self, cluster: ClusterId) -> bool {
+        self.evidence.named_by == Some(cluster)
+            || self.members().any(|member| member.cluster == cluster && member.has_leader)
+    }
+
+    /// Returns whether one stale seed cannot be all that speaks for a cluster.
+    fn is_confirmed(&self, cluster: ClusterId) -> bool {
+        let seeds = self.discovery.others().count() + self.discovery.seeds.unresolved;
+        let reports =
+            self.discovery.clusters().filter(|(reported, _)| *reported == cluster).count();
+        self.evidence.named_by == Some(cluster) || reports > seeds / 2
+    }
+
+    /// Returns whether each seed has answered or timed out.
+    fn has_heard_seeds(&self) -> bool {
+        self.discovery.has_tried_all() && (self.discovery.seeds.unresolved == 0 || self.is_late())
+    }
+
+    fn is_late(&self) -> bool {
+        self.now_ms >= self.evidence.since_ms + SEED_TIMEOUT_MS
     }
 }
 

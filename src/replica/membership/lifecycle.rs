@@ -1,33 +1,32 @@
 //! Follows a server from its search for a cluster until it is a member.
 
-use super::blank::{LossTimer, is_blank};
-use super::copy::CopyHash;
+use std::collections::BTreeSet;
+
+use super::blank::{self, LossTimer, is_blank};
 use super::discovery::Discovery;
-use super::electorate::Electorate;
-use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Joining, SearchStep};
-use super::newcomer::Newcomer;
+use super::newcomer::{LISTEN_MS, Newcomer};
+use super::reminder::{PATIENCE_MS, Reminder};
 use super::scope::{Effect, Scope};
-use crate::gossip::{self, Gossip, State};
-use crate::prng::Prng;
+use super::search::Search;
+use crate::gossip::{self, Gossip};
 use crate::raft::{self, Raft};
-use crate::replica::action::{Action, Ending, Event, Founded, Step};
+use crate::replica::action::{Action, Ending, Founded, Step};
 use crate::replica::config::{Bootstrap, Config};
 use crate::replica::log::LogRequest;
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::store::Store;
 use crate::types::{
-    Acceptor, ClusterId, Entry, HardState, Index, Member, MemberState, NodeId, RestoredCopy, Seat,
-    ServerInfo, ServerState, StateReply, StateRequest, Term,
+    Acceptor, ClusterId, Entry, HardState, Index, Member, MemberState, NodeId, ServerInfo,
+    ServerState, StateReply, StateRequest, Term,
 };
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
 const ASK_INTERVAL_MS: u64 = 500;
-/// The interval at which a member asks the seeds that it does not know to be alive.
+/// The same while a member misses a seed. An empty server there must hear of the cluster while it listens.
+const MISSING_INTERVAL_MS: u64 = LISTEN_MS / 2;
+/// The same otherwise.
 const REJOIN_INTERVAL_MS: u64 = 10_000;
-/// The bytes of a backup that a slow server loads in a millisecond. It does not answer meanwhile.
-const LOADED_BYTES_PER_MS: u64 = 20 << 10;
 
 /// The place of one server in the life cycle.
 #[derive(Debug)]
@@ -37,6 +36,7 @@ pub(crate) struct Lifecycle {
     phase: Phase,
     discovery: Discovery,
     newcomer: Newcomer,
+    reminder: Reminder,
     /// The last time when the seeds were resolved.
     asked_ms: Option<u64>,
 }
@@ -54,13 +54,6 @@ enum Phase {
     },
 }
 
-#[derive(Debug)]
-struct Search {
-    joining: Joining,
-    founding: Founding,
-    hash: Option<CopyHash>,
-}
-
 impl Phase {
     fn member(cluster: ClusterId, config: &Config) -> Phase {
         Phase::Member { cluster, is_healing: config.is_healing, loss: LossTimer::default() }
@@ -72,18 +65,21 @@ impl Lifecycle {
     pub(super) fn new(config: &Config, acceptor: &Acceptor, raft: &Raft, now_ms: u64) -> Lifecycle {
         let gossip::Identity { id, name, peer_addr, rpc_addr, .. } = config.gossip.identity.clone();
         let discovery = Discovery::new(id, peer_addr.clone());
-        let own = ServerInfo::new(id, Member { name, peer_addr, rpc_addr });
+        let mut own = ServerInfo::new(id, Member { name, peer_addr, rpc_addr });
+        own.cluster_name.clone_from(&config.cluster_name);
 
         let phase = match config.cluster() {
             Some(cluster) => Phase::member(cluster, config),
-            None => {
-                let founding = Founding::new(founder(&own, config, raft), acceptor.clone());
-                Phase::Searching(
-                    Search { joining: Joining::new(now_ms), founding, hash: None }.into(),
-                )
-            }
+            None => Phase::Searching(Search::new(&own, acceptor, config, raft, now_ms).into()),
         };
-        Lifecycle { own, phase, discovery, newcomer: Newcomer::new(config), asked_ms: None }
+        Lifecycle {
+            own,
+            phase,
+            discovery,
+            newcomer: Newcomer::new(config),
+            reminder: Reminder::default(),
+            asked_ms: None,
+        }
     }
 
     /// Returns the cluster that this server has entered.
@@ -94,7 +90,7 @@ impl Lifecycle {
 
     /// Returns whether this restored server has waited in vain for a majority.
     pub(crate) fn is_outnumbered(&self) -> bool {
-        matches!(&self.phase, Phase::Searching(search) if search.joining.is_outnumbered)
+        matches!(&self.phase, Phase::Searching(search) if search.is_outnumbered)
     }
 
     /// Returns whether this server neither sends nor takes gossip.
@@ -106,10 +102,14 @@ impl Lifecycle {
         matches!(self.phase, Phase::Member { is_healing: true, .. })
     }
 
-    /// Returns the reason why the search has not ended.
+    /// Returns the reason why this server has no cluster, or none of its data.
     pub(crate) fn waiting(&self) -> Option<&Waiting> {
-        let Phase::Searching(search) = &self.phase else { return None };
-        search.joining.waiting.as_ref()
+        self.reminder.reason()
+    }
+
+    /// Returns the addresses that this server needs resolved to judge a cluster.
+    pub(super) fn compared_addrs(&self, raft: &Raft) -> BTreeSet<String> {
+        if is_blank(raft) { self.newcomer.compared_addrs() } else { BTreeSet::new() }
     }
 
     /// Returns the state of this server for others.
@@ -137,8 +137,13 @@ impl Lifecycle {
     /// servers, and must go on to find the other side.
     pub(super) fn resolves_seeds(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
         let has_data = self.cluster().is_some() && !is_blank(raft);
-        let interval_ms =
-            if has_data && !gossip.is_alone() { REJOIN_INTERVAL_MS } else { ASK_INTERVAL_MS };
+        let interval_ms = if !has_data || gossip.is_alone() {
+            ASK_INTERVAL_MS
+        } else if self.discovery.misses_seed(gossip) {
+            MISSING_INTERVAL_MS
+        } else {
+            REJOIN_INTERVAL_MS
+        };
         let is_due = self.asked_ms.is_none_or(|asked_ms| now_ms >= asked_ms + interval_ms);
         if is_due {
             self.asked_ms = Some(now_ms);
@@ -174,13 +179,13 @@ impl Lifecycle {
     /// Notes that a member of `cluster` has dialed this server by its id.
     pub(crate) fn named_by(&mut self, cluster: ClusterId) {
         if let Phase::Searching(search) = &mut self.phase {
-            search.joining.named_by = Some(cluster);
+            search.named_by = Some(cluster);
         }
     }
 
     /// Notes that a member of another cluster wants a link to this address.
-    pub(crate) fn dialed(&mut self) {
-        self.newcomer.dialed();
+    pub(crate) fn dialed(&mut self, cluster: ClusterId) {
+        self.newcomer.dialed(cluster);
     }
 
     /// Notes that the server `node` at `from` has gossiped as a member of `cluster`, or of none.
@@ -197,9 +202,9 @@ impl Lifecycle {
     }
 
     /// Handles the reply of the server at `from`.
-    pub(super) fn answered(&mut self, from: &str, mut reply: StateReply, now_ms: u64) {
+    pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &Scope<'_, R>) {
         let is_own = self.cluster().is_some() && reply.from.cluster() == self.cluster();
-        let may_join = is_own || self.newcomer.accepts(from, &reply.from);
+        let may_join = is_own || self.newcomer.accepts(from, &reply.from, &cx.peers.addresses);
         match (&mut self.phase, &mut reply.from.state) {
             (Phase::Searching(_), _) if !may_join => return self.discovery.ignore(from),
             (Phase::Searching(search), _) => {
@@ -209,21 +214,17 @@ impl Lifecycle {
             (_, ServerState::Member(other)) if !may_join => other.has_leader = false,
             _ => {}
         }
-        self.discovery.answered(from, Some(reply), now_ms);
+        self.discovery.answered(from, Some(reply), cx.now_ms);
     }
 
     /// Returns the reply to the request of another server.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
         match &mut self.phase {
-            Phase::Searching(search) => {
-                self.newcomer.asked(request, &self.discovery, cx.now_ms);
-                let (reply, next) = search.founding.answer(request, &mut self.discovery, cx.now_ms);
-                if let Some(acceptor) = next {
-                    store_ballot(acceptor, cx);
-                }
-                reply
+            Phase::Searching(search) if request.from.matches(&self.own.cluster_name) => {
+                self.newcomer.asked(request, &self.discovery, &cx.peers.addresses, cx.now_ms);
+                search.asked(request, &mut self.discovery, cx)
             }
-            Phase::Entering(_) => self.describe(cx.raft).into(),
+            Phase::Searching(_) | Phase::Entering(_) => self.describe(cx.raft).into(),
             Phase::Member { .. } => reply_of_member(self.describe(cx.raft), &request.from, cx.raft),
         }
     }
@@ -268,19 +269,14 @@ impl Lifecycle {
 
     /// Hashes the next part of a restored copy, which must be loaded.
     pub(crate) fn hash_copy(&mut self, store: &mut Store) {
-        if let Phase::Searching(search) = &mut self.phase
-            && let Some(copy) = &mut search.founding.founder.copy
-            && copy.state.is_none()
-            && let Some(state) = search.hash.get_or_insert_with(|| CopyHash::new(store)).step(store)
-        {
-            copy.state = Some(state);
-            search.hash = None;
+        if let Phase::Searching(search) = &mut self.phase {
+            search.hash_copy(store);
         }
     }
 
     /// Returns whether parts of it are left.
     pub(crate) fn is_hashing(&self) -> bool {
-        matches!(&self.phase, Phase::Searching(search) if search.hash.is_some())
+        matches!(&self.phase, Phase::Searching(search) if search.is_hashing())
     }
 
     /// Takes the steps that are due.
@@ -288,8 +284,10 @@ impl Lifecycle {
         self.newcomer.tick(&self.discovery, cx.now_ms);
         match &mut self.phase {
             Phase::Searching(search) => {
-                let view = view(cx.gossip, &self.discovery, &self.newcomer, cx.now_ms);
-                if let Some(found) = search.advance(&mut self.discovery, &view, cx) {
+                if let Some(found) =
+                    search.advance(&mut self.discovery, &self.newcomer, &mut self.reminder, cx)
+                {
+                    self.reminder = Reminder::default();
                     self.phase = Phase::Entering(self.describe(cx.raft).into());
                     enter(found, cx);
                 }
@@ -301,6 +299,13 @@ impl Lifecycle {
                     *is_healing = false;
                     cx.output.push(Action::Healed);
                 }
+
+                match blank::waiting(*cluster, cx.raft, &self.discovery) {
+                    Some(reason) => cx.output.extend(
+                        self.reminder.wait(reason, PATIENCE_MS, cx.now_ms).map(Action::Event),
+                    ),
+                    None => self.reminder = Reminder::default(),
+                }
                 if let Some(ending) = loss.advance(*cluster, cx.raft, &self.discovery, cx.now_ms) {
                     self.phase = Phase::Entering(self.describe(cx.raft).into());
                     cx.cluster = None;
@@ -308,37 +313,6 @@ impl Lifecycle {
                 }
             }
         }
-    }
-}
-
-impl Search {
-    /// Takes the next step. Returns the cluster once it is known.
-    fn advance<R>(
-        &mut self,
-        discovery: &mut Discovery,
-        view: &DiscoveryView,
-        cx: &mut Scope<'_, R>,
-    ) -> Option<Founded> {
-        let step = self.joining.advance(&mut self.founding, discovery, view, cx.now_ms);
-        if let Some(SearchStep::Enter(found)) = step {
-            self.founding.withdraw();
-            return Some(found);
-        }
-
-        for (to, bytes) in self.founding.questions(discovery, &view.searching, cx.now_ms) {
-            cx.output.push(Action::PushPull { to, bytes });
-        }
-        match step {
-            Some(SearchStep::Store(acceptor)) => store_ballot(acceptor, cx),
-            Some(SearchStep::Report(waiting)) => cx.output.event(Event::NoCluster(waiting)),
-            Some(SearchStep::Enter(_)) | None => {}
-        }
-
-        // Clients may call as soon as the port is open.
-        if self.joining.waiting == Some(Waiting::Listening) {
-            cx.effects.push(Effect::HoldRequests);
-        }
-        None
     }
 }
 
@@ -357,15 +331,6 @@ fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
     cx.effects.push(Effect::Store(request.into()));
 }
 
-/// Stores a state of the ballots. Others may choose the entry that this server accepts without its knowing.
-/// So from then on no etcd may start here, and help to thaw the cluster that the entry replaces.
-fn store_ballot<R>(acceptor: Acceptor, cx: &mut Scope<'_, R>) {
-    if acceptor.entry.is_some() && cx.config.restored.iter().any(|copy| copy.etcd_id != 0) {
-        cx.output.push(Action::Guard);
-    }
-    cx.effects.push(Effect::Store(LogRequest::Ballot(acceptor).into()));
-}
-
 /// Returns the reply of the member `own`, with what its configuration says about the asker.
 fn reply_of_member(own: ServerInfo, asker: &ServerInfo, raft: &Raft) -> StateReply {
     let roster = &raft.configuration().roster;
@@ -378,62 +343,5 @@ fn reply_of_member(own: ServerInfo, asker: &ServerInfo, raft: &Raft) -> StateRep
         forced_from: predecessors.find(|log| Some(ClusterId(log.cluster)) == asker.cluster()),
         reserved_id: asker.etcd_id().filter(is_reserved),
         ..own.into()
-    }
-}
-
-/// Returns the settings of the server `own` for the ballots.
-fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
-    let mut prng = Prng::new(config.fresh_cluster.0);
-    let restored = config.restored.clone().unwrap_or_default();
-    let reserve = |seat: &Seat| Seat { id: prng.next_u64().max(1), ..seat.clone() };
-    let (restores, seats) = match (restored.listed, config.bootstrap) {
-        _ if restored.is_forced => (Electorate::Answering, Vec::new()),
-        (0, Bootstrap::Together(count)) => (Electorate::Expected(count), Vec::new()),
-        (0, _) if config.listed.is_empty() => (Electorate::Expected(0), Vec::new()),
-        (0, _) => (
-            Electorate::Listed(config.listed.len() + 1),
-            config.listed.iter().map(reserve).collect(),
-        ),
-        (count, _) => (
-            Electorate::Listed(count),
-            raft.configuration().roster.reservations().cloned().collect(),
-        ),
-    };
-
-    let names = seats.iter().map(|seat| &seat.name).chain([&own.name]).cloned().collect();
-    let copy = RestoredCopy {
-        origin: restored.origin,
-        state: None,
-        list: if matches!(restores, Electorate::Listed(_)) { names } else { Vec::new() },
-        etcd_id: (restored.etcd_id != 0).then_some(restored.etcd_id),
-        seat: raft.configuration().roster.seat_of(own.id).cloned().map(Box::new),
-    };
-    Founder {
-        own: own.clone(),
-        copy: config.restored.is_some().then_some(copy),
-        bootstrap: config.bootstrap,
-        is_former_member: config.is_former_member,
-        restores: config.restored.is_some().then_some(restores),
-        seats,
-        // A restored copy has a cluster of its own on disk, which no other server knows.
-        cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
-        wait_ms: WAIT_MS + restored.bytes / LOADED_BYTES_PER_MS,
-        seed: prng.next_u64(),
-    }
-}
-
-fn view(gossip: &Gossip, discovery: &Discovery, newcomer: &Newcomer, now_ms: u64) -> DiscoveryView {
-    let searching = gossip.members().filter(|it| it.state == State::Alive && it.cluster.is_none());
-    let is_living =
-        |it: &&gossip::Member| it.state.is_live() && !discovery.has_heir(it.id, &it.peer_addr);
-    let gossiped = gossip.members().filter(is_living).filter_map(|it| it.cluster);
-    // Without seeds, a server could never give up a cluster that does not return.
-    let caller = newcomer.caller().filter(|it| it.has_leader() || discovery.has_seeds());
-    DiscoveryView {
-        clusters: gossiped.chain(caller.and_then(ServerInfo::cluster)).collect(),
-        obstacle: newcomer.obstacle(discovery, now_ms),
-        refuser: newcomer.refuser(),
-        searching: searching.map(|member| (member.id, member.peer_addr.clone())).collect(),
-        seeds_answer: discovery.seeds.are_all(|addr| discovery.is_alive(addr, gossip)),
     }
 }

@@ -14,12 +14,13 @@
 //! | file | what it does |
 //! |---|---|
 //! | `scope` | defines the inputs from the replica, and the effects on it |
-//! | `lifecycle` | holds the state, and exchanges it with other servers |
+//! | `lifecycle`, `search` | hold the state, and exchange it with other servers |
 //! | `joining`, `newcomer`, `blank` | decide whether a server bootstraps, joins or waits, and when it gives a cluster up |
 //! | `discovery`, `poll` | keep the seeds and their answers |
 //! | `founding`, `electorate`, `copy` | let several servers agree on a new cluster |
 //! | `policy`, `admission`, `view` | choose the leader's next change of the members |
 //! | `seating`, `healing`, `departure` | take the requests of etcd's tools, of damaged servers and of operators |
+//! | `reminder` | logs the reasons for a wait |
 //! | `links` | chooses the peers to dial |
 //! | `succession`, `neighbours` | fence a replaced cluster, and report other clusters |
 
@@ -40,7 +41,9 @@ mod policy;
 mod poll;
 #[cfg(feature = "searches")]
 pub mod random;
+mod reminder;
 pub(super) mod scope;
+mod search;
 pub(super) mod seating;
 pub(super) mod succession;
 #[cfg(test)]
@@ -49,12 +52,12 @@ mod testing;
 mod tests;
 mod view;
 
+use std::collections::BTreeSet;
+
 use super::action::{Action, Ending, Event};
-use super::config::{Config, Presence};
-use super::failure::{
-    DISPLACED_REMEDY, FOREIGN_ADDRESS_REMEDY, REMOVED_REMEDY, SPENT_FORCE_REMEDY,
-    SUPERSEDED_REMEDY, Unready,
-};
+use super::advice::Caveat;
+use super::config::{Bootstrap, Config, Presence};
+use super::failure::{SUPERSEDED_REMEDY, Unready};
 use super::message::PeerMessage;
 use super::peers::Peers;
 use crate::raft::Raft;
@@ -66,6 +69,7 @@ use departure::Departures;
 use lifecycle::Lifecycle;
 use links::Links;
 use neighbours::Neighbours;
+use reminder::Obstacles;
 use scope::Scope;
 use seating::Seating;
 use succession::{Succession, explain, explain_reply, fences};
@@ -79,8 +83,9 @@ pub(crate) struct Membership {
     pub(super) departures: Departures,
     pub(super) succession: Succession,
     pub(super) neighbours: Neighbours,
-    /// The obstacles to joining that this leader has logged, and that still exist.
-    obstacles: Vec<Event>,
+    obstacles: Obstacles,
+    /// The log has yet to say why `bootstrap` should go, once the cluster has grown.
+    owes_bootstrap_warning: bool,
 }
 
 impl Membership {
@@ -98,7 +103,10 @@ impl Membership {
             departures: Departures::default(),
             succession: Succession::new(config.raft.id, raft),
             neighbours: Neighbours::default(),
-            obstacles: Vec::new(),
+            obstacles: Obstacles::default(),
+            // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
+            owes_bootstrap_warning: config.bootstrap == Bootstrap::Alone
+                && !config.membership.confirms_joins,
         }
     }
 
@@ -118,8 +126,16 @@ impl Membership {
         cx.peers.end_introductions(cx.now_ms);
         self.links.refresh(cx);
         self.departures.expire(cx.now_ms);
-        self.change_members(cx);
+        let mut compared = self.change_members(cx);
         self.departures.notify_removed(cx);
+
+        compared.extend(self.lifecycle.compared_addrs(cx.raft));
+        cx.peers.addresses.want(compared, cx.output, cx.now_ms);
+        if cx.raft.configuration().members.len() > 1
+            && std::mem::take(&mut self.owes_bootstrap_warning)
+        {
+            cx.output.event(Event::Caveat(Caveat::LeftoverBootstrap));
+        }
     }
 
     /// Asks the driver for the addresses of the seeds and the members, if that is due.
@@ -135,23 +151,21 @@ impl Membership {
         cx.output.push(Action::ResolveSeeds { members });
     }
 
-    /// Proposes the next change of the members, if this server leads and one is due.
-    fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) {
+    /// Proposes the next change of the members, if this server leads and one is due. Returns the addresses that
+    /// a later one needs resolved.
+    fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) -> BTreeSet<String> {
         let status = cx.raft.status();
-        if !cx.is_leader() || status.has_pending_change || status.configuration.is_joint() {
-            return;
-        }
-        let Some(view) = cx.view(&status, self.departures.leaving()) else { return };
+        let is_free = cx.is_leader() && !status.has_pending_change;
+        let view = if is_free { cx.view(&status, self.departures.leaving()) } else { None };
+        let Some(view) = view else { return BTreeSet::new() };
         let obstacles = view.obstacles();
-        let change = view.next_change();
+        let compared = view.compared_addrs();
 
-        for obstacle in obstacles.iter().filter(|obstacle| !self.obstacles.contains(obstacle)) {
-            cx.output.event(obstacle.clone());
-        }
-        self.obstacles = obstacles;
-        if let Some(change) = change {
+        if let Some(change) = view.next_change() {
             cx.propose(change);
         }
+        self.obstacles.update(obstacles, cx.output, cx.now_ms);
+        compared
     }
 
     /// Notes that the id of a cluster is durable, with its `first` entry if this server is a founder.
@@ -198,14 +212,16 @@ impl Membership {
             self.departures.report_removal(cx);
         }
         if let Some(cluster) = cx.cluster {
+            let expected = cx.peers.linked_at(from);
             if fences(&reply.from, cluster, cx.raft) {
                 self.fence(&explain_reply(&reply, cx.raft), cx);
-            } else if let Some(warning) = self.neighbours.answered(&reply.from, cluster, cx.now_ms)
+            } else if let Some(warning) =
+                self.neighbours.answered(&reply.from, cluster, expected, cx.now_ms)
             {
                 cx.output.event(warning);
             }
         }
-        self.lifecycle.answered(from, reply, cx.now_ms);
+        self.lifecycle.answered(from, reply, cx);
     }
 
     /// Asks the server at the address of a member that takes no link. It may be empty, or in another cluster.
@@ -220,9 +236,9 @@ impl Membership {
 
     /// Notes that a member of another cluster wants a link to this address.
     pub(super) fn foreign_dial<R>(&mut self, dial: ForeignDial, cx: &mut Scope<'_, R>) {
-        self.lifecycle.dialed();
+        self.lifecycle.dialed(dial.cluster);
         let roster = &cx.raft.configuration().roster;
-        if let Some(warning) = self.succession.foreign_dial(dial, roster, cx.now_ms) {
+        if let Some(warning) = self.neighbours.dialed(dial, roster, cx.now_ms) {
             cx.output.event(warning);
         }
     }
@@ -270,21 +286,16 @@ impl Membership {
     }
 
     /// Returns what the usual advice for `reason` leaves out for this server.
-    pub(super) fn caveat(
-        &self,
-        reason: Unready,
-        config: &Config,
-        peers: &Peers,
-    ) -> Option<&'static str> {
+    pub(super) fn caveat(&self, reason: Unready, config: &Config, peers: &Peers) -> Option<Caveat> {
         let is_apart = self.links == Links::Displaced && peers.links().next().is_none();
         match reason {
-            Unready::NoMajority if self.departures.is_reported_removed() => Some(REMOVED_REMEDY),
+            Unready::NoMajority if self.departures.is_reported_removed() => Some(Caveat::Removed),
             Unready::NoMajority | Unready::Restored if config.is_force_spent => {
-                Some(SPENT_FORCE_REMEDY)
+                Some(Caveat::SpentForce)
             }
-            Unready::NoMajority | Unready::NoLeader if is_apart => Some(DISPLACED_REMEDY),
+            Unready::NoMajority | Unready::NoLeader if is_apart => Some(Caveat::Displaced),
             Unready::NoMajority | Unready::NoLeader if config.presence != Presence::Local => {
-                Some(FOREIGN_ADDRESS_REMEDY)
+                Some(Caveat::ForeignAddress)
             }
             _ => None,
         }

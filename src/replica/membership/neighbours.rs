@@ -1,84 +1,165 @@
-//! Tracks the members of other clusters that answer at the address of a seed or a member.
+//! Tracks the members of other clusters that answer at the address of a seed or a member, or that dial this server.
 //!
 //! No server can know which of two clusters has the data that counts. So both go on, and report each other.
 
 use std::collections::BTreeMap;
 
+use super::reminder::{PATIENCE_MS, REPEAT_MS};
 use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
-use crate::types::{ClusterId, ServerInfo};
+use crate::types::{ClusterId, ForeignDial, NodeId, Roster, ServerInfo};
 
-/// A neighbour is forgotten after this time without an answer. A member asks at least every 10 s.
+/// A neighbour that answers is forgotten after this time without an answer. A member asks at least every 10 s.
 const SILENCE_MS: u64 = 25_000;
-/// A neighbour is lasting after this time. Pods swap addresses, and their DNS records live this long.
+/// It is lasting after this time. Pods swap addresses, and their DNS records live this long.
 const LASTING_MS: u64 = 30_000;
-/// The least interval between two warnings about one neighbour.
-const WARNING_INTERVAL_MS: u64 = 60_000;
+/// A former member that dials for this long has not stopped.
+const STOP_MS: u64 = 2_000;
+const MAX_NEIGHBOURS: usize = 3 * MAX_MEMBERS;
 
-/// The neighbours of a member, by the address that they advertise.
+/// The neighbours of a member.
 #[derive(Debug, Default)]
-pub(crate) struct Neighbours(BTreeMap<String, Neighbour>);
+pub(crate) struct Neighbours(BTreeMap<(Sighting, NodeId), Neighbour>);
+
+/// The way in which a neighbour shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Sighting {
+    Answer,
+    /// It dials every second, as a member of a cluster from which this one was forced.
+    Dial,
+}
 
 /// A member of another cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Neighbour {
-    /// Its name.
+    /// Its name, if it has answered.
     pub name: String,
-    /// Its `host:port` for peers.
+    /// Its `host:port` for peers, or else the host from which it dials.
     pub addr: String,
-    /// Its cluster.
-    pub cluster: ClusterId,
-    /// That cluster has begun with a backup.
-    pub is_restored: bool,
+    /// The member at whose address it has answered, and its own cluster, if that has begun with a backup.
+    restored_over: Option<(NodeId, ClusterId)>,
     first_ms: u64,
     last_ms: u64,
     warn_at_ms: u64,
+}
+
+impl Sighting {
+    fn is_current(self, neighbour: &Neighbour, now_ms: u64) -> bool {
+        now_ms < neighbour.last_ms + if self == Sighting::Dial { PATIENCE_MS } else { SILENCE_MS }
+    }
 }
 
 impl Neighbour {
     /// Returns whether it has answered for longer than a change of addresses takes.
     #[must_use]
     pub fn is_lasting(&self) -> bool {
-        self.last_ms >= self.first_ms + LASTING_MS
+        self.has_lasted(LASTING_MS)
+    }
+
+    fn has_lasted(&self, duration_ms: u64) -> bool {
+        self.last_ms >= self.first_ms + duration_ms
+    }
+
+    /// Returns true once per interval.
+    fn take_warning(&mut self) -> bool {
+        let is_due = self.last_ms >= self.warn_at_ms;
+        if is_due {
+            self.warn_at_ms = self.last_ms + REPEAT_MS;
+        }
+        is_due
     }
 }
 
 impl Neighbours {
-    /// Notes an answer to a member of the cluster `own`. Returns a warning if one is due.
-    pub(crate) fn answered(
+    /// Notes an answer to a member of the cluster `own`, which `expected` a member there. Returns a warning if one is due.
+    pub(super) fn answered(
         &mut self,
-        answer: &ServerInfo,
+        server: &ServerInfo,
         own: ClusterId,
+        expected: Option<NodeId>,
         now_ms: u64,
     ) -> Option<Event> {
-        let addr = &answer.peer_addr;
-        self.0.retain(|at, it| {
-            now_ms < it.last_ms + SILENCE_MS && (at != addr || Some(it.cluster) == answer.cluster())
-        });
-        let has_room = self.0.len() < MAX_MEMBERS || self.0.contains_key(addr);
-        let member = answer.as_member()?;
-        let cluster = member.cluster;
-        if cluster == own || member.is_blank || !has_room {
-            return None;
+        self.0.retain(|(_, id), known| *id == server.id || known.addr != server.peer_addr);
+        let member =
+            server.as_member().filter(|member| member.cluster != own && !member.is_blank)?;
+
+        let neighbour = self.see(Sighting::Answer, server.id, &server.peer_addr, now_ms)?;
+        neighbour.name.clone_from(&server.name);
+        if let Some(expected) = expected
+            && member.origin != 0
+        {
+            neighbour.restored_over = Some((expected, member.cluster));
         }
-        let neighbour = self.0.entry(addr.clone()).or_insert_with(|| Neighbour {
-            name: answer.name.clone(),
-            addr: addr.clone(),
-            cluster,
-            is_restored: member.origin != 0,
-            first_ms: now_ms,
-            last_ms: now_ms,
-            warn_at_ms: now_ms,
-        });
-        neighbour.last_ms = now_ms;
-        (now_ms >= neighbour.warn_at_ms).then(|| {
-            neighbour.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
-            Event::Neighbour { name: answer.name.clone(), at: addr.clone(), cluster }
+        neighbour.take_warning().then(|| Event::Neighbour {
+            name: server.name.clone(),
+            at: server.peer_addr.clone(),
+            cluster: member.cluster,
         })
     }
 
-    pub(crate) fn current(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
-        self.0.values().filter(move |it| now_ms < it.last_ms + SILENCE_MS)
+    /// Notes a dial from another cluster. Returns a warning if one is due.
+    pub(super) fn dialed(
+        &mut self,
+        dial: ForeignDial,
+        roster: &Roster,
+        now_ms: u64,
+    ) -> Option<Event> {
+        roster.predecessors.iter().find(|predecessor| predecessor.cluster == dial.cluster.0)?;
+        let neighbour = self.see(Sighting::Dial, dial.from, &dial.host, now_ms)?;
+        let is_due = neighbour.has_lasted(STOP_MS) && neighbour.take_warning();
+        is_due.then_some(Event::FormerMember { id: dial.from, host: dial.host })
+    }
+
+    /// Renews or adds an entry, unless the table is full.
+    fn see(
+        &mut self,
+        sighting: Sighting,
+        id: NodeId,
+        addr: &str,
+        now_ms: u64,
+    ) -> Option<&mut Neighbour> {
+        self.0.retain(|(sighting, _), known| sighting.is_current(known, now_ms));
+        if self.0.len() >= MAX_NEIGHBOURS && !self.0.contains_key(&(sighting, id)) {
+            return None;
+        }
+
+        let neighbour = self
+            .0
+            .entry((sighting, id))
+            .or_insert(Neighbour { first_ms: now_ms, ..Neighbour::default() });
+        addr.clone_into(&mut neighbour.addr);
+        neighbour.last_ms = now_ms;
+        Some(neighbour)
+    }
+
+    fn current(&self, wanted: Sighting, now_ms: u64) -> impl Iterator<Item = (NodeId, &Neighbour)> {
+        self.0.iter().filter_map(move |((sighting, id), neighbour)| {
+            (*sighting == wanted && sighting.is_current(neighbour, now_ms))
+                .then_some((*id, neighbour))
+        })
+    }
+
+    /// Returns the neighbours that answer.
+    pub(crate) fn answering(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
+        self.current(Sighting::Answer, now_ms).map(|(_, neighbour)| neighbour)
+    }
+
+    /// Returns the former members that keep dialing this server, with their hosts.
+    pub(crate) fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
+        let running =
+            self.current(Sighting::Dial, now_ms).filter(|(_, dialer)| dialer.has_lasted(STOP_MS));
+        running.map(|(id, dialer)| (id, &*dialer.addr))
+    }
+
+    /// Returns the members at whose addresses a restored cluster keeps answering. Each failed dial asks there.
+    pub(crate) fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
+        let is_steady = |neighbour: &&Neighbour| {
+            neighbour.has_lasted(PATIENCE_MS) && now_ms < neighbour.last_ms + PATIENCE_MS
+        };
+        self.answering(now_ms)
+            .filter(is_steady)
+            .filter_map(|neighbour| neighbour.restored_over)
+            .collect()
     }
 }
 
@@ -86,6 +167,7 @@ impl Neighbours {
 mod tests {
     use super::*;
     use crate::replica::membership::testing::{empty, member};
+    use crate::types::{Format, Predecessor};
 
     #[test]
     fn a_neighbour_lasts_only_while_it_keeps_answering() {
@@ -99,12 +181,54 @@ mod tests {
             (8, 91, true, Some(false)),
             (7, 92, false, None),
         ] {
-            let answer = if cluster == 0 { empty(2) } else { member(2, cluster) }.from;
+            let answer = if cluster == 0 { empty(2) } else { member(2, cluster) };
+            let server = ServerInfo { id: NodeId(10 + cluster), ..answer.from };
             let now_ms = now_s * 1_000;
-            let event = neighbours.answered(&answer, ClusterId(7), now_ms);
-            let found = neighbours.current(now_ms).next().map(Neighbour::is_lasting);
+            let event = neighbours.answered(&server, ClusterId(7), None, now_ms);
+            let found = neighbours.answering(now_ms).next().map(Neighbour::is_lasting);
             assert_eq!((event.is_some(), found), (is_logged, is_lasting), "{now_s}");
-            assert_eq!(neighbours.current(now_ms + SILENCE_MS).count(), 0);
+            assert_eq!(neighbours.answering(now_ms + SILENCE_MS).count(), 0);
+        }
+    }
+
+    #[test]
+    fn only_a_restored_cluster_that_keeps_answering_takes_the_address_of_a_member() {
+        for (origin, expected, taken) in
+            [(9, Some(NodeId(3)), 1), (0, Some(NodeId(3)), 0), (9, None, 0)]
+        {
+            let mut neighbours = Neighbours::default();
+            let server = member(2, 8).with_member(|member| member.origin = origin).from;
+            for (now_ms, taken) in [(0, 0), (PATIENCE_MS - 1, 0), (PATIENCE_MS, taken)] {
+                neighbours.answered(&server, ClusterId(7), expected, now_ms);
+                assert_eq!(neighbours.taken_addresses(now_ms).len(), taken);
+            }
+            assert!(neighbours.taken_addresses(2 * PATIENCE_MS).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_former_member_is_reported_while_it_keeps_dialing() {
+        let mut neighbours = Neighbours::default();
+        let predecessors = vec![Predecessor { cluster: 7, ..Predecessor::default() }];
+        let roster = Roster { predecessors, ..Roster::default() };
+        for (cluster, now_ms, is_logged, is_listed) in [
+            (6, 0, false, false),
+            (6, 3_000, false, false),
+            (7, 4_000, false, false),
+            (7, 5_000, false, false),
+            (7, 6_000, true, true),
+            (7, 7_000, false, true),
+            (6, 7_000 + PATIENCE_MS, false, false),
+        ] {
+            let (cluster, from, host) = (ClusterId(cluster), NodeId(1), "h".to_owned());
+            let dial = ForeignDial { cluster, from, to: NodeId(3), latest: Format::SEATED, host };
+            let event = neighbours.dialed(dial, &roster, now_ms);
+            let listed = Vec::from_iter(neighbours.former_members(now_ms));
+            assert_eq!(
+                (event.is_some(), listed == [(from, "h")]),
+                (is_logged, is_listed),
+                "{now_ms}"
+            );
         }
     }
 }

@@ -1,56 +1,82 @@
-//! Keeps an empty server out of a cluster that its operator did not mean, and from founding one beside its own.
+//! Judges the clusters that a server without data meets, for the table in `joining`.
 //!
-//! Members state their list in each request and reply. With `confirm-joins`, a server without data judges it:
+//! Members state their list in each request and reply. With `confirm-joins`, the server compares it with its own:
 //!
 //! | the cluster | the server |
 //! |---|---|
-//! | has a member or a reservation at the server's address | joins |
-//! | lacks its name, and has only voters that the server lists, as when a chart scales | joins |
-//! | states no list, as in release 0.5.0 | joins |
-//! | has a majority of voters that the server lists | waits for `MemberAdd` |
+//! | has a member or a reservation at the server's address | may join |
+//! | lacks its name, and has only voters that the server lists, as when a chart scales | may join |
+//! | states no list, as in release 0.5.0 | may join |
+//! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
 //! | is any other | treats that seed as silent |
 //!
-//! A server that bootstraps without seeds may be a first member that has lost its disk. So it listens first, and
-//! joins a cluster that lists its name at its address.
+//! A voter is listed if the list has its name with its address, in any spelling, or with an address at which it
+//! has answered. A server with another `cluster-name` always counts as silent.
 //!
-//! Gossip has no lists, so these servers do not gossip until they have a cluster.
+//! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::discovery::Discovery;
-use crate::replica::config::{Bootstrap, Config};
-use crate::replica::waiting::Waiting;
-use crate::types::{ListedMember, Seat, ServerInfo, StateRequest, addresses};
+use crate::replica::config::{Bootstrap, Config, MAX_MEMBERS};
+use crate::replica::peers::AddressBook;
+use crate::types::{
+    ClusterId, ListedMember, MemberState, Seat, ServerInfo, StateRequest, addresses,
+};
 
-/// The time for which a lone founder listens. Members dial every second.
-const LISTEN_MS: u64 = 2_000;
+/// The time for which a server without seeds listens before it founds a cluster. Members dial and ask every second.
+pub(crate) const LISTEN_MS: u64 = 2_000;
 /// The time within which a member asks at each address of its list. Release 0.5.0 does so every 10 s.
 const CALL_MS: u64 = 15_000;
+/// The most addresses of other clusters that are looked up.
+const MAX_COMPARED: usize = 8 * MAX_MEMBERS;
 
 /// The settings of a server without data, and the clusters that it has met.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Newcomer {
     own: ListedMember,
+    cluster_name: String,
     /// The other servers of its list.
     listed: Vec<Seat>,
     confirms_joins: bool,
     bootstraps_alone: bool,
+    /// Other machines can dial it.
+    is_reachable: bool,
     /// The time of its first step, when members can reach it.
     began_ms: Option<u64>,
-    listen_ms: u64,
-    /// The name of each seed whose cluster it may not join, by address.
-    refusers: BTreeMap<String, (String, Verdict)>,
-    /// The last question of a member that lists this server, and its time.
+    /// The last answer of each seed, by address, and the reason why it counts as silent.
+    met: BTreeMap<String, (ServerInfo, Option<Mismatch>)>,
+    /// The addresses of other clusters' members whose text has matched none of its own.
+    compared: BTreeSet<String>,
+    /// The clusters that have dialed a link to its address. They do that only for members.
+    dialers: BTreeSet<ClusterId>,
+    /// The last member whose request invites this server, and the time of that.
     caller: Option<(ServerInfo, u64)>,
+    /// This never expires, because the cluster may only be restarting.
+    claim: Option<AddressClaim>,
+    /// The hash of the backup of the last restored server that has asked.
+    restored_origin: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    Welcome,
+/// The reason why a server may not join a cluster, gravest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Mismatch {
     /// The server means this cluster, which does not expect it.
     Unlisted,
+    OtherName,
     Stranger,
+}
+
+/// The interest of clusters in the address of a server that would bootstrap without seeds.
+#[derive(Clone, Debug)]
+pub(super) enum AddressClaim {
+    /// It has not listened for long enough to know.
+    Unknown,
+    /// The member with this name has it as a seed.
+    SeedOf(String),
+    /// The cluster of the member with this name has listed it.
+    ListedBy(String),
 }
 
 impl Newcomer {
@@ -63,20 +89,24 @@ impl Newcomer {
         let addrs = further.chain([identity.peer_addr.clone()]).collect();
         Newcomer {
             own: ListedMember { name: identity.name.clone(), addrs, is_voter: false },
+            cluster_name: config.cluster_name.clone(),
             listed: config.listed.clone(),
             confirms_joins: config.membership.confirms_joins && is_empty,
             bootstraps_alone: config.bootstrap == Bootstrap::Alone
                 && is_empty
                 && !config.is_former_member,
-            began_ms: None,
-            listen_ms: if is_reachable { LISTEN_MS } else { 0 },
-            refusers: BTreeMap::new(),
-            caller: None,
+            is_reachable,
+            ..Newcomer::default()
         }
     }
 
     /// Returns whether this server gossips only once it has a cluster.
     pub(super) fn is_quiet(&self, discovery: &Discovery) -> bool {
+        self.needs_listing(discovery) || !self.cluster_name.is_empty()
+    }
+
+    /// Returns whether a request invites this server only if the sender lists it.
+    fn needs_listing(&self, discovery: &Discovery) -> bool {
         self.confirms_joins || self.is_lone_founder(discovery)
     }
 
@@ -84,89 +114,171 @@ impl Newcomer {
         self.bootstraps_alone && !discovery.has_seeds()
     }
 
-    /// Forgets the refusers that are no seeds, and a caller that is gone.
+    /// Forgets the servers that are no seeds, and a caller that is gone.
     pub(super) fn tick(&mut self, discovery: &Discovery, now_ms: u64) {
         self.began_ms.get_or_insert(now_ms);
-        self.refusers.retain(|addr, _| discovery.others().any(|it| it == addr));
+        self.met.retain(|addr, _| discovery.others().any(|seed| seed == addr));
         self.caller.take_if(|(caller, at_ms)| {
             now_ms >= *at_ms + CALL_MS || discovery.has_heir(caller.id, &caller.peer_addr)
         });
     }
 
-    /// Notes that a member of some cluster wants a link to this address.
-    pub(super) fn dialed(&mut self) {
-        if self.listen_ms > 0 {
-            self.listen_ms = CALL_MS;
+    /// Notes that a member of `cluster` wants a link to this address.
+    pub(super) fn dialed(&mut self, cluster: ClusterId) {
+        if self.dialers.len() < MAX_MEMBERS {
+            self.dialers.insert(cluster);
         }
     }
 
-    /// Notes the question of another server.
-    pub(super) fn asked(&mut self, request: &StateRequest, discovery: &Discovery, now_ms: u64) {
-        let Some(asker) = request.from.as_member() else { return };
-        let is_own = |it: &ListedMember| it.name == self.own.name && self.is_at(it);
-        let is_meant = asker.members.is_empty() || asker.members.iter().any(is_own);
+    /// Notes the request of another server.
+    pub(super) fn asked(
+        &mut self,
+        request: &StateRequest,
+        discovery: &Discovery,
+        book: &AddressBook,
+        now_ms: u64,
+    ) {
+        let sender = &request.from;
+        if let Some(copy) = sender.copy() {
+            self.restored_origin = Some(copy.origin);
+        }
+        let Some(member) = sender.as_member() else { return };
+        if member.is_blank || request.former_addr.is_some() || !self.is_quiet(discovery) {
+            return;
+        }
+
+        let is_listed = self.is_listed_by(member, book);
+        if is_listed {
+            self.claim = Some(AddressClaim::ListedBy(sender.name.clone()));
+        } else {
+            let namesakes = member.members.iter().filter(|listed| listed.name == self.own.name);
+            self.compare(&Vec::from_iter(namesakes.cloned()));
+            if !self.confirms_joins {
+                self.claim.get_or_insert_with(|| AddressClaim::SeedOf(sender.name.clone()));
+            }
+        }
+
+        // A restore that has asked for this server may have begun without it.
+        let is_awaited_restore =
+            !self.confirms_joins && self.restored_origin == Some(member.origin);
+        let is_invited = is_listed || is_awaited_restore || !self.needs_listing(discovery);
         // A member that is cut off must not hide one that has a leader.
-        let is_news = asker.has_leader || !self.caller().is_some_and(ServerInfo::has_leader);
-        let is_member = !asker.is_blank && request.former_addr.is_none();
-        if is_member && is_meant && is_news && self.is_quiet(discovery) {
-            self.caller = Some((request.from.clone(), now_ms));
+        if is_invited && (member.has_leader || !self.caller().is_some_and(ServerInfo::has_leader)) {
+            self.caller = Some((sender.clone(), now_ms));
         }
     }
 
-    /// Returns the member that has last asked for this server.
+    /// Returns whether a cluster has this server's name at its address. Earlier releases ask all their seeds, and
+    /// state no list, so only their dials tell.
+    fn is_listed_by(&self, member: &MemberState, book: &AddressBook) -> bool {
+        if member.members.is_empty() {
+            return self.dialers.contains(&member.cluster);
+        }
+        member.members.iter().any(|listed| listed.name == self.own.name && self.is_at(listed, book))
+    }
+
+    /// Returns the member that has last invited this server.
     pub(super) fn caller(&self) -> Option<&ServerInfo> {
         self.caller.as_ref().map(|(caller, _)| caller)
     }
 
-    /// Judges the answer of the server at `from`. Returns false if this server may not join its cluster.
-    pub(super) fn accepts(&mut self, from: &str, answer: &ServerInfo) -> bool {
-        let verdict = match answer.as_member() {
-            Some(member) if self.confirms_joins => self.judge(&member.members),
-            _ => Verdict::Welcome,
-        };
-        match verdict {
-            Verdict::Welcome => self.refusers.remove(from),
-            _ => self.refusers.insert(from.to_owned(), (answer.name.clone(), verdict)),
-        };
-        verdict == Verdict::Welcome
-    }
-
-    /// Returns the name of a seed whose cluster this server may not join.
-    pub(super) fn refuser(&self) -> Option<String> {
-        self.refusers.values().next().map(|(name, _)| name.clone())
-    }
-
-    /// Returns the reason why this server may found no cluster now.
-    pub(super) fn obstacle(&self, discovery: &Discovery, now_ms: u64) -> Option<Waiting> {
-        if self.is_lone_founder(discovery) {
-            let is_listening = now_ms < self.began_ms.unwrap_or(now_ms) + self.listen_ms;
-            let awaited = self.caller().map(|it| Waiting::Awaited(it.name.clone()));
-            return awaited.or(is_listening.then_some(Waiting::Listening));
+    /// Returns the claim on this server's address, if it would bootstrap without seeds.
+    pub(super) fn claim(&self, discovery: &Discovery, now_ms: u64) -> Option<AddressClaim> {
+        if !self.is_lone_founder(discovery) {
+            return None;
         }
-        let (name, _) =
-            self.refusers.values().find(|(_, verdict)| *verdict == Verdict::Unlisted)?;
-        Some(Waiting::Unlisted(name.clone()))
+
+        let listen_ms = if self.dialers.is_empty() { LISTEN_MS } else { CALL_MS };
+        let is_listening =
+            self.is_reachable && now_ms < self.began_ms.unwrap_or(now_ms) + listen_ms;
+        self.claim.clone().or(is_listening.then_some(AddressClaim::Unknown))
     }
 
-    fn judge(&self, members: &[ListedMember]) -> Verdict {
-        let is_listed = |voter: &&ListedMember| {
-            let mut namesakes = self.listed.iter().filter(|seat| seat.name == voter.name);
-            namesakes.any(|seat| voter.addrs.iter().any(|addr| seat.is_at(addr)))
+    /// Judges the answer of the server at `from`. Returns false if it must count as silent.
+    pub(super) fn accepts(&mut self, from: &str, server: &ServerInfo, book: &AddressBook) -> bool {
+        // The answer itself may show that its sender is listed.
+        self.met.insert(from.to_owned(), (server.clone(), None));
+        let mismatch = match server.as_member() {
+            _ if !server.matches(&self.cluster_name) => Mismatch::OtherName,
+            Some(member) if self.confirms_joins => {
+                let Some(mismatch) = self.judge(member, book) else { return true };
+                self.compare(&member.members);
+                mismatch
+            }
+            _ => return true,
         };
-        let voters = members.iter().filter(|it| it.is_voter);
-        let (listed, voters) = (voters.clone().filter(is_listed).count(), voters.count());
-        let is_name_free = members.iter().all(|it| it.name != self.own.name);
-        if members.iter().any(|it| self.is_at(it)) || is_name_free && listed == voters {
-            Verdict::Welcome
-        } else if listed > voters / 2 {
-            Verdict::Unlisted
-        } else {
-            Verdict::Stranger
-        }
+        self.met.insert(from.to_owned(), (server.clone(), Some(mismatch)));
+        false
     }
 
-    fn is_at(&self, member: &ListedMember) -> bool {
-        member.addrs.iter().any(|addr| self.own.addrs.contains(addr))
+    /// Returns the gravest mismatch with a seed, and the name of that seed.
+    pub(super) fn mismatch(&self) -> Option<(Mismatch, String)> {
+        self.met
+            .values()
+            .filter_map(|(seed, mismatch)| Some(((*mismatch)?, seed.name.clone())))
+            .min()
+    }
+
+    /// Returns the addresses that a comparison needs resolved.
+    pub(super) fn compared_addrs(&self) -> BTreeSet<String> {
+        if self.compared.is_empty() {
+            return BTreeSet::new();
+        }
+        self.own_list().chain(self.compared.iter().cloned()).collect()
+    }
+
+    fn own_list(&self) -> impl Iterator<Item = String> {
+        self.listed.iter().flat_map(Seat::addrs).chain(self.own.addrs.iter().cloned())
+    }
+
+    fn compare(&mut self, members: &[ListedMember]) {
+        if self.compared.len() >= MAX_COMPARED {
+            self.compared.clear();
+        }
+        let addrs = members.iter().flat_map(|member| &member.addrs);
+        self.compared.extend(addrs.take(MAX_COMPARED).cloned());
+    }
+
+    fn judge(
+        &self,
+        MemberState { cluster, members, .. }: &MemberState,
+        book: &AddressBook,
+    ) -> Option<Mismatch> {
+        let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter));
+        let is_name_free = members.iter().all(|member| member.name != self.own.name);
+        let lists_all = voters.iter().all(|voter| self.lists(voter, *cluster, book));
+        if members.iter().any(|member| self.is_at(member, book)) || is_name_free && lists_all {
+            return None;
+        }
+
+        // A difference in spelling may delay a join, but must never permit a second cluster.
+        let theirs = members.iter().flat_map(|member| member.addrs.iter().cloned());
+        let is_pending = self.own_list().chain(theirs).any(|addr| book.is_pending(&addr));
+        let may_be_listed = voters.iter().filter(|voter| {
+            self.lists(voter, *cluster, book)
+                || self.addrs_of(&voter.name).any(|addr| book.is_unresolved(&addr))
+        });
+        let is_meant = is_pending || may_be_listed.count() > voters.len() / 2;
+        Some(if is_meant { Mismatch::Unlisted } else { Mismatch::Stranger })
+    }
+
+    /// Returns whether this server's list has a voter of `cluster`.
+    fn lists(&self, voter: &ListedMember, cluster: ClusterId, book: &AddressBook) -> bool {
+        let answers = self
+            .met
+            .iter()
+            .filter(|(_, (seed, _))| seed.name == voter.name && seed.cluster() == Some(cluster));
+        let mut known = voter.addrs.iter().chain(answers.map(|(addr, _)| addr));
+        known.any(|addr| self.addrs_of(&voter.name).any(|listed| book.are_same(&listed, addr)))
+    }
+
+    /// Returns the addresses that this server's list has for a name.
+    fn addrs_of(&self, name: &str) -> impl Iterator<Item = String> {
+        self.listed.iter().filter(move |seat| seat.name == name).flat_map(Seat::addrs)
+    }
+
+    fn is_at(&self, member: &ListedMember, book: &AddressBook) -> bool {
+        member.addrs.iter().any(|addr| self.own.addrs.iter().any(|own| book.are_same(own, addr)))
     }
 }
 
@@ -180,6 +292,9 @@ pub(crate) fn is_local(addr: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::membership::testing::member;
+    use crate::replica::seeds::Seeds;
+    use crate::types::NodeId;
 
     /// Parses `NAME=HOST` pairs. A name in capitals does not vote.
     fn listings(text: &str) -> Vec<ListedMember> {
@@ -191,37 +306,75 @@ mod tests {
         text.split(' ').filter_map(|it| it.split_once('=')).map(listing).collect()
     }
 
+    /// Returns the first server of a list.
+    fn newcomer(list: &str) -> Newcomer {
+        let mut list = listings(list);
+        let seat = |listed: ListedMember| Seat {
+            peer_urls: vec![format!("https://{}", listed.addrs[0])],
+            name: listed.name,
+            ..Seat::default()
+        };
+        Newcomer {
+            own: list.remove(0),
+            listed: list.into_iter().map(seat).collect(),
+            confirms_joins: true,
+            ..Newcomer::default()
+        }
+    }
+
+    /// Resolves the hosts `v` to `z` as 10.0.0.1 to 10.0.0.5, and `late` as nothing.
+    fn book() -> AddressBook {
+        let hosts = ('v'..='z')
+            .zip(1..)
+            .map(|(host, at)| (format!("{host}:1"), vec![([10, 0, 0, at], 1).into()]));
+        let mut book = AddressBook::default();
+        book.resolved(hosts.chain([("late:1".to_owned(), Vec::new())]).collect(), 0);
+        book
+    }
+
+    /// Returns the member `a` of cluster 7.
+    fn stating(members: &str) -> ServerInfo {
+        let reply = member(2, 7).with_member(|member| member.members = listings(members));
+        ServerInfo { name: "a".to_owned(), ..reply.from }
+    }
+
     #[test]
     fn a_newcomer_joins_only_a_cluster_that_it_means() {
-        use Verdict::{Stranger, Unlisted, Welcome};
-        for (case, list, members, verdict) in [
-            ("a lost disk", "c=z a=x", "a=x b=y c=z", Welcome),
-            ("member add", "d=w a=x", "a=x b=y c=z =w", Welcome),
-            ("a chart scales", "d=w a=x b=y e=v", "a=x b=y C=z", Welcome),
-            ("an earlier release", "d=w a=x", "", Welcome),
-            ("a namesake", "c=w a=x b=y", "a=x b=y c=z", Unlisted),
-            ("a namesake of a learner", "c=w a=x b=y", "a=x b=y C=z", Unlisted),
-            ("an outdated list", "d=w a=x b=y", "a=x b=y c=z", Unlisted),
-            ("a leftover address", "a=v b=w c=z", "a=x b=y c=z", Stranger),
-            ("that of a sole member", "s=v t=w u=x", "a=x", Stranger),
+        let (unlisted, stranger) = (Some(Mismatch::Unlisted), Some(Mismatch::Stranger));
+        for (case, list, members, mismatch) in [
+            ("a lost disk", "c=z a=x", "a=x b=y c=z", None),
+            ("member add", "d=w a=x", "a=x b=y c=z =w", None),
+            ("a chart scales", "d=w a=x b=y e=v", "a=x b=y C=z", None),
+            ("an earlier release", "d=w a=x", "", None),
+            ("a namesake", "c=w a=x b=y", "a=x b=y c=z", unlisted),
+            ("a namesake of a learner", "c=w a=x b=y", "a=x b=y C=z", unlisted),
+            ("an outdated list", "d=w a=x b=y", "a=x b=y c=z", unlisted),
+            ("a leftover address", "a=v b=w c=z", "a=x b=y c=z", stranger),
+            ("that of a sole member", "s=v t=w u=x", "a=x", stranger),
+            ("voters by IP address", "d=w a=x b=y", "a=10.0.0.3 b=10.0.0.4", None),
+            ("a list by IP address", "d=w a=10.0.0.3 b=10.0.0.4", "a=x b=y", None),
+            ("a reservation by IP address", "d=w a=x", "a=x b=y c=z =10.0.0.2", None),
+            ("a translated address", "d=w a=x", "a=192.168.0.1", None),
+            ("late DNS", "d=w a=x b=late", "a=x b=y c=z", unlisted),
+            ("no lookup yet", "s=v t=w u=x", "a=other", unlisted),
         ] {
-            let mut list = listings(list);
-            let seat = |it: ListedMember| Seat {
-                peer_urls: vec![format!("https://{}", it.addrs[0])],
-                name: it.name,
-                ..Seat::default()
-            };
-            let newcomer = Newcomer {
-                own: list.remove(0),
-                listed: list.into_iter().map(seat).collect(),
-                confirms_joins: true,
-                bootstraps_alone: false,
-                began_ms: None,
-                listen_ms: 0,
-                refusers: BTreeMap::new(),
-                caller: None,
-            };
-            assert_eq!(newcomer.judge(&listings(members)), verdict, "{case}");
+            let mut newcomer = newcomer(list);
+            let accepts = newcomer.accepts("10.0.0.3:1", &stating(members), &book());
+            assert_eq!(accepts, mismatch.is_none(), "{case}");
+            assert_eq!(newcomer.mismatch().map(|(found, _)| found), mismatch, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_request_without_a_list_invites_only_after_a_dial_of_its_cluster() {
+        let mut discovery = Discovery::new(NodeId(1), "w:1".to_owned());
+        discovery.resolved(Seeds::default());
+        let mut newcomer = Newcomer { bootstraps_alone: true, ..newcomer("d=w") };
+        for (dialer, is_invited) in [(8, false), (7, true)] {
+            newcomer.dialed(ClusterId(dialer));
+            newcomer.asked(&stating("").into(), &discovery, &book(), 0);
+            assert_eq!(newcomer.caller().is_some(), is_invited);
+            assert_eq!(newcomer.claim(&discovery, 0).is_some(), is_invited);
         }
     }
 }

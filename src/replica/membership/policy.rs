@@ -3,13 +3,17 @@
 //! ```text
 //!               gossip: alive, same cluster            caught up, in contact
 //!   non-member ───────────────────────────> learner ───────────────────────> voter
-//!                                              |                               |
-//!                                              +── leaves, dead or replaced ───+──> removed
+//!                                              |    <───────────────────────   |
+//!                                              |     dead for 10 s: replaced,  |
+//!                                              |     or one of an even number  |
+//!                                              +─── leaves, or dead for long ──+──> removed
 //! ```
 //!
 //! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
-//! restarts or crashes stays a voter. The leader notifies a removed server, which sets its data aside and
+//! restarts or crashes stays a member. The leader notifies a removed server, which sets its data aside and
 //! stops. Started again, it joins as a new one.
+
+use std::collections::BTreeSet;
 
 use super::admission::{Cause, Change, Request, admit};
 use super::view::{HEALING_SILENCE_MS, View, to_member};
@@ -20,32 +24,50 @@ use crate::types::{Configuration, Format, NodeId, Profile};
 impl View<'_> {
     /// Returns the next change to propose, if one is due.
     pub(crate) fn next_change(&self) -> Option<Change> {
-        let Configuration { members, learners, roster, .. } = self.configuration;
-        let leaving = self.leaving.iter().filter(|(id, _)| members.contains_key(id));
-        let leaves =
-            leaving.map(|(id, it)| Request::Remove(*id, Cause::Leaves { is_forced: it.is_forced }));
-        let staying = learners.iter().filter(|id| !self.leaving.contains_key(id));
-        let promotions = staying.filter(|id| !roster.holds(**id)).map(|id| Request::Promote(*id));
-        let dead = members.keys().filter(|id| self.is_long_dead(**id));
-        let dead = dead.map(|id| Request::Remove(*id, Cause::Dead));
-        let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
-        let abandoned = abandoned.map(|id| Request::Remove(*id, Cause::Returned));
-        let mut joins = self.non_members().map(|it| Request::Join(it.id, to_member(it)));
         let admitted = |request| admit(self, &request).ok();
         let is_confirmed = |_: &Change| self.awaited().next().is_none();
-        (leaves.chain(promotions).chain(dead).chain(abandoned).find_map(admitted))
+        self.requests_of_members()
+            .find_map(admitted)
             .or_else(|| self.address_change().filter(is_confirmed))
-            .or_else(|| joins.find_map(admitted))
+            .or_else(|| self.non_members().map(join).find_map(admitted))
             .or_else(|| self.publication().filter(is_confirmed))
     }
 
-    /// Returns an event for each server that cannot join or change its name, or that delays a move.
-    pub(crate) fn obstacles(&self) -> Vec<Event> {
-        let refused = self.non_members().filter_map(|it| {
-            admit(self, &Request::Join(it.id, to_member(it)))
-                .err()?
-                .to_event(it.id, it.name.clone())
+    /// Returns the changes of present members that are wanted, most urgent first.
+    fn requests_of_members(&self) -> impl Iterator<Item = Request<'static>> {
+        let Configuration { members, voters, learners, .. } = self.configuration;
+        let leaving = self.leaving.iter().filter(|(id, _)| members.contains_key(id));
+        let leaves = leaving.map(|(id, request)| {
+            Request::Remove(*id, Cause::Leaves { is_forced: request.is_forced })
         });
+        let dead = members.keys().filter(|id| self.is_long_dead(**id));
+        let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
+
+        // With one voter less, an even number needs a smaller quorum, and so survives a further loss.
+        let surplus = if voters.len() % 2 == 0 { self.dead_voter() } else { None };
+
+        leaves
+            .chain(self.aspirants().map(Request::Promote))
+            .chain(dead.map(|id| Request::Remove(*id, Cause::Dead)))
+            .chain(abandoned.map(|id| Request::Remove(*id, Cause::Returned)))
+            .chain(surplus.map(Request::Demote))
+    }
+
+    /// Returns the addresses that must be resolved to tell which reservations the new servers take.
+    pub(crate) fn compared_addrs(&self) -> BTreeSet<String> {
+        self.non_members()
+            .flat_map(|server| self.unmatched_addrs(server.id, &server.peer_addr))
+            .collect()
+    }
+
+    /// Returns an event for each server that cannot join, vote or change its name, or that delays a move.
+    pub(crate) fn obstacles(&self) -> Vec<Event> {
+        let joins = self.non_members().map(|server| (join(server), server.id, &*server.name));
+        let promotions = self.aspirants().map(|id| (Request::Promote(id), id, self.name(id)));
+        let refused = joins.chain(promotions).filter_map(|(request, id, name)| {
+            admit(self, &request).err()?.to_event(id, name.to_owned())
+        });
+
         let renamed = self.gossip.values().filter(|server| self.kept_name(server).is_some());
         let awaited = self.awaited().filter(|id| !self.may_be_alive(*id));
         refused
@@ -151,6 +173,10 @@ impl View<'_> {
     }
 }
 
+fn join(server: &gossip::Member) -> Request<'static> {
+    Request::Join(server.id, to_member(server))
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
@@ -160,7 +186,8 @@ mod tests {
     use crate::replica::config::{MAX_MEMBERS, MembershipPolicy};
     use crate::replica::membership::admission::Refusal;
     use crate::replica::membership::view::LeaveRequest;
-    use crate::replica::membership::view::derived;
+    use crate::replica::membership::view::{VACANCY_MS, derived};
+    use crate::replica::peers::AddressBook;
     use crate::types::{
         ChangeKind, ChangeRefusal, ClusterId, HealRequest, Index, Member, MemberChange, Seat,
         Timing,
@@ -180,6 +207,7 @@ mod tests {
         format: Format,
         formats: BTreeMap<NodeId, Format>,
         profiles: BTreeMap<NodeId, Profile>,
+        addresses: AddressBook,
     }
 
     impl Scene {
@@ -198,6 +226,7 @@ mod tests {
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
                 profiles: BTreeMap::new(),
+                addresses: AddressBook::default(),
             };
             for id in ids {
                 let member = scene.hear_of(*id, &format!("n{id}"), gossip::State::Alive);
@@ -251,6 +280,8 @@ mod tests {
         fn view(&self) -> View<'_> {
             View {
                 now_ms: NOW_MS,
+                led_since_ms: 0,
+                addresses: &self.addresses,
                 local: NodeId(1),
                 cluster: CLUSTER,
                 policy: self.policy,
@@ -430,12 +461,95 @@ mod tests {
     }
 
     #[test]
-    fn a_fifth_voter_can_join_while_one_of_four_is_dead() {
-        let mut scene = Scene::of_voters(&[1, 2, 3, 4]);
-        scene.follower(4, 1, NOW_MS - CONTACT_MS);
-        scene.learner(5, "n5");
-        scene.follower(5, 100, NOW_MS);
-        assert_eq!(ids(&scene.change().expect("a change is due").voters), [1, 2, 3, 4, 5]);
+    fn a_fifth_voter_is_added_beside_a_silent_one_only_if_it_will_not_replace_that() {
+        for (dead_after_ms, silent_ms, is_added) in
+            [(5_000, CONTACT_MS, false), (5_000, 2 * VACANCY_MS, true), (0, CONTACT_MS, true)]
+        {
+            let mut scene = Scene::of_voters(&[1, 2, 3, 4]);
+            scene.policy.dead_after_ms = dead_after_ms;
+            scene.follower(4, 1, NOW_MS - silent_ms);
+            scene.learner(5, "n5");
+            scene.follower(5, 100, NOW_MS);
+            assert_eq!(scene.change().map(|target| target.voters.len()), is_added.then_some(5));
+        }
+    }
+
+    /// Returns voters under the default timeout, of which the last has been dead for this long.
+    fn with_dead(voters: u64, silent_ms: u64) -> Scene {
+        let mut scene = Scene::of_voters(&Vec::from_iter(1..=voters));
+        scene.policy.dead_after_ms = 600_000;
+        scene.hear_of(voters, &format!("n{voters}"), gossip::State::Dead);
+        scene.follower(voters, 100, NOW_MS - silent_ms);
+        scene
+    }
+
+    #[test]
+    fn a_newcomer_takes_the_vote_only_of_a_voter_that_is_dead_to_gossip_and_to_the_leader() {
+        let after = |change: fn(&mut Scene)| {
+            let mut scene = with_dead(3, VACANCY_MS);
+            scene.learner(9, "n9");
+            scene.follower(9, 100, NOW_MS);
+            change(&mut scene);
+            scene.change().map(|target| (ids(&target.voters), ids(&target.learners)))
+        };
+        assert_eq!(after(|_| {}), Some((vec![1, 2, 9], vec![3])));
+        assert_eq!(after(|scene| scene.follower(3, 100, NOW_MS)), Some((vec![1, 2, 3, 9], vec![])));
+        assert_eq!(after(|scene| scene.follower(3, 100, NOW_MS - VACANCY_MS + 1)), None);
+        assert_eq!(after(|scene| _ = scene.hear_of(3, "n3", gossip::State::Suspect)), None);
+        assert_eq!(after(|scene| scene.policy.dead_after_ms = 0), None);
+        assert_eq!(after(|scene| scene.configuration.roster.seat_mut(9).is_learner = true), None);
+        assert_eq!(after(|scene| scene.learner(33, "n3")), None, "its namesake is catching up");
+    }
+
+    #[test]
+    fn a_dead_voter_is_demoted_only_from_an_even_number_above_the_least() {
+        for (voters, min_voters, is_demoted) in
+            [(4, 3, true), (6, 3, true), (5, 3, false), (4, 4, false)]
+        {
+            let mut scene = with_dead(voters, VACANCY_MS);
+            scene.policy.min_voters = min_voters;
+            assert_eq!(
+                scene.change().map(|target| ids(&target.learners)),
+                is_demoted.then(|| vec![voters])
+            );
+        }
+    }
+
+    #[test]
+    fn a_removal_gives_the_vote_to_a_learner_that_waits() {
+        let mut scene = with_dead(3, CONTACT_MS);
+        scene.learner(9, "n9");
+        scene.follower(9, 100, NOW_MS);
+        assert_eq!(
+            scene.view().obstacles(),
+            [Event::LearnerWaits { name: "n9".into(), voter: "n3".into() }]
+        );
+        scene.asks_to_leave(3, false);
+        let target = scene.change().expect("a change is due");
+        assert!(ids(&target.voters) == [1, 2, 9] && target.has_removed(NodeId(3)));
+    }
+
+    #[test]
+    fn a_server_takes_a_reservation_with_another_spelling_of_its_address() {
+        let mut scene = Scene::of_voters(&[1]);
+        scene.configuration.roster.seats.push(Seat {
+            id: 5,
+            peer_urls: urls("10.0.0.2"),
+            ..Seat::default()
+        });
+        join(&mut scene, 2, "n2");
+        assert!(scene.change().is_none() && scene.view().compared_addrs().contains("n2:8401"));
+        scene
+            .addresses
+            .resolved([("n2:8401".to_owned(), vec![([10, 0, 0, 2], 8401).into()])].into(), 0);
+        assert_eq!(scene.view().reservation_for(NodeId(3), "10.0.0.3:8401"), None);
+        scene.configuration = scene.change().expect("it joins");
+        assert_eq!(scene.configuration.roster.member_id(NodeId(2)), 5);
+        assert_eq!(
+            scene.view().reservation_for(NodeId(3), "10.0.0.2:8401"),
+            None,
+            "it is taken once"
+        );
     }
 
     #[test]
@@ -566,6 +680,9 @@ mod tests {
         roster.expel(NodeId(7), &["n3", "n5", "n7"].map(urls).concat());
         scene.configuration.retire(7);
         scene
+            .addresses
+            .resolved((1..20).map(|id| (format!("n{id}:8401"), Vec::new())).collect(), 0);
+        scene
     }
 
     fn urls(name: &str) -> Vec<String> {
@@ -667,8 +784,8 @@ mod tests {
                 Err(TooOld { known: Format(3), required: Format::LATEST }),
             ),
             (Request::Promote(NodeId(4)), Err(Behind)),
-            (remove(3, Cause::Dead), Err(too_few.clone())),
-            (remove(3, unforced), Err(too_few)),
+            (remove(3, Cause::Dead), Err(too_few)),
+            (remove(3, unforced), Err(Behind)),
             (remove(3, forced), Ok("n3 leaves")),
             (remove(2, forced), Err(Unhealthy)),
             (remove(4, unforced), Ok("n4 leaves")),

@@ -10,11 +10,12 @@ use bytes::Bytes;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Joining, SearchStep};
+use super::joining::{Evidence, SearchStep, next_step};
 use crate::prng::Prng;
 use crate::replica::action::Founded;
 use crate::replica::config::Bootstrap;
 use crate::replica::seeds::Seeds;
+use crate::replica::waiting::Waiting;
 use crate::types::{
     Acceptor, ClusterId, Configuration, CopyState, Member, MemberState, NodeId, RestoredCopy,
     ServerInfo, ServerState, StateReply, StateRequest,
@@ -35,7 +36,7 @@ struct Server {
     disk: Acceptor,
     /// The number of its process.
     life: u32,
-    search: Option<Box<(Joining, Founding, Discovery)>>,
+    search: Option<Box<(Option<Waiting>, Founding, Discovery)>>,
     found: Option<Founded>,
     /// Servers with the same number reach each other.
     side: u64,
@@ -153,7 +154,7 @@ impl Run {
     /// Asserts that all servers enter one cluster, in which some voter has the first state.
     fn assert_agrees(mut self, seed: u64) {
         let viable = self.run();
-        let waiting = self.servers.iter().map(|it| it.search.as_ref().map(|it| &it.0.waiting));
+        let waiting = self.servers.iter().map(|it| it.search.as_ref().map(|it| &it.0));
         let clusters =
             Vec::from_iter(self.servers.iter().map(|it| it.found.as_ref().map(|it| it.cluster)));
         let agree = clusters.iter().all(|it| it.as_ref() == viable.first());
@@ -229,7 +230,7 @@ impl Run {
             ..Seeds::default()
         });
         let founding = Founding::new(founder, server.disk.clone());
-        server.search = Some((Joining::new(self.now_ms), founding, discovery).into());
+        server.search = Some((None, founding, discovery).into());
         server.life += 1;
         let process = (at, server.life);
         self.plan(TICK_MS, Event::Tick(process));
@@ -242,20 +243,23 @@ impl Run {
         let mut founded = self.servers.iter().filter_map(|it| it.found.as_ref());
         let named = founded.find(|it| it.first.as_ref().is_some_and(|it| it.contains(node)));
         let named = named.map(|it| it.cluster).filter(|_| now_ms >= FAULTS_MS);
-        let Some((joining, founding, discovery)) = self.search(process) else { return };
-        joining.named_by = named;
-        let progress = joining.advance(founding, discovery, &DiscoveryView::default(), now_ms);
+        let Some((waiting, founding, discovery)) = self.search(process) else { return };
+        let evidence = Evidence { named_by: named, ..Evidence::default() };
+        let progress = next_step(founding, discovery, &evidence, now_ms);
+        if let SearchStep::Wait(reason) = &progress {
+            *waiting = Some(reason.clone());
+        }
         for (to, bytes) in founding.questions(discovery, &BTreeMap::new(), now_ms) {
             self.send(Event::Question(process, to.parse().expect("it is an address"), bytes));
         }
         self.plan(TICK_MS, Event::Tick(process));
         match progress {
-            Some(SearchStep::Store(acceptor)) => self.store(process, acceptor),
-            Some(SearchStep::Enter(found)) => {
+            SearchStep::Store(acceptor) => self.store(process, acceptor),
+            SearchStep::Enter(found) => {
                 (self.servers[at].search, self.servers[at].found) = (None, Some(found));
                 self.isolate(at);
             }
-            _ => {}
+            SearchStep::Wait(_) => {}
         }
     }
 
@@ -326,7 +330,10 @@ impl Run {
         }
     }
 
-    fn search(&mut self, (at, life): Process) -> Option<&mut (Joining, Founding, Discovery)> {
+    fn search(
+        &mut self,
+        (at, life): Process,
+    ) -> Option<&mut (Option<Waiting>, Founding, Discovery)> {
         let server = Some(&mut self.servers[at]).filter(|server| server.life == life)?;
         server.search.as_deref_mut()
     }

@@ -82,6 +82,8 @@ impl<R> Scope<'_, R> {
         Some(View {
             now_ms: self.now_ms,
             timing: *self.raft.timing(),
+            led_since_ms: self.leadership.since_ms,
+            addresses: &self.peers.addresses,
             local: self.id(),
             cluster: self.cluster?,
             policy: self.config.membership,

@@ -14,26 +14,16 @@
 //! Former members often return together. So after its start, a server takes no part in elections until
 //! it has dialed each member once, or for an election timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::blank::is_blank;
 use crate::raft::{Position, Raft};
-use crate::replica::action::Event;
 use crate::types::{
     ClusterId, ForeignDial, Format, Index, NodeId, Predecessor, Roster, ServerInfo, StateReply,
     Successor, Term,
 };
 
-/// A former member that dials for this long has not stopped.
-const STOP_MS: u64 = 2_000;
-/// A former member counts as stopped after this time without a dial. A running one dials every second.
-const SILENCE_MS: u64 = 5_000;
-/// The least interval between two warnings about one former member.
-const WARNING_INTERVAL_MS: u64 = 60_000;
-/// The most former members that are tracked.
-const MAX_FORMER_MEMBERS: usize = 64;
-
-/// The state of a server as a possible predecessor, and as a successor.
+/// The state of a server as a possible predecessor.
 #[derive(Debug, Default)]
 pub(crate) struct Succession {
     /// The members whose first dial has not ended.
@@ -41,16 +31,6 @@ pub(crate) struct Succession {
     /// The first dials have begun, so the wait for them has its limit.
     is_dialing: bool,
     is_superseded: bool,
-    former_members: BTreeMap<NodeId, FormerMember>,
-}
-
-/// A member of a predecessor that dials this server.
-#[derive(Debug)]
-struct FormerMember {
-    host: String,
-    first_dial_ms: u64,
-    last_dial_ms: u64,
-    warn_at_ms: u64,
 }
 
 impl Succession {
@@ -88,40 +68,6 @@ impl Succession {
     pub(crate) fn is_superseded(&self) -> bool {
         self.is_superseded
     }
-
-    /// Notes a dial from another cluster. Returns a warning if one is due.
-    pub(crate) fn foreign_dial(
-        &mut self,
-        dial: ForeignDial,
-        roster: &Roster,
-        now_ms: u64,
-    ) -> Option<Event> {
-        self.former_members.retain(|_, member| now_ms < member.last_dial_ms + SILENCE_MS);
-        let is_former = roster.predecessors.iter().any(|it| it.cluster == dial.cluster.0);
-        let has_room = self.former_members.len() < MAX_FORMER_MEMBERS;
-        if !is_former || !has_room && !self.former_members.contains_key(&dial.from) {
-            return None;
-        }
-        let member = self.former_members.entry(dial.from).or_insert(FormerMember {
-            host: dial.host,
-            first_dial_ms: now_ms,
-            last_dial_ms: now_ms,
-            warn_at_ms: now_ms + STOP_MS,
-        });
-        member.last_dial_ms = now_ms;
-        (now_ms >= member.warn_at_ms).then(|| {
-            member.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
-            Event::FormerMember { id: dial.from, host: member.host.clone() }
-        })
-    }
-
-    /// Returns the former members that keep dialing this server, with their hosts.
-    pub(crate) fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
-        let runs = move |it: &FormerMember| {
-            it.last_dial_ms >= it.first_dial_ms + STOP_MS && now_ms < it.last_dial_ms + SILENCE_MS
-        };
-        self.former_members.iter().filter(move |(_, it)| runs(it)).map(|(id, it)| (*id, &*it.host))
-    }
 }
 
 /// Returns the predecessor that a dialer wants to reach, if the dialer can read the answer.
@@ -132,10 +78,11 @@ pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Pre
 
 /// Returns whether a member of `cluster` must stop for the server `other`.
 ///
-/// A removed member may be forced to read its data, so the address must be in this member's configuration.
+/// A removed member may be forced to read its data, and its address may be reserved again. So only the address of a
+/// present member counts.
 pub(crate) fn fences(other: &ServerInfo, cluster: ClusterId, raft: &Raft) -> bool {
     other.as_member().is_some_and(|member| member.replaces.contains(&cluster))
-        && raft.configuration().lists(&other.peer_addr)
+        && raft.configuration().has_member_at(&other.peer_addr)
 }
 
 /// Returns the reason for the stop at a reply that [`fences`] this member.
@@ -182,7 +129,7 @@ mod tests {
     use crate::raft::{self, Message, RoleName};
     use crate::replica::membership::testing::member;
     use crate::types::{
-        Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, Member,
+        Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, Member, Seat,
     };
 
     const A: NodeId = NodeId(1);
@@ -199,7 +146,9 @@ mod tests {
             (id, Member { peer_addr: format!("{name}:1"), rpc_addr: format!("{name}:2"), name })
         };
         let (voters, members) = ([A, B, C].into(), [A, B, C].map(member).into());
-        let configuration = Configuration { voters, members, ..Configuration::default() };
+        let mut configuration = Configuration { voters, members, ..Configuration::default() };
+        let peer_urls = vec!["http://reserved:1".to_owned()];
+        configuration.roster.seats.push(Seat { id: 9, peer_urls, ..Seat::default() });
         let mut entries = vec![configuration.to_entry().seal(Index(1), Term(1))];
         for (index, (kind, term)) in (2..).zip(log) {
             entries.push(EntryBuilder::new(*kind, 0).seal(Index(index), Term(*term)));
@@ -296,6 +245,7 @@ mod tests {
             (vec![7], "n2:1", true),
             (vec![7, 6], "n2:1", true),
             (vec![7], "removed:1", false),
+            (vec![7], "reserved:1", false),
             (vec![6], "n2:1", false),
             (vec![], "n2:1", false),
         ] {
@@ -321,24 +271,5 @@ mod tests {
         assert_eq!(answer(7, B, Format::LATEST), None, "the forced data was a copy");
         assert_eq!(answer(6, C, Format::LATEST), None);
         assert_eq!(answer(7, C, Format::SEATED), None, "release 0.3.0 cannot read it");
-    }
-
-    #[test]
-    fn a_former_member_is_reported_while_it_keeps_dialing() {
-        let (mut succession, _) = start(&[]);
-        for (cluster, now_ms, is_logged, is_listed) in [
-            (6, 0, false, false),
-            (6, 3_000, false, false),
-            (7, 4_000, false, false),
-            (7, 5_000, false, false),
-            (7, 6_000, true, true),
-            (7, 7_000, false, true),
-            (6, 7_000 + SILENCE_MS, false, false),
-        ] {
-            let event =
-                succession.foreign_dial(dial(cluster, C, Format::SEATED), &roster(), now_ms);
-            let listed = Vec::from_iter(succession.former_members(now_ms));
-            assert_eq!((event.is_some(), listed == [(A, "h")]), (is_logged, is_listed), "{now_ms}");
-        }
     }
 }

@@ -4,7 +4,7 @@ use super::blank::is_lost;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Joining, SearchStep};
+use super::joining::{Evidence, SearchStep, next_step};
 use super::testing::{addr, empty, member, restored};
 use crate::replica::action::Founded;
 use crate::replica::config::{Bootstrap, MAX_MEMBERS};
@@ -14,10 +14,9 @@ use crate::types::{Acceptor, ClusterId, NodeId, Seat, StateReply, StateRequest};
 
 /// Server 1, whose disk is instant.
 struct Search {
-    joining: Joining,
     founding: Founding,
     discovery: Discovery,
-    view: DiscoveryView,
+    view: Evidence,
     now_ms: u64,
 }
 
@@ -71,14 +70,15 @@ fn discovery(seeds: &[u64]) -> Discovery {
 impl Search {
     fn new(founder: Founder, seeds: &[u64]) -> Search {
         let founding = Founding::new(founder, Acceptor::default());
-        let (joining, view) = (Joining::new(0), DiscoveryView::default());
-        Search { joining, founding, discovery: discovery(seeds), view, now_ms: 0 }
+        let view = Evidence::default();
+        Search { founding, discovery: discovery(seeds), view, now_ms: 0 }
     }
 
     /// Runs for this long. `others` answer, and follow each ballot if they consent. All other seeds are down.
     fn run(&mut self, duration_ms: u64, others: &[StateReply]) -> Result<Founded, Waiting> {
+        let mut waiting = None;
         for _ in 0..duration_ms / 100 {
-            let Search { joining, founding, discovery, view, now_ms } = self;
+            let Search { founding, discovery, view, now_ms } = self;
             for (to, bytes) in founding.questions(discovery, &view.searching, *now_ms) {
                 let asked = StateRequest::from_bytes(&bytes).expect("it is a question").from;
                 let mut answer = others.iter().find(|it| it.from.peer_addr == to).cloned();
@@ -90,14 +90,14 @@ impl Search {
                 founding.answered(&to, answer.as_ref(), discovery);
                 discovery.answered(&to, answer, *now_ms);
             }
-            match joining.advance(founding, discovery, view, *now_ms) {
-                Some(SearchStep::Enter(found)) => return Ok(found),
-                Some(SearchStep::Store(_)) => founding.stored(discovery, *now_ms),
-                _ => {}
+            match next_step(founding, discovery, view, *now_ms) {
+                SearchStep::Enter(found) => return Ok(found),
+                SearchStep::Store(_) => founding.stored(discovery, *now_ms),
+                SearchStep::Wait(reason) => waiting = Some(reason),
             }
             *now_ms += 100;
         }
-        Err(self.joining.waiting.clone().expect("it waits"))
+        Err(waiting.expect("it waits"))
     }
 
     fn voters(&mut self, duration_ms: u64, others: &[StateReply]) -> Result<Vec<u64>, Waiting> {
@@ -182,7 +182,7 @@ fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
 fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_it() {
     let mut search = Search::new(founder(Bootstrap::Never), &[2]);
     assert_eq!(search.enters(&[empty(2)]), Err(Waiting::NoBootstrap));
-    search.joining.named_by = Some(ClusterId(7));
+    search.view.named_by = Some(ClusterId(7));
     assert_eq!(search.enters(&[empty(2)]), Ok(7));
     // The seed turns out to be this server.
     let mut search = Search::new(founder(Bootstrap::Never), &[9]);
@@ -191,10 +191,10 @@ fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_
 }
 
 #[test]
-fn a_former_member_founds_no_empty_cluster_and_says_so_at_once_without_seeds() {
+fn a_former_member_founds_no_empty_cluster() {
     for bootstrap in [Bootstrap::Alone, Bootstrap::Together(1), Bootstrap::Majority(2)] {
         let former = Founder { is_former_member: true, ..founder(bootstrap) };
-        let mut search = Search::new(former.clone(), &[2]);
+        let mut search = Search::new(former, &[2]);
         assert_eq!(search.enters(&[empty(2)]), Err(Waiting::FormerMember));
         let mut consents = |asker: StateReply| {
             let request = asker.with_search(|search| search.hears_all_seeds = true).from.into();
@@ -202,11 +202,6 @@ fn a_former_member_founds_no_empty_cluster_and_says_so_at_once_without_seeds() {
         };
         assert_eq!([consents(empty(2)), consents(restored(2, 7))], [false, true]);
         assert_eq!(search.enters(&[member(2, 7)]), Ok(7));
-
-        let Search { mut joining, mut founding, discovery, view, .. } = Search::new(former, &[]);
-        let reports = [0, 59_999, 60_000]
-            .map(|now_ms| joining.advance(&mut founding, &discovery, &view, now_ms).is_some());
-        assert_eq!(reports, [true, false, true]);
     }
 }
 
@@ -234,7 +229,6 @@ fn a_restore_needs_a_majority_of_the_expected_servers_and_of_the_seeds() {
         search.voters(10_000, &[empty(2)]),
         Err(Waiting::RestoredMinority { found: 2, needed: 3 })
     );
-    assert!(search.joining.is_outnumbered);
     // The old cluster still runs.
     assert_eq!(search.voters(7_000, &[empty(2), empty(3), member(4, 8)]), Ok(vec![1, 2, 3]));
 }
@@ -338,4 +332,24 @@ fn a_copy_that_accepts_an_entry_before_it_is_hashed_keeps_its_data() {
     assert_eq!(search.voters(1_000, &others), Err(Waiting::Ballot));
     search.founding.founder.copy.as_mut().unwrap().state = state;
     assert_eq!(search.voters(100, &others), Ok(vec![1, 2, 3]));
+}
+
+#[test]
+fn a_cluster_is_entered_before_all_seeds_are_heard_only_if_most_report_it() {
+    let Search { mut founding, mut discovery, view, .. } =
+        Search::new(founder(Bootstrap::Never), &[2, 3, 4]);
+    founding.questions(&mut discovery, &view.searching, 0);
+    for (seed, enters) in [(2, false), (3, true)] {
+        discovery.answered(&addr(seed), Some(member(seed, 7)), 0);
+        let step = next_step(&mut founding, &discovery, &view, 4_000);
+        assert_eq!(matches!(step, SearchStep::Enter(_)), enters, "{step:?}");
+    }
+}
+
+#[test]
+fn a_copy_asks_the_seeds_of_its_seeds_and_does_not_need_them() {
+    let relay = empty(2).with_search(|search| search.seeds = vec![addr(3), addr(4)]);
+    let search = || Search::new(copy(Electorate::Expected(0)), &[2]);
+    assert_eq!(search().voters(1_000, &[relay.clone(), empty(3)]), Ok(vec![1, 2, 3]));
+    assert_eq!(search().voters(1_000, &[relay]), Ok(vec![1, 2]));
 }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use crate::gossip;
 use crate::raft::PeerStatus;
 use crate::replica::config::MembershipPolicy;
-use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Timing};
+use crate::replica::peers::AddressBook;
+use crate::types::{
+    ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Seat, Timing, addresses,
+};
 
 /// A member that lacks this many entries has caught up, however long its disk takes for them.
 const FEW_ENTRIES: u64 = 64;
@@ -14,6 +17,8 @@ const CONTACT_TIMEOUTS: u64 = 3;
 /// A removal relies only on voters that answered within this many heartbeats. Until the removal is
 /// committed, the cluster needs their votes.
 const RECENT_HEARTBEATS: u64 = 5;
+/// A dead voter may lose its vote once it has been silent for this long. A restart takes less.
+pub(super) const VACANCY_MS: u64 = 10_000;
 /// A learner that is to replace a member counts as healing until it is silent for this long.
 pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
 
@@ -30,6 +35,9 @@ pub(crate) struct LeaveRequest {
 pub(crate) struct View<'a> {
     pub(crate) now_ms: u64,
     pub(crate) timing: Timing,
+    /// The time at which the present leader was elected.
+    pub(crate) led_since_ms: u64,
+    pub(crate) addresses: &'a AddressBook,
     /// This server.
     pub(crate) local: NodeId,
     pub(crate) cluster: ClusterId,
@@ -70,6 +78,11 @@ impl View<'_> {
         self.is_healthy(voters.clone()) && self.is_healthy(voters.filter(|voter| **voter != id))
     }
 
+    /// Returns whether a majority of the voters keeps up with the leader.
+    pub(super) fn has_healthy_majority(&self) -> bool {
+        self.is_healthy(self.configuration.voters.iter())
+    }
+
     /// Returns whether a majority of `voters` answered just now and has almost the whole log.
     fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
         let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
@@ -78,16 +91,82 @@ impl View<'_> {
         voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
     }
 
-    /// Returns whether gossip has `id` as dead or left, or does not know it, and it was silent for
-    /// `dead_after_ms`.
+    /// Returns whether gossip has `id` as dead or left, or does not know it, and it was silent for `limit_ms`.
+    /// Blocked UDP alone thus kills no member.
+    fn is_dead_for(&self, id: NodeId, limit_ms: u64) -> bool {
+        let is_gone = self.gossip.get(&id).is_none_or(|member| !member.state.is_live());
+        is_gone && self.policy.dead_after_ms > 0 && self.silent_ms(id) >= limit_ms
+    }
+
+    /// Returns whether a member has been dead for `dead_after_ms`.
     pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
-        let state = self.gossip.get(&id).map(|member| member.state);
-        let is_gone = matches!(state, None | Some(gossip::State::Dead | gossip::State::Left));
-        let dead_after_ms = self.policy.dead_after_ms;
         // A server that asks to heal does not gossip until it has learned of its admission.
-        let may_heal = state.is_none() && self.configuration.learners.contains(&id);
-        let limit_ms = dead_after_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 });
-        is_gone && dead_after_ms > 0 && self.silent_ms(id) >= limit_ms
+        let may_heal = !self.gossip.contains_key(&id) && self.configuration.learners.contains(&id);
+        self.is_dead_for(
+            id,
+            self.policy.dead_after_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 }),
+        )
+    }
+
+    /// Returns the voter that has been dead for longest, if it may lose its vote. One with a living namesake
+    /// keeps it for that server.
+    pub(super) fn dead_voter(&self) -> Option<NodeId> {
+        let has_heir =
+            |id: NodeId| self.namesakes(self.name(id), id).any(|heir| self.may_be_alive(heir));
+        let limit_ms = VACANCY_MS.min(self.policy.dead_after_ms);
+        let voters = self.configuration.voters.iter().copied();
+        voters
+            .filter(|id| self.is_dead_for(*id, limit_ms) && !has_heir(*id))
+            .max_by_key(|id| self.silent_ms(*id))
+    }
+
+    /// Returns a voter that `learner` may have come to replace, and that does not count as dead yet. It stops, is
+    /// silent, or has not answered since the learner started.
+    pub(super) fn failing_voter(&self, learner: NodeId) -> Option<NodeId> {
+        let started_ms = self.gossip.get(&learner).map_or(0, |server| server.since_ms);
+        let recent_ms = self.now_ms.saturating_sub(self.timing.election_ms());
+        let since_ms = started_ms.max(self.led_since_ms).max(recent_ms);
+        let is_failing = |id: &NodeId| {
+            let is_stopping = self.profiles.get(id).is_some_and(|profile| profile.is_draining);
+            let is_silent =
+                self.followers.get(id).is_some_and(|peer| peer.last_contact_ms <= since_ms);
+            // Gossip may keep a voter alive that the leader cannot reach.
+            (is_stopping || is_silent) && self.silent_ms(*id) < 2 * VACANCY_MS
+        };
+
+        let failing = self.configuration.voters.iter().copied().find(is_failing);
+        if self.policy.dead_after_ms > 0 { failing } else { None }
+    }
+
+    /// Returns the learners that get a vote without `MemberPromote`.
+    pub(super) fn aspirants(&self) -> impl Iterator<Item = NodeId> {
+        let learners = self.configuration.learners.iter().copied();
+        learners
+            .filter(|id| !self.leaving.contains_key(id) && !self.configuration.roster.holds(*id))
+    }
+
+    /// Returns the reservation that has an address of the server `id`, which advertises `addr`.
+    pub(super) fn reservation_for(&self, id: NodeId, addr: &str) -> Option<&Seat> {
+        let own = self.addrs_of(id, addr);
+        let is_own =
+            |reserved: String| own.iter().any(|addr| self.addresses.are_same(addr, &reserved));
+        self.configuration.roster.reservations().find(|seat| seat.addrs().any(is_own))
+    }
+
+    /// Returns the addresses of a server and of all reservations, unless their texts show which one it takes.
+    pub(super) fn unmatched_addrs(&self, id: NodeId, addr: &str) -> Vec<String> {
+        let own = self.addrs_of(id, addr);
+        let reserved =
+            Vec::from_iter(self.configuration.roster.reservations().flat_map(Seat::addrs));
+        if reserved.is_empty() || own.iter().any(|addr| reserved.contains(addr)) {
+            return Vec::new();
+        }
+        [own, reserved].concat()
+    }
+
+    fn addrs_of(&self, id: NodeId, addr: &str) -> Vec<String> {
+        let profile = self.profiles.get(&id).into_iter();
+        profile.flat_map(|profile| addresses(&profile.peer_urls)).chain([addr.to_owned()]).collect()
     }
 
     pub(super) fn silent_ms(&self, id: NodeId) -> u64 {
@@ -95,12 +174,12 @@ impl View<'_> {
         self.now_ms.saturating_sub(last)
     }
 
-    /// Returns whether one more voter can join: all voters keep up with the leader, or enough for a
-    /// quorum without the new one.
-    pub(super) fn has_quorum_beside_another(&self) -> bool {
+    /// Returns a voter that does not keep up, if the quorum would then depend on an additional one.
+    pub(super) fn indispensable_voter(&self) -> Option<NodeId> {
         let voters = &self.configuration.voters;
-        let keep_up = voters.iter().filter(|voter| self.keeps_up(**voter)).count();
-        keep_up == voters.len() || keep_up > voters.len().div_ceil(2)
+        let (keeping_up, behind): (Vec<NodeId>, Vec<_>) =
+            voters.iter().partition(|voter| self.keeps_up(**voter));
+        if keeping_up.len() > voters.len().div_ceil(2) { None } else { behind.first().copied() }
     }
 
     /// Returns the peer URLs of a member in the list.

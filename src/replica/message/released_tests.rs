@@ -299,6 +299,8 @@ fn each_state_of_a_server_has_its_released_bytes() {
             searching(SearchState { copy: Some(copy), is_candidate: true, ..empty() }),
             "29 #2 6201 'c 720d 09 #1 1002 1803 7801 c20101 'n d101 #4",
         ),
+        (ServerInfo { cluster_name: "k".into(), ..searching(empty()) }, "6201 'c fa0101 'k"),
+        (searching(SearchState { seeds: texts("s"), ..empty() }), "6201 'c 820201 's"),
         (searching(empty()).in_state(ServerState::Unfrozen(4)), "6201 'c d101 #4"),
         (in_cluster(3, |member| member.origin = 2), "29 #2 31 #3 6201 'c"),
         (in_cluster(3, |member| member.has_leader = true), "31 #3 3801 6201 'c"),

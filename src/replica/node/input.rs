@@ -58,6 +58,7 @@ impl<R> Replica<R> {
             Input::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
             Input::Seeds(seeds) => self
                 .with_membership(now_ms, |membership, cx| membership.lifecycle.resolved(seeds, cx)),
+            Input::Addresses(found) => self.peers.addresses.resolved(found, now_ms),
             Input::DiskDone(queue) => self.disk_done(queue, now_ms),
             Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),

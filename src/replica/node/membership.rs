@@ -1,7 +1,10 @@
 //! Lends the replica to its [`Membership`], and offers that to the service.
 
+use std::collections::BTreeMap;
+
 use super::Replica;
 use crate::raft::TransferError;
+use crate::replica::advice::Caveat;
 use crate::replica::failure::Failure;
 use crate::replica::membership::Membership;
 use crate::replica::membership::admission::LeaveError;
@@ -65,7 +68,7 @@ impl<R> Replica<R> {
         self.config.restored.is_some()
     }
 
-    /// Returns the reason why this server has neither entered nor founded a cluster.
+    /// Returns the reason why this server has no cluster, or none of its data.
     #[must_use]
     pub fn waiting(&self) -> Option<&Waiting> {
         self.membership.lifecycle.waiting()
@@ -73,8 +76,18 @@ impl<R> Replica<R> {
 
     /// Returns what the usual advice for a missing majority leaves out for this server.
     #[must_use]
-    pub fn caveat(&self) -> Option<&'static str> {
+    pub fn caveat(&self) -> Option<Caveat> {
         self.membership.caveat(self.unready()?, &self.config, &self.peers)
+    }
+
+    /// Returns the text of that caveat, or else of the reason why this server waits.
+    #[must_use]
+    pub fn advice(&self) -> Option<String> {
+        let flags = &self.config.flag_names;
+        match self.caveat() {
+            Some(caveat) => Some(caveat.advice(flags)),
+            None => self.waiting().map(|reason| reason.advice(flags)),
+        }
     }
 
     /// Returns whether this restored server has waited in vain for a majority that only its settings name.
@@ -91,12 +104,18 @@ impl<R> Replica<R> {
 
     /// Returns the members of a replaced cluster that keep dialing this server, with their hosts.
     pub fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
-        self.membership.succession.former_members(now_ms)
+        self.membership.neighbours.former_members(now_ms)
     }
 
     /// Returns the members of other clusters that answer at the address of a seed or a member.
     pub fn neighbours(&self, now_ms: u64) -> impl Iterator<Item = &Neighbour> {
-        self.membership.neighbours.current(now_ms)
+        self.membership.neighbours.answering(now_ms)
+    }
+
+    /// Returns the members at whose addresses a restored cluster keeps answering, with that cluster.
+    #[must_use]
+    pub fn taken_addresses(&self, now_ms: u64) -> BTreeMap<NodeId, ClusterId> {
+        self.membership.neighbours.taken_addresses(now_ms)
     }
 }
 

@@ -116,7 +116,7 @@ impl<R> Replica<R> {
         let had_majority = !self.requests.lacks_majority();
         self.requests.update_evidence(is_dead, context!(self), now_ms);
         if had_majority && self.requests.lacks_majority() {
-            self.caveat().into_iter().for_each(|text| self.event(Event::Caveat(text)));
+            self.caveat().into_iter().for_each(|caveat| self.event(Event::Caveat(caveat)));
         }
         let reason = self.sends_away();
         if let Some(reason) = reason {

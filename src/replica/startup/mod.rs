@@ -19,8 +19,8 @@
 //! | `table`, `refusal` | choose the next step |
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
-//! | `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
-//! | `watching`, `healing` | ask other servers before a force, and before damaged data is set aside |
+//! | `restore`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
+//! | `watching`, `healing`, `listening` | hear other servers before a force, before damaged data is set aside, and before a copy begins alone |
 //! | `ending` | records how a replica has ended |
 
 mod address;
@@ -32,8 +32,10 @@ mod imported;
 mod launch;
 mod layout;
 mod legacy;
+mod listening;
 mod rebuilt;
 mod refusal;
+mod restore;
 mod sequence;
 mod stage;
 mod state;
@@ -51,7 +53,8 @@ pub use launch::{Launch, Note};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
-pub use sequence::{Startup, restore};
+pub use restore::restore;
+pub use sequence::Startup;
 pub use stage::{guard, snapshot_bytes};
 pub use state::{Directory, awaited_archives, find_home};
 pub use table::{Intent, Step, next};

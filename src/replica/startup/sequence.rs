@@ -8,15 +8,17 @@ use bytes::Bytes;
 use super::address::{Advertised, Lookup};
 use super::decision::{Decision, check_room};
 use super::ending::supersede;
-use super::files::{Backup, BoxedError, Durable, EtcdMember, Files, Folder, join};
+use super::files::{Durable, EtcdMember, Files, Folder, join};
 use super::healing::HealRequester;
 use super::imported::{import_record, remember_etcd};
 use super::launch::{Launch, Note};
 use super::layout::{self, Archive, Home};
+use super::listening::Listening;
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
+use super::restore::{draw, draw_cluster};
 use super::stage::{Source, Successor, guard};
-use super::state::{DirState, Directory, Staged, find_home};
+use super::state::{DirState, Directory, find_home};
 use super::switch::{self, free_archive};
 use super::table::{Intent, Step};
 use super::watching::{WATCH_MS, Watching};
@@ -28,8 +30,8 @@ use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
 use crate::types::{
-    ClusterId, Index, Member, NodeId, Predecessor, Roster, ServerInfo, ServerState, StateReply,
-    StateRequest, StoredLog,
+    Index, Member, NodeId, Predecessor, Roster, ServerInfo, ServerState, StateReply, StateRequest,
+    StoredLog,
 };
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
@@ -46,6 +48,8 @@ pub struct Startup {
     inquiry: Option<Inquiry>,
     /// `force-new-cluster` has acted in this start, or has found nothing to act on.
     has_forced: bool,
+    /// A copy without seeds has listened for others.
+    has_listened: bool,
     seeds: Vec<String>,
     notes: VecDeque<Note>,
 }
@@ -53,6 +57,7 @@ pub struct Startup {
 #[derive(Debug)]
 enum Inquiry {
     Leader(Box<Watching>),
+    Copies(Box<Listening>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
     /// A member of etcd that has missed the freeze, its address, the end of its wait, and the refusal after that.
@@ -69,7 +74,17 @@ impl Startup {
         let mut prng = Prng::new(seed);
         let new = Identity { cluster: None, ..draw(&mut prng) };
         let (seeds, notes) = Default::default();
-        Startup { intent, prng, new, first: None, inquiry: None, has_forced: false, seeds, notes }
+        Startup {
+            intent,
+            prng,
+            new,
+            first: None,
+            inquiry: None,
+            has_forced: false,
+            has_listened: false,
+            seeds,
+            notes,
+        }
     }
 
     /// Begins with a decision for the same intent. The directory must not have changed since.
@@ -107,12 +122,8 @@ impl Startup {
         Ok(Refusal { fix: Some(fixes.join(". ")), ..refusal })
     }
 
-    fn run(
-        &mut self,
-        files: &mut impl Files,
-        lookup: Lookup<'_>,
-        now_ms: u64,
-    ) -> Result<Option<Launch>, Refusal> {
+    /// Ends the inquiry, if it has its result.
+    fn conclude(&mut self, files: &mut impl Files, now_ms: u64) -> Result<(), Refusal> {
         match self.inquiry.take() {
             None => switch::settle(files)?,
             Some(Inquiry::Leader(it)) if it.is_decided() => self.force(files, *it)?,
@@ -135,8 +146,23 @@ impl Startup {
             Some(Inquiry::Seat(.., Some(end_ms), refusal)) if now_ms >= end_ms => {
                 return Err(refusal);
             }
-            inquiry @ Some(Inquiry::Seat(..)) => self.inquiry = inquiry,
+            Some(Inquiry::Copies(listening)) if listening.is_over(now_ms) => {
+                self.has_listened = true;
+                self.intent.has_others |= listening.peer.is_some();
+                self.seeds.extend(listening.peer);
+            }
+            inquiry @ Some(Inquiry::Seat(..) | Inquiry::Copies(_)) => self.inquiry = inquiry,
         }
+        Ok(())
+    }
+
+    fn run(
+        &mut self,
+        files: &mut impl Files,
+        lookup: Lookup<'_>,
+        now_ms: u64,
+    ) -> Result<Option<Launch>, Refusal> {
+        self.conclude(files, now_ms)?;
         while self.inquiry.is_none() {
             let is_forced = self.intent.is_forced && !self.has_forced;
             let decision = match self.first.take() {
@@ -170,7 +196,14 @@ impl Startup {
                     Some(watching) => self.inquiry = Some(Inquiry::Leader(watching.into())),
                     None => self.has_forced = true,
                 },
-                Step::Adopt => self.adopt(files, decision.state)?,
+                Step::Adopt => match self.intent.lone_copy(state) {
+                    Some(copy) if !self.has_listened => {
+                        let own = self.intent.describe(self.new.node, &advertised.addr);
+                        self.inquiry =
+                            Some(Inquiry::Copies(Listening::new(&own, copy, now_ms).into()));
+                    }
+                    _ => self.adopt(files, decision.state)?,
+                },
                 Step::Open => return self.open(files, decision),
                 Step::Refuse(refusal) => return Err(refusal),
             }
@@ -196,7 +229,7 @@ impl Startup {
             Some(Inquiry::Leader(watching)) => watching.members.clone(),
             Some(Inquiry::Heal(requester, _)) => requester.members(),
             Some(Inquiry::Seat(member, ..)) => member.others.clone(),
-            None => Vec::new(),
+            Some(Inquiry::Copies(_)) | None => Vec::new(),
         }
     }
 
@@ -213,7 +246,7 @@ impl Startup {
                 let request = StateRequest::from(own).into_bytes();
                 found.addrs().into_iter().map(|addr| (addr.clone(), request.clone())).collect()
             }
-            None => Vec::new(),
+            Some(Inquiry::Copies(_)) | None => Vec::new(),
         }
     }
 
@@ -235,7 +268,7 @@ impl Startup {
                     self.new.cluster = reply.from.cluster();
                 }
             }
-            None => {}
+            Some(Inquiry::Copies(_)) | None => {}
         }
     }
 
@@ -245,6 +278,7 @@ impl Startup {
         match self.inquiry.as_mut()? {
             Inquiry::Leader(watching) => return Some(watching.asked(&request)),
             Inquiry::Seat(member, ..) => member.meet(request.from),
+            Inquiry::Copies(listening) => return Some(listening.asked(request)),
             Inquiry::Heal(..) => {}
         }
         None
@@ -530,44 +564,4 @@ impl Startup {
         let log = raft::Recovered { hard_state, snapshot, stored: entries, entries: Vec::new() };
         (storage, repairs, log)
     }
-}
-
-/// Restores a backup in a directory without data, and returns the ids and the home of the copy.
-///
-/// # Errors
-/// When the directory has data or cannot be written, or the backup cannot be read.
-pub fn restore(
-    files: &mut impl Files,
-    intent: &Intent,
-    backup: Backup,
-    seed: u64,
-) -> Result<(Identity, Home), BoxedError> {
-    switch::settle(files)?;
-    let state = Directory::read(files, intent.home)?;
-    if state.has_data
-        || state.legacy.has_forced_backup
-        || matches!(state.staged, Staged::Complete(_))
-    {
-        let dir = &intent.dir;
-        return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
-    }
-    if let DirState::InterruptedArchive(home, path) = &state.state {
-        switch::finish_archive(files, *home, path)?;
-    }
-    let identity = draw(&mut Prng::new(seed));
-    let advertised = intent.peers.advertise(None, &|_| None);
-    let mut copy = Successor::restored(identity, intent, &advertised, backup);
-    copy.marks.extend(state.etcd.map(|_| (layout::IMPORTED, import_record(&state))));
-    guard(files, state.home)?;
-    copy.stage(files, state.home, intent.segment_bytes)?;
-    switch::switch(files, state.home)?;
-    Ok((identity, state.home))
-}
-
-fn draw(prng: &mut Prng) -> Identity {
-    Identity { node: NodeId(prng.next_u64().max(1)), cluster: Some(draw_cluster(prng)) }
-}
-
-fn draw_cluster(prng: &mut Prng) -> ClusterId {
-    ClusterId(prng.next_u64().max(1))
 }

@@ -9,8 +9,9 @@ use super::layout::{self, Home};
 use super::legacy::RestoreAge;
 use super::refusal::Refusal;
 use super::state::{DirState, Directory, Staged};
+use crate::replica::config::Restored;
 use crate::replica::membership::newcomer::is_local;
-use crate::types::Member;
+use crate::types::{Member, NodeId, ServerInfo};
 
 /// The settings that a start depends on.
 #[derive(Clone, Debug)]
@@ -21,6 +22,8 @@ pub struct Intent {
     pub home: Home,
     /// The name of this server.
     pub name: String,
+    /// Its setting `cluster-name`.
+    pub cluster_name: String,
     /// Its address for clients.
     pub rpc_addr: String,
     /// Its settings for peers.
@@ -46,6 +49,21 @@ impl Intent {
     pub(super) fn server(&self, peer_addr: &str) -> Member {
         let (name, rpc_addr) = (self.name.clone(), self.rpc_addr.clone());
         Member { name, peer_addr: peer_addr.to_owned(), rpc_addr }
+    }
+
+    /// Describes this server for others.
+    pub(super) fn describe(&self, id: NodeId, peer_addr: &str) -> ServerInfo {
+        ServerInfo {
+            cluster_name: self.cluster_name.clone(),
+            ..ServerInfo::new(id, self.server(peer_addr))
+        }
+    }
+
+    /// Returns the copy in a directory if it would begin alone, although it may be the seed of other copies.
+    pub(super) fn lone_copy<'a>(&self, dir: &'a Directory) -> Option<&'a Restored> {
+        let is_lone = dir.state == DirState::Restored { listed: 0, founded: None };
+        let may_have_peers = is_lone && !self.is_forced && !is_local(&self.peers.addr);
+        if may_have_peers { dir.restored.iter().flatten().next() } else { None }
     }
 
     /// Returns whether a copy that was restored for so many members needs no ballot.

@@ -17,8 +17,8 @@ use crate::replica::config::Presence;
 use crate::replica::seeds::Seeds;
 use crate::storage::{Recovered, remains};
 use crate::types::{
-    Configuration, Index, Member, MemberState, NodeId, Predecessor, ServerInfo, ServerState,
-    StateReply, StateRequest, StoredLog, Term,
+    Configuration, Index, MemberState, NodeId, Predecessor, ServerInfo, ServerState, StateReply,
+    StateRequest, StoredLog, Term,
 };
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
@@ -69,8 +69,7 @@ impl Watching {
         let others = configuration.members.iter().filter(|(other, _)| **other != id && !is_apart);
         let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
 
-        // It serves no clients yet, and no restored copy may take it for its own cluster.
-        let own = Member { rpc_addr: String::new(), ..intent.server(&advertised.addr) };
+        // No restored copy may take it for its own cluster.
         let state = MemberState {
             origin: 0,
             forcing: Some(last),
@@ -81,7 +80,7 @@ impl Watching {
             log,
             configuration,
             last,
-            own: ServerInfo::new(id, own),
+            own: intent.describe(id, &advertised.addr),
             state,
             advertised,
             is_displaced,

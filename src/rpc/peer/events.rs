@@ -17,9 +17,8 @@ pub trait PeerEvents: 'static {
     fn receiving(&self, _from: NodeId, _since: Duration) {}
     /// Notes that no process listens at the address of `peer`.
     fn dial_refused(&self, _peer: NodeId) {}
-    /// Notes that a dial for the link to `peer` has failed for another reason. If a member of another
-    /// cluster has refused it, `by` is that cluster.
-    fn dial_failed(&self, _peer: NodeId, _by: Option<ClusterId>) {}
+    /// Notes that a dial for the link to `peer` has failed for another reason.
+    fn dial_failed(&self, _peer: NodeId) {}
     /// Notes that the server at the address of `peer` is in a cluster that was forced from `peer`.
     fn superseded(&self, _peer: NodeId, _successor: Successor) {}
     /// Notes a dial from another cluster. Returns the member that this server's cluster was forced

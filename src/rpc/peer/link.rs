@@ -116,10 +116,7 @@ impl Link {
                     match broken {
                         Broken::Superseded(successor) => events.superseded(self.peer, successor),
                         _ if broken.is_refused_dial() => events.dial_refused(self.peer),
-                        Broken::OtherCluster { cluster, .. } => {
-                            events.dial_failed(self.peer, Some(cluster))
-                        }
-                        _ => events.dial_failed(self.peer, None),
+                        _ => events.dial_failed(self.peer),
                     }
                     let (peer, cause) = (self.peer, broken.to_string());
                     if failures.is_news(&cause, Instant::now()) {

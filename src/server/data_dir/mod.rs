@@ -31,6 +31,7 @@ pub(super) fn intent(settings: &Settings) -> Intent {
         dir: settings.data_dir.display().to_string(),
         home: if settings.has_data_in_member { Home::Member } else { Home::Top },
         name: settings.node_name.clone(),
+        cluster_name: settings.cluster_name.clone(),
         rpc_addr: settings.advertise_rpc_addr.clone(),
         peers: settings.network.peer_settings(settings.bind_addr.clone()),
         addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),

@@ -24,8 +24,8 @@ const ADVICE_DELAY: Duration = Duration::from_secs(5);
 pub(super) async fn advise(driver: Rc<Driver>) {
     Timer::new(ADVICE_DELAY).await;
     let replica = driver.replica();
-    if let (Some(Unready::NoLeader), Some(text)) = (replica.unready(), replica.caveat()) {
-        tracing::warn!("on this server: {text}");
+    if let (Some(Unready::NoLeader), Some(caveat)) = (replica.unready(), replica.caveat()) {
+        tracing::warn!("on this server: {}", caveat.advice(&driver.common.flag_names));
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use crate::replica::FlagNames;
 use crate::rpc::client::{PortConfig, Services};
 use crate::runtime::Address;
 use crate::server::auth::Hashers;
 use crate::server::call_log::CallLog;
 use crate::server::metrics::Metrics;
-use crate::server::settings::FlagNames;
 use crate::server::shared::Shared;
 use crate::service::Limits;
 

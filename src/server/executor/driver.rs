@@ -280,6 +280,7 @@ impl Driver {
             Action::SetPeer { id, addr } => self.transport().set_peer(id, addr),
             Action::RemovePeer { id } => self.transport().remove_peer(id),
             Action::ResolveSeeds { members } => self.resolve_seeds(members),
+            Action::LookUp(addrs) => runtime::spawn(Rc::clone(self).look_up(addrs)).detach(),
             Action::EnterCluster { cluster } => {
                 tracing::info!(%cluster, "entered a cluster");
                 self.transport().set_cluster(cluster);
@@ -475,6 +476,12 @@ impl Driver {
         .detach();
     }
 
+    /// Resolves addresses for the replica. Without a thread it gets none, and asks again.
+    async fn look_up(self: Rc<Self>, addrs: Vec<String>) {
+        let found = lookup::on_a_thread(move || names::look_up(addrs)).await;
+        self.tell(Input::Addresses(found.unwrap_or_default()));
+    }
+
     pub(super) fn transport(&self) -> &PeerTransport {
         self.transport.get().expect("nothing is sent before the links are open")
     }
@@ -491,17 +498,10 @@ impl PeerEvents for Driver {
     }
 
     fn dial_refused(&self, peer: NodeId) {
-        self.contact.borrow_mut().dial_failed(peer, None, self.now_ms());
         self.tell(Input::DialRefused(peer));
     }
 
-    fn dial_failed(&self, peer: NodeId, by: Option<ClusterId>) {
-        let is_restored = |cluster: &ClusterId| {
-            self.replica()
-                .neighbours(self.now_ms())
-                .any(|it| it.cluster == *cluster && it.is_restored)
-        };
-        self.contact.borrow_mut().dial_failed(peer, by.filter(is_restored), self.now_ms());
+    fn dial_failed(&self, peer: NodeId) {
         self.tell(Input::DialFailed(peer));
     }
 

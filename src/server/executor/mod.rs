@@ -128,7 +128,9 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         if !publisher.common.shared.has_reached(Phase::Draining) {
             let (replica, mut contact) = (publisher.replica(), publisher.contact.borrow_mut());
             let is_majority = |test: &dyn Fn(_) -> bool| replica.raft().is_majority(test);
-            let finding = contact.poll(replica.is_serving(), is_majority, publisher.now_ms());
+            let taken = replica.taken_addresses(publisher.now_ms());
+            let finding =
+                contact.poll(replica.is_serving(), &taken, is_majority, publisher.now_ms());
             finding.into_iter().for_each(contact::Finding::log);
         }
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());

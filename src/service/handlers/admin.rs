@@ -22,8 +22,8 @@ pub(crate) fn status(
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
     // Released clients match the end of the reason.
-    let (unready, caveat) = (cx.shared.unready(cx.replica), cx.replica.caveat());
-    let preface = caveat.map(|text| format!("{text}; ")).unwrap_or_default();
+    let (unready, caveat) = (cx.shared.unready(cx.replica), cx.replica.advice());
+    let preface = caveat.as_ref().map(|text| format!("{text}; ")).unwrap_or_default();
     let former_members = cx.replica.former_members(cx.now_ms);
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -48,7 +48,7 @@ pub(crate) fn status(
         settle_ms: cx.replica.timing().settle_ms(),
         unready: unready.map(|it| format!("{preface}{it}")).unwrap_or_default(),
         unready_reason: unready.map_or("", Into::into).to_owned(),
-        unready_caveat: caveat.unwrap_or_default().to_owned(),
+        unready_caveat: caveat.unwrap_or_default(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
         former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
         foreign_servers: cx

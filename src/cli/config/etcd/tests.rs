@@ -39,6 +39,26 @@ fn listener(addr: &str, scheme: Scheme, grpc: bool, gateway: bool) -> (ListenAdd
 }
 
 #[test]
+fn advice_names_only_flags_that_the_server_has() {
+    use strum::{IntoEnumIterator, VariantArray};
+
+    use crate::cli::config::table::SETTINGS;
+    use crate::server::{Caveat, FlagNames, Waiting};
+
+    let own = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
+    let of_etcd = Vec::from_iter(table::flags().map(|flag| flag.name));
+    for (names, known) in [(FlagNames::default(), own), (planned("").0.flag_names, of_etcd)] {
+        let reasons = Waiting::iter().map(|reason| reason.advice(&names));
+        for text in reasons.chain(Caveat::VARIANTS.iter().map(|caveat| caveat.advice(&names))) {
+            let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '-');
+            for flag in words.filter_map(|word| word.strip_prefix("--")) {
+                assert!(known.contains(&flag), "--{flag} in: {text}");
+            }
+        }
+    }
+}
+
+#[test]
 fn no_flag_is_listed_twice() {
     let names: std::collections::BTreeSet<_> = table::flags().map(|flag| flag.name).collect();
     assert_eq!(names.len(), table::flags().count());

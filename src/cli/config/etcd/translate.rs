@@ -47,6 +47,8 @@ const FLAG_NAMES: FlagNames = FlagNames {
     seeds: "--initial-cluster",
     founders: "--initial-cluster",
     name: "--name",
+    address: "--initial-advertise-peer-urls",
+    confirm_joins: "MOKV_CONFIRM_JOINS=true",
     to_join: "name this server and the members in --initial-cluster, with \
               --initial-cluster-state=existing",
     to_create: "start all servers of --initial-cluster with --initial-cluster-state=new",

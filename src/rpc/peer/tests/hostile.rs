@@ -38,8 +38,7 @@ fn a_former_member_learns_of_the_cluster_that_was_forced_from_its_peer() {
         let (former, forced) = (Node::member(A), Node::outsider(C));
         forced.transport.set_cluster(FOREIGN_CLUSTER);
         former.transport.set_peer(B, forced.target());
-        let failure = (B, Some(FOREIGN_CLUSTER));
-        until("the dial fails", || former.seen.failed.borrow().contains(&failure)).await;
+        until("the dial fails", || former.seen.failed.borrow().contains(&B)).await;
         let (latest, host) = (Format::LATEST, "127.0.0.1".to_owned());
         let dial = ForeignDial { cluster: CLUSTER, from: A, to: B, latest, host };
         assert_eq!(forced.seen.foreign_dials.borrow()[0], dial);

@@ -44,7 +44,7 @@ struct Seen {
     /// The peers whose machine refused a dial.
     refused: RefCell<Vec<NodeId>>,
     /// The peers whose dial failed otherwise, with the other cluster that refused it.
-    failed: RefCell<Vec<(NodeId, Option<ClusterId>)>>,
+    failed: RefCell<Vec<NodeId>>,
     successors: RefCell<Vec<(NodeId, Successor)>>,
     foreign_dials: RefCell<Vec<ForeignDial>>,
     /// The answer to those dials.
@@ -79,8 +79,8 @@ impl PeerEvents for Seen {
         self.refused.borrow_mut().push(peer);
     }
 
-    fn dial_failed(&self, peer: NodeId, by: Option<ClusterId>) {
-        self.failed.borrow_mut().push((peer, by));
+    fn dial_failed(&self, peer: NodeId) {
+        self.failed.borrow_mut().push(peer);
     }
 
     fn superseded(&self, peer: NodeId, successor: Successor) {

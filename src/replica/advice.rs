@@ -1,0 +1,190 @@
+//! Words the advice that the log, `/readyz` and `mokv status` show, with the flags that this server has.
+
+use super::failure::SPENT_FORCE_REMEDY;
+use super::waiting::Waiting;
+
+/// The user's flags, as advice names them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlagNames {
+    /// The flag that has the seeds.
+    pub seeds: &'static str,
+    /// The flag that has the number of founders.
+    pub founders: &'static str,
+    /// The flag that has the server's name.
+    pub name: &'static str,
+    /// The flag that has its address for peers.
+    pub address: &'static str,
+    /// The flag or variable that turns `confirm-joins` on.
+    pub confirm_joins: &'static str,
+    /// The steps to join a cluster.
+    pub to_join: &'static str,
+    /// The steps to create one.
+    pub to_create: &'static str,
+    /// The flags that turn TLS on.
+    pub tls: &'static str,
+    /// The flags with which peers need a certificate.
+    pub peer_ca: &'static str,
+    /// The step after which peers with certificates refuse plaintext.
+    pub to_require_tls: &'static str,
+}
+
+impl Default for FlagNames {
+    fn default() -> Self {
+        FlagNames {
+            seeds: "--start-join-addrs",
+            founders: "--bootstrap-expect",
+            name: "--node-name",
+            address: "--bind-addr",
+            confirm_joins: "--confirm-joins",
+            to_join: "name a member with --start-join-addrs",
+            to_create: "start one server with --bootstrap, or all with --bootstrap-expect",
+            tls: "--tls-cert-file and --tls-allow-plaintext",
+            peer_ca: "--tls-cert-file",
+            to_require_tls: "remove --tls-allow-plaintext",
+        }
+    }
+}
+
+/// A circumstance of one server that the usual advice leaves out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
+pub enum Caveat {
+    /// Its `force-new-cluster` has acted, or was refused.
+    SpentForce,
+    /// It has a new address, and may be a copy.
+    Displaced,
+    /// It is displaced, and its cluster has removed it.
+    Removed,
+    /// Its settings may be from before a move.
+    ForeignAddress,
+    /// It would bootstrap alone after the loss of its disk, although its cluster has other members.
+    LeftoverBootstrap,
+}
+
+impl Caveat {
+    /// Returns the circumstance and its remedy.
+    #[must_use]
+    pub fn advice(self, FlagNames { seeds, address, to_join, .. }: &FlagNames) -> String {
+        match self {
+            Caveat::SpentForce => SPENT_FORCE_REMEDY.to_owned(),
+            Caveat::Displaced => format!(
+                "it has a new address, and contacts only its seeds until a member dials it; if it has moved, list \
+                 all members with their present addresses as its seeds ({seeds}), or run `etcdctl member update` if \
+                 the others have a majority"
+            ),
+            Caveat::Removed => String::from(
+                "it has a new address, and its cluster has removed it; do not force a new cluster, but move its data \
+                 directory away, and add it as a new member",
+            ),
+            Caveat::ForeignAddress => format!(
+                "it advertises an address that its machine does not have; if it has moved, give its new address \
+                 ({address}), and list all members with their present addresses as its seeds ({seeds})"
+            ),
+            Caveat::LeftoverBootstrap => format!(
+                "bootstrap is still set, and the cluster has other members. If this server loses its disk while they \
+                 are out of reach, it serves an empty cluster. Remove bootstrap; instead, {to_join}"
+            ),
+        }
+    }
+}
+
+impl Waiting {
+    /// Returns the reason and its remedy.
+    #[must_use]
+    pub fn advice(&self, flags: &FlagNames) -> String {
+        let FlagNames { seeds, confirm_joins, to_join, to_create, .. } = flags;
+        match self {
+            Waiting::SeveralClusters => format!(
+                "the servers in {seeds} belong to more than one cluster; name only members of one"
+            ),
+            Waiting::Uninvited => format!(
+                "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
+                 belongs to another server: correct it, here or on those members, or stop them"
+            ),
+            Waiting::Unlisted(other) => format!(
+                "the cluster of {other:?} has no member at this server's address. To join it, run `etcdctl member add`, \
+                 after `member remove` for a member of this name. Otherwise remove that server from {seeds}"
+            ),
+            Waiting::OtherName(other) => format!(
+                "{other:?} has another cluster-name; correct that setting, or remove that server from {seeds}"
+            ),
+            Waiting::Listening => {
+                "this server listens for a cluster that lists its address, before it creates one"
+                    .to_owned()
+            }
+            Waiting::Awaited(other) => format!(
+                "the cluster of {other:?} has listed this server, so it creates no other. It joins once that cluster has \
+                 a leader and lists it; if it was removed, {to_join}. To create a new cluster here, stop all old members, \
+                 and restart this server"
+            ),
+            Waiting::AskedFor(other) => format!(
+                "the cluster of {other:?} has this address as a seed, so this server creates no other. To join it, \
+                 {to_join}. To create a separate cluster, restart this server with {confirm_joins}"
+            ),
+            Waiting::Leaderless(other) => format!(
+                "the cluster of {other:?} has no leader that could admit this server; start its other members. If most \
+                 of them are lost, restart the survivor with --force-new-cluster (\"Recover from a lost majority\" in \
+                 docs/backup.md)"
+            ),
+            Waiting::DataAway => format!(
+                "this server has found a cluster, but none of {seeds} answers with its data now; start those servers. \
+                 If all data is lost, restore a backup"
+            ),
+            Waiting::FormerMember => format!(
+                "the data directory has belonged to a cluster, so this server creates no other. To join again, \
+                 {to_join}. To start afresh, give it an empty --data-dir"
+            ),
+            Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
+            _ => self.founding_advice(flags),
+        }
+    }
+
+    /// Returns the advice for a server that would found a cluster.
+    fn founding_advice(&self, FlagNames { seeds, founders, name, .. }: &FlagNames) -> String {
+        match self {
+            Waiting::TooFew { found, needed } => format!(
+                "{founders} needs {needed} servers, and {found} have met; start the others, and check {seeds}. A \
+                 server that has left a cluster does not count"
+            ),
+            Waiting::SilentSeeds => format!(
+                "each of {seeds} must resolve and answer, and none may have left a cluster; start the missing \
+                 servers with this release, or remove them from that list"
+            ),
+            Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
+            Waiting::EarlierRelease(other) => {
+                format!("{other:?} runs an earlier release; found a cluster with one release on all servers")
+            }
+            Waiting::AbsentFounders(names) => format!(
+                "a cluster may have been founded with {names:?}; start them, or if they are lost, begin again with a \
+                 new --data-dir on all servers"
+            ),
+            Waiting::BesideRestored(other) => format!(
+                "{other:?} has restored a backup, so this server creates no empty cluster; see `mokv status` at that \
+                 server. If the restore was given up, stop that server and give this one an empty --data-dir"
+            ),
+            Waiting::OtherBackup(other) => {
+                format!("{other:?} has the data of another backup; restore the same one on all, or stop that server")
+            }
+            Waiting::OtherList(other) => format!(
+                "{other:?} was restored for other members; restore and start all with the same list of \
+                 members, or stop that server"
+            ),
+            Waiting::RestoredAgain(other) => format!(
+                "{other:?} is in the cluster of an earlier restore of this backup. To replace that cluster, stop its \
+                 members, and restore or empty them; to join it, give this server an empty --data-dir"
+            ),
+            Waiting::RestoredMinority { found, needed } => format!(
+                "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
+                 {found} have met. Start the others, with the same backup or an empty --data-dir, and stop \
+                 the members of the old cluster. An empty server that may found no cluster counts only once all its \
+                 seeds answer. To begin with fewer, start this server with --force-new-cluster"
+            ),
+            Waiting::FrozenMinority { found, needed } => format!(
+                "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \
+                 met; start mokv on the others. If too few were, start etcd on all, and run `mokv migrate freeze` again"
+            ),
+            _ => {
+                "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Gathers the inputs of the table in `joining` for a server without a cluster, and executes its steps.
+
+use super::copy::CopyHash;
+use super::discovery::Discovery;
+use super::electorate::Electorate;
+use super::founding::{Founder, Founding, WAIT_MS};
+use super::joining::{Evidence, SearchStep, next_step};
+use super::newcomer::Newcomer;
+use super::reminder::{PATIENCE_MS, Reminder};
+use super::scope::{Effect, Scope};
+use crate::gossip::State;
+use crate::prng::Prng;
+use crate::raft::Raft;
+use crate::replica::action::{Action, Founded};
+use crate::replica::config::{Bootstrap, Config};
+use crate::replica::log::LogRequest;
+use crate::replica::waiting::Waiting;
+use crate::store::Store;
+use crate::types::{Acceptor, ClusterId, RestoredCopy, Seat, ServerInfo, StateReply, StateRequest};
+
+/// The bytes of a backup that a slow server loads in a millisecond. It does not answer meanwhile.
+const LOADED_BYTES_PER_MS: u64 = 20 << 10;
+
+/// The state of a server without a cluster.
+#[derive(Debug)]
+pub(super) struct Search {
+    since_ms: u64,
+    /// A cluster whose configuration has this server's id.
+    pub(super) named_by: Option<ClusterId>,
+    /// This server is restored, and has waited in vain for a majority.
+    pub(super) is_outnumbered: bool,
+    pub(super) founding: Founding,
+    hash: Option<CopyHash>,
+}
+
+impl Search {
+    pub(super) fn new(
+        own: &ServerInfo,
+        acceptor: &Acceptor,
+        config: &Config,
+        raft: &Raft,
+        now_ms: u64,
+    ) -> Search {
+        let founding = Founding::new(founder(own, config, raft), acceptor.clone());
+        Search { since_ms: now_ms, named_by: None, is_outnumbered: false, founding, hash: None }
+    }
+
+    /// Hashes the next part of a restored copy.
+    pub(super) fn hash_copy(&mut self, store: &mut Store) {
+        if let Some(copy) = &mut self.founding.founder.copy
+            && copy.state.is_none()
+            && let Some(state) = self.hash.get_or_insert_with(|| CopyHash::new(store)).step(store)
+        {
+            copy.state = Some(state);
+            self.hash = None;
+        }
+    }
+
+    pub(super) fn is_hashing(&self) -> bool {
+        self.hash.is_some()
+    }
+
+    /// Returns the reply to a request, and stores the state of the ballots that it asks for.
+    pub(super) fn asked<R>(
+        &mut self,
+        request: &StateRequest,
+        discovery: &mut Discovery,
+        cx: &mut Scope<'_, R>,
+    ) -> StateReply {
+        let (reply, next) = self.founding.answer(request, discovery, cx.now_ms);
+        if let Some(acceptor) = next {
+            store_ballot(acceptor, cx);
+        }
+        reply
+    }
+
+    /// Takes the next step. Returns the cluster once it is known.
+    pub(super) fn advance<R>(
+        &mut self,
+        discovery: &mut Discovery,
+        newcomer: &Newcomer,
+        reminder: &mut Reminder,
+        cx: &mut Scope<'_, R>,
+    ) -> Option<Founded> {
+        let evidence = self.evidence(discovery, newcomer, cx);
+        match next_step(&mut self.founding, discovery, &evidence, cx.now_ms) {
+            SearchStep::Enter(found) => {
+                self.founding.withdraw();
+                return Some(found);
+            }
+            SearchStep::Store(acceptor) => store_ballot(acceptor, cx),
+            SearchStep::Wait(reason) => self.wait(reason, discovery, reminder, cx),
+        }
+
+        for (to, bytes) in self.founding.questions(discovery, &evidence.searching, cx.now_ms) {
+            cx.output.push(Action::PushPull { to, bytes });
+        }
+        None
+    }
+
+    fn wait<R>(
+        &mut self,
+        reason: Waiting,
+        discovery: &Discovery,
+        reminder: &mut Reminder,
+        cx: &mut Scope<'_, R>,
+    ) {
+        let wait_ms = self.founding.founder.wait_ms;
+        self.is_outnumbered = matches!(reason, Waiting::RestoredMinority { .. })
+            && cx.now_ms >= self.since_ms + wait_ms;
+
+        // Clients may call as soon as the port is open.
+        if reason == Waiting::Listening {
+            cx.effects.push(Effect::HoldRequests);
+        }
+
+        let patience_ms = match reason {
+            // No answer is outstanding.
+            Waiting::FormerMember if !discovery.has_seeds() => 0,
+            // A candidate may wait that long for absent servers.
+            Waiting::Ballot => wait_ms + PATIENCE_MS,
+            _ => PATIENCE_MS,
+        };
+        cx.output.extend(reminder.wait(reason, patience_ms, cx.now_ms).map(Action::Event));
+    }
+
+    fn evidence<R>(
+        &self,
+        discovery: &Discovery,
+        newcomer: &Newcomer,
+        cx: &Scope<'_, R>,
+    ) -> Evidence {
+        let living = cx.gossip.members().filter(|server| {
+            server.state.is_live() && !discovery.has_heir(server.id, &server.peer_addr)
+        });
+        let searching = cx
+            .gossip
+            .members()
+            .filter(|server| server.state == State::Alive && server.cluster.is_none());
+        // Without seeds, a server could never give up a cluster that does not return.
+        let caller =
+            newcomer.caller().filter(|caller| caller.has_leader() || discovery.has_seeds());
+
+        Evidence {
+            since_ms: self.since_ms,
+            clusters: living
+                .filter_map(|server| server.cluster)
+                .chain(caller.and_then(ServerInfo::cluster))
+                .collect(),
+            named_by: self.named_by,
+            searching: searching.map(|server| (server.id, server.peer_addr.clone())).collect(),
+            seeds_answer: discovery.seeds.are_all(|addr| discovery.is_alive(addr, cx.gossip)),
+            claim: newcomer.claim(discovery, cx.now_ms),
+            mismatch: newcomer.mismatch(),
+        }
+    }
+}
+
+/// Stores a state of the ballots. Others may choose the entry that this server accepts without its knowing.
+/// So from then on no etcd may start here, and help to thaw the cluster that the entry replaces.
+fn store_ballot<R>(acceptor: Acceptor, cx: &mut Scope<'_, R>) {
+    if acceptor.entry.is_some() && cx.config.restored.iter().any(|copy| copy.etcd_id != 0) {
+        cx.output.push(Action::Guard);
+    }
+    cx.effects.push(Effect::Store(LogRequest::Ballot(acceptor).into()));
+}
+
+/// Returns the settings of the server `own` for the ballots.
+fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
+    let mut prng = Prng::new(config.fresh_cluster.0);
+    let restored = config.restored.clone().unwrap_or_default();
+    let reserve = |seat: &Seat| Seat { id: prng.next_u64().max(1), ..seat.clone() };
+    let (restores, seats) = match (restored.listed, config.bootstrap) {
+        _ if restored.is_forced => (Electorate::Answering, Vec::new()),
+        (0, Bootstrap::Together(count)) => (Electorate::Expected(count), Vec::new()),
+        (0, _) if config.listed.is_empty() => (Electorate::Expected(0), Vec::new()),
+        (0, _) => (
+            Electorate::Listed(config.listed.len() + 1),
+            config.listed.iter().map(reserve).collect(),
+        ),
+        (count, _) => (
+            Electorate::Listed(count),
+            raft.configuration().roster.reservations().cloned().collect(),
+        ),
+    };
+
+    let names = seats.iter().map(|seat| &seat.name).chain([&own.name]).cloned().collect();
+    let copy = RestoredCopy {
+        origin: restored.origin,
+        state: None,
+        list: if matches!(restores, Electorate::Listed(_)) { names } else { Vec::new() },
+        etcd_id: (restored.etcd_id != 0).then_some(restored.etcd_id),
+        seat: raft.configuration().roster.seat_of(own.id).cloned().map(Box::new),
+    };
+    Founder {
+        own: own.clone(),
+        copy: config.restored.is_some().then_some(copy),
+        bootstrap: config.bootstrap,
+        is_former_member: config.is_former_member,
+        restores: config.restored.is_some().then_some(restores),
+        seats,
+        // A restored copy has a cluster of its own on disk, which no other server knows.
+        cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
+        wait_ms: WAIT_MS + restored.bytes / LOADED_BYTES_PER_MS,
+        seed: prng.next_u64(),
+    }
+}

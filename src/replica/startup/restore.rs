@@ -1,0 +1,52 @@
+//! Writes a backup into a data directory, as a copy with new ids.
+
+use super::files::{Backup, BoxedError, Files};
+use super::imported::import_record;
+use super::layout::{self, Home};
+use super::stage::{Successor, guard};
+use super::state::{DirState, Directory, Staged};
+use super::switch;
+use super::table::Intent;
+use crate::prng::Prng;
+use crate::storage::Identity;
+use crate::types::{ClusterId, NodeId};
+
+/// Restores a backup in a directory without data, and returns the ids and the home of the copy.
+///
+/// # Errors
+/// When the directory has data or cannot be written, or the backup cannot be read.
+pub fn restore(
+    files: &mut impl Files,
+    intent: &Intent,
+    backup: Backup,
+    seed: u64,
+) -> Result<(Identity, Home), BoxedError> {
+    switch::settle(files)?;
+    let state = Directory::read(files, intent.home)?;
+    if state.has_data
+        || state.legacy.has_forced_backup
+        || matches!(state.staged, Staged::Complete(_))
+    {
+        let dir = &intent.dir;
+        return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
+    }
+    if let DirState::InterruptedArchive(home, path) = &state.state {
+        switch::finish_archive(files, *home, path)?;
+    }
+    let identity = draw(&mut Prng::new(seed));
+    let advertised = intent.peers.advertise(None, &|_| None);
+    let mut copy = Successor::restored(identity, intent, &advertised, backup);
+    copy.marks.extend(state.etcd.map(|_| (layout::IMPORTED, import_record(&state))));
+    guard(files, state.home)?;
+    copy.stage(files, state.home, intent.segment_bytes)?;
+    switch::switch(files, state.home)?;
+    Ok((identity, state.home))
+}
+
+pub(super) fn draw(prng: &mut Prng) -> Identity {
+    Identity { node: NodeId(prng.next_u64().max(1)), cluster: Some(draw_cluster(prng)) }
+}
+
+pub(super) fn draw_cluster(prng: &mut Prng) -> ClusterId {
+    ClusterId(prng.next_u64().max(1))
+}
