@@ -224,15 +224,26 @@ impl Client {
     /// # Errors
     /// When no member answered in time.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
+        let (servers, non_voters) = self.servers_and_non_voters().await?;
+        Ok([servers, non_voters].concat())
+    }
+
+    /// Returns the same in two lists. The second has the members with the setting `non-voter`.
+    ///
+    /// # Errors
+    /// When no member answered in time.
+    pub async fn servers_and_non_voters(&self) -> Result<(Vec<Server>, Vec<Server>), Error> {
         let (client, learn) = (self.anonymous(), |this| self.learn_members(this));
-        let mut servers = client.try_until_answered(Intent::Read, learn).await?.servers;
+        let mut found = client.try_until_answered(Intent::Read, learn).await?;
         // A server that no cluster has admitted knows no members, but another endpoint may.
         let mut others = self.pool.addresses().into_iter();
-        while let Some(addr) = servers.is_empty().then(|| others.next()).flatten() {
+        while let Some(addr) = found.servers.is_empty().then(|| others.next()).flatten() {
             let deadline = tokio::time::Instant::now() + self.pool.options().try_timeout;
-            servers = client.try_at(&addr, deadline, learn).await.unwrap_or_default().servers;
+            found = client.try_at(&addr, deadline, learn).await.unwrap_or_default();
         }
-        Ok(servers)
+
+        found.servers.retain(|server| !found.non_voters.contains(server));
+        Ok((found.servers, found.non_voters))
     }
 
     /// Returns what the leader knows of each member.

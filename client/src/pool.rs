@@ -38,6 +38,8 @@ struct State {
     leader: Option<String>,
     /// The other voters' addresses.
     followers: Vec<String>,
+    /// The seeds are non-voters, so the voters may be far away.
+    prefers_seeds: bool,
     /// The connection of each used address. `learn` drops those that are neither seeds nor members.
     connections: BTreeMap<String, Connection>,
     /// True if members were learned, or a try failed, since [`Pool::claim_unverified`] was called.
@@ -199,7 +201,7 @@ impl Pool {
     }
 
     /// Stores the members of `cluster`, unless it is another cluster or none has a valid address.
-    pub(crate) fn learn(&self, cluster: &str, servers: &[Server]) {
+    pub(crate) fn learn(&self, cluster: &str, servers: &[Server], non_voters: &[Server]) {
         let usable = |server: &&Server| normalize(&server.rpc_addr).is_ok();
         let servers: Vec<&Server> = servers.iter().filter(usable).collect();
         if servers.is_empty() || !self.options.discover {
@@ -217,6 +219,14 @@ impl Pool {
             .filter(|server| server.is_voter && !server.is_leader)
             .map(|server| server.rpc_addr.clone())
             .collect();
+
+        // A non-voter lists itself among the servers. Only a seed leads there, in whatever spelling.
+        let is_given =
+            |server: &Server| self.seeds.contains(&server.rpc_addr) || servers.contains(&server);
+        let has_voter_seed =
+            servers.iter().any(|server| server.is_voter && self.seeds.contains(&server.rpc_addr));
+        state.prefers_seeds |= !has_voter_seed && non_voters.iter().any(is_given);
+
         let known: BTreeSet<&String> =
             servers.iter().map(|server| &server.rpc_addr).chain(&self.seeds).collect();
         state.connections.retain(|addr, _| known.contains(addr));
@@ -276,7 +286,7 @@ impl State {
     }
 
     /// Returns all addresses, the best first: for a write the leader, for a read the next follower.
-    /// The seeds come last, because all known members may have been replaced.
+    /// The seeds come last, because all known members may have been replaced, unless they are non-voters.
     fn candidates<'a>(
         &'a self,
         intent: Intent,
@@ -287,7 +297,8 @@ impl State {
             later.iter().chain(earlier)
         };
         let first = self.leader.iter().filter(move |_| intent != Intent::Read);
-        first.chain(rotated(&self.followers)).chain(&self.leader).chain(rotated(seeds))
+        let near = rotated(if self.prefers_seeds { seeds } else { &[] });
+        first.chain(near).chain(rotated(&self.followers)).chain(&self.leader).chain(rotated(seeds))
     }
 }
 
@@ -320,7 +331,7 @@ mod tests {
     }
 
     fn learn(pool: &Pool, servers: &[Server]) {
-        pool.learn("ours", servers);
+        pool.learn("ours", servers, &[]);
         for addr in pool.claim_unverified() {
             pool.connection(&addr).expect("valid").assume_cluster("ours");
             pool.end_verification(&addr);
@@ -357,7 +368,11 @@ mod tests {
     #[tokio::test]
     async fn a_learned_address_is_not_chosen_unless_it_has_shown_the_same_cluster_id() {
         let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
-        pool.learn("ours", &[server("foreign:1", true, true), server("silent:1", false, true)]);
+        pool.learn(
+            "ours",
+            &[server("foreign:1", true, true), server("silent:1", false, true)],
+            &[],
+        );
         pool.connection("foreign:1").expect("valid").assume_cluster("theirs");
         for intent in [Intent::Read, Intent::Write] {
             assert_eq!(pool.choose(intent, Some("seed:1")), "seed:1");

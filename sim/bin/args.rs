@@ -182,6 +182,8 @@ impl Overrides {
             users: self.users.map_or(drawn.users, usize::from),
             work_us: self.work_us.unwrap_or(drawn.work_us),
             check_interval_ms: drawn.check_interval_ms,
+            non_voters: drawn.non_voters,
+            has_priorities: drawn.has_priorities,
             speeds: self.speeds.unwrap_or(drawn.speeds),
             procedures: self.procedures.clone().map_or(drawn.procedures, Vec::from),
         }

@@ -49,6 +49,12 @@ pub(super) struct Host {
     pub(super) list: Vec<Seat>,
     /// The machines that its settings name as seeds, unless they name all.
     pub(super) seeded: Option<Vec<usize>>,
+    /// Its setting `non-voter`.
+    pub(super) is_non_voter: bool,
+    /// Its setting `leader-priority`.
+    pub(super) leader_priority: u64,
+    /// The generation of its release.
+    pub(super) generation: u32,
     /// Its setting `cluster-name`.
     pub(super) cluster_name: &'static str,
     /// True if lists and reservations spell its address differently than it does.
@@ -173,6 +179,9 @@ impl Host {
             may_bootstrap: plan.is_founder(number),
             listed: plan.servers,
             seeded: None,
+            is_non_voter: plan.non_voter_hosts().contains(&number),
+            leader_priority: if plan.has_priorities { number as u64 % 3 } else { 0 },
+            generation: Profile::GENERATION,
             cluster_name: if plan.seed % 11 == 3 { "sim" } else { "" },
             has_second_spelling: plan.seed % 11 > 8,
             predecessors: 0,
@@ -419,7 +428,9 @@ impl Host {
             peer_urls: launch.advertised.urls.clone(),
             client_urls: vec![format!("http://{}:8400", self.name())],
             is_managed: plan.is_managed(),
-            generation: Profile::GENERATION,
+            generation: self.generation,
+            is_non_voter: self.is_non_voter,
+            leader_priority: self.leader_priority,
             ..Profile::default()
         }
     }
@@ -427,6 +438,7 @@ impl Host {
     fn config(&mut self, launch: &Launch, plan: &Plan, now_us: u64) -> replica::Config {
         let identity = launch.storage.identity();
         let bootstrap = match plan.founding {
+            _ if self.is_non_voter => replica::Bootstrap::Never,
             Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
             Founding::Majority if self.may_bootstrap => replica::Bootstrap::Majority(self.listed),
             Founding::One | Founding::Majority => replica::Bootstrap::Never,

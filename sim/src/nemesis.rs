@@ -229,7 +229,8 @@ impl Nemesis {
     }
 
     fn leave(&mut self, host: usize, world: &mut World) {
-        let members = world.hosts.iter().filter(|host| !host.is_retired).count();
+        let members =
+            world.hosts.iter().filter(|host| !host.is_retired && !host.is_non_voter).count();
         let Some(id) = world.hosts[host].server().map(|server| server.id) else { return };
         // A leaving server counts as lost, because others may fail before the change is committed.
         if members > MIN_MEMBERS && world.may_damage(host) {

@@ -50,6 +50,16 @@ pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
         world.say(|| format!("=== the operator begins: {procedure:?}"));
         let machines = world.hosts.len();
         world.hosts.iter_mut().for_each(|host| host.listed = machines);
+        // These give any machine a part in the ballots of a new cluster.
+        if !matches!(
+            procedure,
+            Procedure::Force
+                | Procedure::ForceByMistake
+                | Procedure::RollBack
+                | Procedure::Rehearsal
+        ) {
+            world.hosts.iter_mut().for_each(|host| host.is_non_voter = false);
+        }
         let mut operator = Operator::new(world);
         if procedure >= Procedure::UnattendedFound {
             return operator.leave_unattended(procedure);

@@ -240,6 +240,10 @@ pub struct Plan {
     pub old_format: Format,
     /// The time after which a leader finishes an upgrade, in ms; `None`: never.
     pub finish_after_ms: Option<u64>,
+    /// The number of non-voters that start beside the servers.
+    pub non_voters: usize,
+    /// The machines have different priorities for leadership.
+    pub has_priorities: bool,
     /// The slow machines.
     pub speeds: Speeds,
     /// The procedures of the operator, in order.
@@ -392,6 +396,8 @@ impl Plan {
             check_interval_ms: 5_000,
             old_format: Format([1, 0, 3, 2, 3][(seed % 5) as usize]),
             finish_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
+            non_voters: [0, 0, 0, 0, 0, 1, 1, 2][(seed / 3 % 8) as usize],
+            has_priorities: seed % 13 > 9,
             speeds,
             procedures: Procedure::draw(seed),
         }
@@ -428,6 +434,12 @@ impl Plan {
     #[must_use]
     pub fn is_founder(&self, at: usize) -> bool {
         at == 0 || self.is_managed() && at < self.servers
+    }
+
+    /// Returns the machines that begin as non-voters. No earlier release has that setting.
+    #[must_use]
+    pub fn non_voter_hosts(&self) -> std::ops::Range<usize> {
+        self.servers..self.servers + if self.has(Fault::Upgrade) { 0 } else { self.non_voters }
     }
 
     /// Returns whether a tool adds, promotes and removes the members.
@@ -476,6 +488,7 @@ impl fmt::Display for Plan {
             "{watchers} watchers, {holders} lease holders, parts of {part_bytes} bytes, memory limit {memory:?}"
         )?;
         writeln!(f, "{} users, {} µs for a unit of work", self.users, self.work_us)?;
+        writeln!(f, "{} non-voters; priorities: {}", self.non_voters, self.has_priorities)?;
         writeln!(f, "{:?}", self.speeds)?;
         if self.has(Fault::Upgrade) {
             let Plan { old_format, finish_after_ms, .. } = self;

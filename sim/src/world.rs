@@ -230,7 +230,7 @@ impl World {
             rollout: plan.finish_after_ms.map_or(Rollout::Open, |_| Rollout::MayFinish),
             plan,
         };
-        for _ in 0..world.plan.servers {
+        for _ in 0..world.plan.non_voter_hosts().end {
             world.add_host();
         }
         for client in 0..world.plan.clients {

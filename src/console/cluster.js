@@ -17,7 +17,7 @@ const SCARCE = 7 / 8;
 /** The alert `MokvDiskFilling` begins at this share of a disk. */
 const FILLING = 4 / 5;
 /** @type {Record<string, string>} */
-const ROLE_TONES = { leader: "accent", follower: "good" };
+const ROLE_TONES = { leader: "accent", follower: "good", "non-voter": "good" };
 
 const traffic = new Traffic();
 /** @type {Overview | undefined} */

@@ -93,7 +93,7 @@ impl Config {
 
     /// Gives a direct probe two round trips, and an indirect one three more.
     pub(super) fn set_timing(&mut self, timing: &Timing) {
-        self.probe_timeout_ms = MIN_PROBE_TIMEOUT_MS.max(timing.reply_ms() * 2 / 3);
+        self.probe_timeout_ms = MIN_PROBE_TIMEOUT_MS.max(timing.for_any_peer().reply_ms() * 2 / 3);
         self.probe_interval_ms = self.probe_timeout_ms * 5 / 2;
     }
 

@@ -288,10 +288,9 @@ impl Gossip {
         self.refused_updates
     }
 
-    /// Returns the longest round trip to a live member, and that member.
-    #[must_use]
-    pub fn longest_round_trip(&self) -> Option<(u64, NodeId)> {
-        self.round_trips.longest()
+    /// Returns the round trip to each live member, and that member.
+    pub fn round_trips(&self) -> impl Iterator<Item = (u64, NodeId)> {
+        self.round_trips.all()
     }
 
     /// Returns the number of the last ping that a live member has answered, and its round trip in ms.

@@ -60,9 +60,9 @@ impl RoundTrips {
         self.samples.get(&id).map(|([_, last_ms], seq)| (*seq, *last_ms))
     }
 
-    /// Returns the longest round trip, and its member.
-    pub(super) fn longest(&self) -> Option<(u64, NodeId)> {
-        self.samples.iter().map(|(id, ([before, last], _))| (*before.min(last), *id)).max()
+    /// Returns each round trip, and its member.
+    pub(super) fn all(&self) -> impl Iterator<Item = (u64, NodeId)> {
+        self.samples.iter().map(|(id, ([before, last], _))| (*before.min(last), *id))
     }
 }
 
@@ -75,10 +75,10 @@ mod tests {
         let (mut trips, peer) = (RoundTrips::default(), NodeId(2));
         (0..3).for_each(|seq| trips.pinged(seq, peer, u64::from(seq) * 500));
         (0..3).for_each(|seq| trips.acked(seq, peer, 3_000));
-        assert_eq!(trips.longest(), Some((0, peer)));
+        assert_eq!(trips.all().max(), Some((0, peer)));
         trips.pinged(3, peer, 3_500);
         trips.acked(3, peer, 4_500);
-        assert_eq!(trips.longest(), Some((1_000, peer)));
+        assert_eq!(trips.all().max(), Some((1_000, peer)));
     }
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
                 (0..stalls).for_each(|_| trips.stalled(stall_ms));
                 trips.acked(seq, peer, sent_ms + took_ms);
             }
-            assert_eq!(trips.longest(), Some((expected_ms, peer)));
+            assert_eq!(trips.all().max(), Some((expected_ms, peer)));
         }
     }
 }

@@ -143,7 +143,8 @@ impl Chunks {
     pub(super) fn heard(&mut self, heartbeat: u64, timing: &Timing, now_ms: u64) {
         if self.flights.front().is_some_and(|oldest| heartbeat > oldest.heartbeat)
             && now_ms
-                >= *self.passed_ms.get_or_insert(now_ms) + (timing.settle_ms() << self.repeats)
+                >= *self.passed_ms.get_or_insert(now_ms)
+                    + (timing.for_any_peer().settle_ms() << self.repeats)
         {
             self.repeats = MAX_DOUBLINGS.min(self.repeats + 1);
             self.go_back();
@@ -198,7 +199,7 @@ impl Chunks {
         self.quickest_ms = Some(quickest_ms);
 
         // A link that carries several chunks in time is not thin, so earlier repetitions were due to losses.
-        if self.window > 1 && took_ms < timing.settle_ms() {
+        if self.window > 1 && took_ms < timing.for_any_peer().settle_ms() {
             self.repeats = 0;
         }
 

@@ -209,6 +209,11 @@ pub enum Event {
         /// The target of the transfer.
         successor: NodeId,
     },
+    /// This leader transfers leadership to a voter with a higher priority.
+    Preferred {
+        /// The target of the transfer.
+        successor: NodeId,
+    },
     /// The leader proposed a change of the members.
     Proposed {
         /// The new configuration.

@@ -133,6 +133,13 @@ impl Waiting {
                 "the data directory has belonged to a cluster, so this server creates no other. To join again, \
                  {to_join}. To start afresh, give it an empty --data-dir"
             ),
+            Waiting::NonVoter => {
+                format!("a non-voter creates no cluster; start the voters, and {to_join}")
+            }
+            Waiting::EarlierVoters => String::from(
+                "a non-voter joins only once all voters run a release after 0.6.0, because earlier ones would give it \
+                 a vote; upgrade the voters, and start or remove those that are down",
+            ),
             Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
             _ => self.founding_advice(flags),
         }

@@ -167,6 +167,7 @@ impl<R> Replica<R> {
 
         self.membership.lifecycle.hash_copy(self.applier.reader());
         self.with_membership(now_ms, Membership::advance);
+        self.announce_fitness();
 
         // The links are current now, and a peer without one may be a stranger.
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());
@@ -201,8 +202,12 @@ impl<R> Replica<R> {
 
     /// Passes the measurements between gossip and Raft, and logs a change of what is slow.
     fn adjust_timing(&mut self, now_ms: u64) {
-        let longest = self.gossip.longest_round_trip();
+        // No election waits for a non-voter, but probes and links must reach it.
+        let longest = self.gossip.round_trips().filter(|(_, id)| !self.is_non_voter(*id)).max();
+        let farthest = self.gossip.round_trips().max();
         self.raft.timing_mut().set_round_trip(longest.map_or(0, |(took_ms, _)| took_ms));
+        self.raft.timing_mut().set_farthest(farthest.map_or(0, |(took_ms, _)| took_ms));
+
         self.gossip.set_timing(self.raft.timing());
         if let Some((took_ms, peer)) = longest {
             self.pace.link_took(took_ms, peer, now_ms);

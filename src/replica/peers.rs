@@ -18,7 +18,7 @@ pub(crate) use address_book::AddressBook;
 pub use clocks::MAX_SKEW_MS;
 
 use super::action::Action;
-use super::config::MAX_MEMBERS;
+use super::config::{Config, MAX_MEMBERS};
 use super::message::Condition;
 use super::output::Output;
 use super::report::Report;
@@ -46,6 +46,8 @@ struct Peer {
     /// That was [`INTRODUCTION_MS`] ago.
     is_introduced: bool,
     profile: Option<Profile>,
+    /// Its last profile had `non-voter`. This outlasts its links.
+    is_non_voter: bool,
     /// The room in its log, if that is not enough, and the time at which this report expires. A
     /// follower knows only that of the leader, by its refusals.
     room: Option<(LogRoom, u64)>,
@@ -222,7 +224,9 @@ impl Peers {
     }
 
     pub(crate) fn profile_received(&mut self, from: NodeId, profile: Profile) {
-        self.record(from).profile = Some(profile);
+        let peer = self.record(from);
+        peer.is_non_voter = profile.is_non_voter;
+        peer.profile = Some(profile);
     }
 
     /// Returns the profile that a peer has sent over its present link.
@@ -230,7 +234,35 @@ impl Peers {
         self.records.get(&id)?.profile.as_ref()
     }
 
-    /// Returns the same for all peers that have sent one.
+    /// Returns the same, or this server's own profile.
+    pub(crate) fn profile_or_own<'a>(
+        &'a self,
+        id: NodeId,
+        config: &'a Config,
+    ) -> Option<&'a Profile> {
+        if id == self.local { Some(&config.profile) } else { self.profile_of(id) }
+    }
+
+    /// Returns whether a server has no vote, and is known to want none.
+    pub(crate) fn is_non_voter(
+        &self,
+        id: NodeId,
+        configuration: &Configuration,
+        config: &Config,
+    ) -> bool {
+        let has_setting = match self.records.get(&id) {
+            _ if id == self.local => config.profile.is_non_voter,
+            peer => peer.is_some_and(|peer| peer.is_non_voter),
+        };
+        has_setting && !configuration.is_voter(id)
+    }
+
+    /// Returns the time at which a peer has last made a link to this server.
+    pub(crate) fn linked_ms(&self, id: NodeId) -> u64 {
+        self.records.get(&id).map_or(0, |peer| peer.linked_ms)
+    }
+
+    /// Returns the profiles of all peers that have sent one.
     pub(crate) fn profiles(&self) -> impl Iterator<Item = (NodeId, &Profile)> {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
     }

@@ -24,6 +24,17 @@ pub enum Role {
     Removed = 5,
     /// Has a restored copy, and waits for a majority of the servers that its settings expect.
     Restored = 6,
+    /// Is a learner by its setting `non-voter`. Earlier releases refuse this number, so a report has `Learner`.
+    #[strum(serialize = "non-voter")]
+    NonVoter = 7,
+}
+
+impl Role {
+    /// Returns whether etcd's API calls a member with this role a learner.
+    #[must_use]
+    pub fn is_learner(self) -> bool {
+        matches!(self, Role::Learner | Role::NonVoter)
+    }
 }
 
 /// The state of a replica at one moment.
@@ -90,6 +101,8 @@ pub struct ServerView {
     /// Whether it has a vote in every majority. In a joint configuration, a server may vote in one
     /// majority and not in the other.
     pub is_voter: bool,
+    /// It has no vote, and is known to have the setting `non-voter`.
+    pub is_non_voter: bool,
 }
 
 impl ServerView {

@@ -21,6 +21,10 @@ pub enum Waiting {
     Leaderless(String),
     /// It has entered a cluster, and no seed answers with its data. Start the members, or restore a backup.
     DataAway,
+    /// It is a non-voter, and none of its seeds has a cluster. Start the voters.
+    NonVoter,
+    /// It is a non-voter, and not all voters are known to support that. Start and upgrade them.
+    EarlierVoters,
     /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
     FormerMember,
     /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.

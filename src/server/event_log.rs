@@ -17,6 +17,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::DiskOverloaded { successor } => {
             warn!(%successor, "transferring leadership: the disk cannot keep up with the writes")
         }
+        Event::Preferred { successor } => info!(%successor, "transferring leadership by priority"),
         Event::Proposed { reason, .. } => info!(reason, "proposing a change of the members"),
         Event::Configured(configuration) => {
             let members = describe(configuration);

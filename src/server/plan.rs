@@ -149,6 +149,8 @@ fn profile(settings: &Settings, launch: &Launch) -> Profile {
         peer_urls,
         client_urls,
         is_managed: settings.is_managed,
+        is_non_voter: settings.non_voter,
+        leader_priority: settings.leader_priority as u64,
         generation: Profile::GENERATION,
         ..Profile::default()
     }

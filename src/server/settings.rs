@@ -100,6 +100,10 @@ pub struct Settings {
     pub dead_server_timeout_ms: u64,
     /// Unless it is forced, a voter is removed only if at least this many voters remain.
     pub min_voters: usize,
+    /// The server has all data and serves, but does not vote.
+    pub non_voter: bool,
+    /// Leadership moves to the healthy voter with the highest of these numbers.
+    pub leader_priority: usize,
     /// The time for which a server with damaged data waits for a leader, in milliseconds; 0 disables
     /// healing.
     pub heal_timeout_ms: u64,
@@ -194,6 +198,8 @@ impl Default for Settings {
             flag_names: FlagNames::default(),
             dead_server_timeout_ms: 600_000,
             min_voters: 3,
+            non_voter: false,
+            leader_priority: 0,
             heal_timeout_ms: 30_000,
             corrupt_check_ms: 10 * 60 * 1_000,
             finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
@@ -274,6 +280,14 @@ impl Settings {
         } else if self.bootstrap && expected > 0 {
             let problem = "it says the same as bootstrap, for many servers; give one of the two";
             ("bootstrap-expect", problem.to_owned())
+        } else if self.non_voter && (self.bootstrap || expected > 0) && !self.force_new_cluster {
+            let to_join = self.flag_names.to_join;
+            (
+                "non-voter",
+                format!(
+                    "a non-voter cannot bootstrap a cluster; instead of bootstrapping, {to_join}"
+                ),
+            )
         } else if expected > MAX_MEMBERS {
             ("bootstrap-expect", format!("{expected} is too many; give at most {MAX_MEMBERS}"))
         } else if self.restore_expect > MAX_MEMBERS {

@@ -425,9 +425,12 @@ fn change_code(refusal: ChangeRefusal) -> Code {
         Unhealthy => Code::Unavailable,
         NoSuchMember => Code::NotFound,
         InvalidUrls => Code::InvalidArgument,
-        UrlExists | NotLearner | LearnerNotReady | LastVoter | TooManyMembers => {
-            Code::FailedPrecondition
-        }
+        UrlExists
+        | NotLearner
+        | LearnerNotReady
+        | LastVoter
+        | TooManyMembers
+        | ChangeRefusal::NonVoter => Code::FailedPrecondition,
     }
 }
 

@@ -46,10 +46,8 @@ impl Solo {
             profile: Profile {
                 peer_urls: vec!["http://127.0.0.1:8401".to_owned()],
                 client_urls: vec!["http://127.0.0.1:8400".to_owned()],
-                is_managed: false,
-                is_draining: false,
-                spared_bytes: 0,
                 generation: Profile::GENERATION,
+                ..Profile::default()
             },
             is_former_member: false,
             is_healing: false,

@@ -80,6 +80,8 @@ pub struct SearchState {
     pub hears_all_seeds: bool,
     /// The addresses of its seeds. Release 0.6.0 and earlier ones state none.
     pub seeds: Vec<String>,
+    /// It will not vote, so it counts for no ballot.
+    pub is_non_voter: bool,
 }
 
 /// The data of a restored server.
@@ -116,6 +118,8 @@ pub struct MemberState {
     pub forcing: Option<Predecessor>,
     /// The members and reservations of the cluster. Release 0.5.0 and earlier ones state none.
     pub members: Vec<ListedMember>,
+    /// All voters have announced that they would not promote a non-voter.
+    pub admits_non_voters: bool,
 }
 
 /// A member or a reservation, as servers outside its cluster see it.
@@ -210,6 +214,12 @@ impl ServerInfo {
         self.as_searching().is_some_and(|search| search.hears_all_seeds)
     }
 
+    /// Returns whether the server searches for a cluster in which it will not vote.
+    #[must_use]
+    pub fn is_non_voter(&self) -> bool {
+        self.as_searching().is_some_and(|search| search.is_non_voter)
+    }
+
     /// Returns the data of a restored server that has no cluster yet.
     #[must_use]
     pub fn copy(&self) -> Option<&RestoredCopy> {
@@ -281,6 +291,7 @@ impl MemberState {
             seeds_lack_data: false,
             replaces: predecessors.map(|predecessor| ClusterId(predecessor.cluster)).collect(),
             forcing: None,
+            admits_non_voters: false,
             members: ListedMember::all(configuration),
         }
     }

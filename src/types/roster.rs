@@ -130,6 +130,15 @@ pub struct Profile {
     /// Tells apart releases that have the same formats. Those up to 0.6.0 send none, which reads as 0.
     #[prost(uint32, tag = "6")]
     pub generation: u32,
+    /// Its setting `non-voter`. Generation 0 ignores this field, and the following ones.
+    #[prost(bool, tag = "7")]
+    pub is_non_voter: bool,
+    /// Its setting `leader-priority`.
+    #[prost(uint64, tag = "8")]
+    pub leader_priority: u64,
+    /// It has a priority, is ready, and has no slow disk.
+    #[prost(bool, tag = "9")]
+    pub wants_leadership: bool,
 }
 
 /// A tool's request to change a member. It may be repeated.
@@ -192,6 +201,8 @@ pub enum ChangeRefusal {
     LastVoter = 6,
     #[error("the cluster has as many members as it may have; remove one")]
     TooManyMembers = 7,
+    #[error("the member has the setting non-voter; restart it without that, and promote it then")]
+    NonVoter = 8,
 }
 
 impl Roster {

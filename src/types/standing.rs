@@ -81,6 +81,10 @@ struct Standing {
     cluster_name: String,
     #[prost(string, repeated, tag = "32")]
     seeds: Vec<String>,
+    #[prost(bool, tag = "33")]
+    is_non_voter: bool,
+    #[prost(bool, tag = "34")]
+    admits_non_voters: bool,
 }
 
 impl PushPull<'_> {
@@ -189,6 +193,7 @@ impl Standing {
                     is_candidate: search.is_candidate,
                     sees_all: search.hears_all_seeds,
                     seeds: search.seeds,
+                    is_non_voter: search.is_non_voter,
                     origin: copy.origin,
                     state: copy.state,
                     list: copy.list,
@@ -207,6 +212,7 @@ impl Standing {
                 replaces: member.replaces.iter().map(|cluster| cluster.0).collect(),
                 forces: member.forcing,
                 members: member.members,
+                admits_non_voters: member.admits_non_voters,
                 ..sender
             },
         }
@@ -224,6 +230,7 @@ impl Standing {
                 replaces: self.replaces.into_iter().map(ClusterId).collect(),
                 forcing: self.forces,
                 members: self.members,
+                admits_non_voters: self.admits_non_voters,
             })
         } else if self.origin == 0 && self.etcd_id != 0 {
             ServerState::Unfrozen(self.etcd_id)
@@ -241,6 +248,7 @@ impl Standing {
                 is_candidate: self.is_candidate,
                 hears_all_seeds: self.sees_all,
                 seeds: self.seeds,
+                is_non_voter: self.is_non_voter,
             })
         };
 

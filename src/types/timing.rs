@@ -36,8 +36,10 @@ const RELAX_PARTS: u64 = 32;
 pub struct Timing {
     heartbeat_ms: u64,
     min_election_ms: u64,
-    /// The longest round trip to a peer.
+    /// The longest round trip to a peer, apart from non-voters.
     round_trip_ms: u64,
+    /// The same with non-voters.
+    farthest_ms: u64,
     /// The longest recent durable write.
     flush_ms: u64,
     /// The election timeout that recent silences and failed campaigns call for.
@@ -60,6 +62,7 @@ impl Timing {
             heartbeat_ms,
             min_election_ms: election_ms.max(3 * heartbeat_ms),
             round_trip_ms: 0,
+            farthest_ms: 0,
             flush_ms: 0,
             stretched_ms: 0,
             relaxed_at_ms: 0,
@@ -112,12 +115,23 @@ impl Timing {
     /// Returns the silence after which a connection between servers is given up.
     #[must_use]
     pub fn link_ms(&self) -> u64 {
-        MIN_PATIENCE_MS.max(2 * self.reply_ms())
+        MIN_PATIENCE_MS.max(2 * self.for_any_peer().reply_ms())
     }
 
     /// Records the longest round trip to a peer.
     pub fn set_round_trip(&mut self, round_trip_ms: u64) {
         self.round_trip_ms = round_trip_ms.min(MAX_ELECTION_MS);
+    }
+
+    /// Records the longest round trip with non-voters.
+    pub fn set_farthest(&mut self, farthest_ms: u64) {
+        self.farthest_ms = farthest_ms.min(MAX_ELECTION_MS);
+    }
+
+    /// Returns the timeouts for an exchange with a peer that may be a non-voter.
+    #[must_use]
+    pub fn for_any_peer(&self) -> Timing {
+        Timing { round_trip_ms: self.round_trip_ms.max(self.farthest_ms), ..*self }
     }
 
     /// Records the duration of a durable write.

@@ -93,6 +93,7 @@ mod networks;
 mod on_call;
 mod pause;
 mod pipelines;
+mod placement;
 mod poll;
 mod proxies;
 mod recovery;

@@ -41,7 +41,10 @@ pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
     world.run_for(CUT_US)?;
     let now = leadership(world);
     world.network.heal();
-    if now == Some((leader, term)) {
+    // A transfer by priority may be due, and may be under way.
+    let has_superior =
+        world.hosts.iter().any(|host| host.leader_priority > world.hosts[leader].leader_priority);
+    if now == Some((leader, term)) || has_superior {
         return Ok(());
     }
     let detail = format!("host {leader} led in term {term} and was deposed: {now:?} leads");

@@ -70,7 +70,9 @@ fn agree(world: &World) -> Result<(), Violation> {
         if known.2 != state.2 {
             return lacks(Property::StateMachineSafety, format!("the store of {name} differs"));
         }
-        let is_settled = state.1.voters.contains(&server.id) || has_to_wait(world, &state.1);
+        let is_settled = state.1.voters.contains(&server.id)
+            || host.is_non_voter && state.1.roster.holds(server.id)
+            || has_to_wait(world, &state.1);
         if !is_settled || state.1.is_joint() {
             return lacks(Property::Liveness, format!("{name} does not become a voter"));
         }

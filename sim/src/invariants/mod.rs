@@ -97,6 +97,8 @@ pub(super) struct Watch {
     entered: BTreeSet<NodeId>,
     /// The servers that have asked to leave, or lost their data.
     may_go: BTreeSet<NodeId>,
+    /// The servers that have been non-voters since they began empty.
+    non_voters: BTreeSet<NodeId>,
     /// Clusters that are being created: their first entry and its hard state.
     founding: BTreeMap<NodeId, (HardState, Entry)>,
     /// The last durable entry of each server when the operator copied its directory. The original may go on.
@@ -293,12 +295,32 @@ impl Watch {
                 .expect("an entry that was applied passed its checks");
             let fair = self.own.floor.commits(entry.index(), &configuration, &self.may_go);
             self.hold(Property::VotersFloor, fair);
+            self.check_non_voters(&configuration);
             if is_first {
                 let gone = self.own.removed.commits(&configuration);
                 self.hold(Property::Removal, gone);
                 let seated = self.own.seats.commits(&configuration, &mut self.counts);
                 self.hold(Property::Seats, seated);
             }
+        }
+    }
+
+    /// Notes the setting `non-voter` of a server that starts.
+    pub(super) fn has_setting(&mut self, id: NodeId, is_non_voter: bool, is_empty: bool) {
+        if !is_non_voter {
+            self.non_voters.remove(&id);
+        } else if is_empty {
+            self.non_voters.insert(id);
+            self.counts.add(Seen::NonVoter);
+        } else {
+            self.may_go(id);
+        }
+    }
+
+    /// Checks that no non-voter is among the voters, of which `durability` demands a majority for each commit.
+    fn check_non_voters(&mut self, configuration: &Configuration) {
+        if let Some(id) = self.non_voters.iter().find(|id| configuration.is_voter(**id)) {
+            self.report(Property::Seats, format!("the non-voter {id} counts for the quorum"));
         }
     }
 

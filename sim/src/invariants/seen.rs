@@ -50,6 +50,7 @@ situations! {
     RestoredCopy "copies restored by mokv",
     RenewedMachine "machines replaced under a new name",
     Demotion "voters that became learners",
+    NonVoter "non-voters started",
     Import "restores of etcdutl taken over",
     ReplacedCopy "restored copies replaced by another",
     Force "clusters forced",

@@ -51,6 +51,8 @@ impl Cluster {
             watchers: 0,
             holders: 0,
             users: 0,
+            non_voters: 0,
+            has_priorities: false,
             work_us: 0,
             speeds: crate::speeds::Speeds::default(),
             max_memory_bytes: usize::MAX,

@@ -14,6 +14,7 @@ mod liveness;
 mod locks;
 mod log_end;
 mod migration;
+mod placement;
 mod reads;
 mod recovery;
 mod renewal;

@@ -15,6 +15,7 @@ pub(super) fn event_line(event: &Event) -> String {
         Event::BadMessage { .. }
         | Event::SteppedDown(_)
         | Event::DiskOverloaded { .. }
+        | Event::Preferred { .. }
         | Event::BadGossip { .. }
         | Event::NoCluster { .. }
         | Event::Removed

@@ -220,6 +220,7 @@ impl World {
         let (hard_state, snapshot) = (launch.recovered.hard_state, &launch.recovered.snapshot);
         assert_eq!(launch.recovered.stored.count(), entries.len() as u64, "the log is whole");
         self.watch.starts(identity, (hard_state, snapshot, &entries), host.restore);
+        self.watch.has_setting(id, host.is_non_voter, is_new && snapshot.index == Index(0));
         self.watch.uses(id, (at, host.lost_disks));
         if let Some(restore) = host.restore.filter(|_| host.owes_restore) {
             self.watch.uses_restore(identity, restore);

@@ -12,7 +12,7 @@ use crate::cli::output::{self, Format, Printer, escape};
 
 const SERVERS_HELP: &str = "\
 Output:
-  table  NAME, ADDRESS, ROLE, NODE ID; the role is leader, voter or learner (the default)
+  table  NAME, ADDRESS, ROLE, NODE ID; the role is leader, voter, learner or non-voter (the default)
   plain  the same, tab-separated, without a header
   json   a list of {\"name\", \"rpc_addr\", \"role\", \"node_id\"}";
 
@@ -88,10 +88,11 @@ pub(crate) fn servers(mut args: ServersArgs) -> Result<(), CliError> {
     args.client.or_of_etcd();
     let format = args.client.output.unwrap_or(Format::Table);
     args.client.run(|client| async move {
-        let mut servers = client.servers().await?;
+        let (mut servers, non_voters) = client.servers_and_non_voters().await?;
+        servers.extend(non_voters.clone());
         servers.sort_by(|a, b| (&a.id, &a.node_id).cmp(&(&b.id, &b.node_id)));
         let mut printer = Printer::stdout();
-        print_servers(&mut printer, format, &servers)?;
+        print_servers(&mut printer, format, &servers, &non_voters)?;
         printer.finish()?;
         check_credentials(&client).await
     })
@@ -167,13 +168,16 @@ fn print_servers(
     printer: &mut Printer<impl Write>,
     format: Format,
     servers: &[Server],
+    non_voters: &[Server],
 ) -> Result<(), CliError> {
+    let role =
+        |server: &Server| if non_voters.contains(server) { "non-voter" } else { role(server) };
     let row = |server: &Server| {
         let fields = [server.id.as_str(), &server.rpc_addr, role(server), &server.node_id];
         fields.map(|field| escape(field.as_bytes()).into_owned())
     };
     let header = ["NAME", "ADDRESS", "ROLE", "NODE ID"];
-    let lines: Vec<_> = servers.iter().map(server_line).collect();
+    let lines: Vec<_> = servers.iter().map(|server| server_line(server, role(server))).collect();
     printer.rows(format, &header, servers.iter().map(row), &lines)
 }
 
@@ -185,13 +189,8 @@ fn role(server: &Server) -> &'static str {
     }
 }
 
-fn server_line(server: &Server) -> ServerLine<'_> {
-    ServerLine {
-        name: &server.id,
-        rpc_addr: &server.rpc_addr,
-        role: role(server),
-        node_id: &server.node_id,
-    }
+fn server_line<'a>(server: &'a Server, role: &'static str) -> ServerLine<'a> {
+    ServerLine { name: &server.id, rpc_addr: &server.rpc_addr, role, node_id: &server.node_id }
 }
 
 #[cfg(test)]
@@ -217,13 +216,13 @@ mod tests {
     #[test]
     fn members_are_shown_with_their_roles() {
         assert_eq!(
-            printed(|p| print_servers(p, Format::Table, &servers())),
+            printed(|p| print_servers(p, Format::Table, &servers(), &[])),
             "NAME     ADDRESS          ROLE      NODE ID\n\
              node-1   127.0.0.1:8400   voter     00000000000000a1\n\
              node-2   127.0.0.1:8410   leader    00000000000000a1\n\
              node-3   127.0.0.1:8420   learner   00000000000000a1\n"
         );
-        let json = printed(|p| print_servers(p, Format::Json, &servers()[1..2]));
+        let json = printed(|p| print_servers(p, Format::Json, &servers()[1..2], &[]));
         assert_eq!(
             json,
             "[{\"name\":\"node-2\",\"rpc_addr\":\"127.0.0.1:8410\",\"role\":\"leader\",\

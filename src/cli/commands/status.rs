@@ -17,6 +17,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The role of a restored server that waits for the other members, which are started next.
 const RESTORED: &str = "restored";
+const NON_VOTER: &str = "non-voter";
 
 const STATUS_HELP: &str = "\
 Asks every endpoint, and every member those know of. Through a tunnel or port-forward, an \
@@ -35,7 +36,7 @@ Output:
 WAY BACK is open while a member can be downgraded to 0.3.0; `mokv upgrade finish` closes it.
 A rollback to 0.4.0 or later is always possible.
 
-Slow disks or links, clock skew and waiting restored members are only warnings on stderr.
+Slow disks or links, clock skew and waiting restored members are only warnings on stderr. The lag of each non-voter is there too.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
@@ -115,10 +116,25 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
             ));
         }
         answered(&answers).for_each(|(_, status)| tell_remarks(status));
+        tell_lags(&answers);
         members.retain(|it| beyond_tunnel.iter().all(|(addr, _)| *addr != it.rpc_addr));
         judge(&answers, &Vec::from_iter(members.iter().map(|it| &*it.node_id)), faults)?;
         check_credentials(client).await
     })
+}
+
+/// Says how many committed entries each non-voter has yet to apply.
+fn tell_lags(answers: &[Answer]) {
+    let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
+    let following = answered(answers)
+        .filter(|(_, status)| status.role == NON_VOTER && !status.leader.is_empty());
+    for (_, status) in following {
+        let lag = committed.saturating_sub(status.applied_index);
+        tell(&format!(
+            "mokv: the non-voter {} has a lag of {lag} entries",
+            escape(status.name.as_bytes())
+        ));
+    }
 }
 
 /// Names what does not change the exit code.

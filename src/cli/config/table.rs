@@ -87,6 +87,10 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+    "non-voter" => server.non_voter: SWITCH,
+        "Keep all data and serve clients without a vote, as a read replica or a standby";
+    "leader-priority" => server.leader_priority: COUNT,
+        "Move leadership to the healthy voter with the highest of these numbers";
     "heal-timeout" => server.heal_timeout_ms: TIME_WITH_UNIT,
         "After corruption, wait this long for a leader to allow a rebuild from peers; 0 never rebuilds";
     "corrupt-check-time" => server.corrupt_check_ms: TIME_WITH_UNIT,

@@ -4,6 +4,8 @@
 //! - A new server is a learner first, so adding it cannot cost a quorum. Once it has caught up, it takes the vote
 //!   of a dead voter. Otherwise it is added, if no voter is failing and the quorum does not depend on it.
 //! - A dead voter that loses its vote becomes a learner. It keeps its data, and votes again if it returns.
+//! - A non-voter has the seat of a learner that waits for `MemberPromote`, which is refused while it has that
+//!   setting. A voter that gets the setting is demoted on the conditions of a removal.
 //! - A server joins only if it knows the format that the members use, or are about to use.
 //! - No server joins with the name of a living member, with a removed id, or at a barred URL.
 //! - A server with a reservation takes it when it joins.
@@ -35,7 +37,7 @@ pub(crate) enum Request<'a> {
     Heal(&'a HealRequest, u64),
     /// Makes a learner a voter.
     Promote(NodeId),
-    /// Makes a dead voter a learner.
+    /// Makes a dead voter a learner, or gives a non-voter its seat.
     Demote(NodeId),
     Remove(NodeId, Cause),
     /// A request of etcd's tools that is not [done](Configuration::has_done).
@@ -210,7 +212,11 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
         .unmatched_addrs(id, &member.peer_addr)
         .iter()
         .any(|addr| view.addresses.is_pending(addr));
-    if known.is_none() || needs_urls && profile.is_none() || awaits_lookup {
+    if known.is_none()
+        || !view.is_introduced(id)
+        || needs_urls && profile.is_none()
+        || awaits_lookup
+    {
         return Err(Refusal::Unintroduced);
     }
     Ok(Change { target, reason: format!("{} joins as a learner", member.name) })
@@ -284,7 +290,24 @@ fn with_learner(
     }
     target.learners.insert(id);
     target.members.insert(id, member.clone());
+    hold_non_voter(view, id, &mut target);
     Ok(target)
+}
+
+/// Marks the seat of a non-voter, so that no leader of any release promotes it by itself.
+fn hold_non_voter(view: &View<'_>, id: NodeId, target: &mut Configuration) {
+    if !view.wants_no_vote(id) || view.format < Format::SEATED {
+        return;
+    }
+
+    let seat = target.roster.seat_mut(target.roster.member_id(id));
+    seat.is_learner = true;
+    if seat.peer_urls.is_empty() {
+        let profile = view.profiles[&id];
+        seat.peer_urls.clone_from(&profile.peer_urls);
+        seat.advertised.clone_from(&profile.peer_urls);
+        seat.client_urls.clone_from(&profile.client_urls);
+    }
 }
 
 /// Returns whether a member or a reservation has one of the URLs, apart from the member id `except`.
@@ -319,7 +342,9 @@ fn promote(view: &View<'_>, id: NodeId) -> Admitted {
 /// Returns the configuration in which a learner votes, in place of the members with its name.
 fn with_voter(view: &View<'_>, id: NodeId) -> Result<Configuration, Refusal> {
     let name = view.name(id);
-    if !view.caught_up(id) {
+    if view.wants_no_vote(id) {
+        return Err(Refusal::Invalid(ChangeRefusal::NonVoter));
+    } else if !view.caught_up(id) || !view.is_introduced(id) {
         return Err(Refusal::Behind);
     } else if view.namesakes(name, id).any(|old| view.may_be_alive(old)) {
         return Err(Refusal::NameTaken(name.to_owned()));
@@ -341,10 +366,14 @@ fn demote(view: &View<'_>, id: NodeId) -> Admitted {
     check_loss_of(view, id, view.policy.min_voters)?;
     let mut target = view.configuration.clone();
     target.demote(id);
-    Ok(Change {
-        target,
-        reason: format!("{} is dead, and loses its vote until it returns", view.name(id)),
-    })
+    hold_non_voter(view, id, &mut target);
+
+    let cause = if view.wants_no_vote(id) {
+        "is a non-voter"
+    } else {
+        "is dead, and loses its vote until it returns"
+    };
+    Ok(Change { target, reason: format!("{} {cause}", view.name(id)) })
 }
 
 /// Checks that the cluster can do without a member, and keeps `min_voters`.

@@ -60,7 +60,7 @@ impl Census<'_> {
             Electorate::Answering => {
                 let mut copies =
                     self.discovery.poll.servers().filter(|server| server.copy().is_some());
-                copies.all(|copy| servers.contains_key(&copy.id))
+                copies.all(|copy| servers.contains_key(&copy.id) || copy.is_non_voter())
             }
         }
     }
@@ -71,7 +71,9 @@ impl Census<'_> {
             Electorate::Listed(count) => servers.len() >= count,
             Electorate::Expected(count) => {
                 servers.len() >= count
-                    && self.discovery.all_answer(|seed| servers.contains_key(&seed.id))
+                    && self
+                        .discovery
+                        .all_answer(|seed| servers.contains_key(&seed.id) || seed.is_non_voter())
             }
             Electorate::Answering => self.is_quorum(servers) && self.discovery.all_answer(|_| true),
         }
@@ -163,6 +165,11 @@ impl Census<'_> {
             };
             addrs.extend(if rank(&v6) > rank(&v4) { v6 } else { v4 });
         }
+        // A silent non-voter still counts, which only enlarges the quorum.
+        addrs.retain(|addr| {
+            !self.discovery.poll.at(addr).is_some_and(|seed| seed.from.is_non_voter())
+        });
+
         // The driver omits this server's own name. Without it, a quorum is larger than it must be.
         let has_no_number = self.electorate == Electorate::Expected(0);
         let own = (self.is_seed || has_no_number).then_some(self.own.id);

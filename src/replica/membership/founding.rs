@@ -64,6 +64,8 @@ pub(super) struct Founder {
     pub(super) bootstrap: Bootstrap,
     /// Its data directory has belonged to a cluster, so it founds no empty one.
     pub(super) is_former_member: bool,
+    /// It founds no cluster, and helps no other server to.
+    pub(super) is_non_voter: bool,
     /// The electorate of a restored copy.
     pub(super) restores: Option<Electorate>,
     /// The other listed members. Those that are no founders keep these reservations.
@@ -153,6 +155,7 @@ impl Founding {
             copy: self.founder.copy.clone(),
             acceptor: Some(self.acceptor.clone()),
             is_candidate: self.is_candidate,
+            is_non_voter: self.founder.is_non_voter,
             hears_all_seeds: discovery.all_answer(|_| true),
             seeds: discovery.others().take(MAX_LEARNED).cloned().collect(),
         }))
@@ -291,7 +294,10 @@ impl Founding {
 
         // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
         let may_found = copy.is_some() || *bootstrap != Bootstrap::Never && !is_former_member;
-        is_welcome && (may_found || asker.hears_all_seeds()) && !self.is_stalled(now_ms)
+        is_welcome
+            && !own.is_non_voter()
+            && (may_found || asker.hears_all_seeds())
+            && !self.is_stalled(now_ms)
     }
 
     fn is_stalled(&self, now_ms: u64) -> bool {

@@ -17,6 +17,8 @@
 //! | 12 | expects other founders | | founds one with them |
 //! | 13 | has `bootstrap` | its seeds have answered or timed out | founds one alone |
 //!
+//! A non-voter founds nothing, and joins only once a seed reports that all voters support it.
+//!
 //! Another server may take over an address. So only its seeds invite a server, or a cluster that dials it by its id.
 //! Without seeds, any cluster that contacts it does. `newcomer` filters both, and `founding` runs the ballots.
 //!
@@ -93,7 +95,7 @@ pub(super) fn next_step(
 ) -> SearchStep {
     let own = founding.describe(discovery);
     let situation = Situation { own: &own, founding, discovery, evidence, now_ms };
-    let reason = match situation.verdict() {
+    let reason = match situation.for_non_voter(situation.verdict()) {
         Verdict::Join(found) => return SearchStep::Enter(found),
         Verdict::FoundWith(electorate) => match founding.step(electorate, discovery, now_ms) {
             Step::Chosen(entry) => return SearchStep::Enter(chosen(&own, &entry)),
@@ -110,6 +112,7 @@ pub(super) fn next_step(
     let lacks_servers = matches!(
         reason,
         Waiting::NoBootstrap
+            | Waiting::NonVoter
             | Waiting::FormerMember
             | Waiting::TooFew { .. }
             | Waiting::SilentSeeds
@@ -139,6 +142,22 @@ impl Situation<'_> {
         }
 
         if known.is_empty() { self.without_cluster() } else { self.beside_cluster() }
+    }
+
+    /// Narrows a verdict if this server is a non-voter.
+    fn for_non_voter(&self, verdict: Verdict) -> Verdict {
+        let admits = |cluster| {
+            self.members().any(|member| member.cluster == cluster && member.admits_non_voters)
+        };
+        match verdict {
+            _ if !self.own.is_non_voter() => verdict,
+            Verdict::Join(found) if admits(found.cluster) => Verdict::Join(found),
+            Verdict::Join(_) if self.discovery.has_seeds() => Verdict::Wait(Waiting::EarlierVoters),
+            Verdict::Join(_) | Verdict::FoundWith(_) | Verdict::Wait(Waiting::NoBootstrap) => {
+                Verdict::Wait(Waiting::NonVoter)
+            }
+            Verdict::Wait(_) => verdict,
+        }
     }
 
     /// Decides rows 4 to 7.

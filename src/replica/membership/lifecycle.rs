@@ -17,7 +17,7 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::store::Store;
 use crate::types::{
-    Acceptor, ClusterId, Entry, HardState, Index, Member, MemberState, NodeId, ServerInfo,
+    Acceptor, ClusterId, Entry, Format, HardState, Index, Member, MemberState, NodeId, ServerInfo,
     ServerState, StateReply, StateRequest, Term,
 };
 
@@ -113,13 +113,15 @@ impl Lifecycle {
     }
 
     /// Returns the state of this server for others.
-    pub(super) fn describe(&self, raft: &Raft) -> ServerInfo {
+    pub(super) fn describe<R>(&self, cx: &Scope<'_, R>) -> ServerInfo {
+        let raft = &*cx.raft;
         match self.phase {
             Phase::Searching(ref search) => search.founding.describe(&self.discovery),
             Phase::Entering(ref last) => ServerInfo::clone(last),
             Phase::Member { cluster, .. } => self.own.in_state(ServerState::Member(MemberState {
                 has_leader: raft.leadership().1.is_some(),
                 is_blank: is_blank(raft),
+                admits_non_voters: admits_non_voters(cx),
                 seeds_lack_data: self.discovery.all_answer(|seed| !seed.has_data_of(cluster)),
                 ..MemberState::new(cluster, raft.configuration())
             })),
@@ -128,7 +130,7 @@ impl Lifecycle {
 
     /// Asks the server at `to` for its state.
     pub(super) fn ask<R>(&self, to: String, cx: &mut Scope<'_, R>) {
-        let bytes = StateRequest::from(self.describe(cx.raft)).into_bytes();
+        let bytes = StateRequest::from(self.describe(cx)).into_bytes();
         cx.output.push(Action::PushPull { to, bytes });
     }
 
@@ -224,8 +226,8 @@ impl Lifecycle {
                 self.newcomer.asked(request, &self.discovery, &cx.peers.addresses, cx.now_ms);
                 search.asked(request, &mut self.discovery, cx)
             }
-            Phase::Searching(_) | Phase::Entering(_) => self.describe(cx.raft).into(),
-            Phase::Member { .. } => reply_of_member(self.describe(cx.raft), &request.from, cx.raft),
+            Phase::Searching(_) | Phase::Entering(_) => self.describe(cx).into(),
+            Phase::Member { .. } => reply_of_member(self.describe(cx), &request.from, cx.raft),
         }
     }
 
@@ -288,14 +290,19 @@ impl Lifecycle {
                     search.advance(&mut self.discovery, &self.newcomer, &mut self.reminder, cx)
                 {
                     self.reminder = Reminder::default();
-                    self.phase = Phase::Entering(self.describe(cx.raft).into());
+                    self.phase = Phase::Entering(self.describe(cx).into());
                     enter(found, cx);
                 }
             }
             Phase::Entering(_) => {}
             Phase::Member { cluster, is_healing, loss } => {
                 // A learner's copy counts for no quorum, so the cluster may still need the data that was set aside.
-                if *is_healing && cx.has_caught_up && cx.applied.voters.contains(&cx.id()) {
+                // A non-voter's never will, and could not be forced while it heals.
+                let is_non_voter = cx.peers.is_non_voter(cx.id(), cx.applied, cx.config);
+                if *is_healing
+                    && cx.has_caught_up
+                    && (cx.applied.voters.contains(&cx.id()) || is_non_voter)
+                {
                     *is_healing = false;
                     cx.output.push(Action::Healed);
                 }
@@ -307,7 +314,7 @@ impl Lifecycle {
                     None => self.reminder = Reminder::default(),
                 }
                 if let Some(ending) = loss.advance(*cluster, cx.raft, &self.discovery, cx.now_ms) {
-                    self.phase = Phase::Entering(self.describe(cx.raft).into());
+                    self.phase = Phase::Entering(self.describe(cx).into());
                     cx.cluster = None;
                     cx.output.push(Action::End(ending));
                 }
@@ -329,6 +336,16 @@ fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
     }
     let request = LogRequest::Enter(found.cluster, first.map(|entry| (entry, hard_state)));
     cx.effects.push(Effect::Store(request.into()));
+}
+
+/// Returns whether the log can hold the seat of a non-voter, and no voter would promote one as its leader.
+fn admits_non_voters<R>(cx: &Scope<'_, R>) -> bool {
+    let configuration = cx.raft.configuration();
+    let mut voters = configuration.voters.iter().chain(&configuration.outgoing);
+    let supports = |id: &NodeId| {
+        cx.peers.profile_or_own(*id, cx.config).is_some_and(|profile| profile.generation > 0)
+    };
+    cx.format >= Format::SEATED && voters.all(supports)
 }
 
 /// Returns the reply of the member `own`, with what its configuration says about the asker.

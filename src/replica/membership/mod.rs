@@ -20,6 +20,7 @@
 //! | `founding`, `electorate`, `copy` | let several servers agree on a new cluster |
 //! | `policy`, `admission`, `view` | choose the leader's next change of the members |
 //! | `seating`, `healing`, `departure` | take the requests of etcd's tools, of damaged servers and of operators |
+//! | `priority` | moves leadership to the preferred voter |
 //! | `reminder` | logs the reasons for a wait |
 //! | `links` | chooses the peers to dial |
 //! | `succession`, `neighbours` | fence a replaced cluster, and report other clusters |
@@ -39,6 +40,7 @@ pub(super) mod neighbours;
 pub(crate) mod newcomer;
 mod policy;
 mod poll;
+mod priority;
 #[cfg(feature = "searches")]
 pub mod random;
 mod reminder;
@@ -60,7 +62,7 @@ use super::config::{Bootstrap, Config, Presence};
 use super::failure::{SUPERSEDED_REMEDY, Unready};
 use super::message::PeerMessage;
 use super::peers::Peers;
-use crate::raft::Raft;
+use crate::raft::{Raft, TransferError};
 use crate::types::{
     Acceptor, ChangeKind, ChangeRefusal, ClusterId, Configuration, Entry, ForeignDial, HardState,
     MemberChange, NodeId, Predecessor, StateReply, StateRequest, Successor,
@@ -69,6 +71,7 @@ use departure::Departures;
 use lifecycle::Lifecycle;
 use links::Links;
 use neighbours::Neighbours;
+use priority::Priorities;
 use reminder::Obstacles;
 use scope::Scope;
 use seating::Seating;
@@ -83,6 +86,7 @@ pub(crate) struct Membership {
     pub(super) departures: Departures,
     pub(super) succession: Succession,
     pub(super) neighbours: Neighbours,
+    priorities: Priorities,
     obstacles: Obstacles,
     /// The log has yet to say why `bootstrap` should go, once the cluster has grown.
     owes_bootstrap_warning: bool,
@@ -103,6 +107,7 @@ impl Membership {
             departures: Departures::default(),
             succession: Succession::new(config.raft.id, raft),
             neighbours: Neighbours::default(),
+            priorities: Priorities::default(),
             obstacles: Obstacles::default(),
             // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
             owes_bootstrap_warning: config.bootstrap == Bootstrap::Alone
@@ -120,12 +125,13 @@ impl Membership {
         // A stopping leader begins its transfer first, so that it begins no change of the members.
         self.departures.advance(cx);
         if self.links == Links::Displaced && cx.lacks_majority {
-            self.departures.ask_if_removed(self.lifecycle.describe(cx.raft), cx);
+            self.departures.ask_if_removed(self.lifecycle.describe(cx), cx);
         }
 
         cx.peers.end_introductions(cx.now_ms);
         self.links.refresh(cx);
         self.departures.expire(cx.now_ms);
+        self.priorities.observe(cx);
         let mut compared = self.change_members(cx);
         self.departures.notify_removed(cx);
 
@@ -151,7 +157,7 @@ impl Membership {
         cx.output.push(Action::ResolveSeeds { members });
     }
 
-    /// Proposes the next change of the members, if this server leads and one is due. Returns the addresses that
+    /// Proposes the next change of the members or of the leader, if this server leads and one is due. Returns the addresses that
     /// a later one needs resolved.
     fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) -> BTreeSet<String> {
         let status = cx.raft.status();
@@ -163,6 +169,12 @@ impl Membership {
 
         if let Some(change) = view.next_change() {
             cx.propose(change);
+        } else if view.must_hand_over() {
+            self.departures.hand_over(cx);
+        } else if let Some(successor) = self.priorities.successor(&view, cx)
+            && self.departures.transfer(Some(successor), cx).is_ok()
+        {
+            cx.output.event(Event::Preferred { successor });
         }
         self.obstacles.update(obstacles, cx.output, cx.now_ms);
         compared
@@ -177,6 +189,19 @@ impl Membership {
     ) {
         self.lifecycle.entered(cluster, first, cx);
         self.links.refresh(cx);
+    }
+
+    /// Asks the leader for a transfer that priorities will not undo. Returns that leader.
+    pub(super) fn request_transfer<R>(
+        &mut self,
+        to: Option<NodeId>,
+        cx: &mut Scope<'_, R>,
+    ) -> Result<NodeId, TransferError> {
+        let leader = self.departures.request_transfer(to, cx)?;
+        if cx.is_leader() && to != Some(leader) {
+            self.priorities.pin(cx.leadership.term, cx);
+        }
+        Ok(leader)
     }
 
     /// Handles a peer's message about the members.
@@ -195,7 +220,10 @@ impl Membership {
             PeerMessage::Remove { term, id, is_forced } if leads(term) => {
                 _ = departures.remove(id, is_forced, cx)
             }
-            PeerMessage::Transfer { term, to } if leads(term) => _ = departures.transfer(to, cx),
+            PeerMessage::Transfer { term, to } if leads(term) => _ = self.request_transfer(to, cx),
+            PeerMessage::Transfer { term, .. } if cx.raft.configuration().contains(from) => {
+                self.priorities.pin(term, cx)
+            }
             _ => {}
         }
     }

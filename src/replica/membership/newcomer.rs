@@ -13,7 +13,8 @@
 //! A voter is listed if the list has its name with its address, in any spelling, or with an address at which it
 //! has answered. A server with another `cluster-name` always counts as silent.
 //!
-//! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster.
+//! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster. So does a
+//! non-voter, which an earlier release would admit and promote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -41,6 +42,7 @@ pub(super) struct Newcomer {
     listed: Vec<Seat>,
     confirms_joins: bool,
     bootstraps_alone: bool,
+    is_non_voter: bool,
     /// Other machines can dial it.
     is_reachable: bool,
     /// The time of its first step, when members can reach it.
@@ -95,6 +97,7 @@ impl Newcomer {
             bootstraps_alone: config.bootstrap == Bootstrap::Alone
                 && is_empty
                 && !config.is_former_member,
+            is_non_voter: config.profile.is_non_voter,
             is_reachable,
             ..Newcomer::default()
         }
@@ -102,7 +105,7 @@ impl Newcomer {
 
     /// Returns whether this server gossips only once it has a cluster.
     pub(super) fn is_quiet(&self, discovery: &Discovery) -> bool {
-        self.needs_listing(discovery) || !self.cluster_name.is_empty()
+        self.needs_listing(discovery) || !self.cluster_name.is_empty() || self.is_non_voter
     }
 
     /// Returns whether a request invites this server only if the sender lists it.

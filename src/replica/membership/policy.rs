@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use super::admission::{Cause, Change, Request, admit};
+use super::admission::{Cause, Change, Refusal, Request, admit};
 use super::view::{HEALING_SILENCE_MS, View, to_member};
 use crate::gossip;
 use crate::replica::action::Event;
@@ -50,7 +50,24 @@ impl View<'_> {
             .chain(self.aspirants().map(Request::Promote))
             .chain(dead.map(|id| Request::Remove(*id, Cause::Dead)))
             .chain(abandoned.map(|id| Request::Remove(*id, Cause::Returned)))
-            .chain(surplus.map(Request::Demote))
+            .chain(surplus.into_iter().chain(self.unseated_non_voters()).map(Request::Demote))
+    }
+
+    /// Returns the members that have the setting `non-voter`, but not its seat.
+    fn unseated_non_voters(&self) -> impl Iterator<Item = NodeId> {
+        let Configuration { members, roster, .. } = self.configuration;
+        let is_due = |id: &NodeId| {
+            self.wants_no_vote(*id) && !roster.holds(*id) && self.format >= Format::SEATED
+        };
+        members.keys().copied().filter(is_due)
+    }
+
+    /// Returns whether this leader is a non-voter that a successor could demote.
+    pub(super) fn must_hand_over(&self) -> bool {
+        let is_successor = |id: &NodeId| !self.wants_no_vote(*id) && self.caught_up(*id);
+        self.unseated_non_voters()
+            .any(|id| admit(self, &Request::Demote(id)) == Err(Refusal::Leads))
+            && self.configuration.voters.iter().any(is_successor)
     }
 
     /// Returns the addresses that must be resolved to tell which reservations the new servers take.
@@ -184,7 +201,6 @@ mod tests {
     use super::*;
     use crate::raft::{PeerStatus, ProgressState};
     use crate::replica::config::{MAX_MEMBERS, MembershipPolicy};
-    use crate::replica::membership::admission::Refusal;
     use crate::replica::membership::view::LeaveRequest;
     use crate::replica::membership::view::{VACANCY_MS, derived};
     use crate::replica::peers::AddressBook;
@@ -250,10 +266,8 @@ mod tests {
                 since_ms: 0,
             };
             let labels = to_member(&member);
-            if id == 1 {
-                // The leader's URLs follow from its addresses, so it has none to publish.
-                self.profiles.insert(member.id, derived(&labels, &Profile::default()));
-            }
+            // Its URLs follow from its addresses, so it has none to publish.
+            self.profiles.insert(member.id, derived(&labels, &Profile::default()));
             self.gossip.retain(|known| known.id != member.id);
             self.formats.insert(member.id, Format::LATEST);
             self.gossip.push(member);
@@ -294,6 +308,7 @@ mod tests {
                 leaving: &self.leaving,
                 format: self.format,
                 reachable_format: Format::LATEST,
+                latest_format: Format::LATEST,
                 formats: self.formats.clone(),
                 profiles: self.profiles.iter().map(|(id, it)| (*id, it)).collect(),
             }
@@ -472,6 +487,28 @@ mod tests {
             scene.follower(5, 100, NOW_MS);
             assert_eq!(scene.change().map(|target| target.voters.len()), is_added.then_some(5));
         }
+    }
+
+    #[test]
+    fn a_server_neither_joins_nor_votes_before_its_profile_and_a_non_voter_never_votes() {
+        let mut scene = with_dead(3, VACANCY_MS);
+        scene.hear_of(4, "n4", gossip::State::Alive);
+        let profile = scene.profiles.remove(&NodeId(4)).unwrap();
+        assert_eq!(scene.change(), None);
+
+        scene.profiles.insert(NodeId(4), Profile { is_non_voter: true, ..profile.clone() });
+        scene.configuration = scene.change().expect("it joins");
+        scene.follower(4, 100, NOW_MS);
+        assert!(scene.configuration.roster.holds(NodeId(4)) && scene.change().is_none());
+
+        let promote = |scene: &Scene| {
+            admit(&scene.view(), &Request::Tool(&tool(ChangeKind::Promote, 4, ""))).err()
+        };
+        assert_eq!(promote(&scene), Some(Refusal::Invalid(ChangeRefusal::NonVoter)));
+        scene.profiles.remove(&NodeId(4));
+        assert_eq!(promote(&scene), Some(Refusal::Behind));
+        scene.profiles.insert(NodeId(4), profile);
+        assert_eq!((scene.change(), promote(&scene)), (None, None));
     }
 
     /// Returns voters under the default timeout, of which the last has been dead for this long.
@@ -692,8 +729,9 @@ mod tests {
     /// Returns the request of a managed server that has sent its URLs.
     fn join(scene: &mut Scene, id: u64, name: &str) -> Request<'static> {
         let profile = Profile { peer_urls: urls(name), is_managed: true, ..Profile::default() };
+        let member = scene.hear_of(id, name, gossip::State::Alive);
         scene.profiles.insert(NodeId(id), profile);
-        Request::Join(NodeId(id), scene.hear_of(id, name, gossip::State::Alive))
+        Request::Join(NodeId(id), member)
     }
 
     fn heal(name: &str) -> HealRequest {

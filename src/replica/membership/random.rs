@@ -209,6 +209,7 @@ impl Run {
             }),
             bootstrap: self.bootstrap,
             is_former_member: false,
+            is_non_voter: false,
             restores: match self.bootstrap {
                 Bootstrap::Majority(count) if server.copy.is_some() => {
                     Some(Electorate::Listed(count))

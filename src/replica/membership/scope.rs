@@ -95,6 +95,7 @@ impl<R> Scope<'_, R> {
             leaving,
             format: self.format,
             reachable_format: self.reachable_format,
+            latest_format: self.config.latest_format,
             formats: self.peers.formats().collect(),
             profiles: self.peers.profiles().chain([(self.id(), &self.config.profile)]).collect(),
         })

@@ -196,6 +196,7 @@ fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
         own: own.clone(),
         copy: config.restored.is_some().then_some(copy),
         bootstrap: config.bootstrap,
+        is_non_voter: config.profile.is_non_voter && !restored.is_forced,
         is_former_member: config.is_former_member,
         restores: config.restored.is_some().then_some(restores),
         seats,

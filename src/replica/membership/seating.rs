@@ -113,8 +113,7 @@ pub(crate) fn seats(configuration: &Configuration, config: &Config, peers: &Peer
     let Configuration { voters, learners, members, roster, .. } = configuration;
     let taken = voters.iter().chain(learners).map(|&node| {
         let seat = roster.seat_of(node);
-        let profile =
-            if node == config.raft.id { Some(&config.profile) } else { peers.profile_of(node) };
+        let profile = peers.profile_or_own(node, config);
         let Profile { peer_urls, client_urls, .. } = match (profile, seat) {
             (Some(profile), _) => profile.clone(),
             (None, Some(seat)) => {

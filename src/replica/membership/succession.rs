@@ -23,6 +23,9 @@ use crate::types::{
     Successor, Term,
 };
 
+/// The time for a first dial of a non-voter, with TLS. It may have been forced, and may be on another continent.
+const STANDBY_DIAL_MS: u64 = 1_200;
+
 /// The state of a server as a possible predecessor.
 #[derive(Debug, Default)]
 pub(crate) struct Succession {
@@ -47,7 +50,9 @@ impl Succession {
     /// Limits the wait for the first dials. They begin at the first tick, which may be long after the start.
     pub(crate) fn tick(&mut self, raft: &mut Raft, now_ms: u64) {
         if !std::mem::replace(&mut self.is_dialing, true) && !self.undialed.is_empty() {
-            raft.abstain_until(now_ms + raft.timing().election_ms());
+            let has_standby = self.undialed.iter().any(|id| raft.configuration().roster.holds(*id));
+            let least_ms = if has_standby { STANDBY_DIAL_MS } else { 0 };
+            raft.abstain_until(now_ms + raft.timing().election_ms().max(least_ms));
         }
     }
 

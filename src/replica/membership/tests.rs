@@ -27,6 +27,7 @@ fn founder(bootstrap: Bootstrap) -> Founder {
         copy: None,
         bootstrap,
         is_former_member: false,
+        is_non_voter: false,
         restores: None,
         seats,
         cluster,

@@ -56,6 +56,8 @@ pub(crate) struct View<'a> {
     pub(crate) format: Format,
     /// The latest format to which the log may have an upgrade.
     pub(crate) reachable_format: Format,
+    /// The latest format that this server knows.
+    pub(crate) latest_format: Format,
     /// The latest format of each server that has made a link to the leader.
     pub(crate) formats: BTreeMap<NodeId, Format>,
     /// The profile of the leader, and of those servers that have sent one.
@@ -141,8 +143,22 @@ impl View<'_> {
     /// Returns the learners that get a vote without `MemberPromote`.
     pub(super) fn aspirants(&self) -> impl Iterator<Item = NodeId> {
         let learners = self.configuration.learners.iter().copied();
-        learners
-            .filter(|id| !self.leaving.contains_key(id) && !self.configuration.roster.holds(*id))
+        learners.filter(|id| {
+            !self.leaving.contains_key(id)
+                && !self.configuration.roster.holds(*id)
+                && !self.wants_no_vote(*id)
+        })
+    }
+
+    /// Returns whether a server has the setting `non-voter`.
+    pub(super) fn wants_no_vote(&self, id: NodeId) -> bool {
+        self.profiles.get(&id).is_some_and(|profile| profile.is_non_voter)
+    }
+
+    /// Returns whether a server has sent its profile, or never will. Without one, it may be a non-voter.
+    pub(super) fn is_introduced(&self, id: NodeId) -> bool {
+        let sends_none = |known: &Format| (*known).min(self.latest_format) < Format::SEATED;
+        self.profiles.contains_key(&id) || self.formats.get(&id).is_some_and(sends_none)
     }
 
     /// Returns the reservation that has an address of the server `id`, which advertises `addr`.
@@ -243,10 +259,7 @@ pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
     Profile {
         peer_urls: url(&member.peer_addr, &like.peer_urls),
         client_urls: url(&member.rpc_addr, &like.client_urls),
-        is_managed: false,
-        is_draining: false,
-        spared_bytes: 0,
-        generation: 0,
+        ..Profile::default()
     }
 }
 

@@ -96,9 +96,7 @@ fn each_peer_message_has_its_released_bytes() {
         peer_urls: texts("unix://p"),
         client_urls: texts("unix://c"),
         is_managed: true,
-        is_draining: false,
-        spared_bytes: 0,
-        generation: 0,
+        ..Profile::default()
     };
     let change = MemberChange { kind: 2, id, peer_urls: texts("p"), number: 4, refusal: Some(5) };
     let rows = each_variant! { PeerMessage:
@@ -190,13 +188,13 @@ fn each_enum_has_its_released_numbers() {
         CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9, DiskHung => 10,
     }
     check_numbers! { Role:
-        Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6,
+        Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6, NonVoter => 7,
     }
     check_numbers! { LogRoom: Reserved => 0, Deletes => 1, Short => 2, Enough => 3, }
     check_numbers! { ChangeKind: Update => 0, AddVoter => 1, AddLearner => 2, Promote => 3, Remove => 4, }
     check_numbers! { ChangeRefusal:
         Unhealthy => 0, NoSuchMember => 1, InvalidUrls => 2, UrlExists => 3, NotLearner => 4,
-        LearnerNotReady => 5, LastVoter => 6, TooManyMembers => 7,
+        LearnerNotReady => 5, LastVoter => 6, TooManyMembers => 7, NonVoter => 8,
     }
     check_numbers! { HealAnswer: Unconfirmed => 0, Pending => 1, Granted => 2, Refused => 3, }
     check_numbers! { Corruption: None => 0, Damaged => 1, Disputed => 2, }
@@ -301,6 +299,8 @@ fn each_state_of_a_server_has_its_released_bytes() {
         ),
         (ServerInfo { cluster_name: "k".into(), ..searching(empty()) }, "6201 'c fa0101 'k"),
         (searching(SearchState { seeds: texts("s"), ..empty() }), "6201 'c 820201 's"),
+        (searching(SearchState { is_non_voter: true, ..empty() }), "6201 'c 880201"),
+        (in_cluster(3, |member| member.admits_non_voters = true), "31 #3 6201 'c 900201"),
         (searching(empty()).in_state(ServerState::Unfrozen(4)), "6201 'c d101 #4"),
         (in_cluster(3, |member| member.origin = 2), "29 #2 31 #3 6201 'c"),
         (in_cluster(3, |member| member.has_leader = true), "31 #3 3801 6201 'c"),

@@ -63,6 +63,11 @@ impl<R> Replica<R> {
         self.membership.lifecycle.cluster()
     }
 
+    /// Returns whether a server has no vote, and is known to want none.
+    pub(super) fn is_non_voter(&self, id: NodeId) -> bool {
+        self.peers.is_non_voter(id, self.raft.configuration(), &self.config)
+    }
+
     /// Returns whether the data is a restored copy. Its Raft must not run.
     pub(super) fn is_restored(&self) -> bool {
         self.config.restored.is_some()
@@ -143,9 +148,7 @@ impl<R> Replica<R> {
         to: Option<NodeId>,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
-        self.with_membership(now_ms, |membership, cx| {
-            membership.departures.request_transfer(to, cx)
-        })
+        self.with_membership(now_ms, |membership, cx| membership.request_transfer(to, cx))
     }
 
     /// Returns whether `to` leads or, if it is `None`, any member but `from`.
@@ -157,6 +160,16 @@ impl<R> Replica<R> {
     /// Tells the peers that this server shuts down.
     pub(crate) fn announce_stop(&mut self) {
         if !std::mem::replace(&mut self.config.profile.is_draining, true) {
+            self.announce_profile();
+        }
+    }
+
+    /// Tells the peers whether this server is fit for the leadership that its priority asks for.
+    pub(super) fn announce_fitness(&mut self) {
+        let wants = self.config.profile.leader_priority > 0
+            && self.is_serving()
+            && self.slowness().disk_ms.is_none();
+        if std::mem::replace(&mut self.config.profile.wants_leadership, wants) != wants {
             self.announce_profile();
         }
     }

@@ -141,6 +141,7 @@ impl<R> Replica<R> {
             rpc_addr: current(id).map_or(&member.rpc_addr, |it| &it.rpc_addr).clone(),
             is_leader: self.leadership.leader == Some(*id),
             is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
+            is_non_voter: self.is_non_voter(*id),
         };
         members.iter().map(view).collect()
     }
@@ -158,6 +159,7 @@ impl<R> Replica<R> {
             raft::RoleName::Leader => Role::Leader,
             raft::RoleName::Follower => Role::Follower,
             raft::RoleName::PreCandidate | raft::RoleName::Candidate => Role::Candidate,
+            raft::RoleName::Learner if self.is_non_voter(self.id) => Role::NonVoter,
             raft::RoleName::Learner => Role::Learner,
         }
     }
@@ -441,8 +443,9 @@ impl<R> Replica<R> {
     }
 
     fn report(&self) -> Report {
+        let role = self.status().role;
         Report {
-            role: self.status().role,
+            role: if role.is_learner() { Role::Learner } else { role },
             alarms: self.alarms(),
             applied: self.applier.applied().index,
             memory_bytes: self.capacity.process_bytes(self.usage()) as u64,

@@ -42,7 +42,7 @@ impl EtcdMetrics {
 
     pub(super) fn observe(&self, service: &Service, role: Role) {
         self.etcd_server_is_leader.set((role == Role::Leader).into());
-        self.etcd_server_is_learner.set((role == Role::Learner).into());
+        self.etcd_server_is_learner.set(role.is_learner().into());
         self.etcd_server_proposals_pending.set(service.pending_writes() as i64);
         self.etcd_server_quota_backend_bytes.set(service.replica().quota_bytes() as i64);
 

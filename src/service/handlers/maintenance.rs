@@ -55,7 +55,7 @@ pub(crate) fn status(
         raft_applied_index: status.applied.0,
         errors: no_leader.into_iter().chain(raised_alarms(cx).map(alarm)).collect(),
         db_size_in_use: db_size,
-        is_learner: status.role == Role::Learner,
+        is_learner: status.role.is_learner(),
         storage_version: ETCD_VERSION.to_owned(),
         db_size_quota: i64::try_from(cx.replica.quota_bytes()).unwrap_or(i64::MAX),
     }))

@@ -59,7 +59,17 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
         node_id: server.id.to_string(),
         is_voter: server.is_voter,
     };
-    Ok(api::GetServersResponse { servers: cx.replica.servers().into_iter().map(server).collect() })
+
+    let own = cx.replica.storage().identity().node;
+    let all = cx.replica.servers().into_iter();
+    Ok(api::GetServersResponse {
+        servers: all
+            .clone()
+            .filter(|member| !member.is_non_voter || member.id == own)
+            .map(server)
+            .collect(),
+        non_voters: all.filter(|member| member.is_non_voter).map(server).collect(),
+    })
 }
 
 /// Returns the first message of a pipeline. Its calls are checked one by one.

@@ -2,7 +2,7 @@
 
 use super::admin::alarm_names;
 use crate::proto::mokv::v1;
-use crate::replica::{Condition, MemberProgress, Report, ServerView, Unready};
+use crate::replica::{Condition, MemberProgress, Report, Role, ServerView, Unready};
 use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::types::{Lease, NodeId};
 
@@ -62,7 +62,14 @@ impl Collecting {
     fn member(&self, server: ServerView, cx: &Context<'_>) -> v1::MemberOverview {
         let progress = self.progress.iter().flatten().find(|it| it.id == server.id);
         let seat = cx.replica.seats().into_iter().find(|seat| seat.node == server.id.0);
-        let report = cx.replica.report_of(server.id, cx.now_ms);
+        let mut report = cx.replica.report_of(server.id, cx.now_ms);
+        if let Some(report) = &mut report
+            && report.role.is_learner()
+            && server.is_non_voter
+        {
+            report.role = Role::NonVoter;
+        }
+
         v1::MemberOverview {
             node_id: server.id.to_string(),
             client_url: seat

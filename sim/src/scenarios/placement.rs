@@ -1,0 +1,153 @@
+//! Scenarios with non-voters, and with priorities for leadership.
+
+use super::cluster::Cluster;
+use super::recovery::SAVED;
+use crate::history::{Call, Key, Return};
+use crate::plan::Founding;
+use crate::speeds::Speeds;
+use mokv::replica::startup::Remedy;
+use mokv::replica::{Role, Waiting};
+use mokv::types::{ELECTION_TIMEOUT_MS, Profile};
+
+/// Returns three voters with key 0, and two non-voters at this distance. All five are the seeds of each.
+fn regions(round_trip_ms: u64) -> Cluster {
+    let mut cluster = Cluster::planned(3, |plan| {
+        plan.founding = Founding::Together;
+        plan.non_voters = 2;
+        plan.append_bytes = 1 << 20;
+        plan.appends = 256;
+        plan.speeds =
+            Speeds { hosts: 0b11000, round_trip_us: 1_000 * round_trip_ms, ..Speeds::default() };
+    });
+    (0..5).for_each(|at| _ = cluster.served(at));
+    cluster.write(3, 0);
+    cluster.run_for(20_000);
+    cluster
+}
+
+/// Returns three voters, of which the last is preferred, and does not lead yet.
+fn preferring() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    cluster.world.hosts[2].leader_priority = 1;
+    cluster.settle()
+}
+
+fn until_preferred_leads(cluster: &mut Cluster) {
+    cluster.write_until(60_000, |cluster| cluster.world.leader() == Some(2));
+}
+
+#[test]
+fn distant_non_voters_serve_and_lengthen_only_their_own_timeouts() {
+    for round_trip_ms in [150, 600] {
+        let mut cluster = regions(round_trip_ms);
+        assert_eq!(cluster.voters(), [0, 1, 2]);
+        assert_eq!(cluster.replica(4).status().role, Role::NonVoter);
+        assert_eq!(cluster.replica(0).timing().reply_ms(), ELECTION_TIMEOUT_MS);
+        assert!(cluster.replica(4).timing().reply_ms() > 2 * round_trip_ms);
+
+        for (call, trips) in [(Call::StaleGet { key: Key(0) }, 0), (Call::Get { key: Key(0) }, 1)] {
+            let began_us = cluster.world.now_us;
+            let read = cluster.ask(4, call);
+            assert!(matches!(cluster.answer(read), Return::Read(Some(_))));
+            assert!((cluster.world.now_us - began_us) / 1_000 <= trips * round_trip_ms + 20);
+        }
+    }
+}
+
+#[test]
+fn non_voters_neither_take_a_dead_voters_vote_nor_make_a_majority() {
+    let mut cluster = regions(150);
+    let [first, second] = cluster.followers()[..] else { panic!("two follow") };
+    let leader = cluster.leader();
+    cluster.stop(first);
+    cluster.run_for(60_000);
+    assert_eq!(cluster.voters(), [0, 1, 2]);
+
+    cluster.stop(second);
+    let write = cluster.set(leader, 0);
+    assert!(matches!(cluster.answer(write), Return::Unknown | Return::NotDone));
+}
+
+#[test]
+fn a_forced_standby_fences_the_others_and_gives_its_vote_back_once_three_have_joined() {
+    let mut cluster = regions(300);
+    cluster.world.is_fragile = true;
+    (0..3).for_each(|at| cluster.stop(at));
+    cluster.run_for(30_000);
+    let read = cluster.ask(3, Call::StaleGet { key: Key(0) });
+    assert!(matches!(cluster.answer(read), Return::Read(Some(_))));
+
+    cluster.force(3);
+    assert_eq!(cluster.served(3), SAVED);
+    (0..3).for_each(|at| cluster.switch_on(at));
+    for at in [0, 1, 2, 4] {
+        assert_eq!(cluster.refused(at), Remedy::RejoinOrResume);
+    }
+
+    for at in [4, 0, 1, 2] {
+        cluster.stop(at);
+        cluster.world.wipe(at);
+        cluster.switch_on(at);
+        assert_eq!(cluster.served(at), SAVED);
+    }
+    cluster.run_until("both are non-voters", |cluster| {
+        (3..5).all(|at| cluster.replica(at).status().role == Role::NonVoter)
+    });
+}
+
+#[test]
+fn a_non_voter_waits_outside_gossip_until_all_voters_support_it() {
+    let mut cluster = Cluster::new(3);
+    cluster.world.hosts[2].generation = 0;
+    let mut cluster = cluster.settle();
+    let added = cluster.world.add_host().expect("there is room for a machine");
+    cluster.world.hosts[added].is_non_voter = true;
+    cluster.run_for(20_000);
+    assert_eq!(cluster.replica(added).waiting(), Some(&Waiting::EarlierVoters));
+    assert!(cluster.replica(0).gossip().member(cluster.id(added)).is_none());
+
+    cluster.world.hosts[2].generation = Profile::GENERATION;
+    cluster.restart(2);
+    assert_eq!(cluster.served(added), None);
+}
+
+#[test]
+fn the_preferred_voter_leads_within_a_minute_of_its_return_and_no_write_fails() {
+    let mut cluster = preferring();
+    cluster.run_for(25_000);
+    assert_ne!(cluster.leader(), 2);
+    for _ in 0..3 {
+        until_preferred_leads(&mut cluster);
+        cluster.run_for(1_000);
+        cluster.stop(2);
+        cluster.run_for(2_000);
+        cluster.start(2);
+    }
+}
+
+#[test]
+fn a_preferred_voter_that_keeps_restarting_causes_few_transfers() {
+    for period_s in [40, 60, 100] {
+        let mut cluster = preferring();
+        let mut transfers = 0;
+        for _ in 0..600 / period_s {
+            cluster.run_for(1_000 * (period_s - 1));
+            transfers += usize::from(cluster.world.leader() == Some(2));
+            cluster.stop(2);
+            cluster.run_for(1_000);
+            cluster.start(2);
+        }
+        assert!((1..=4).contains(&transfers), "{transfers} with a restart every {period_s} s");
+    }
+}
+
+#[test]
+fn the_transfer_of_an_operator_stands_for_ten_minutes() {
+    let mut cluster = preferring();
+    until_preferred_leads(&mut cluster);
+    cluster.run_for(1_000);
+    cluster.transfer(0, 1);
+    cluster.run_for(595_000);
+    assert_eq!(cluster.leader(), 1);
+    until_preferred_leads(&mut cluster);
+}
