@@ -115,7 +115,7 @@ interop: tool-checks clients ## The checks and suites that need other programs, 
 
 FULL := interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate undo-kubernetes mixin-alerts patroni traefik curl examples proxies console archive
+	migrate undo-kubernetes mixin-alerts patroni traefik curl examples tutorial proxies console archive
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.1
 interop-full release-check: export SUITES = .|e2e
@@ -331,8 +331,9 @@ patroni: ## Check that Patroni fails PostgreSQL over, but not when only mökv's 
 traefik: ## Check that Traefik follows a changed key, also while a member is down
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 examples: ## Run the programs in examples/ by the commands of the README
+tutorial: ## Run the commands of docs/tutorial.md, and compare their output
 control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
-	import-histories mixin-alerts patroni traefik curl examples: server
+	import-histories mixin-alerts patroni traefik curl examples tutorial: server
 	$(call step,$@)
 	tests/programs/run $(TOOLS) $(SERVER) $@
 
