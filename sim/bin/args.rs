@@ -127,6 +127,12 @@ struct Overrides {
     /// The time that a unit of the store's work or a turn of a call takes
     #[arg(long)]
     work_us: Option<u64>,
+    /// The number of non-voters
+    #[arg(long)]
+    non_voters: Option<usize>,
+    /// 1 gives the machines different priorities for leadership; 0 does not
+    #[arg(long)]
+    priorities: Option<u8>,
     /// The slow machines as bits, their flush and round trip in µs, Mbit/s, and parts of a core
     #[arg(long, value_parser = parse_speeds)]
     speeds: Option<Speeds>,
@@ -182,8 +188,8 @@ impl Overrides {
             users: self.users.map_or(drawn.users, usize::from),
             work_us: self.work_us.unwrap_or(drawn.work_us),
             check_interval_ms: drawn.check_interval_ms,
-            non_voters: drawn.non_voters,
-            has_priorities: drawn.has_priorities,
+            non_voters: self.non_voters.unwrap_or(drawn.non_voters),
+            has_priorities: self.priorities.map_or(drawn.has_priorities, |count| count > 0),
             speeds: self.speeds.unwrap_or(drawn.speeds),
             procedures: self.procedures.clone().map_or(drawn.procedures, Vec::from),
         }
@@ -223,6 +229,8 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("watchers", drawn.watchers as u64, plan.watchers as u64);
     number_differs("holders", drawn.holders as u64, plan.holders as u64);
     number_differs("users", drawn.users as u64, plan.users as u64);
+    number_differs("non-voters", drawn.non_voters as u64, plan.non_voters as u64);
+    number_differs("priorities", drawn.has_priorities.into(), plan.has_priorities.into());
     number_differs("work-us", drawn.work_us, plan.work_us);
     differs("speeds", drawn.speeds.to_string(), plan.speeds.to_string());
     differs("founding", format!("{:?}", drawn.founding), format!("{:?}", plan.founding));

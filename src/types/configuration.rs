@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use thiserror::Error;
 
-use super::{ChangeKind, EntryBuilder, EntryKind, MemberChange, NodeId, Roster};
+use super::{ChangeKind, EntryBuilder, EntryKind, MemberChange, NodeId, Roster, Seat};
 
 /// The maximum number of members, including learners.
 const MAX_MEMBERS: usize = 64;
@@ -89,10 +89,10 @@ const OUTGOING: u8 = 2;
 const LEARNER: u8 = 4;
 
 impl Configuration {
-    /// Returns whether a member or a reservation has this address for peers.
-    #[must_use]
-    pub fn lists(&self, addr: &str) -> bool {
-        self.has_member_at(addr) || self.roster.reservations().any(|seat| seat.is_at(addr))
+    /// Returns the addresses for peers of all members and reservations.
+    pub fn addrs(&self) -> impl Iterator<Item = String> {
+        let members = self.members.values().map(|member| member.peer_addr.clone());
+        members.chain(self.roster.seats.iter().flat_map(Seat::addrs))
     }
 
     /// Returns whether a member has this address for peers.

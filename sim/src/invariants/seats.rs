@@ -38,7 +38,9 @@ impl Seats {
             let (id, node) = (seat.id, NodeId(seat.node));
             if self.taken.get(&id).is_some_and(|first| *first != seat.node) {
                 return Err(format!("the reservation {id:x} is taken twice"));
-            } else if next.is_voter(node) && self.held.contains(&id) && !self.promoted.contains(&id)
+            } else if next.voters.contains(&node)
+                && self.held.contains(&id)
+                && !self.promoted.contains(&id)
             {
                 return Err(format!("the learner {node} votes without its promotion"));
             } else if seat.node != 0
@@ -47,7 +49,7 @@ impl Seats {
             {
                 counts.add(Seen::TakenSeat);
             }
-            if next.is_voter(node) && self.held.remove(&id) {
+            if next.voters.contains(&node) && self.held.remove(&id) {
                 counts.add(Seen::PromotedSeat);
             }
         }
@@ -63,8 +65,10 @@ impl Seats {
             next.members.iter().filter(|(node, _)| !last.members.contains_key(node))
         {
             let url = [format!("http://{}", member.peer_addr)];
-            let is_listed = last.roster.seats.iter().any(|seat| overlap(&seat.peer_urls, &url))
-                || last.members.values().any(|other| other.name == member.name);
+            let spellings = [url[0].clone(), url[0].replace(":8401", ".lan:8401")];
+            let is_listed =
+                last.roster.seats.iter().any(|seat| overlap(&seat.peer_urls, &spellings))
+                    || last.members.values().any(|other| other.name == member.name);
             if last.roster.bars(&url) && !is_listed {
                 return Err(format!("{node} joins at the URL of a removed member"));
             }

@@ -356,10 +356,16 @@ fn a_full_leader_keeps_the_values_of_followers_for_its_successor() {
 
 #[test]
 fn a_full_leader_sends_the_values_of_its_clients_away_before_it_has_handed_over() {
-    let mut cluster = Cluster::settled(3);
-    let (full, _) = young_full_leader(&mut cluster);
-    let error = (0..100).find_map(|_| error_of(&mut cluster, full, put(LARGE_BYTES)));
-    assert_eq!((error, cluster.leader()), (Some(Error::NotServing(Unready::DiskFull)), full));
+    // The handover begins with the next housekeeping, which may precede the refusal.
+    let still_leads = [0, 10, 20].map(|phase_ms| {
+        let mut cluster = Cluster::settled(3);
+        let (full, _) = young_full_leader(&mut cluster);
+        cluster.run_for(phase_ms);
+        let error = (0..100).find_map(|_| error_of(&mut cluster, full, put(LARGE_BYTES)));
+        assert_eq!(error, Some(Error::NotServing(Unready::DiskFull)));
+        cluster.world.leader() == Some(full)
+    });
+    assert!(still_leads.contains(&true));
 }
 
 #[test]

@@ -231,10 +231,7 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
         return Err(Refusal::Expelled);
     } else if free_mib < needed_mib {
         return Err(Refusal::NoRoom { needed_mib, free_mib });
-    } else if view.policy.confirms_moves
-        && !view.configuration.lists(&request.peer_addr)
-        && !is_original
-    {
+    } else if view.policy.confirms_moves && !view.lists(&request.peer_addr) && !is_original {
         return Err(Refusal::Unlisted);
     }
     let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);
@@ -267,7 +264,10 @@ fn with_learner(
         return Err(Refusal::TooOld { known, required });
     } else if view.namesakes(&member.name, id).any(|old| view.may_be_alive(old)) {
         return Err(Refusal::NameTaken(member.name.clone()));
-    } else if view.configuration.roster.bars(urls) && !is_listed(view, urls, None) {
+    } else if view.configuration.roster.bars(urls)
+        && !is_listed(view, urls, None)
+        && !view.lists(&member.peer_addr)
+    {
         return Err(Refusal::Barred);
     }
     let mut target = view.configuration.clone();

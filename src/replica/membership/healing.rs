@@ -80,6 +80,11 @@ fn decide<R>(
         return (HealAnswer::Unconfirmed, "the alarm CORRUPT is raised".to_owned());
     }
 
+    let listed = Vec::from_iter(cx.raft.configuration().addrs());
+    if !listed.contains(&request.peer_addr) {
+        cx.peers.addresses.want(listed.into_iter().chain([request.peer_addr.clone()]), cx.now_ms);
+    }
+
     let id = NodeId(request.node);
     let pending = |why: &str| (HealAnswer::Pending, why.to_owned());
     let status = cx.raft.status();

@@ -1,7 +1,5 @@
 //! Follows a server from its search for a cluster until it is a member.
 
-use std::collections::BTreeSet;
-
 use super::blank::{self, LossTimer, is_blank};
 use super::discovery::Discovery;
 use super::newcomer::{LISTEN_MS, Newcomer};
@@ -107,11 +105,6 @@ impl Lifecycle {
         self.reminder.reason()
     }
 
-    /// Returns the addresses that this server needs resolved to judge a cluster.
-    pub(super) fn compared_addrs(&self, raft: &Raft) -> BTreeSet<String> {
-        if is_blank(raft) { self.newcomer.compared_addrs() } else { BTreeSet::new() }
-    }
-
     /// Returns the state of this server for others.
     pub(super) fn describe<R>(&self, cx: &Scope<'_, R>) -> ServerInfo {
         let raft = &*cx.raft;
@@ -204,9 +197,12 @@ impl Lifecycle {
     }
 
     /// Handles the reply of the server at `from`.
-    pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &Scope<'_, R>) {
+    pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &mut Scope<'_, R>) {
         let is_own = self.cluster().is_some() && reply.from.cluster() == self.cluster();
-        let may_join = is_own || self.newcomer.accepts(from, &reply.from, &cx.peers.addresses);
+        let is_bound = self.cluster().is_some() && !is_blank(cx.raft);
+        let may_join = is_own
+            || is_bound
+            || self.newcomer.accepts(from, &reply.from, &mut cx.peers.addresses, cx.now_ms);
         match (&mut self.phase, &mut reply.from.state) {
             (Phase::Searching(_), _) if !may_join => return self.discovery.ignore(from),
             (Phase::Searching(search), _) => {
@@ -223,7 +219,7 @@ impl Lifecycle {
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
         match &mut self.phase {
             Phase::Searching(search) if request.from.matches(&self.own.cluster_name) => {
-                self.newcomer.asked(request, &self.discovery, &cx.peers.addresses, cx.now_ms);
+                self.newcomer.asked(request, &self.discovery, &mut cx.peers.addresses, cx.now_ms);
                 search.asked(request, &mut self.discovery, cx)
             }
             Phase::Searching(_) | Phase::Entering(_) => self.describe(cx).into(),

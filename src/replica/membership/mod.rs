@@ -54,8 +54,6 @@ mod testing;
 mod tests;
 mod view;
 
-use std::collections::BTreeSet;
-
 use super::action::{Action, Ending, Event};
 use super::advice::Caveat;
 use super::config::{Bootstrap, Config, Presence};
@@ -132,11 +130,10 @@ impl Membership {
         self.links.refresh(cx);
         self.departures.expire(cx.now_ms);
         self.priorities.observe(cx);
-        let mut compared = self.change_members(cx);
+        self.change_members(cx);
         self.departures.notify_removed(cx);
+        cx.peers.addresses.refresh(cx.output, cx.now_ms);
 
-        compared.extend(self.lifecycle.compared_addrs(cx.raft));
-        cx.peers.addresses.want(compared, cx.output, cx.now_ms);
         if cx.raft.configuration().members.len() > 1
             && std::mem::take(&mut self.owes_bootstrap_warning)
         {
@@ -157,13 +154,12 @@ impl Membership {
         cx.output.push(Action::ResolveSeeds { members });
     }
 
-    /// Proposes the next change of the members or of the leader, if this server leads and one is due. Returns the addresses that
-    /// a later one needs resolved.
-    fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) -> BTreeSet<String> {
+    /// Proposes the next change of the members or of the leader, if this server leads and one is due.
+    fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) {
         let status = cx.raft.status();
         let is_free = cx.is_leader() && !status.has_pending_change;
         let view = if is_free { cx.view(&status, self.departures.leaving()) } else { None };
-        let Some(view) = view else { return BTreeSet::new() };
+        let Some(view) = view else { return };
         let obstacles = view.obstacles();
         let compared = view.compared_addrs();
 
@@ -177,7 +173,7 @@ impl Membership {
             cx.output.event(Event::Preferred { successor });
         }
         self.obstacles.update(obstacles, cx.output, cx.now_ms);
-        compared
+        cx.peers.addresses.want(compared, cx.now_ms);
     }
 
     /// Notes that the id of a cluster is durable, with its `first` entry if this server is a founder.

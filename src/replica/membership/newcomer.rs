@@ -30,8 +30,6 @@ use crate::types::{
 pub(crate) const LISTEN_MS: u64 = 2_000;
 /// The time within which a member asks at each address of its list. Release 0.5.0 does so every 10 s.
 const CALL_MS: u64 = 15_000;
-/// The most addresses of other clusters that are looked up.
-const MAX_COMPARED: usize = 8 * MAX_MEMBERS;
 
 /// The settings of a server without data, and the clusters that it has met.
 #[derive(Debug, Default)]
@@ -49,8 +47,6 @@ pub(super) struct Newcomer {
     began_ms: Option<u64>,
     /// The last answer of each seed, by address, and the reason why it counts as silent.
     met: BTreeMap<String, (ServerInfo, Option<Mismatch>)>,
-    /// The addresses of other clusters' members whose text has matched none of its own.
-    compared: BTreeSet<String>,
     /// The clusters that have dialed a link to its address. They do that only for members.
     dialers: BTreeSet<ClusterId>,
     /// The last member whose request invites this server, and the time of that.
@@ -138,7 +134,7 @@ impl Newcomer {
         &mut self,
         request: &StateRequest,
         discovery: &Discovery,
-        book: &AddressBook,
+        book: &mut AddressBook,
         now_ms: u64,
     ) {
         let sender = &request.from;
@@ -154,8 +150,7 @@ impl Newcomer {
         if is_listed {
             self.claim = Some(AddressClaim::ListedBy(sender.name.clone()));
         } else {
-            let namesakes = member.members.iter().filter(|listed| listed.name == self.own.name);
-            self.compare(&Vec::from_iter(namesakes.cloned()));
+            book.want(self.compared_addrs(&member.members), now_ms);
             if !self.confirms_joins {
                 self.claim.get_or_insert_with(|| AddressClaim::SeedOf(sender.name.clone()));
             }
@@ -198,14 +193,20 @@ impl Newcomer {
     }
 
     /// Judges the answer of the server at `from`. Returns false if it must count as silent.
-    pub(super) fn accepts(&mut self, from: &str, server: &ServerInfo, book: &AddressBook) -> bool {
+    pub(super) fn accepts(
+        &mut self,
+        from: &str,
+        server: &ServerInfo,
+        book: &mut AddressBook,
+        now_ms: u64,
+    ) -> bool {
         // The answer itself may show that its sender is listed.
         self.met.insert(from.to_owned(), (server.clone(), None));
         let mismatch = match server.as_member() {
             _ if !server.matches(&self.cluster_name) => Mismatch::OtherName,
             Some(member) if self.confirms_joins => {
                 let Some(mismatch) = self.judge(member, book) else { return true };
-                self.compare(&member.members);
+                book.want(self.compared_addrs(&member.members), now_ms);
                 mismatch
             }
             _ => return true,
@@ -222,24 +223,10 @@ impl Newcomer {
             .min()
     }
 
-    /// Returns the addresses that a comparison needs resolved.
-    pub(super) fn compared_addrs(&self) -> BTreeSet<String> {
-        if self.compared.is_empty() {
-            return BTreeSet::new();
-        }
-        self.own_list().chain(self.compared.iter().cloned()).collect()
-    }
-
-    fn own_list(&self) -> impl Iterator<Item = String> {
-        self.listed.iter().flat_map(Seat::addrs).chain(self.own.addrs.iter().cloned())
-    }
-
-    fn compare(&mut self, members: &[ListedMember]) {
-        if self.compared.len() >= MAX_COMPARED {
-            self.compared.clear();
-        }
-        let addrs = members.iter().flat_map(|member| &member.addrs);
-        self.compared.extend(addrs.take(MAX_COMPARED).cloned());
+    /// Returns the addresses of this server's list, and those of a cluster's.
+    fn compared_addrs<'a>(&'a self, members: &'a [ListedMember]) -> impl Iterator<Item = String> {
+        let stated = members.iter().chain([&self.own]).flat_map(|member| member.addrs.clone());
+        self.listed.iter().flat_map(Seat::addrs).chain(stated)
     }
 
     fn judge(
@@ -255,8 +242,7 @@ impl Newcomer {
         }
 
         // A difference in spelling may delay a join, but must never permit a second cluster.
-        let theirs = members.iter().flat_map(|member| member.addrs.iter().cloned());
-        let is_pending = self.own_list().chain(theirs).any(|addr| book.is_pending(&addr));
+        let is_pending = self.compared_addrs(members).any(|addr| book.is_pending(&addr));
         let may_be_listed = voters.iter().filter(|voter| {
             self.lists(voter, *cluster, book)
                 || self.addrs_of(&voter.name).any(|addr| book.is_unresolved(&addr))
@@ -362,7 +348,7 @@ mod tests {
             ("no lookup yet", "s=v t=w u=x", "a=other", unlisted),
         ] {
             let mut newcomer = newcomer(list);
-            let accepts = newcomer.accepts("10.0.0.3:1", &stating(members), &book());
+            let accepts = newcomer.accepts("10.0.0.3:1", &stating(members), &mut book(), 0);
             assert_eq!(accepts, mismatch.is_none(), "{case}");
             assert_eq!(newcomer.mismatch().map(|(found, _)| found), mismatch, "{case}");
         }
@@ -375,7 +361,7 @@ mod tests {
         let mut newcomer = Newcomer { bootstraps_alone: true, ..newcomer("d=w") };
         for (dialer, is_invited) in [(8, false), (7, true)] {
             newcomer.dialed(ClusterId(dialer));
-            newcomer.asked(&stating("").into(), &discovery, &book(), 0);
+            newcomer.asked(&stating("").into(), &discovery, &mut book(), 0);
             assert_eq!(newcomer.caller().is_some(), is_invited);
             assert_eq!(newcomer.claim(&discovery, 0).is_some(), is_invited);
         }

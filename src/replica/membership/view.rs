@@ -161,6 +161,11 @@ impl View<'_> {
         self.profiles.contains_key(&id) || self.formats.get(&id).is_some_and(sends_none)
     }
 
+    /// Returns whether a member or a reservation has this address, in any spelling.
+    pub(super) fn lists(&self, addr: &str) -> bool {
+        self.configuration.addrs().any(|listed| self.addresses.are_same(&listed, addr))
+    }
+
     /// Returns the reservation that has an address of the server `id`, which advertises `addr`.
     pub(super) fn reservation_for(&self, id: NodeId, addr: &str) -> Option<&Seat> {
         let own = self.addrs_of(id, addr);

@@ -2,41 +2,49 @@
 //!
 //! Names are looked up only while a comparison of their texts has failed, so a join usually needs no DNS for this.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::replica::action::Action;
+use crate::replica::config::MAX_MEMBERS;
 use crate::replica::output::Output;
-use crate::types::host_and_port;
+use crate::types::{MAX_URLS, host_and_port};
 
 /// The pause between two lookups.
 const INTERVAL_MS: u64 = 1_000;
+/// The time for which a name stays wanted. A server repeats its requests sooner.
+const KEEP_MS: u64 = 10_000;
+/// The most names: those of two clusters with the most members and URLs.
+const MAX_NAMES: usize = 2 * MAX_MEMBERS * MAX_URLS;
 
-/// The results of the last lookup.
+/// The names that comparisons need, and the results of their last lookup.
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
+    /// The names to look up, each until this time.
+    wanted: BTreeMap<String, u64>,
     found: BTreeMap<String, Vec<SocketAddr>>,
     /// The earliest time of the next lookup; `u64::MAX` during one.
     next_ms: u64,
 }
 
 impl AddressBook {
-    /// Keeps the addresses of these names current, and forgets all others.
-    pub(crate) fn want<R>(
-        &mut self,
-        mut addrs: BTreeSet<String>,
-        output: &mut Output<R>,
-        now_ms: u64,
-    ) {
-        if now_ms < self.next_ms {
-            return;
+    /// Asks to keep these addresses resolved for a while.
+    pub(crate) fn want(&mut self, addrs: impl IntoIterator<Item = String>, now_ms: u64) {
+        for name in addrs.into_iter().filter(|addr| is_name(addr)) {
+            if self.wanted.len() < MAX_NAMES || self.wanted.contains_key(&name) {
+                self.wanted.insert(name, now_ms + KEEP_MS);
+            }
         }
+    }
 
-        addrs.retain(|addr| is_name(addr));
-        self.found.retain(|addr, _| addrs.contains(addr));
-        if !addrs.is_empty() {
+    /// Looks the wanted names up, if that is due, and forgets all others.
+    pub(crate) fn refresh<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
+        self.wanted.retain(|_, until_ms| now_ms < *until_ms);
+        self.found.retain(|name, _| self.wanted.contains_key(name));
+
+        if now_ms >= self.next_ms && !self.wanted.is_empty() {
             self.next_ms = u64::MAX;
-            output.push(Action::LookUp(Vec::from_iter(addrs)));
+            output.push(Action::LookUp(self.wanted.keys().cloned().collect()));
         }
     }
 
