@@ -78,6 +78,8 @@ pub struct SearchState {
     pub is_candidate: bool,
     /// All its seeds answer it.
     pub hears_all_seeds: bool,
+    /// The clusters of which those seeds have data. Release 0.6.0 and earlier ones state none.
+    pub surviving: BTreeSet<ClusterId>,
     /// The addresses of its seeds. Release 0.6.0 and earlier ones state none.
     pub seeds: Vec<String>,
     /// It will not vote, so it counts for no ballot.
@@ -271,9 +273,15 @@ impl ServerInfo {
     /// Returns whether the server has more of `cluster` than the id, or is about to.
     #[must_use]
     pub fn has_data_of(&self, cluster: ClusterId) -> bool {
+        self.cluster_of_data() == Some(cluster)
+    }
+
+    /// Returns the cluster of which the server [has data](ServerInfo::has_data_of).
+    #[must_use]
+    pub fn cluster_of_data(&self) -> Option<ClusterId> {
         match self.as_member() {
-            Some(member) => member.cluster == cluster && (!member.is_blank || member.has_leader),
-            None => self.entry().is_some_and(|entry| entry.cluster == cluster.0),
+            Some(member) => (!member.is_blank || member.has_leader).then_some(member.cluster),
+            None => self.entry().map(|entry| ClusterId(entry.cluster)),
         }
     }
 }

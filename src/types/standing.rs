@@ -85,6 +85,8 @@ struct Standing {
     is_non_voter: bool,
     #[prost(bool, tag = "34")]
     admits_non_voters: bool,
+    #[prost(fixed64, repeated, tag = "35")]
+    surviving: Vec<u64>,
 }
 
 impl PushPull<'_> {
@@ -192,6 +194,7 @@ impl Standing {
                     acceptor: search.acceptor,
                     is_candidate: search.is_candidate,
                     sees_all: search.hears_all_seeds,
+                    surviving: search.surviving.iter().map(|cluster| cluster.0).collect(),
                     seeds: search.seeds,
                     is_non_voter: search.is_non_voter,
                     origin: copy.origin,
@@ -247,6 +250,7 @@ impl Standing {
                 acceptor: self.acceptor,
                 is_candidate: self.is_candidate,
                 hears_all_seeds: self.sees_all,
+                surviving: self.surviving.into_iter().map(ClusterId).collect(),
                 seeds: self.seeds,
                 is_non_voter: self.is_non_voter,
             })

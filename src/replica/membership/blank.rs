@@ -64,8 +64,13 @@ pub(super) fn is_blank(raft: &Raft) -> bool {
 /// Returns whether no seed has data of `cluster`, and either all seeds answer and say the same of theirs, or
 /// another cluster serves in its place.
 pub(super) fn is_lost(cluster: ClusterId, discovery: &Discovery) -> bool {
-    let is_successor =
-        |seed: &ServerInfo| seed.has_leader() || seed.copy().is_some() && seed.hears_all_seeds();
+    // A restored seed may hear a survivor that this server does not.
+    let is_successor = |seed: &ServerInfo| match seed.as_searching() {
+        Some(search) => {
+            search.copy.is_some() && search.hears_all_seeds && !search.surviving.contains(&cluster)
+        }
+        None => seed.has_leader(),
+    };
     let are_all_heard = discovery.all_answer(|seed| {
         seed.as_member().is_none_or(|member| member.cluster != cluster || member.seeds_lack_data)
     });

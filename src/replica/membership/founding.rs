@@ -157,6 +157,7 @@ impl Founding {
             is_candidate: self.is_candidate,
             is_non_voter: self.founder.is_non_voter,
             hears_all_seeds: discovery.all_answer(|_| true),
+            surviving: discovery.poll.servers().filter_map(ServerInfo::cluster_of_data).collect(),
             seeds: discovery.others().take(MAX_LEARNED).cloned().collect(),
         }))
     }

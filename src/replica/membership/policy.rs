@@ -534,7 +534,11 @@ mod tests {
         assert_eq!(after(|scene| scene.follower(3, 100, NOW_MS - VACANCY_MS + 1)), None);
         assert_eq!(after(|scene| _ = scene.hear_of(3, "n3", gossip::State::Suspect)), None);
         assert_eq!(after(|scene| scene.policy.dead_after_ms = 0), None);
-        assert_eq!(after(|scene| scene.configuration.roster.seat_mut(9).is_learner = true), None);
+        assert_eq!(
+            after(|scene| scene.configuration.roster.seat_mut(9).is_learner = true),
+            Some((vec![1, 2, 3], vec![9])),
+            "only its URL is published"
+        );
         assert_eq!(after(|scene| scene.learner(33, "n3")), None, "its namesake is catching up");
     }
 

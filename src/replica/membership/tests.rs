@@ -302,7 +302,9 @@ fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
         is_lost(ClusterId(7), &discovery)
     };
     assert!(gives_up(&[member(2, 8)]) && gives_up(&[member(2, 8), blank.clone()]));
-    assert!(gives_up(&[restored(2, 9).with_search(|search| search.hears_all_seeds = true)]));
+    let copy = restored(2, 9).with_search(|search| search.hears_all_seeds = true);
+    assert!(gives_up(std::slice::from_ref(&copy)));
+    assert!(!gives_up(&[copy.with_search(|search| search.surviving = [ClusterId(7)].into())]));
     assert!(
         gives_up(&[empty(2), blank.clone().with_member(|member| member.seeds_lack_data = true)]),
         "all seeds answer"
