@@ -340,10 +340,16 @@ impl<R> Requests<R> {
     }
 
     /// Returns whether an election has begun since the last leader, and may still succeed.
-    pub(crate) fn awaits_election(&self, leadership: &Leadership, now_ms: u64) -> bool {
+    /// Nobody asks a non-voter for its vote, so it does not see the beginning.
+    pub(crate) fn awaits_election(
+        &self,
+        leadership: &Leadership,
+        is_non_voter: bool,
+        now_ms: u64,
+    ) -> bool {
         let (led_term, lost_ms) = self.last_led;
         leadership.leader.is_none()
-            && leadership.term > led_term
+            && (leadership.term > led_term || is_non_voter)
             && now_ms < lost_ms + MAX_ELECTION_MS
     }
 

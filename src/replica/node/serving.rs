@@ -106,7 +106,7 @@ impl<R> Replica<R> {
             let state = self.gossip().member(**id).map(|member| member.state);
             **id == self.id || self.peers.is_connected(**id) && state == Some(State::Alive)
         };
-        self.requests.awaits_election(&self.leadership, now_ms)
+        self.requests.awaits_election(&self.leadership, self.is_non_voter(self.id), now_ms)
             && voters.iter().filter(is_alive).count() > voters.len() / 2
     }
 
