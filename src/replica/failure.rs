@@ -16,7 +16,8 @@ pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored
 
 /// The advice for a member whose cluster was replaced.
 pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, move this member's data \
-    directory aside and start it with an empty one; under etcd's flags, run `etcdctl member add` \
+    directory aside and start it with an empty one, and with a member of that cluster among its seeds; \
+    under etcd's flags, run `etcdctl member add` \
     first. If that cluster is a mistake, stop all its members, run `mokv resume --data-dir DIR` here, \
     and start this member again";
 

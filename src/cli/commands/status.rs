@@ -29,9 +29,10 @@ Output:
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
          snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format,
-         can_go_back and clock_skew_ms; revision and keys are null while the member recovers its data,
-         the next two unless it is slow, the next two if it does not know them, and the last
-         unless another member's clock is a second or more ahead of its own, or behind (negative)
+         can_go_back and clock_skew_ms; revision and keys are null during a recovery;
+         slow_disk_ms and slow_link_ms are null unless the member is slow; store_format and
+         can_go_back are null if unknown; clock_skew_ms is how far another member's clock is
+         ahead (negative if behind), and null below one second
 
 WAY BACK is open while a member can be downgraded to 0.3.0; `mokv upgrade finish` closes it.
 A rollback to 0.4.0 or later is always possible.
@@ -361,7 +362,7 @@ fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Resu
         let (count, total) = (silent.len(), answers.len());
         if count == total {
             return Err(CliError::Unreachable(format!(
-                "no member answered ({first}); `mokv dev` starts a cluster on this machine"
+                "no member answered ({first}); --endpoints names the members, and `mokv dev` starts a cluster on this machine"
             )));
         }
         let is_silent = |id: &str| answered(answers).all(|(_, status)| status.node_id != id);
