@@ -540,6 +540,17 @@ mod tests {
             "only its URL is published"
         );
         assert_eq!(after(|scene| scene.learner(33, "n3")), None, "its namesake is catching up");
+
+        let namesake_wants_no_vote = after(|scene| {
+            scene.learner(33, "n3");
+            scene.configuration.roster.seat_mut(33).is_learner = true;
+        });
+        assert_eq!(namesake_wants_no_vote, Some((vec![1, 2, 9], vec![3, 33])));
+        let namesake_never_catches_up = after(|scene| {
+            scene.learner(33, "n3");
+            scene.policy.dead_after_ms = VACANCY_MS;
+        });
+        assert_eq!(namesake_never_catches_up.unwrap().0, [1, 2, 9]);
     }
 
     #[test]

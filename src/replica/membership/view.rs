@@ -110,11 +110,13 @@ impl View<'_> {
         )
     }
 
-    /// Returns the voter that has been dead for longest, if it may lose its vote. One with a living namesake
-    /// keeps it for that server.
+    /// Returns the voter that has been dead for longest, if it may lose its vote. Until its removal is due,
+    /// it keeps the vote for a living namesake that wants it.
     pub(super) fn dead_voter(&self) -> Option<NodeId> {
-        let has_heir =
-            |id: NodeId| self.namesakes(self.name(id), id).any(|heir| self.may_be_alive(heir));
+        let has_heir = |id: NodeId| {
+            let is_heir = |heir| self.name(heir) == self.name(id) && self.may_be_alive(heir);
+            !self.is_long_dead(id) && self.aspirants().any(is_heir)
+        };
         let limit_ms = VACANCY_MS.min(self.policy.dead_after_ms);
         let voters = self.configuration.voters.iter().copied();
         voters
