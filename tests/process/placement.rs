@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use crate::bad_input::http_get;
 use crate::cluster::{Cluster, READY_LIMIT};
@@ -113,4 +114,19 @@ async fn the_log_the_probe_and_the_status_say_why_a_server_waits() {
     .await;
     assert!(http_get(&cluster.nodes[added].rpc_addr, "/readyz").await.contains(REASON));
     assert!(command(&cluster, added, &["status"], 1).await.contains(REASON));
+}
+
+#[tokio::test]
+async fn the_preferred_voter_becomes_the_leader() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.settings = "leader-priority: 10\n".to_owned();
+    let preferred = cluster.add_node();
+    cluster.start_node(preferred);
+    cluster.wait_until_ready().await;
+
+    poll::until("the preferred voter leads", Duration::from_mins(2), async || {
+        let leader = cluster.leader().await;
+        ensure(leader == preferred, leader)
+    })
+    .await;
 }
