@@ -97,7 +97,8 @@ impl Waiting {
                 "the servers in {seeds} belong to more than one cluster; name only members of one"
             ),
             Waiting::Uninvited => format!(
-                "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
+                "members of a cluster contact this server, but none of {seeds} belongs to it. If it is this \
+                 server's cluster, add those members, also if they are non-voters. Otherwise one address now \
                  belongs to another server: correct it, here or on those members, or stop them"
             ),
             Waiting::Unlisted(other) => format!(
@@ -122,8 +123,7 @@ impl Waiting {
             ),
             Waiting::Leaderless(other) => format!(
                 "the cluster of {other:?} has no leader that could admit this server; start its other members. If most \
-                 of them are lost, restart the survivor with --force-new-cluster (\"Recover from a lost majority\" in \
-                 docs/backup.md)"
+                 of them are lost, restart the survivor with --force-new-cluster (docs/lost-majority.md)"
             ),
             Waiting::DataAway => format!(
                 "this server has found a cluster, but none of {seeds} answers with its data now; start those servers. \
@@ -134,7 +134,10 @@ impl Waiting {
                  {to_join}. To start afresh, give it an empty --data-dir"
             ),
             Waiting::NonVoter => {
-                format!("a non-voter creates no cluster; start the voters, and {to_join}")
+                format!(
+                    "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
+                 start the restored non-voter with --force-new-cluster"
+                )
             }
             Waiting::EarlierVoters => String::from(
                 "a non-voter joins only once all voters run a release after 0.6.0, because earlier ones would give it \
