@@ -100,6 +100,15 @@ fn a_stall_of_one_cloud_disk_delays_no_call() {
         cluster.world.hosts[stalled].hung_until_us = cluster.world.now_us + 60_000;
         let [puts, _] = cluster.time_calls(leader, 100);
         assert!(puts.max() <= 9, "{stalled} stalls: {puts:?}");
+
+        // Under load, the next put would release the entries that were held back.
+        cluster.run_for(2_000);
+        cluster.world.hosts[stalled].hung_until_us = cluster.world.now_us + 60_000;
+        for _ in 0..3 {
+            let put = cluster.set(leader, 0);
+            let took_ms = cluster.duration_ms(put);
+            assert!(took_ms <= 9, "{stalled} stalls: a single put takes {took_ms} ms");
+        }
     }
 }
 
