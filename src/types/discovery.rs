@@ -120,7 +120,7 @@ pub struct MemberState {
     pub forcing: Option<Predecessor>,
     /// The members and reservations of the cluster. Release 0.5.0 and earlier ones state none.
     pub members: Vec<ListedMember>,
-    /// All voters have announced that they would not promote a non-voter.
+    /// The voters have announced that they would not promote a non-voter.
     pub admits_non_voters: bool,
 }
 

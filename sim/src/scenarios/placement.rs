@@ -112,6 +112,17 @@ fn a_non_voter_waits_outside_gossip_until_all_voters_support_it() {
 }
 
 #[test]
+fn a_dead_voter_of_an_unknown_release_keeps_no_non_voter_out() {
+    let mut cluster = Cluster::planned(3, |plan| plan.dead_after_ms = 0).settle();
+    cluster.stop(2);
+    (0..2).for_each(|at| cluster.restart(at));
+
+    let added = cluster.world.add_host().expect("there is room for a machine");
+    cluster.world.hosts[added].is_non_voter = true;
+    assert_eq!(cluster.served(added), None);
+}
+
+#[test]
 fn the_preferred_voter_leads_within_a_minute_of_its_return_and_no_write_fails() {
     let mut cluster = preferring();
     cluster.run_for(25_000);

@@ -335,13 +335,19 @@ fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
 }
 
 /// Returns whether the log can hold the seat of a non-voter, and no voter would promote one as its leader.
+///
+/// A dead voter may never announce its release. It does not count while the leader can log the seat, which earlier
+/// releases respect.
 fn admits_non_voters<R>(cx: &Scope<'_, R>) -> bool {
+    let supports =
+        |id| cx.peers.profile_or_own(id, cx.config).map(|profile| profile.generation > 0);
+    let is_dead = |id| cx.gossip.member(id).is_none_or(|member| !member.state.is_live());
+    let leader_supports = cx.leadership.leader.and_then(supports) == Some(true);
+
     let configuration = cx.raft.configuration();
     let mut voters = configuration.voters.iter().chain(&configuration.outgoing);
-    let supports = |id: &NodeId| {
-        cx.peers.profile_or_own(*id, cx.config).is_some_and(|profile| profile.generation > 0)
-    };
-    cx.format >= Format::SEATED && voters.all(supports)
+    cx.format >= Format::SEATED
+        && voters.all(|id| supports(*id).unwrap_or_else(|| leader_supports && is_dead(*id)))
 }
 
 /// Returns the reply of the member `own`, with what its configuration says about the asker.
