@@ -250,9 +250,10 @@ impl Peers {
         configuration: &Configuration,
         config: &Config,
     ) -> bool {
-        let has_setting = match self.records.get(&id) {
-            _ if id == self.local => config.profile.is_non_voter,
-            peer => peer.is_some_and(|peer| peer.is_non_voter),
+        let has_setting = if id == self.local {
+            config.profile.is_non_voter
+        } else {
+            self.records.get(&id).is_some_and(|peer| peer.is_non_voter)
         };
         has_setting && !configuration.is_voter(id)
     }

@@ -340,7 +340,8 @@ impl<R> Requests<R> {
     }
 
     /// Returns whether an election has begun since the last leader, and may still succeed.
-    /// Nobody asks a non-voter for its vote, so it does not see the beginning.
+    /// A non-voter receives no vote requests, so its term does not rise during an election. It assumes that
+    /// an election is running whenever it has no leader.
     pub(crate) fn awaits_election(
         &self,
         leadership: &Leadership,

@@ -293,7 +293,8 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
 
     // The remedy for a lost majority includes the caveats of all members.
     let statuses = answered(answers).map(|(_, status)| status);
-    let remedy = has_lost_majority(statuses.clone()).then(|| lost_majority(statuses));
+    let is_majority_lost = has_lost_majority(statuses.clone());
+    let remedy = is_majority_lost.then(|| lost_majority(statuses));
 
     let led = answered(answers).filter(|(_, status)| !status.leader.is_empty());
     let term = led.map(|(_, status)| status.term).max().unwrap_or(0);
@@ -314,7 +315,7 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         let is_new = !status.unready.is_empty() && !status.leader.is_empty();
         let cause = if is_new {
             format!(" ({})", status.unready)
-        } else if !status.unready_caveat.is_empty() && remedy.is_none() {
+        } else if !status.unready_caveat.is_empty() && !is_majority_lost {
             format!(" ({})", status.unready_caveat)
         } else {
             String::new()
@@ -339,12 +340,7 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     });
     let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
     let others = former.chain(second.map(|(_, status)| second_cluster(status)));
-    answered(answers)
-        .filter_map(fault)
-        .chain(no_space)
-        .chain(others)
-        .chain(remedy.clone())
-        .collect()
+    answered(answers).filter_map(fault).chain(no_space).chain(others).chain(remedy).collect()
 }
 
 fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {

@@ -27,8 +27,7 @@ impl LossTimer {
         discovery: &Discovery,
         now_ms: u64,
     ) -> Option<Ending> {
-        let is_unbound = is_blank(raft) && raft.leadership().1.is_none();
-        if !is_unbound || !is_lost(cluster, discovery) {
+        if !is_blank_and_leaderless(raft) || !is_lost(cluster, discovery) {
             self.0 = None;
             return None;
         }
@@ -42,8 +41,7 @@ impl LossTimer {
 
 /// Returns the reason why no leader admits a blank member of `cluster`, if its seeds show one.
 pub(super) fn waiting(cluster: ClusterId, raft: &Raft, discovery: &Discovery) -> Option<Waiting> {
-    let is_unbound = is_blank(raft) && raft.leadership().1.is_none();
-    if !is_unbound || !discovery.has_seeds() || !discovery.has_tried_all() {
+    if !is_blank_and_leaderless(raft) || !discovery.has_seeds() || !discovery.has_tried_all() {
         return None;
     }
 
@@ -59,6 +57,10 @@ pub(super) fn waiting(cluster: ClusterId, raft: &Raft, discovery: &Discovery) ->
 pub(super) fn is_blank(raft: &Raft) -> bool {
     let outline = raft.outline();
     outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
+}
+
+fn is_blank_and_leaderless(raft: &Raft) -> bool {
+    is_blank(raft) && raft.leadership().1.is_none()
 }
 
 /// Returns whether no seed has data of `cluster`, and either all seeds answer and say the same of theirs, or
