@@ -94,6 +94,19 @@ fn emptied_members_wait_for_a_silent_survivor_and_found_a_cluster_once_it_is_emp
 }
 
 #[test]
+fn emptied_members_follow_a_survivor_that_is_forced_at_another_address() {
+    let mut cluster = supervised();
+    wipe_and_start(&mut cluster, &[1, 2]);
+    cluster.run_for(4_000);
+    assert_eq!(cluster.replica(1).waiting(), Some(&Waiting::Leaderless("n1".to_owned())));
+
+    cluster.stop(0);
+    cluster.world.hosts[0].move_away();
+    cluster.force(0);
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+}
+
+#[test]
 fn a_copy_at_another_address_dials_no_member() {
     let mut cluster = supervised();
     cluster.stop(0);

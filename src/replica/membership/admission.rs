@@ -280,11 +280,7 @@ fn with_learner(
     let moved = seats.find(|it| it.moved_to().as_ref() == Some(&member.peer_addr));
     let inherited = held.or(moved).map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
     old_learners.into_iter().for_each(|old| target.remove(old));
-    if let Some((seat, profile)) =
-        view.reservation_for(id, &member.peer_addr).zip(view.profiles.get(&id))
-    {
-        target.roster.take(seat.id, id, profile);
-    }
+    take_reservation(view, id, member, &mut target);
     if target.roster.seat_of(id).is_none() {
         target.roster.seats.extend(inherited);
     }
@@ -292,6 +288,20 @@ fn with_learner(
     target.members.insert(id, member.clone());
     hold_non_voter(view, id, &mut target);
     Ok(target)
+}
+
+/// Gives a server the reservation with its address, or else with its name. Only those of absent founders have
+/// names, and such a server may have moved since.
+fn take_reservation(view: &View<'_>, id: NodeId, member: &Member, target: &mut Configuration) {
+    let Some(profile) = view.profiles.get(&id) else { return };
+    let mut reservations = view.configuration.roster.reservations();
+
+    if let Some(seat) = view.reservation_for(id, &member.peer_addr) {
+        target.roster.take(seat.id, id, profile);
+    } else if let Some(seat) = reservations.find(|seat| seat.name == member.name) {
+        target.roster.take(seat.id, id, profile);
+        target.roster.seat_mut(seat.id).peer_urls.clone_from(&profile.peer_urls);
+    }
 }
 
 /// Marks the seat of a non-voter, so that no leader of any release promotes it by itself.

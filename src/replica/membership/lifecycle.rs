@@ -198,7 +198,7 @@ impl Lifecycle {
 
     /// Handles the reply of the server at `from`.
     pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &mut Scope<'_, R>) {
-        let is_own = self.cluster().is_some() && reply.from.cluster() == self.cluster();
+        let is_own = self.cluster().is_some_and(|cluster| continues(cluster, &reply));
         let is_bound = self.cluster().is_some() && !is_blank(cx.raft);
         let may_join = is_own
             || is_bound
@@ -317,6 +317,14 @@ impl Lifecycle {
             }
         }
     }
+}
+
+/// Returns whether a reply comes from `cluster`, or from a forced successor in which the asker's name is free.
+/// The asker was judged when it entered `cluster`, and its list may be outdated by now.
+fn continues(cluster: ClusterId, reply: &StateReply) -> bool {
+    reply.from.as_member().is_some_and(|member| {
+        member.cluster == cluster || member.replaces.contains(&cluster) && !reply.has_namesake
+    })
 }
 
 /// Stores the choice of a cluster. A restored server restarts for that, because its files must be rewritten.

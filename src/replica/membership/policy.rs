@@ -605,6 +605,25 @@ mod tests {
     }
 
     #[test]
+    fn an_absent_founder_that_has_moved_takes_the_reservation_with_its_name() {
+        let mut scene = Scene::of_voters(&[1]);
+        let reserved = |id, name: &str| Seat {
+            id,
+            name: name.to_owned(),
+            peer_urls: urls(&format!("10.0.0.{id}")),
+            ..Seat::default()
+        };
+        scene.configuration.roster.seats = vec![reserved(5, "n3"), reserved(6, "n2")];
+        scene.addresses.resolved([("n2:8401".to_owned(), Vec::new())].into(), 0);
+        join(&mut scene, 2, "n2");
+
+        let roster = scene.change().expect("it joins").roster;
+        let seat = roster.seat_of(NodeId(2)).expect("it has a seat");
+        assert_eq!((seat.id, &seat.peer_urls), (6, &urls("n2")));
+        assert!(roster.reservations().eq([&reserved(5, "n3")]));
+    }
+
+    #[test]
     fn a_non_member_with_a_living_members_name_is_refused_and_reported() {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.hear_of(33, "n3", gossip::State::Alive);
