@@ -42,6 +42,8 @@ pub(super) struct Nemesis {
     interval_us: u64,
     /// The time of the next fault.
     next_us: u64,
+    /// The end of the last time without faults.
+    pub(super) quiet_until_us: u64,
     /// Later effects of earlier faults, by time.
     sequels: BTreeMap<u64, Vec<Sequel>>,
     ambush: Option<Ambush>,
@@ -81,6 +83,7 @@ impl Nemesis {
             faults: plan.faults.iter().copied().filter(|fault| !fault.is_constant()).collect(),
             interval_us: plan.fault_interval_ms * 1_000,
             next_us: now_us + plan.fault_interval_ms * 1_000,
+            quiet_until_us: 0,
             sequels: BTreeMap::new(),
             ambush: None,
         }
@@ -271,7 +274,8 @@ impl Nemesis {
         // The operator may stop the others at any time.
         if host == 0 && world.sessions.phase == Phase::Active && world.can_hear_of_cluster(host) {
             self.end_all(world);
-            self.next_us = world.now_us + QUIET_US;
+            self.quiet_until_us = world.now_us + QUIET_US;
+            self.next_us = self.quiet_until_us;
             world.hosts[host].may_bootstrap = true;
         }
         self.start_later(host, DOWN_US / 5, world);

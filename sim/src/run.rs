@@ -86,6 +86,8 @@ fn live(world: &mut World) -> Result<(), Violation> {
         nemesis.act(world);
     }
     nemesis.end_all(world);
+    // The closing begins with faults of its own.
+    world.run_until(nemesis.quiet_until_us.max(world.now_us))?;
     closing::close(world)?;
     operator::act(world)
 }
