@@ -7,6 +7,13 @@
 //!   durable writes ─────────────> settle ──> call
 //! ```
 //!
+//! | timeout | at least | grows to |
+//! |---|---|---|
+//! | election | its setting, and three heartbeat intervals | three round trips; up to 4 s after missed heartbeats and failed campaigns |
+//! | a call without a leader | 5 s | three times the election timeout and four fsyncs, which an election takes |
+//! | a silent link | 5 s | six round trips, or twice the setting |
+//! | a probe of gossip | 200 ms | two round trips, or two thirds of the setting |
+//!
 //! No promise of safety depends on these times. The settings are their floor. They grow at once, and
 //! shrink by half in about 20 seconds.
 //!

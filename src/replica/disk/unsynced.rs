@@ -12,7 +12,9 @@
 //! - So the log must get there without that snapshot: all unsynced entries fit into files that exist.
 //! - Entries stay in memory until they are durable, so they also fit into the memory for the recent log.
 //!
-//! Beyond these limits a member applies only what is durable, which slows a leader down to its disk.
+//! Beyond these limits a member applies only what is durable, which slows a leader down to its disk. It does the same
+//! while a file is repaired, after a change of the leader, the members or the format, after a broken link to the leader,
+//! and as a follower whose disk is 4,096 messages behind.
 
 use std::collections::VecDeque;
 
