@@ -51,6 +51,8 @@ pub(super) struct Chunks {
     measured_ms: Option<u64>,
     /// Each repetition doubles the wait for the next one: heartbeats overtake a chunk on a thin link.
     repeats: u32,
+    /// The follower has asked for the start again, as it does after a corrupt file.
+    has_restarted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -81,6 +83,7 @@ impl Chunks {
             probes: 1,
             measured_ms: None,
             repeats: 0,
+            has_restarted: false,
         });
         let read = chunks.read();
         (chunks, read)
@@ -91,9 +94,9 @@ impl Chunks {
         !self.flights.is_empty() && self.passed_ms != Some(0)
     }
 
-    /// Returns whether the follower waits for the leader's disk.
+    /// Returns whether the follower waits for the leader's disk: for a read, or for the repair of the file.
     pub(super) fn needs_disk(&self) -> bool {
-        self.flights.is_empty()
+        self.flights.is_empty() || self.has_restarted
     }
 
     /// Returns whether the transfer waits for the read of this chunk.
@@ -124,6 +127,7 @@ impl Chunks {
 
     /// Handles the follower's request to continue at `offset`. Returns false if it only repeats the last one.
     pub(super) fn acked(&mut self, offset: u64, timing: &Timing, now_ms: u64) -> bool {
+        self.has_restarted |= offset == 0;
         if offset == self.acked {
             return false;
         }
@@ -283,6 +287,24 @@ mod tests {
             }
         }
         Measured { bytes_per_ms: (received - half_bytes) / HALF_MS, most_in_flight }
+    }
+
+    #[test]
+    fn a_follower_that_rejects_the_file_waits_for_the_disk_of_the_leader() {
+        let timing = Timing::default();
+        for chunk_count in [1, 3] {
+            let (mut chunks, _) = Chunks::begin(SnapshotMeta::default());
+            for number in 1..chunk_count {
+                chunks.sent(100, false, 0, 0);
+                chunks.acked(100 * number, &timing, 1);
+            }
+            chunks.sent(100, true, 0, 1);
+            assert!(!chunks.needs_disk());
+
+            chunks.acked(0, &timing, 2);
+            chunks.sent(100, chunk_count == 1, 0, 2);
+            assert!(chunks.needs_disk());
+        }
     }
 
     #[test]

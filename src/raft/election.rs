@@ -15,7 +15,8 @@
 //! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
 //!   grants none for the time that the disks add to an election.
 //! - A candidate counts late votes, until it wins the pre-vote for the next term.
-//! - Of two simultaneous pre-votes, the one with the shorter log or the greater id ends at once.
+//! - Of two simultaneous pre-votes, the one with the shorter log or the greater id ends at once. If no election
+//!   follows, it goes on the next time.
 //!
 //! A learner campaigns only if it blocks an election. A voter may hold a promotion that a later leader
 //! has overwritten in the learner's log. That voter needs the learner's vote, and its log is too old to get it.
@@ -101,6 +102,7 @@ impl Raft {
         );
         self.role = Role::Follower;
         self.leader = Some(leader);
+        self.has_yielded = false;
         self.blocks_election = false;
         if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
             self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
@@ -119,6 +121,7 @@ impl Raft {
         if term > self.term() {
             self.hard_state = HardState { term, vote: None };
             (self.hurry_until_ms, self.voted_at_ms) = (0, None);
+            self.has_yielded = false;
         }
     }
 
@@ -313,11 +316,18 @@ impl Raft {
 
     /// Leaves the election to a server whose pre-vote this one grants, so that the votes do not split.
     fn give_way(&mut self, to: NodeId, last: Position) {
-        if last != self.log.last() || to < self.config.id {
+        // That server may never get its replies. So outside a hurry this one yields only once, and its deadline stays.
+        let is_hurried = self.now_ms < self.hurry_until_ms;
+        let is_better = last != self.log.last() || to < self.config.id;
+        let is_asking = matches!(
+            self.role,
+            Role::PreCandidate(_) | Role::Candidate(Campaign { next: Some(_), .. })
+        );
+        if is_asking && is_better && !self.has_yielded {
+            self.has_yielded = !is_hurried;
             self.end_pre_vote();
         }
-        // Outside a hurry the deadline stays: that server may be cut off from a majority for good.
-        if self.now_ms < self.hurry_until_ms {
+        if is_hurried {
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms();
         }

@@ -39,7 +39,7 @@ impl Raft {
     }
 
     /// Returns whether the other voters can commit without this leader's disk: a majority
-    /// has stored more than it has, or waits only for reads of that disk.
+    /// has stored more than it has, or waits only for that disk.
     pub(super) fn is_replaceable(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let works = |it: &Progress| {

@@ -143,12 +143,13 @@ pub struct Raft {
     abstains_until_ms: u64,
     /// This learner has refused a pre-vote for its newer log, and campaigns at its next election deadline.
     blocks_election: bool,
+    /// It has given a pre-vote up for another server, and no new term or leader has followed.
+    has_yielded: bool,
     log: Log,
     durability: Durability,
     /// The snapshot being received.
     incoming: Option<Incoming>,
-    /// The index of a snapshot that was dropped, and the time before which no chunk is accepted.
-    rejected: Option<(Index, u64)>,
+    rejected: Option<snapshot::Rejected>,
     apply_limit: ApplyLimit,
     /// Reads that this server forwards to the leader.
     forwarded: ForwardedReads,
@@ -211,6 +212,7 @@ impl Raft {
             election_deadline_ms: now_ms,
             abstains_until_ms: 0,
             blocks_election: false,
+            has_yielded: false,
             durability: Durability::recovered(recovered.hard_state, log.last_index()),
             log,
             incoming: None,

@@ -34,6 +34,15 @@ pub(super) struct Incoming {
     is_complete: bool,
 }
 
+/// A snapshot that was dropped.
+#[derive(Clone, Debug)]
+pub(super) struct Rejected {
+    from: NodeId,
+    index: Index,
+    /// The time before which no chunk of that sender is accepted.
+    retry_at_ms: u64,
+}
+
 impl Raft {
     /// Answers a [`SnapshotRead`](super::SnapshotRead). `chunk` holds the bytes at `offset` and
     /// whether they end the file, or `None` if the file or the offset does not exist.
@@ -81,12 +90,12 @@ impl Raft {
         }
     }
 
-    /// Records that the snapshot at `index` was dropped before its end or as a whole. Chunks are
+    /// Records that the snapshot at `index` was dropped before its end or as a whole. Its sender's chunks are
     /// ignored until `retry_at_ms`; then the transfer starts again. Another snapshot that is being
     /// received goes on.
     pub fn snapshot_rejected(&mut self, index: Index, retry_at_ms: u64) {
-        if self.incoming.take_if(|incoming| incoming.meta.index == index).is_some() {
-            self.rejected = Some((index, retry_at_ms));
+        if let Some(dropped) = self.incoming.take_if(|incoming| incoming.meta.index == index) {
+            self.rejected = Some(Rejected { from: dropped.from, index, retry_at_ms });
         }
     }
 
@@ -112,7 +121,8 @@ impl Raft {
     /// Asks for a dropped snapshot once the pause is over. The leader would repeat its last chunk only
     /// after a wait that has doubled with each ignored one.
     pub(super) fn retry_snapshot(&mut self, leader: NodeId) {
-        if let Some((index, _)) = self.rejected.take_if(|(_, at_ms)| *at_ms <= self.now_ms) {
+        let due = self.rejected.take_if(|rejected| rejected.retry_at_ms <= self.now_ms);
+        if let Some(Rejected { index, .. }) = due {
             self.send(leader, Message::SnapshotAck { term: self.term(), index, offset: 0 });
         }
     }
@@ -126,7 +136,9 @@ impl Raft {
 
     pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotWrite) {
         self.follow(from);
-        self.rejected.take_if(|(_, retry_at_ms)| *retry_at_ms <= self.now_ms);
+        // Another leader has another file.
+        self.rejected
+            .take_if(|rejected| rejected.from != from || rejected.retry_at_ms <= self.now_ms);
         if self.is_installing() || self.rejected.is_some() {
             return;
         }

@@ -187,6 +187,20 @@ fn a_server_that_loads_a_snapshot_neither_appends_nor_campaigns() {
 }
 
 #[test]
+fn the_pause_after_a_rejected_snapshot_ends_with_its_leader() {
+    let mut raft = started(1, &[1, 2, 3]);
+    for (term, leader, is_accepted) in [(1, 2, true), (1, 2, false), (2, 3, true)] {
+        let meta =
+            Box::new(SnapshotMeta { index: Index(5), term: Term(1), ..SnapshotMeta::default() });
+        let data = Bytes::from("file");
+        let chunk = Message::SnapshotChunk { term: Term(term), meta, offset: 0, data, last: true };
+        raft.step(NodeId(leader), chunk, 0).expect("a possible message");
+        assert_eq!(raft.is_installing(), is_accepted);
+        raft.snapshot_rejected(Index(5), 5_000);
+    }
+}
+
+#[test]
 fn committed_entries_are_split_over_several_readys() {
     let mut raft = sole_leader();
     let count = 2 * MAX_COMMITTED_BYTES / ENTRY_BYTES;
@@ -284,4 +298,21 @@ fn a_hung_leader_gives_way_to_a_follower_that_waits_for_a_read_of_its_disk() {
         raft.status().role
     });
     assert_eq!(roles, [RoleName::Leader, RoleName::Follower]);
+}
+
+#[test]
+fn a_server_that_gets_no_replies_ends_only_one_pre_vote_of_another() {
+    let mut raft = started(2, &[1, 2, 3]);
+    let term = raft.status().term.next();
+    let roles = [(); 2].map(|()| {
+        let now_ms = raft.next_deadline_ms();
+        raft.tick(now_ms);
+        let rival = Message::PreVote { term, last: Position::default() };
+        raft.step(NodeId(1), rival, now_ms).expect("a possible message");
+        let reply = Message::PreVoteReply { term, granted: true };
+        raft.step(NodeId(3), reply, now_ms).expect("a possible message");
+        let _ = raft.ready();
+        raft.status().role
+    });
+    assert_eq!(roles, [RoleName::Follower, RoleName::Candidate]);
 }
