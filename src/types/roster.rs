@@ -253,6 +253,11 @@ impl Roster {
         seat.client_urls.clone_from(&profile.client_urls);
     }
 
+    /// Lets servers with these URLs join again.
+    pub fn unbar(&mut self, urls: &[String]) {
+        self.barred.retain(|barred| !addresses(urls).any(|addr| addr == *barred));
+    }
+
     /// Notes the removal of a node by a tool. `urls` stay out, too.
     pub fn expel(&mut self, node: NodeId, urls: &[String]) {
         self.expelled.push(node.0);

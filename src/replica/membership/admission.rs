@@ -25,7 +25,7 @@ use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
 use crate::types::{
     ChangeKind, ChangeRefusal, Configuration, Format, HealAnswer, HealRequest, Member,
-    MemberChange, NodeId, Profile, Seat, addresses, are_urls, overlap,
+    MemberChange, NodeId, Profile, Seat, are_urls, overlap,
 };
 
 /// A request for one change of the members.
@@ -281,6 +281,8 @@ fn with_learner(
     let inherited = held.or(moved).map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
     old_learners.into_iter().for_each(|old| target.remove(old));
     take_reservation(view, id, member, &mut target);
+    // `MemberAdd` may have named the address in another spelling.
+    target.roster.unbar(urls);
     if target.roster.seat_of(id).is_none() {
         target.roster.seats.extend(inherited);
     }
@@ -488,6 +490,6 @@ fn unbarred(view: &View<'_>, change: &MemberChange) -> Result<Configuration, Ref
         return Err(Refusal::Invalid(ChangeRefusal::UrlExists));
     }
     let mut target = view.configuration.clone();
-    target.roster.barred.retain(|barred| !addresses(urls).any(|it| it == *barred));
+    target.roster.unbar(urls);
     Ok(target)
 }

@@ -589,6 +589,7 @@ mod tests {
             peer_urls: urls("10.0.0.2"),
             ..Seat::default()
         });
+        scene.configuration.roster.expel(NodeId(7), &urls("n2"));
         join(&mut scene, 2, "n2");
         assert!(scene.change().is_none() && scene.view().compared_addrs().contains("n2:8401"));
         scene
@@ -597,6 +598,7 @@ mod tests {
         assert_eq!(scene.view().reservation_for(NodeId(3), "10.0.0.3:8401"), None);
         scene.configuration = scene.change().expect("it joins");
         assert_eq!(scene.configuration.roster.member_id(NodeId(2)), 5);
+        assert!(!scene.configuration.roster.bars(&urls("n2")));
         assert_eq!(
             scene.view().reservation_for(NodeId(3), "10.0.0.2:8401"),
             None,
