@@ -255,9 +255,10 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Restores a backup, or else the operator's own, on one machine, and empties the others.
+    /// Restores a backup, or else the operator's own, on one voter's machine, and empties the others.
     fn restore_on(&mut self, at: usize, backup: Option<Backup>) -> Result<(), Violation> {
         let Some(backup) = backup.or(self.backup.clone()) else { return Ok(()) };
+        let at = if self.world.hosts[at].is_non_voter { 0 } else { at };
         let restore = self.world.order_restore(backup, &[]);
         (0..self.world.hosts.len()).for_each(|at| self.empty(at));
         self.use_mokv(at, &restore)?;

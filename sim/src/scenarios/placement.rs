@@ -162,3 +162,21 @@ fn the_transfer_of_an_operator_stands_for_ten_minutes() {
     assert_eq!(cluster.leader(), 1);
     until_preferred_leads(&mut cluster);
 }
+
+#[test]
+fn a_restored_non_voter_says_why_it_waits_and_serves_once_it_is_forced() {
+    let mut cluster = regions(2);
+    let backup = cluster.save_and_spoil();
+    let restore = cluster.world.order_restore(backup, &[]);
+    for at in 0..5 {
+        cluster.stop(at);
+        cluster.world.wipe(at);
+    }
+    assert!(cluster.world.restore(4, &restore));
+    (0..5).rev().for_each(|at| cluster.start(at));
+    cluster.run_for(20_000);
+    assert_eq!(cluster.replica(4).waiting(), Some(&Waiting::NonVoter));
+
+    cluster.force(4);
+    assert_eq!([0, 1, 2, 3, 4].map(|at| cluster.served(at)), [SAVED; 5]);
+}
