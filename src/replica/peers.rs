@@ -165,6 +165,11 @@ impl Peers {
         self.records.get(&id).is_some_and(|peer| peer.is_connected)
     }
 
+    /// Returns the address at which the link to a peer is up.
+    pub(crate) fn connected_addr(&self, id: NodeId) -> Option<&str> {
+        self.records.get(&id).filter(|peer| peer.is_connected)?.addr.as_deref()
+    }
+
     /// Returns the peers whose link is up.
     pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> {
         self.ids(|peer| peer.is_connected)

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::scope::Scope;
+use crate::gossip::State;
 use crate::raft::Raft;
 use crate::replica::config::{Config, Presence};
 use crate::replica::message::PeerMessage;
@@ -57,13 +58,13 @@ impl Links {
             }
         }
 
-        // `MemberUpdate` must not cut off a member that still answers at its old address.
         let updated =
             configuration.roster.seats.iter().filter(|seat| seat.peer_urls != seat.advertised);
         let moved =
             Vec::from_iter(updated.filter_map(|seat| Some((NodeId(seat.node), seat.moved_to()?))));
         for (id, addr) in moved.iter().filter(|(id, _)| configuration.contains(*id)) {
-            if !cx.gossip.member(*id).is_some_and(|member| member.state.is_live()) {
+            let state = cx.gossip.member(*id).map(|member| member.state);
+            if dials_updated(addr, state, cx.peers.connected_addr(*id)) {
                 wanted.entry(id).and_modify(|known| *known = addr);
             }
         }
@@ -85,6 +86,36 @@ impl Links {
         let is_urgent = self == Links::Displaced && cx.peers.format_of(peer).is_none();
         if cx.peers.is_connected(peer) && (is_urgent || cx.peers.knows(peer, Format::SEATED)) {
             cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
+        }
+    }
+}
+
+/// Returns whether a member is dialed at the address from `MemberUpdate`, rather than the one that it advertises.
+///
+/// The update must not cut off a member that still answers at its old address. But one that has moved with its
+/// old flags refutes each suspicion, so it may never count as dead.
+fn dials_updated(updated: &str, state: Option<State>, connected_addr: Option<&str>) -> bool {
+    match connected_addr {
+        Some(addr) => addr == updated || !state.is_some_and(State::is_live),
+        None => state != Some(State::Alive),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_updated_address_is_dialed_once_the_old_one_fails_and_kept_while_it_works() {
+        for (case, state, connected_addr, is_dialed) in [
+            ("it has not moved yet", State::Alive, Some("old"), false),
+            ("it misses a probe", State::Suspect, Some("old"), false),
+            ("its link is reset", State::Alive, None, false),
+            ("its machine is gone", State::Dead, Some("old"), true),
+            ("it has moved with its old flags", State::Suspect, None, true),
+            ("and refutes the suspicion", State::Alive, Some("new"), true),
+        ] {
+            assert_eq!(dials_updated("new", Some(state), connected_addr), is_dialed, "{case}");
         }
     }
 }
