@@ -168,10 +168,7 @@ fn a_restored_non_voter_says_why_it_waits_and_serves_once_it_is_forced() {
     let mut cluster = regions(2);
     let backup = cluster.save_and_spoil();
     let restore = cluster.world.order_restore(backup, &[]);
-    for at in 0..5 {
-        cluster.stop(at);
-        cluster.world.wipe(at);
-    }
+    (0..5).for_each(|at| cluster.world.wipe(at));
     assert!(cluster.world.restore(4, &restore));
     (0..5).rev().for_each(|at| cluster.start(at));
     cluster.run_for(20_000);

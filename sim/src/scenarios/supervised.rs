@@ -14,6 +14,15 @@ fn supervised() -> Cluster {
     cluster
 }
 
+/// Returns those members after the last two were emptied, and have found the first.
+fn with_one_survivor() -> Cluster {
+    let mut cluster = supervised();
+    wipe_and_start(&mut cluster, &[1, 2]);
+    cluster.run_for(4_000);
+    assert_eq!(cluster.replica(1).waiting(), Some(&Waiting::Leaderless("n1".to_owned())));
+    cluster
+}
+
 fn wipe_and_start(cluster: &mut Cluster, machines: &[usize]) {
     machines.iter().for_each(|at| cluster.stop(*at));
     machines.iter().for_each(|at| cluster.world.wipe(*at));
@@ -80,10 +89,7 @@ fn a_cluster_that_began_empty_and_the_forced_one_both_go_on_and_report_each_othe
 
 #[test]
 fn emptied_members_wait_for_a_silent_survivor_and_found_a_cluster_once_it_is_empty() {
-    let mut cluster = supervised();
-    wipe_and_start(&mut cluster, &[1, 2]);
-    cluster.run_for(4_000);
-    assert_eq!(cluster.replica(1).waiting(), Some(&Waiting::Leaderless("n1".to_owned())));
+    let mut cluster = with_one_survivor();
     cluster.stop(0);
     (1..3).for_each(|at| cluster.restart(at));
     cluster.run_for(30_000);
@@ -95,11 +101,7 @@ fn emptied_members_wait_for_a_silent_survivor_and_found_a_cluster_once_it_is_emp
 
 #[test]
 fn emptied_members_follow_a_survivor_that_is_forced_at_another_address() {
-    let mut cluster = supervised();
-    wipe_and_start(&mut cluster, &[1, 2]);
-    cluster.run_for(4_000);
-    assert_eq!(cluster.replica(1).waiting(), Some(&Waiting::Leaderless("n1".to_owned())));
-
+    let mut cluster = with_one_survivor();
     cluster.stop(0);
     cluster.world.hosts[0].move_away();
     cluster.force(0);
