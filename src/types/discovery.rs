@@ -136,6 +136,9 @@ pub struct ListedMember {
     /// It counts for the quorum.
     #[prost(bool, tag = "3")]
     pub is_voter: bool,
+    /// No server has taken it yet. Release 0.6.0 does not state this.
+    #[prost(bool, tag = "4")]
+    pub is_reservation: bool,
 }
 
 impl From<ServerInfo> for StateRequest {
@@ -308,17 +311,20 @@ impl MemberState {
 impl ListedMember {
     /// Returns the members and reservations of a configuration.
     fn all(Configuration { members, voters, roster, .. }: &Configuration) -> Vec<ListedMember> {
-        let listing = |name: &String, addr: Option<&String>, seat: Option<&Seat>, is_voter| {
+        let listing = |name: &String, addr: Option<&String>, seat: Option<&Seat>| {
             let addrs =
                 BTreeSet::from_iter(seat.into_iter().flat_map(Seat::addrs).chain(addr.cloned()));
-            ListedMember { name: name.clone(), addrs: Vec::from_iter(addrs), is_voter }
+            ListedMember { name: name.clone(), addrs: Vec::from_iter(addrs), ..Default::default() }
         };
 
-        let members = members.iter().map(|(id, member)| {
-            listing(&member.name, Some(&member.peer_addr), roster.seat_of(*id), voters.contains(id))
+        let members = members.iter().map(|(id, member)| ListedMember {
+            is_voter: voters.contains(id),
+            ..listing(&member.name, Some(&member.peer_addr), roster.seat_of(*id))
         });
-        let reservations =
-            roster.reservations().map(|seat| listing(&seat.name, None, Some(seat), false));
+        let reservations = roster.reservations().map(|seat| ListedMember {
+            is_reservation: true,
+            ..listing(&seat.name, None, Some(seat))
+        });
         members.chain(reservations).collect()
     }
 }

@@ -235,6 +235,21 @@ fn a_minority_of_the_list_founds_nothing() {
 }
 
 #[test]
+fn an_absent_founder_takes_its_reservation_at_another_address() {
+    let reservations =
+        |it: &Cluster| it.replica(1).raft().configuration().roster.reservations().count();
+    let mut cluster = founders(3, Founding::Majority);
+    cluster.stop(0);
+    until_serving(&mut cluster, &[1, 2]);
+    assert_eq!(reservations(&cluster), 1);
+
+    // The second move changes its host name.
+    (0..2).for_each(|_| cluster.world.hosts[0].move_away());
+    cluster.start(0);
+    assert_eq!(reservations(&cluster.settle()), 0);
+}
+
+#[test]
 fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
     let mut cluster = founders(3, Founding::Majority);
     cluster.cut_off(0, true);

@@ -5,7 +5,7 @@
 //! | the cluster | the server |
 //! |---|---|
 //! | has a member or a reservation at the server's address | may join |
-//! | lacks its name, and has only voters that the server lists, as when a chart scales | may join |
+//! | has no member with its name, and only voters that the server lists, as when a chart scales | may join |
 //! | states no list, as in release 0.5.0 | may join |
 //! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
 //! | is any other | treats that seed as silent |
@@ -86,7 +86,7 @@ impl Newcomer {
             addresses(&config.profile.peer_urls).filter(|it| !is_reachable || !is_local(it));
         let addrs = further.chain([identity.peer_addr.clone()]).collect();
         Newcomer {
-            own: ListedMember { name: identity.name.clone(), addrs, is_voter: false },
+            own: ListedMember { name: identity.name.clone(), addrs, ..ListedMember::default() },
             cluster_name: config.cluster_name.clone(),
             listed: config.listed.clone(),
             confirms_joins: config.membership.confirms_joins && is_empty,
@@ -235,7 +235,9 @@ impl Newcomer {
         book: &AddressBook,
     ) -> Option<Mismatch> {
         let voters = Vec::from_iter(members.iter().filter(|member| member.is_voter));
-        let is_name_free = members.iter().all(|member| member.name != self.own.name);
+        // The leader gives a reservation to the server with its name.
+        let is_name_free =
+            members.iter().all(|member| member.is_reservation || member.name != self.own.name);
         let lists_all = voters.iter().all(|voter| self.lists(voter, *cluster, book));
         if members.iter().any(|member| self.is_at(member, book)) || is_name_free && lists_all {
             return None;
@@ -285,12 +287,13 @@ mod tests {
     use crate::replica::seeds::Seeds;
     use crate::types::NodeId;
 
-    /// Parses `NAME=HOST` pairs. A name in capitals does not vote.
+    /// Parses `NAME=HOST` pairs. A name in capitals does not vote, and a reservation ends with `?`.
     fn listings(text: &str) -> Vec<ListedMember> {
         let listing = |(name, host): (&str, &str)| ListedMember {
-            name: name.to_lowercase(),
+            name: name.trim_end_matches('?').to_lowercase(),
             addrs: vec![format!("{host}:1")],
             is_voter: name.contains(char::is_lowercase),
+            is_reservation: name.ends_with('?'),
         };
         text.split(' ').filter_map(|it| it.split_once('=')).map(listing).collect()
     }
@@ -332,17 +335,20 @@ mod tests {
         let (unlisted, stranger) = (Some(Mismatch::Unlisted), Some(Mismatch::Stranger));
         for (case, list, members, mismatch) in [
             ("a lost disk", "c=z a=x", "a=x b=y c=z", None),
-            ("member add", "d=w a=x", "a=x b=y c=z =w", None),
+            ("member add", "d=w a=x", "a=x b=y c=z ?=w", None),
             ("a chart scales", "d=w a=x b=y e=v", "a=x b=y C=z", None),
             ("an earlier release", "d=w a=x", "", None),
             ("a namesake", "c=w a=x b=y", "a=x b=y c=z", unlisted),
             ("a namesake of a learner", "c=w a=x b=y", "a=x b=y C=z", unlisted),
+            ("a founder that has moved", "c=w a=x b=y", "a=x b=y C?=z", None),
+            ("one with an outdated list", "c=w a=x b=y", "a=x b=y d=v C?=z", unlisted),
+            ("a stranger with a reserved name", "c=w t=v u=x", "a=x b=y C?=z", stranger),
             ("an outdated list", "d=w a=x b=y", "a=x b=y c=z", unlisted),
             ("a leftover address", "a=v b=w c=z", "a=x b=y c=z", stranger),
             ("that of a sole member", "s=v t=w u=x", "a=x", stranger),
             ("voters by IP address", "d=w a=x b=y", "a=10.0.0.3 b=10.0.0.4", None),
             ("a list by IP address", "d=w a=10.0.0.3 b=10.0.0.4", "a=x b=y", None),
-            ("a reservation by IP address", "d=w a=x", "a=x b=y c=z =10.0.0.2", None),
+            ("a reservation by IP address", "d=w a=x", "a=x b=y c=z ?=10.0.0.2", None),
             ("a translated address", "d=w a=x", "a=192.168.0.1", None),
             ("late DNS", "d=w a=x b=late", "a=x b=y c=z", unlisted),
             ("no lookup yet", "s=v t=w u=x", "a=other", unlisted),

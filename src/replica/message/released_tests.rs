@@ -287,7 +287,9 @@ fn each_state_of_a_server_has_its_released_bytes() {
          1a36 09 #5 1213 {SOLE_VOTER} 19 #6 220d 09 #1 1002 1803"
     );
     let copy = RestoredCopy { origin: 2, state, list: texts("n"), etcd_id: Some(4), seat: None };
-    let listed = ListedMember { name: "n".into(), addrs: texts("a"), is_voter: true };
+    let listed =
+        ListedMember { name: "n".into(), addrs: texts("a"), is_voter: true, is_reservation: false };
+    let reserved = ListedMember { is_reservation: true, ..ListedMember::default() };
     let empty = SearchState::default;
 
     for (server, pin) in [
@@ -315,6 +317,7 @@ fn each_state_of_a_server_has_its_released_bytes() {
             in_cluster(3, |member| member.members.push(listed)),
             "31 #3 6201 'c da0108 0a01 'n 1201 'a 1801",
         ),
+        (in_cluster(3, |member| member.members.push(reserved)), "31 #3 6201 'c da0102 2001"),
     ] {
         check_request(server.clone().into(), pin);
         check_reply(server.into(), pin);
