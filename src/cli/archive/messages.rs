@@ -140,6 +140,12 @@ pub(super) fn refusal(reader: &Reader, at: Option<Moment>, refusal: Refusal) -> 
     if reader.catalogs.len() > 1 {
         text += &format!("; this is timeline {timeline}, and --timeline takes another");
     }
+    if let Some(Moment::Revision(_)) = at {
+        let others = reader.catalogs.iter().filter(|other| other.timeline.number != timeline);
+        for other in others.filter(|other| other.locate(at).is_ok()) {
+            text += &format!("; timeline {} has {moment}", other.timeline.number);
+        }
+    }
     text
 }
 

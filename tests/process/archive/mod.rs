@@ -161,7 +161,9 @@ async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored
     let archiver = archive.start("a.log", &endpoints);
     archive.until_has(2, client.set("new", "v").await.expect("it serves")).await;
     assert!(archiver.output().contains("is another cluster; leaving timeline 1"));
-    archive.run("snapshot status URL --at 3").await.says(1, "before the start of the archive");
+    let refused = archive.run("snapshot status URL --at 3").await;
+    refused.says(1, "before the start of the archive");
+    refused.says(1, "timeline 1 has revision 3");
     assert!(
         archive
             .run("snapshot status URL --at 3 --timeline 1")
