@@ -77,6 +77,8 @@ enum Event {
     Arrive { host: usize, life: Option<u32>, input: Input },
     /// A process tries to establish a link.
     Dial { host: usize, life: u32, peer: NodeId },
+    /// The hello of a link reaches its peer.
+    Hello { host: usize, peer: NodeId },
     /// A process notices that a link is broken.
     LinkEnds { host: usize, life: u32, peer: NodeId, dial: u32 },
     /// A process is started.
@@ -295,6 +297,7 @@ impl World {
             Event::Timer { host, life } => self.timer(host, life),
             Event::Arrive { host, life, input } => self.arrive(host, life, input),
             Event::Dial { host, life, peer } => self.dial(host, life, peer),
+            Event::Hello { host, peer } => self.hello_arrives(host, peer),
             Event::LinkEnds { host, life, peer, dial } => self.link_ends(host, life, peer, dial),
             Event::Start { host } => self.start(host),
             Event::Advance { host, life } => self.advance(host, life),

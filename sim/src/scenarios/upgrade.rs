@@ -53,6 +53,23 @@ fn the_reply_of_a_member_that_has_died_since_does_not_count() {
 }
 
 #[test]
+fn the_late_hello_of_an_ended_process_does_not_block_the_upgrade() {
+    let mut cluster = upgraded_with(None, |plan| plan.latency_us = (1_000, 50_000));
+    for _ in 0..20 {
+        let follower = cluster.followers()[0];
+        for format in [OLD, NEW] {
+            cluster.world.hosts[follower].pinned_format = Some(format);
+            cluster.restart(follower);
+            cluster.run_for(1);
+        }
+        cluster.run_for(3_000);
+
+        let leader = cluster.leader();
+        assert!(matches!(ask(&mut cluster, leader), Finishing::Silent(_)));
+    }
+}
+
+#[test]
 fn the_day_begins_anew_with_a_leader_a_rollback_and_a_long_silence() {
     let interruptions: [fn(&mut Cluster, usize); 3] = [
         |cluster, at| cluster.transfer(cluster.leader(), at),

@@ -36,6 +36,8 @@ pub(super) struct Link {
     state: State,
     /// The number of attempts. Events of earlier ones are ignored.
     dial: u32,
+    /// The time at which the peer gets the hello of the last attempt.
+    hello_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +65,7 @@ impl World {
     pub(super) fn set_peer(&mut self, host: usize, peer: NodeId, target: String) {
         self.host_named(&target).inspect(|to| self.check_link(host, *to));
         let dial = self.links.get(&(host, peer)).map_or(0, |link| link.dial) + 1;
-        let link = Link { target, state: State::Dialing, dial };
+        let link = Link { target, state: State::Dialing, dial, hello_us: 0 };
         let was_up = self.links.insert((host, peer), link).is_some_and(|link| link.is_up());
         let life = self.hosts[host].life;
         if was_up {
@@ -97,7 +99,9 @@ impl World {
             Some(to) => {
                 let round_trip_us = self.network.round_trip_us((host, to.host));
                 let link = self.links.get_mut(&(host, peer)).expect("it was there");
-                link.state = State::Up { to, last_us: self.now_us + round_trip_us };
+                link.hello_us = self.now_us + round_trip_us;
+                link.state = State::Up { to, last_us: link.hello_us };
+                self.plan_event(round_trip_us, Event::Hello { host, peer });
                 let input = Input::Replica(replica::Input::LinkUp(peer));
                 self.plan_event(round_trip_us, Event::Arrive { host, life: Some(life), input });
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
@@ -116,6 +120,20 @@ impl World {
                 let after_us = least + self.prng.below(most - least);
                 self.plan_event(after_us, Event::Dial { host, life, peer });
             }
+        }
+    }
+
+    /// Closes the link that a hello replaces, as `rpc::peer::acceptor` does. That of an ended process may come last.
+    pub(super) fn hello_arrives(&mut self, host: usize, peer: NodeId) {
+        if let Some(&Link { state: State::Up { to, .. }, hello_us, .. }) =
+            self.links.get(&(host, peer))
+            && hello_us < self.now_us
+        {
+            self.say(|| {
+                format!("a late hello of n{} closes its link to n{}", host + 1, to.host + 1)
+            });
+            let after_us = self.network.round_trip_us((host, to.host)) / 2;
+            self.break_link(host, peer, after_us);
         }
     }
 
