@@ -3,6 +3,9 @@
 //! Restores, `status` and the archiver's lag all rely on this one listing. It shows every missing object,
 //! because it has the names of the packs and the heads of the segments. Format 1 has no packs, and a week
 //! can have 600,000 segments, so all but its newest are assumed to be complete.
+//!
+//! With object lock, a listing also scans the markers of deleted objects. So a restore of the latest moment lists only
+//! what follows each timeline's newest base, and skips a timeline without bases if a newer one has some.
 
 use std::collections::BTreeMap;
 
