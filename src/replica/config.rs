@@ -167,6 +167,14 @@ pub struct Restored {
     pub is_forced: bool,
 }
 
+impl Restored {
+    /// Returns the time in which a slow server loads this backup. It does not answer meanwhile, so founders wait.
+    pub(crate) fn load_ms(&self) -> u64 {
+        const BYTES_PER_MS: u64 = 20 << 10;
+        self.bytes / BYTES_PER_MS
+    }
+}
+
 /// The amount of log between snapshots, and the amount retained before one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {

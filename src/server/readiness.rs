@@ -1,16 +1,54 @@
 //! Reports that a server is ready, in the two ways that the start scripts of etcd wait for: a line
 //! in the log, and systemd's `Type=notify` (sd_notify(3)).
+//!
+//! systemd ends a start after 90 s by default, so a large import would begin again for ever. A server therefore
+//! extends that timeout while it works on its data. A wait for a majority still times out, as that of etcd does.
 
-use std::ffi::OsStr;
-use std::io;
+use std::ffi::{OsStr, OsString};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use std::{io, thread};
 
 use super::shared::{POLL_INTERVAL, Shared};
 use crate::runtime::Timer;
+
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that an extension leaves for the rest of the start.
+const REMAINDER: Duration = Duration::from_secs(90);
+
+/// Keeps extending systemd's timeout until it is dropped. Work of less than a second extends nothing.
+#[must_use]
+pub(super) struct TimeoutExtension {
+    _running: mpsc::Sender<()>,
+}
+
+impl TimeoutExtension {
+    /// Returns `None` without systemd. `wait` is the time that the server may spend waiting by design afterwards.
+    pub(super) fn begin(wait: Duration) -> Option<TimeoutExtension> {
+        socket().map(|socket| TimeoutExtension::at(socket, wait))
+    }
+
+    fn at(socket: OsString, wait: Duration) -> TimeoutExtension {
+        let message = format!("EXTEND_TIMEOUT_USEC={}", (wait + REMAINDER).as_micros());
+        let (_running, ended) = mpsc::channel();
+        let extend = move || {
+            while ended.recv_timeout(EXTENSION_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                // `announce` reports a socket that does not work.
+                _ = notify(&socket, &message);
+            }
+        };
+
+        if let Err(error) = thread::Builder::new().name("mokv-notify".to_owned()).spawn(extend) {
+            tracing::warn!(%error, "cannot extend the start timeout of systemd");
+        }
+        TimeoutExtension { _running }
+    }
+}
 
 /// Waits until the server knows a leader and has caught up, and reports that once.
 pub(super) async fn announce(shared: Arc<Shared>) {
@@ -18,11 +56,9 @@ pub(super) async fn announce(shared: Arc<Shared>) {
         Timer::new(POLL_INTERVAL).await;
     }
     tracing::info!("ready to serve client requests");
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|it| !it.is_empty()) else {
-        return;
-    };
+    let Some(socket) = socket() else { return };
     loop {
-        match notify(&socket) {
+        match notify(&socket, "READY=1") {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Timer::new(POLL_INTERVAL).await;
             }
@@ -32,12 +68,38 @@ pub(super) async fn announce(shared: Arc<Shared>) {
     }
 }
 
-fn notify(socket: &OsStr) -> io::Result<()> {
+fn socket() -> Option<OsString> {
+    std::env::var_os("NOTIFY_SOCKET").filter(|it| !it.is_empty())
+}
+
+fn notify(socket: &OsStr, message: &str) -> io::Result<()> {
     let addr = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
     let sender = UnixDatagram::unbound()?;
     sender.set_nonblocking(true)?;
-    sender.send_to_addr(b"READY=1", &addr).map(drop)
+    sender.send_to_addr(message.as_bytes(), &addr).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timeout_is_extended_only_while_the_work_lasts() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("notify");
+        let systemd = UnixDatagram::bind(&path).expect("a socket");
+        systemd.set_read_timeout(Some(REMAINDER)).expect("a timeout");
+
+        drop(TimeoutExtension::at(path.clone().into(), Duration::ZERO));
+        let _lasting = TimeoutExtension::at(path.into(), Duration::from_secs(5));
+
+        for _ in 0..2 {
+            let mut message = [0; 64];
+            let len = systemd.recv(&mut message).expect("an extension");
+            assert_eq!(&message[..len], b"EXTEND_TIMEOUT_USEC=95000000");
+        }
+    }
 }

@@ -18,9 +18,6 @@ use crate::replica::waiting::Waiting;
 use crate::store::Store;
 use crate::types::{Acceptor, ClusterId, RestoredCopy, Seat, ServerInfo, StateReply, StateRequest};
 
-/// The bytes of a backup that a slow server loads in a millisecond. It does not answer meanwhile.
-const LOADED_BYTES_PER_MS: u64 = 20 << 10;
-
 /// The state of a server without a cluster.
 #[derive(Debug)]
 pub(super) struct Search {
@@ -202,7 +199,7 @@ fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
         seats,
         // A restored copy has a cluster of its own on disk, which no other server knows.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
-        wait_ms: WAIT_MS + restored.bytes / LOADED_BYTES_PER_MS,
+        wait_ms: WAIT_MS + restored.load_ms(),
         seed: prng.next_u64(),
     }
 }

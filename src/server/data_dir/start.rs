@@ -16,6 +16,7 @@ use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::{self, Io, Timer, wait};
 use crate::server::error::ServeError;
 use crate::server::names::{self, Hosts};
+use crate::server::readiness::TimeoutExtension;
 use crate::server::settings::Settings;
 use crate::server::shared::{Phase, Shared};
 
@@ -69,6 +70,7 @@ struct Starting {
 
 impl Starting {
     fn advance(&self, files: &mut StdFiles) -> Result<Option<Launch>, Refusal> {
+        let _extension = TimeoutExtension::begin(Duration::ZERO);
         let mut startup = self.startup.borrow_mut();
         let launch = startup.advance(files, &|host| self.hosts.local(host), self.now_ms());
         std::iter::from_fn(|| startup.poll()).for_each(|note| log(note, files));

@@ -19,7 +19,7 @@ use super::error::{ServeError, cannot_listen, runtime_failed};
 use super::host::machine;
 use super::metrics::{PUBLISH_INTERVAL, RpcTally};
 use super::plan::Plan;
-use super::readiness;
+use super::readiness::{self, TimeoutExtension};
 use super::settings::Settings;
 use super::shared::{POLL_INTERVAL, Phase};
 use crate::replica::Input;
@@ -77,10 +77,14 @@ async fn run_one(
         let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
         let (tls, seeds, (advertised, given)) =
             (peers.tls.clone(), plan.seeds.clone(), plan.address.clone());
+        let wait_ms = plan.config.restored.as_ref().map_or(0, |copy| copy.load_ms());
+        let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
         let driver = Driver::open(plan, &common, &mesh).await?;
         let receiver = Rc::clone(&driver);
         mesh.connect(channels, move |batch| receiver.receive(batch));
         driver.recover(peers, announcer).await?;
+        drop(extension);
+
         if let Some(tls) = tls {
             let driver = Rc::clone(&driver);
             let trust = move || addresses::trust_members(&driver, &tls, &seeds);
