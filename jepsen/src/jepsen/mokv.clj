@@ -109,7 +109,9 @@
   "Returns every workload under all faults at once, and the register workload under each fault. The
   tests take `setups` in turn."
   [opts]
-  (let [cases (concat (for [workload (keys workloads)] [workload mixed-faults])
+  (let [cases (concat (for [workload (keys workloads)]
+                        ; The control needs a member that runs while it is cut off.
+                        [workload (if (= :stale workload) [:partition] mixed-faults)])
                       (when-not (:only-mixed opts)
                         (for [fault faults] [:register [fault]])))]
     (for [round                (range (:test-count opts))

@@ -60,7 +60,11 @@
                   (independent/concurrent-generator
                     (* 2 (count (:nodes opts)))
                     (iterate inc first-key)
-                    (fn [_] (gen/limit (:ops-per-key opts) (gen/mix ops)))))})
+                    (fn [_]
+                      (gen/limit (:ops-per-key opts)
+                                 ; A write blocks at a member that is cut off, so one thread of each only reads.
+                                 (cond->> (gen/mix ops)
+                                   stale? (gen/reserve (count (:nodes opts)) read-op))))))})
 
 (defn workload
   "Reads and writes."
