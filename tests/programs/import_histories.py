@@ -59,7 +59,9 @@ def first_revision(store: Store) -> int:
 
 def etcdctl(store: Store, line: str) -> tuple[int, Any]:
     """Returns the exit status, and the response without its header."""
-    ran = subprocess.run([*store.etcdctl(), "-w", "json", *line.split()], capture_output=True, text=True, check=False)
+    # The dial timeout of 2 s includes a login, whose hash takes longer on a busy machine.
+    command = [*store.etcdctl(), "--dial-timeout=30s", "-w", "json", *line.split()]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
     response = json.loads(ran.stdout) if ran.stdout.startswith("{") else {}
     response.pop("header", None)
     return ran.returncode, response
