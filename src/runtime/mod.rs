@@ -27,9 +27,12 @@ use nix::sched::{sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 pub(crate) use file::File;
+pub(crate) use net::Detached;
 pub use net::{Address, Listener, Socket, UdpSocket, bound};
 pub use task::Timer;
-pub(crate) use task::{Priority, Task, spawn, spawn_at, unblock, yield_if_needed, yield_to_io};
+pub(crate) use task::{
+    Priority, Task, every, spawn, spawn_at, unblock, yield_if_needed, yield_to_io,
+};
 pub(crate) use uring::probe as probe_uring;
 
 /// Threads per executor for blocking calls. With several, the sync of a snapshot does not delay a

@@ -1,4 +1,4 @@
-//! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`, so that executors can share a port.
+//! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`.
 
 use std::io::ErrorKind;
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
@@ -39,6 +39,9 @@ pub struct Listener {
 
 /// A connection of TCP or of a Unix socket.
 pub struct Socket(Watched);
+
+/// An accepted connection that no executor watches yet, so it can move to another thread.
+pub(crate) struct Detached(socket2::Socket);
 
 /// A UDP socket.
 pub struct UdpSocket {
@@ -102,8 +105,20 @@ impl Listener {
 
     /// Waits for a connection.
     pub(crate) async fn accept(&self) -> io::Result<Socket> {
+        self.accept_detached().await?.attach()
+    }
+
+    /// Waits for a connection that any executor may serve.
+    pub(crate) async fn accept_detached(&self) -> io::Result<Detached> {
         let (socket, _) = self.watched.call(Direction::Read, socket2::Socket::accept).await?;
-        Ok(Socket(Watched::new(socket)?))
+        Ok(Detached(socket))
+    }
+}
+
+impl Detached {
+    /// Registers the connection with this thread's executor.
+    pub(crate) fn attach(self) -> io::Result<Socket> {
+        Ok(Socket(Watched::new(self.0)?))
     }
 }
 

@@ -80,6 +80,14 @@ pub(crate) async fn yield_to_io() {
     }
 }
 
+/// Calls `act` now, and then at about this interval.
+pub(crate) async fn every(interval: Duration, act: impl Fn()) {
+    loop {
+        act();
+        Timer::lazy(interval).await;
+    }
+}
+
 impl<T> Task<T> {
     /// Lets the task run on without this handle.
     pub(crate) fn detach(self) {

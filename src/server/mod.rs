@@ -80,7 +80,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let executors = settings.executor_count();
     // The cores of a container may change, and the number of executors must not.
     settings.shards.get_or_insert(executors);
-    let shared = Arc::new(Shared::new(executors));
+    let shared = Arc::new(Shared::default());
     // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
     signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
     let own = settings

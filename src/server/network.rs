@@ -122,7 +122,7 @@ impl Network {
 }
 
 impl Listeners {
-    /// Gives each listener for clients with port 0 a free port, so that all executors share it. The
+    /// Gives each listener for clients with port 0 a free port, so that it can be advertised. The
     /// returned sockets keep these ports, and refuse connections.
     pub(super) fn choose_ports(&mut self) -> std::io::Result<Vec<socket2::Socket>> {
         let mut holders = Vec::new();

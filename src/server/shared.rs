@@ -1,6 +1,6 @@
 //! The state that the executors and the thread for signals share.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -22,10 +22,12 @@ pub(super) enum Phase {
     Running,
     /// The server hands leadership over, sends its clients away, and answers the open calls.
     Draining,
+    /// The replica's executor has ended.
+    Stopped,
 }
 
 /// State that all executors share. Any thread may advance the phase.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Shared {
     /// True while this server knows a leader and has applied up to it.
     pub(super) serving: AtomicBool,
@@ -34,25 +36,12 @@ pub(super) struct Shared {
     /// Set once this server was removed from its cluster. It is recorded after the drain.
     pub(super) ending: OnceLock<Ending>,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
-    phases: [CancellationToken; 2],
-    /// The executors beside the replica's that have not ended.
-    pub(super) shards: AtomicUsize,
+    phases: [CancellationToken; 3],
     /// The last time when the replica's executor ran. `None` before it serves.
     seen_running: Mutex<Option<Instant>>,
 }
 
 impl Shared {
-    pub(super) fn new(executors: usize) -> Shared {
-        Shared {
-            serving: AtomicBool::new(false),
-            corrupt: AtomicBool::new(false),
-            ending: OnceLock::new(),
-            phases: Default::default(),
-            shards: AtomicUsize::new(executors - 1),
-            seen_running: Mutex::default(),
-        }
-    }
-
     /// Advances to `phase`. Does nothing if the server is in a later one.
     pub(super) fn enter(&self, phase: Phase) {
         self.phases[..=phase as usize].iter().for_each(CancellationToken::cancel);

@@ -66,6 +66,7 @@ pub struct Service {
     pub(super) replica: Replica<CallId>,
     shared: Shared,
     executors: usize,
+    drained_workers: usize,
     calls: Calls,
     /// Shared with the budgets, which add the calls that they admit.
     turns: Rc<RefCell<Turns>>,
@@ -92,6 +93,7 @@ impl Service {
             replica,
             shared: Shared::new(limits, jwt),
             executors,
+            drained_workers: 0,
             calls: Calls::default(),
             turns: Rc::default(),
             timers: BTreeSet::new(),

@@ -63,6 +63,7 @@ pub use record::{Occasion, Operation, Record, Source, Span, Subject, Times, Verd
 pub use response::{
     Encode, Fragment, KeyValues, Parted, Prefix, Several, SmallRange, Values, WatchPart,
 };
+pub use shards::layout::Layout;
 pub use shards::mesh::{Message, ShardRead};
 pub use shards::shard::{Shard, ShardAction};
 pub use watchers::WatchCounts;

@@ -1,4 +1,4 @@
-//! Accepts connections on one executor, chooses their version of HTTP, and drains them at shutdown.
+//! Admits the connections of one executor, chooses their version of HTTP, and drains them at shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future::{or, yield_now};
 use tokio_util::sync::CancellationToken;
 
+use super::accept::{Accepted, Incoming, LOG_INTERVAL};
 use super::backend::Backend;
 use super::connection::{ClientConnection, ConnectionEnd};
 use super::http1::Http1;
@@ -20,14 +21,10 @@ use super::port::{Port, PortConfig, Remote, Services};
 use super::slots::{Slot, Slots};
 use crate::rpc::failure_log::FailureLog;
 use crate::rpc::stream::{Stream, origin_of};
+use crate::runtime;
 use crate::runtime::wait::{Signal, within};
-use crate::runtime::{self, Listener, Socket, Timer};
 use crate::service::{Budget, Limits};
 
-/// The pause after a failed accept, usually for lack of file descriptors.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The shortest interval between log lines about faults that any client can cause.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of the first read. Most clients never send more at once, and many connections are silent.
 const FIRST_READ_BYTES: usize = 4 << 10;
 /// The longest time for which a client may read why its handshake failed.
@@ -37,7 +34,7 @@ const REQUEST_LINGER: Duration = Duration::from_secs(5);
 /// The silence after which TCP probes a client of HTTP/1, which has no ping, and the time between probes.
 const PROBES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(5));
 
-/// The connections of all listeners of one executor.
+/// The connections of one executor.
 struct Connections<B> {
     port: Rc<Port<B>>,
     slots: RefCell<Slots>,
@@ -47,15 +44,14 @@ struct Connections<B> {
     faults: RefCell<FailureLog>,
 }
 
-/// Serves `backend` on `listeners` until `shutdown` is ready. Then drains open calls for at most
+/// Serves `backend` on new connections until their acceptor ends. Then drains open calls for at most
 /// `limits.drain_ms`, and returns when the last connection is closed.
 pub async fn serve<B: Backend>(
-    listeners: Vec<(Listener, Services)>,
+    Incoming(mut incoming): Incoming,
     backend: Rc<B>,
     observer: Rc<dyn Observer>,
     config: PortConfig,
     limits: Limits,
-    shutdown: impl Future<Output = ()>,
 ) {
     let all = config.totals.clone();
     let request_bytes =
@@ -78,14 +74,13 @@ pub async fn serve<B: Backend>(
         task_ended: Signal::default(),
         faults: RefCell::new(FailureLog::new(LOG_INTERVAL)),
     });
-    let accept = |(listener, services)| {
-        runtime::spawn(Rc::clone(&connections).accept_all(listener, services))
-    };
-    let accepting: Vec<_> = listeners.into_iter().map(accept).collect();
-    shutdown.await;
-    for task in accepting {
-        task.cancel().await;
+
+    while let Some(accepted) = incoming.recv().await {
+        connections.admit(accepted);
+        // `recv` never waits during a flood of connections, so let other tasks run.
+        yield_now().await;
     }
+
     connections.port.drain.cancel();
     while connections.tasks.get() > 0 {
         connections.task_ended.wait().await;
@@ -93,24 +88,14 @@ pub async fn serve<B: Backend>(
 }
 
 impl<B: Backend> Connections<B> {
-    async fn accept_all(self: Rc<Self>, listener: Listener, services: Services) {
-        loop {
-            match listener.accept().await {
-                Ok(socket) => {
-                    self.admit(socket, services);
-                    // `accept` never waits during a flood of connections, so let other tasks run.
-                    yield_now().await;
-                }
-                Err(error) => {
-                    self.warn(|| format!("a connection could not be accepted: {error}"));
-                    Timer::new(ACCEPT_RETRY).await;
-                }
-            }
-        }
-    }
-
     /// Starts the task of a connection, or closes the connection if there are too many.
-    fn admit(self: &Rc<Self>, socket: Socket, services: Services) {
+    fn admit(self: &Rc<Self>, Accepted { socket, services, counted }: Accepted) {
+        let socket = match socket.attach() {
+            Ok(socket) => socket,
+            Err(error) => {
+                return self.warn(|| format!("a connection could not be accepted: {error}"));
+            }
+        };
         let Ok(addr) = socket.prepare() else { return };
         let limits = &self.port.limits;
         let Some(slot) = self.slots.borrow_mut().admit(origin_of(addr), limits, Instant::now())
@@ -131,6 +116,7 @@ impl<B: Backend> Connections<B> {
                 }
                 Err(end) => tracing::debug!("the connection of {} ended: {end}", name(addr)),
             }
+            drop(counted);
             this.slots.borrow_mut().remove(&slot);
             this.port.observer.connections_changed(-1);
             this.tasks.update(|tasks| tasks - 1);

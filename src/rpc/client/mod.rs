@@ -2,7 +2,9 @@
 //! knows no method: the `service` module has their table.
 //!
 //! ```text
-//!   listen         accepts, evicts and drains connections       slots
+//!   accept         gives each connection to an executor
+//!      |
+//!   listen         admits, evicts and drains connections        slots
 //!      |           their first bytes choose the version of HTTP
 //!   connection     one task each, which runs in turns           turn
 //!    /     \
@@ -19,6 +21,7 @@
 //!
 //! Missing on purpose: compressed responses, WebSocket, CORS, and a task for each call.
 
+mod accept;
 mod backend;
 mod body;
 mod browser;
@@ -50,6 +53,7 @@ mod turn;
 /// The names of the versions of HTTP in the TLS handshake. grpc-go requires the first.
 pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
+pub use accept::{Acceptor, Incoming};
 pub use backend::{Backend, Router};
 pub(crate) use http2::LOG_FILTER;
 pub use listen::serve;

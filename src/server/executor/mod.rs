@@ -1,7 +1,8 @@
-//! Runs the executors. Each serves client connections, and the first one runs the replica.
+//! Runs the executors. The first one runs the replica, and the workers serve clients.
 
 mod addresses;
 mod calls;
+mod clients;
 mod common;
 mod contact;
 mod driver;
@@ -9,23 +10,22 @@ mod mesh;
 mod shards;
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use super::auth::Monitor;
-use super::error::{ServeError, cannot_listen, runtime_failed};
+use super::error::{ServeError, runtime_failed};
 use super::host::machine;
-use super::metrics::{PUBLISH_INTERVAL, RpcTally};
+use super::metrics::PUBLISH_INTERVAL;
 use super::plan::Plan;
-use super::readiness::{self, TimeoutExtension};
+use super::readiness::TimeoutExtension;
 use super::settings::Settings;
 use super::shared::{POLL_INTERVAL, Phase};
 use crate::replica::Input;
-use crate::rpc::client::{self, Backend, Services};
-use crate::runtime::{self, Address, Io, Listener, Priority, Timer, wait};
-use crate::service::{SERVICE_EXECUTOR, Shard};
+use crate::runtime::{self, Io, Priority, Timer, every, wait};
+use crate::service::{Layout, Message, SERVICE_EXECUTOR, Shard};
+use clients::Clients;
 pub(super) use common::Common;
 use driver::Driver;
 use mesh::{Channels, Mesh};
@@ -41,18 +41,26 @@ pub(super) fn run_all(
 ) -> Result<(), ServeError> {
     let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
     let mut plan = Some(plan);
+    let mut clients = Clients::of_executors(Layout { executors }, common.limits.max_connections);
     let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
         let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);
+        let clients = clients.remove(&executor);
         let (common, ended) = (common.clone(), ended.clone());
         let main = async move || {
             if is_pinned && let Err(error) = machine::pin(executor, executors) {
                 tracing::warn!(executor, %error, "cannot pin an executor to its core");
             }
-            let shared = Arc::clone(&common.shared);
-            let result = run_one(Mesh::new(executor, executors), channels, common, plan).await;
-            // If one executor ends, the others must end too.
-            shared.enter(Phase::Draining);
+            let mesh = Mesh::new(executor, executors);
+            let Some(plan) = plan else {
+                let clients = clients.expect("each worker has connections");
+                return run_worker(mesh, channels, &common, clients).await;
+            };
+
+            let run =
+                async { run_replica(recover(mesh, channels, &common, plan).await?, clients).await };
+            let result = run.await;
+            common.shared.enter(Phase::Stopped);
             result
         };
         let thread = thread::Builder::new().name(format!("mokv-{executor}"));
@@ -66,54 +74,68 @@ pub(super) fn run_all(
     result
 }
 
-/// Runs one executor. The executor with a `plan` runs the replica.
-async fn run_one(
+/// Opens the disk, loads the store, and connects to the peers.
+async fn recover(
     mesh: Rc<Mesh>,
     channels: Channels,
-    common: Common,
-    plan: Option<Plan>,
-) -> Result<(), ServeError> {
-    if let Some(mut plan) = plan {
-        let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
-        let (tls, seeds, (advertised, given)) =
-            (peers.tls.clone(), plan.seeds.clone(), plan.address.clone());
-        let wait_ms = plan.config.restored.as_ref().map_or(0, |copy| copy.load_ms());
-        let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
-        let driver = Driver::open(plan, &common, &mesh).await?;
-        let receiver = Rc::clone(&driver);
-        mesh.connect(channels, move |batch| receiver.receive(batch));
-        driver.recover(peers, announcer).await?;
-        drop(extension);
+    common: &Common,
+    mut plan: Plan,
+) -> Result<Rc<Driver>, ServeError> {
+    let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
+    let (tls, seeds, (advertised, given)) =
+        (peers.tls.clone(), plan.seeds.clone(), plan.address.clone());
+    let wait_ms = plan.config.restored.as_ref().map_or(0, |copy| copy.load_ms());
+    let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
+    let driver = Driver::open(plan, common, &mesh).await?;
+    let receiver = Rc::clone(&driver);
+    mesh.connect(channels, move |batch| receiver.receive(batch));
+    driver.recover(peers, announcer).await?;
+    drop(extension);
 
-        if let Some(tls) = tls {
-            let driver = Rc::clone(&driver);
-            let trust = move || addresses::trust_members(&driver, &tls, &seeds);
-            trust();
-            runtime::spawn(every(addresses::INTERVAL, trust)).detach();
-        }
-        runtime::spawn(addresses::follow_move(Rc::clone(&driver), given, advertised)).detach();
-        runtime::spawn(addresses::advise(Rc::clone(&driver))).detach();
-        return run_replica(driver).await;
+    if let Some(tls) = tls {
+        let driver = Rc::clone(&driver);
+        let trust = move || addresses::trust_members(&driver, &tls, &seeds);
+        trust();
+        runtime::spawn(every(addresses::INTERVAL, trust)).detach();
     }
+    runtime::spawn(addresses::follow_move(Rc::clone(&driver), given, advertised)).detach();
+    runtime::spawn(addresses::advise(Rc::clone(&driver))).detach();
+    Ok(driver)
+}
+
+/// Runs a worker until the replica has stopped.
+async fn run_worker(
+    mesh: Rc<Mesh>,
+    channels: Channels,
+    common: &Common,
+    clients: Clients,
+) -> Result<(), ServeError> {
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
     let receiver = Rc::clone(&shard);
     mesh.connect(channels, move |batch| receiver.step(|shard| shard.receive(batch)));
-    let reporter = Rc::clone(&shard);
-    runtime::spawn(every(PUBLISH_INTERVAL, move || reporter.step(Shard::report))).detach();
+
+    let (reporter, metrics, executor) = (Rc::clone(&shard), common.metrics.clone(), mesh.local);
+    let report = move || {
+        metrics.measure_executor(executor);
+        reporter.step(Shard::report);
+    };
+    runtime::spawn(every(PUBLISH_INTERVAL, report)).detach();
+
     // The store is loaded from the disk first, unless the server stops before.
     common.shared.reaches(Phase::Running).await;
-    let serve = async {
-        let listeners = listen(&common, false)?;
-        serve_clients(&common, listeners, &shard, Priority::Consensus).await;
-        Ok(())
-    };
-    let result = serve.await;
-    common.shared.shards.fetch_sub(1, Ordering::AcqRel);
+    let result = clients.serve(common, &shard, Priority::Consensus).await;
+
+    // A listener that could not be bound stops the server.
+    common.shared.enter(Phase::Draining);
+    mesh.send(SERVICE_EXECUTOR, Message::Drained);
+
+    // The connections of other workers still read from this shard.
+    common.shared.reaches(Phase::Stopped).await;
     result
 }
 
 /// Runs the replica and serves clients until the server closes.
-async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
+async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(), ServeError> {
     let common = &driver.common;
     let monitor = Monitor::new(common.peers_are_open.then_some(common.flag_names.peer_ca));
     monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
@@ -125,6 +147,7 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.common.shared.note_running();
+        publisher.common.metrics.measure_executor(SERVICE_EXECUTOR);
         publisher.transport().set_timing(publisher.replica().timing());
         monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
@@ -141,11 +164,14 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         publisher.service.borrow_mut().tell(Input::Traffic(traffic), publisher.now_ms());
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
-    let listeners = listen(common, true)?;
-    runtime::spawn(readiness::announce(Arc::clone(&common.shared))).detach();
-    serve_clients(common, listeners, &driver, Priority::Clients).await;
-    // The other executors need the replica to answer their calls.
-    while common.shared.shards.load(Ordering::Acquire) > 0 {
+
+    if let Some(clients) = clients {
+        clients.serve(common, &driver, Priority::Clients).await?;
+    }
+
+    // The workers need the replica to answer their calls.
+    common.shared.reaches(Phase::Draining).await;
+    while !driver.service.borrow().are_workers_drained() {
         Timer::new(POLL_INTERVAL).await;
     }
     if wait::within(Duration::from_millis(common.limits.drain_ms), driver.stop()).await.is_none() {
@@ -165,53 +191,9 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Binds the addresses for clients on this executor. Only one can have a Unix socket.
-fn listen(common: &Common, is_first: bool) -> Result<Vec<(Listener, Services)>, ServeError> {
-    let bind = |(addr, services): &(Address, Services)| {
-        Ok((Listener::bind(addr).map_err(|error| cannot_listen(addr, error))?, *services))
-    };
-    common
-        .listeners
-        .iter()
-        .filter(|(addr, _)| is_first || addr.as_ip().is_some())
-        .map(bind)
-        .collect()
-}
-
-/// Serves clients on one executor until the server closes and all connections have ended. Their
-/// tasks have `priority`.
-async fn serve_clients(
-    common: &Common,
-    listeners: Vec<(Listener, Services)>,
-    backend: &Rc<impl Backend>,
-    priority: Priority,
-) {
-    let tally = Rc::new(RpcTally::new(&common.metrics));
-    let publisher = Rc::clone(&tally);
-    runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
-    let shared = Arc::clone(&common.shared);
-    let closing = async move { shared.reaches(Phase::Draining).await };
-    let serving = client::serve(
-        listeners,
-        Rc::clone(backend),
-        tally,
-        common.port.clone(),
-        common.limits,
-        closing,
-    );
-    runtime::spawn_at(priority, serving).await;
-}
-
 /// Hands leadership over after a signal or the removal of this server.
 async fn drain_on_stop(driver: Rc<Driver>) {
     driver.common.shared.reaches(Phase::Draining).await;
     driver.service.borrow_mut().drain(driver.now_ms());
     driver.has_input.raise();
-}
-
-async fn every(interval: Duration, act: impl Fn()) {
-    loop {
-        act();
-        Timer::lazy(interval).await;
-    }
 }

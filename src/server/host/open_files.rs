@@ -7,7 +7,7 @@ use crate::service::Limits;
 /// The descriptors for 32 files of the data directory, six connections with each of eight peers, and
 /// the listeners, lookups and scrapes.
 const SERVER_FILES: usize = 102;
-/// The descriptors of an executor: its rings, a listener, and one connection beyond the limit.
+/// The descriptors of an executor: its rings, and two connections beyond the limit.
 const EXECUTOR_FILES: usize = 8;
 /// The most executors by default. Fewer get the same reserve, so that more cores cost no connection.
 const USUAL_EXECUTORS: usize = 8;

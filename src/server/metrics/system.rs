@@ -6,6 +6,7 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use prometheus::Counter;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -18,6 +19,12 @@ impl Metrics {
         self.process_start_time_seconds.set(now.as_secs_f64());
     }
 
+    /// Updates the busy time of an executor. Call it on that executor.
+    pub(in crate::server) fn measure_executor(&self, executor: usize) {
+        let busy = self.mokv_executor_busy_seconds_total.with_label_values(&[executor.to_string()]);
+        follow_clock(&busy, ClockId::ThreadCPUTime);
+    }
+
     /// Updates the metrics of the system. If a measurement fails, the last value remains.
     pub(super) fn measure_system(&self) {
         for (counter, spool) in [
@@ -26,10 +33,7 @@ impl Metrics {
         ] {
             counter.inc_by(spool.dropped_lines().saturating_sub(counter.get()));
         }
-        let cpu = clock_gettime(ClockId::ProcessCPUTime);
-        let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
-        let counted = &self.process_cpu_seconds_total;
-        counted.inc_by((cpu_seconds - counted.get()).max(0.0));
+        follow_clock(&self.process_cpu_seconds_total, ClockId::ProcessCPUTime);
         // The first two fields are the mapped and the resident pages.
         let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
         let page_bytes = rustix::param::page_size() as i64;
@@ -48,6 +52,13 @@ impl Metrics {
             self.mokv_disk_available_bytes.set((disk.f_bavail * disk.f_frsize) as i64);
         }
     }
+}
+
+/// Advances a counter to the seconds of a clock.
+fn follow_clock(counter: &Counter, clock: ClockId) {
+    let time = clock_gettime(clock);
+    let seconds = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
+    counter.inc_by((seconds - counter.get()).max(0.0));
 }
 
 #[cfg(test)]

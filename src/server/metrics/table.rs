@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use prometheus::{
-    Counter, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
-    IntGauge, IntGaugeVec, Opts, Registry,
+    Counter, CounterVec, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter,
+    IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
 /// In seconds. A call takes one durable write and one round trip, so the bounds begin below the
@@ -215,6 +215,8 @@ metrics! {
     process_start_time_seconds: Gauge,
     /// CPU time used, of user and system
     process_cpu_seconds_total: Counter,
+    /// CPU time of each executor; one with a rate near 1 limits the server
+    mokv_executor_busy_seconds_total: CounterVec["executor"],
     /// Memory that is resident
     process_resident_memory_bytes: IntGauge,
     /// Memory that is mapped

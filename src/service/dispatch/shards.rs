@@ -23,8 +23,15 @@ impl Service {
                 self.watchers.sent_events += report.sent_events;
                 self.shared.loans.get_mut().report(report);
             }
+            Message::Drained => self.drained_workers += 1,
             _ => unreachable!("the service's executor has no shard"),
         }
+    }
+
+    /// Returns whether all workers have closed their connections, and their last inputs have arrived.
+    #[must_use]
+    pub fn are_workers_drained(&self) -> bool {
+        self.drained_workers == self.executors - 1
     }
 
     /// Returns whether shards may answer stale reads by themselves. They know no users, and count nothing.

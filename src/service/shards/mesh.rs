@@ -39,6 +39,8 @@ pub enum Message {
     Return(CallId, Returned),
     /// The progress of the streams that an executor has.
     Relayed(Relayed),
+    /// The last connection of a stopping worker has ended.
+    Drained,
 }
 
 /// A call that a shard may answer.

@@ -72,7 +72,7 @@ impl Shard {
     /// Returns the executor whose part of the store contains `key`.
     #[must_use]
     pub fn owner(key: &[u8], executors: usize) -> usize {
-        crc32fast::hash(key) as usize % executors
+        super::layout::Layout { executors }.owner(key)
     }
 
     /// Returns the executor whose shard may answer a request now, if any.
@@ -156,7 +156,7 @@ impl Shard {
             Message::Lend(id, loan) => self.relay.borrow(id, loan),
             Message::Events(batch) => self.relay_all(&batch),
             Message::Recall(id) => self.give_back(id),
-            Message::Input(..) | Message::Return(..) | Message::Relayed(_) => {
+            Message::Input(..) | Message::Return(..) | Message::Relayed(_) | Message::Drained => {
                 unreachable!("only the service's executor gets this")
             }
         }

@@ -1,0 +1,70 @@
+//! Serves the client connections of one executor.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::common::Common;
+use crate::rpc::client::{self, Acceptor, Backend, Incoming};
+use crate::runtime::{self, Listener, Priority, every};
+use crate::server::error::{ServeError, cannot_listen};
+use crate::server::metrics::{PUBLISH_INTERVAL, RpcTally};
+use crate::server::readiness;
+use crate::server::shared::Phase;
+use crate::service::Layout;
+
+/// One executor's part of the client ports.
+pub(super) struct Clients {
+    incoming: Incoming,
+    /// One executor accepts the connections of all.
+    acceptor: Option<Acceptor>,
+}
+
+impl Clients {
+    /// Returns the part of each executor that has connections.
+    pub(super) fn of_executors(layout: Layout, max_connections: usize) -> BTreeMap<usize, Clients> {
+        let mut acceptor = Acceptor::new(max_connections);
+        let add =
+            |executor| (executor, Clients { incoming: acceptor.add_executor(), acceptor: None });
+        let mut all: BTreeMap<_, _> = layout.serving().map(add).collect();
+
+        all.values_mut().next().expect("an executor serves").acceptor = Some(acceptor);
+        all
+    }
+
+    /// Serves until the server drains, and all connections have ended. Their tasks have `priority`.
+    pub(super) async fn serve(
+        self,
+        common: &Common,
+        backend: &Rc<impl Backend>,
+        priority: Priority,
+    ) -> Result<(), ServeError> {
+        if let Some(acceptor) = self.acceptor {
+            listen(acceptor, common, priority)?;
+        }
+
+        let tally = Rc::new(RpcTally::new(&common.metrics));
+        let publisher = Rc::clone(&tally);
+        runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
+
+        let port = common.port.clone();
+        let serving = client::serve(self.incoming, Rc::clone(backend), tally, port, common.limits);
+        runtime::spawn_at(priority, serving).await;
+        Ok(())
+    }
+}
+
+/// Binds the addresses for clients, and starts the acceptor.
+fn listen(acceptor: Acceptor, common: &Common, priority: Priority) -> Result<(), ServeError> {
+    let mut listeners = Vec::new();
+    for (addr, services) in &common.listeners {
+        let listener = Listener::bind(addr).map_err(|error| cannot_listen(addr, error))?;
+        listeners.push((listener, *services));
+    }
+
+    let shared = Arc::clone(&common.shared);
+    let draining = async move { shared.reaches(Phase::Draining).await };
+    runtime::spawn_at(priority, acceptor.run(listeners, draining)).detach();
+    runtime::spawn(readiness::announce(Arc::clone(&common.shared))).detach();
+    Ok(())
+}

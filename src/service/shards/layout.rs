@@ -1,0 +1,60 @@
+//! Divides connections and keys among the executors.
+
+use std::hash::BuildHasher;
+use std::ops::Range;
+
+use foldhash::quality::FixedState;
+
+use crate::service::call_id::SERVICE_EXECUTOR;
+
+/// The number of executors from which the first one only orders and applies. Among fewer, it would idle.
+const DEDICATED_FROM: usize = 4;
+
+/// The roles of a server's executors.
+#[derive(Clone, Copy, Debug)]
+pub struct Layout {
+    /// The number of executors, at least one.
+    pub executors: usize,
+}
+
+impl Layout {
+    /// Returns the executors other than the service's.
+    #[must_use]
+    pub fn workers(self) -> Range<usize> {
+        SERVICE_EXECUTOR + 1..self.executors
+    }
+
+    /// Returns the executors that have connections, and own keys.
+    #[must_use]
+    pub fn serving(self) -> Range<usize> {
+        if self.executors < DEDICATED_FROM { 0..self.executors } else { self.workers() }
+    }
+
+    /// Returns the executor whose shard has `key`.
+    #[must_use]
+    pub fn owner(self, key: &[u8]) -> usize {
+        let owners = self.serving();
+        let hash = FixedState::default().hash_one(key) as u32;
+        owners.start + hash as usize % owners.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_spread_evenly_and_the_first_of_four_executors_has_none() {
+        let percentages = |executors| {
+            let mut counts = vec![0; executors];
+            for number in 0..100_000 {
+                counts[Layout { executors }.owner(format!("/pods/{number:09}").as_bytes())] += 1;
+            }
+            Vec::from_iter(counts.iter().map(|count| (count + 2_500) / 5_000 * 5))
+        };
+
+        assert_eq!(percentages(3), [35, 35, 35]);
+        assert_eq!(percentages(4), [0, 35, 35, 35]);
+        assert_eq!(percentages(5), [0, 25, 25, 25, 25]);
+    }
+}
