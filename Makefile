@@ -221,7 +221,7 @@ process-tests: ## Build target/checked/process, the tests of real server process
 # These measure time or need all cores. The others mostly wait, so they share the machine.
 ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: flood:: large:: machine:: memory:: on_call::top pause:: \
 	room::full room::overwrites serving:: shutdown::
-# Of the others, these give each server two executors on epoll. `make process-matrix` runs the other combinations.
+# Of the others, these give each server four executors on epoll. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
 # These flood a server, or fill it with a million keys or to its memory limit. `make process-long` runs them.
 LONG := flood::no_flood flood::no_number_of_large large::a_delete_of_a_million memory::a_sole_voter memory::a_store_that_is_full \
@@ -238,8 +238,8 @@ ifdef TESTS
 else
 	$(call step,$@: together)
 	$(TOGETHER) $(addprefix --skip ,$(SHARDED) $(LONG)) $(SKIP_PASSED)
-	$(call step,$@: two executors on epoll)
-	MOKV_SHARDS=2 MOKV_IO=epoll $(TOGETHER) $(SHARDED)
+	$(call step,$@: four executors on epoll)
+	MOKV_SHARDS=4 MOKV_IO=epoll $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
 	$(ONE_BY_ONE) $(addprefix --skip ,$(LONG)) $(SKIP_PASSED)
 	$(call step,$@: crashes on epoll)
@@ -285,12 +285,13 @@ process-long: server process-tests ## Run the long tests of memory, floods and l
 	$(PROCESS) $(LONG)
 
 LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
+# Of two executors, the first also serves clients. Of four, it does not.
 process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make process` does not give them
 	$(call step,$@)
 	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
 	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
-	MOKV_SHARDS=2 $(TOGETHER) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
-	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
+	MOKV_SHARDS=4 $(TOGETHER) $(LONGEST)
+	MOKV_SHARDS=4 $(ONE_BY_ONE) $(LONGEST)
 	MOKV_IO=epoll $(PROCESS) snapshot::
 
 monitoring: server ## Check metrics, alerts and dashboard with promtool and a real cluster

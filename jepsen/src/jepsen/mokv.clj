@@ -97,12 +97,12 @@
   "Every combination of a size, executors and security. Plain and secure ones alternate, so that two rounds
   of `all-tests` run each case in both ways."
   [{:size 3, :shards 1, :secure false}
-   {:size 5, :shards 2, :secure true}
+   {:size 5, :shards 4, :secure true}
    {:size 5, :shards 1, :secure false}
-   {:size 3, :shards 2, :secure true}
-   {:size 3, :shards 2, :secure false}
+   {:size 3, :shards 4, :secure true}
+   {:size 3, :shards 4, :secure false}
    {:size 5, :shards 1, :secure true}
-   {:size 5, :shards 2, :secure false}
+   {:size 5, :shards 4, :secure false}
    {:size 3, :shards 1, :secure true}])
 
 (defn all-tests

@@ -82,7 +82,7 @@ impl Setup {
     fn of(seed: u64) -> Setup {
         Setup {
             size: if seed.is_multiple_of(2) { 3 } else { 5 },
-            executors: if seed % 4 < 2 { 1 } else { 2 },
+            executors: if seed % 4 < 2 { 1 } else { 4 },
             is_secure: (2..6).contains(&(seed % 8)),
         }
     }
