@@ -71,7 +71,9 @@ async fn a_running_or_paused_archiver_of_format_1_stops_and_costs_no_moment() {
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
-    let Some(released) = released(" 0.5.0").or_else(|| released(" 0.6.0")) else { return };
+    let Some(released) = [" 0.5.0", " 0.6.0", " 0.7.0"].into_iter().find_map(released) else {
+        return;
+    };
     for signal in [Signal::TERM, Signal::KILL] {
         let mut cluster = Cluster::empty();
         cluster.binary = released.clone();

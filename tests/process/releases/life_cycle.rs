@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use strum::VariantArray;
 
 use super::states::doctor;
-use super::{PREVIOUS, V0_4, V0_5, V0_6, executable, fixtures, has_way_back, run};
+use super::{PREVIOUS, V0_4, V0_5, V0_6, V0_7, executable, fixtures, has_way_back, run};
 use crate::binary::mokv;
 use crate::cli;
 use crate::cluster::READY_LIMIT;
@@ -84,6 +84,8 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
         (PREVIOUS, Origin::Imported) => vec![State::UsedByEtcd],
         (PREVIOUS, Origin::Ignored) => vec![State::Member],
         (PREVIOUS, _) | (V0_4, Origin::Migrated) | (_, Origin::Ignored) => Vec::new(),
+        // Only `make upgrade` covers this origin.
+        (V0_7, Origin::Upgraded) => Vec::new(),
         (_, Origin::Empty) => states(release, origin),
         (_, Origin::Adopted | Origin::Imported | Origin::Migrated) => vec![State::Member],
         (_, Origin::Upgraded) => vec![State::Forced],
@@ -92,6 +94,11 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
 
 #[tokio::test]
 async fn recorded_states_of_the_latest_release_keep_their_data() {
+    upgrade_recorded(V0_7).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_release_0_6_keep_their_data() {
     upgrade_recorded(V0_6).await;
 }
 
