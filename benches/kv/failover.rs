@@ -22,13 +22,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::http2::{Connection, Endpoint, Stream};
+use crate::keys::PIPELINE;
 use crate::parts::auth;
 use crate::store::{self, Store};
 use crate::{Result, binary, etcd, load, mokv};
 
 const MOKV: &str = "mökv";
 const SECURE: &str = "mökv with TLS, a user and two executors";
-const PIPELINE: &str = "/mokv.v1.Pipeline/Run";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const CLIENTS: usize = 16;

@@ -94,8 +94,6 @@ pub(crate) struct Connection {
     parsed: usize,
     /// The bytes of DATA frames since the server's window was renewed.
     received: usize,
-    /// The pings without an answer.
-    pings: usize,
     /// The calls by stream, from the oldest in flight on.
     calls: VecDeque<Option<Call>>,
     next_stream: u32,
@@ -124,7 +122,6 @@ impl Connection {
             input: Vec::new(),
             parsed: 0,
             received: 0,
-            pings: 0,
             calls: VecDeque::new(),
             next_stream: 1,
             spare: Vec::new(),
@@ -133,18 +130,6 @@ impl Connection {
         connection.read().await?;
         connection.frame()?;
         Ok(connection)
-    }
-
-    /// Sends pings while no call is in flight, and waits for their answers.
-    pub(crate) async fn ping(&mut self, count: usize) -> Result<()> {
-        (0..count).for_each(|_| write(&mut self.output, PING, 0, 0, &[&[0; 8]]));
-        self.pings = count;
-        while self.pings > 0 {
-            self.flush().await?;
-            self.read().await?;
-            self.frame()?;
-        }
-        Ok(())
     }
 
     /// Makes a call while no other is in flight, and returns its response.
@@ -235,7 +220,6 @@ impl Connection {
                 }
                 SETTINGS if flags & ACK == 0 => write(&mut self.output, SETTINGS, ACK, 0, &[]),
                 PING if flags & ACK == 0 => write(&mut self.output, PING, ACK, 0, &[payload]),
-                PING => self.pings -= 1,
                 WINDOW_UPDATE if stream == 0 => {
                     self.window += payload.get_u32() as usize;
                     while let Some(frame) =
@@ -320,9 +304,16 @@ pub(crate) async fn call(
     Ok(made)
 }
 
-/// A call that streams in both directions, on a connection of its own.
+/// Calls that stream in both directions, on a connection of their own. There is usually one.
 pub(crate) struct Stream {
     connection: Connection,
+    /// The calls, from the oldest on.
+    calls: Vec<StreamingCall>,
+    /// The call that received the last frame. No other has a complete message.
+    current: usize,
+}
+
+struct StreamingCall {
     id: u32,
     /// The received messages, with their prefixes.
     messages: BytesMut,
@@ -335,47 +326,59 @@ impl Stream {
         Ok(Stream::on(Connection::open(&Endpoint::plain(addr), path).await?))
     }
 
-    pub(crate) fn on(mut connection: Connection) -> Stream {
-        Stream { id: connection.begin(), connection, messages: BytesMut::new(), received: 0 }
+    pub(crate) fn on(connection: Connection) -> Stream {
+        let mut stream = Stream { connection, calls: Vec::new(), current: 0 };
+        stream.begin_call();
+        stream
     }
 
-    /// Queues a message. The next wait sends it.
+    pub(crate) fn begin_call(&mut self) {
+        let id = self.connection.begin();
+        self.calls.push(StreamingCall { id, messages: BytesMut::new(), received: 0 });
+    }
+
+    /// Queues a message of the newest call. The next wait sends it.
     pub(crate) fn send(&mut self, message: &impl Message) {
-        self.connection.data(self.id, 0, &message.encode_to_vec());
+        let id = self.calls[self.calls.len() - 1].id;
+        self.connection.data(id, 0, &message.encode_to_vec());
     }
 
-    /// Waits for the next message. The end of the call is an error.
+    /// Waits for the next message of any call. The end of a call is an error.
     pub(crate) async fn receive<M: Message + Default>(&mut self) -> Result<M> {
         loop {
-            if let Some(mut prefix) = self.messages.get(1..MESSAGE_PREFIX)
+            let messages = &mut self.calls[self.current].messages;
+            if let Some(mut prefix) = messages.get(1..MESSAGE_PREFIX)
                 && let length = prefix.get_u32() as usize
-                && MESSAGE_PREFIX + length <= self.messages.len()
+                && MESSAGE_PREFIX + length <= messages.len()
             {
-                self.messages.advance(MESSAGE_PREFIX);
-                return Ok(M::decode(self.messages.split_to(length).freeze())?);
+                messages.advance(MESSAGE_PREFIX);
+                return Ok(M::decode(messages.split_to(length).freeze())?);
             }
-            self.connection.flush().await?;
-            self.connection.read().await?;
-            while let Some(frame) = self.connection.frame()? {
-                let Connection { input, name, .. } = &self.connection;
-                let payload = &input[frame.payload];
-                if frame.is_last {
-                    return Err(format!("{name} ended").into());
-                } else if frame.kind == DATA {
-                    self.messages.extend_from_slice(payload);
-                    self.received += payload.len();
+
+            match self.connection.frame()? {
+                Some(frame) if frame.is_last => {
+                    return Err(format!("{} ended", self.connection.name).into());
+                }
+                Some(frame) if frame.kind == DATA => self.buffer(frame),
+                Some(_) => {}
+                None => {
+                    self.connection.flush().await?;
+                    self.connection.read().await?;
                 }
             }
-            if self.received >= RENEWAL_BYTES {
-                let bytes = mem::take(&mut self.received) as u32;
-                write(
-                    &mut self.connection.output,
-                    WINDOW_UPDATE,
-                    0,
-                    self.id,
-                    &[&bytes.to_be_bytes()],
-                );
-            }
+        }
+    }
+
+    /// Adds a DATA frame to the messages of its call.
+    fn buffer(&mut self, frame: Frame) {
+        self.current = (frame.stream - self.calls[0].id) as usize / 2;
+        let call = &mut self.calls[self.current];
+        call.received += frame.payload.len();
+        call.messages.extend_from_slice(&self.connection.input[frame.payload]);
+
+        if call.received >= RENEWAL_BYTES {
+            let bytes = mem::take(&mut call.received) as u32;
+            write(&mut self.connection.output, WINDOW_UPDATE, 0, call.id, &[&bytes.to_be_bytes()]);
         }
     }
 }

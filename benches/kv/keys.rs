@@ -3,6 +3,7 @@
 //! A key is its number in 16 digits, and a value has 64 bytes unless the workload says otherwise.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +28,10 @@ const SMALLEST_MIXED_BYTES: f64 = 300.0;
 /// The bytes of a key and its value.
 pub(crate) const PAYLOAD_BYTES: usize = 16 + VALUE.len();
 const PAGE_KEYS: usize = 100;
+pub(crate) const LIST_KEYS: usize = 10_000;
+/// The keys with values of the size of a Kubernetes object. Only [`fill_objects`] creates them.
+pub(crate) const OBJECTS: Range<usize> = KEYS..KEYS + 2000;
+const OBJECT_BYTES: usize = 2 << 10;
 /// The keys that are created together. They fit in mökv's smallest window for a stream.
 const BATCH: usize = 32;
 /// The transactions in flight while the keys are created.
@@ -37,20 +42,30 @@ const FILL_LIMIT: Duration = Duration::from_millis(1);
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
 pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const PIPELINE: &str = "/mokv.v1.Pipeline/Run";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// A kind of call. Those that leave less work behind come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Workload {
     Get,
+    StaleGet,
     ApiGet,
     /// The request of a get, which a web server answers with a file of the size of a value.
     File,
     Page,
+    /// A range of the first [`LIST_KEYS`] keys.
+    List,
+    /// A range of all [`OBJECTS`].
+    ObjectList,
     Put,
     ApiSet,
     /// The transaction with which Kubernetes changes an object.
     Update,
+    /// The same transaction, but it requires only that the key exists.
+    Replace,
+    /// The same for one of the [`OBJECTS`].
+    ObjectReplace,
     /// A put of 4 KiB.
     LargePut,
     /// A put of 300 bytes to 20 KiB, depending on the key. The logarithms of the sizes are uniform.
@@ -60,9 +75,10 @@ pub(crate) enum Workload {
 impl Workload {
     pub(crate) fn path(self) -> &'static str {
         match self {
-            Workload::Get | Workload::File | Workload::Page => RANGE,
+            Workload::Get | Workload::StaleGet | Workload::File => RANGE,
+            Workload::Page | Workload::List | Workload::ObjectList => RANGE,
             Workload::Put | Workload::LargePut | Workload::MixedPut => PUT,
-            Workload::Update => TXN,
+            Workload::Update | Workload::Replace | Workload::ObjectReplace => TXN,
             Workload::ApiGet => "/api.KV/Get",
             Workload::ApiSet => "/api.KV/Set",
         }
@@ -76,6 +92,7 @@ impl Workload {
     pub(crate) fn value(self, key: usize) -> &'static [u8] {
         match self {
             Workload::LargePut => &LARGEST_VALUE[..4096],
+            Workload::ObjectReplace => &LARGEST_VALUE[..OBJECT_BYTES],
             Workload::MixedPut => {
                 let share = Prng::new(key as u64).next_u64() as f64 / u64::MAX as f64;
                 let range = LARGEST_VALUE.len() as f64 / SMALLEST_MIXED_BYTES;
@@ -98,6 +115,17 @@ impl Workload {
                 let first = key - key % PAGE_KEYS;
                 fields(&[&digits(first), &digits(first + PAGE_KEYS)], message);
             }
+            Workload::StaleGet => {
+                RangeRequest { serializable: true, ..range(key) }.encode_raw(message)
+            }
+            Workload::List => fields(&[&digits(0), &digits(LIST_KEYS)], message),
+            Workload::ObjectList => {
+                fields(&[&digits(OBJECTS.start), &digits(OBJECTS.end)], message)
+            }
+            Workload::Replace => replace(key, self.value(key)).encode_raw(message),
+            Workload::ObjectReplace => {
+                replace(OBJECTS.start + key % OBJECTS.len(), self.value(key)).encode_raw(message);
+            }
             Workload::Update => {
                 update(name(key).into(), VALUE[..].into(), revisions[key].get()).encode_raw(message)
             }
@@ -108,10 +136,13 @@ impl Workload {
     pub(crate) fn check(self, key: usize, revisions: &[Cell<i64>], response: &[u8]) -> Result<()> {
         let is_right = match self {
             Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => true,
-            Workload::Get => response.len() > PAYLOAD_BYTES,
+            Workload::Get | Workload::StaleGet => response.len() > PAYLOAD_BYTES,
             Workload::ApiGet => response.len() > VALUE.len(),
             Workload::File => VALUE.ends_with(response),
             Workload::Page => response.len() > PAGE_KEYS * PAYLOAD_BYTES,
+            Workload::List => response.len() > LIST_KEYS * PAYLOAD_BYTES,
+            Workload::ObjectList => response.len() > OBJECTS.len() * OBJECT_BYTES,
+            Workload::Replace | Workload::ObjectReplace => TxnResponse::decode(response)?.succeeded,
             Workload::Update => {
                 let response = TxnResponse::decode(response)?;
                 revisions[key].set(response.header.unwrap_or_default().revision);
@@ -126,6 +157,16 @@ impl Workload {
 /// Creates the first `keys` keys.
 pub(crate) fn fill(store: &Store, keys: usize) -> Result<()> {
     create(&store.leader, 0..keys)
+}
+
+/// Creates the [`OBJECTS`].
+pub(crate) fn fill_objects(store: &Store) -> Result<()> {
+    let mut keys = OBJECTS;
+    let next = |_, _: Option<&[u8]>| {
+        let value = LARGEST_VALUE[..OBJECT_BYTES].into();
+        Some(PutRequest { value, ..put(keys.next()?) }.encode_to_vec())
+    };
+    load::block_on(Duration::ZERO, http2::call(&store.leader, PUT, FILLERS, next)).map(drop)
 }
 
 /// Creates keys in this order.
@@ -168,6 +209,13 @@ pub(crate) fn update(key: Bytes, value: Bytes, revision: i64) -> TxnRequest {
     }
 }
 
+/// Returns a transaction that puts a key if it exists.
+fn replace(key: usize, value: &'static [u8]) -> TxnRequest {
+    let mut request = update(name(key).into(), value.into(), 0);
+    request.compare[0].result = CompareResult::Greater.into();
+    request
+}
+
 /// Appends fields of bytes with the numbers 1, 2 and so on.
 pub(crate) fn fields(values: &[&[u8]], message: &mut Vec<u8>) {
     for (number, value) in (1..).zip(values) {
@@ -194,7 +242,7 @@ pub(crate) fn put(key: usize) -> PutRequest {
     PutRequest { key: name(key).into(), value: VALUE[..].into(), ..PutRequest::default() }
 }
 
-fn range(key: usize) -> RangeRequest {
+pub(crate) fn range(key: usize) -> RangeRequest {
     RangeRequest { key: name(key).into(), ..RangeRequest::default() }
 }
 

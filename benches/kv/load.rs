@@ -56,7 +56,7 @@ pub(crate) struct Measurement<const CLOCKS: usize> {
     pub(crate) cpu_us: [f64; CLOCKS],
     pub(crate) client_us: f64,
     /// The number of calls, with those of the warm-up.
-    calls: usize,
+    pub(crate) calls: usize,
 }
 
 /// The calls of one connection.
@@ -153,13 +153,11 @@ impl Load {
     }
 
     fn clients(self, connections: Vec<Connection>, revisions: Rc<[Cell<i64>]>) -> Vec<Client> {
-        // With the same seeds, a measurement would find the keys of the last one in the caches.
-        static SEED: AtomicU64 = AtomicU64::new(0);
         let client = |(number, connection)| Client {
             connection,
             number,
             load: self,
-            prng: Prng::new(SEED.fetch_add(1, Ordering::Relaxed)),
+            prng: fresh_prng(),
             revisions: revisions.clone(),
             message: Vec::new(),
             latencies: Vec::new(),
@@ -324,6 +322,13 @@ pub(crate) async fn join<T: 'static>(
 pub(crate) fn quantile_ms(latencies: &mut [Duration], share: f64) -> f64 {
     let rank = (latencies.len() as f64 * share).ceil() as usize;
     latencies.select_nth_unstable(rank - 1).1.as_secs_f64() * 1e3
+}
+
+/// Returns a generator with a new seed. With the same seeds, a measurement would find the keys of
+/// the last one in the caches.
+pub(crate) fn fresh_prng() -> Prng {
+    static SEED: AtomicU64 = AtomicU64::new(0);
+    Prng::new(SEED.fetch_add(1, Ordering::Relaxed))
 }
 
 /// Returns a uniformly distributed number from 0 to below 1.

@@ -158,6 +158,19 @@ impl Store {
         Ok(self.servers[self.leader_index()?].process.id())
     }
 
+    /// Returns the directory in /proc of the thread of one of the leader's executors.
+    pub(crate) fn leader_executor(&self, number: usize) -> Result<PathBuf> {
+        let name = format!("mokv-{number}");
+        // Threads are listed by age. Those that an executor starts may inherit its name.
+        for thread in fs::read_dir(format!("/proc/{}/task", self.leader_process()?))? {
+            let thread = thread?.path();
+            if fs::read_to_string(thread.join("comm")).unwrap_or_default().trim_end() == name {
+                return Ok(thread);
+            }
+        }
+        Err(format!("the leader has no thread {name}").into())
+    }
+
     pub(crate) fn leader_index(&self) -> Result<usize> {
         let leader = self.members.iter().position(|member| *member == self.leader);
         Ok(leader.ok_or("the leader is no member")?)

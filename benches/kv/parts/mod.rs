@@ -3,6 +3,7 @@
 mod archive;
 pub(crate) mod auth;
 mod cloud;
+mod cores;
 mod event;
 mod io;
 mod kubernetes;
@@ -61,7 +62,8 @@ const PARTS: &[Part] = &[
     rest::IDLE,
     million::PART,
     rest::RESTART,
-    shards::CORES,
+    shards::SECURE,
+    cores::PART,
     large::LARGE,
     recovery::PART,
     kubernetes::PART,
@@ -73,8 +75,9 @@ const PARTS: &[Part] = &[
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 10] = [
+const OPTIONAL: [&str; 11] = [
     "restart",
+    "secure-shards",
     "cores",
     "large",
     "recovery",
@@ -99,7 +102,7 @@ pub(crate) struct Bench<'a> {
 
 /// Lists the parts and their rows.
 pub(crate) fn help() -> String {
-    let parts = PARTS.iter().map(|part| format!("\n  {:13}{}", part.name, (part.rows)().join(" ")));
+    let parts = PARTS.iter().map(|part| format!("\n  {:15}{}", part.name, (part.rows)().join(" ")));
     format!("Parts and their rows:{}", String::from_iter(parts))
 }
 
@@ -197,7 +200,18 @@ impl<'a> Bench<'a> {
 
     /// Starts three empty members. Only mökv takes `flags`.
     fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
-        let data = self.data.join(if name == MOKV { "mokv" } else { name });
+        self.start_in(if name == MOKV { "mokv" } else { name }, name, flags, tls)
+    }
+
+    /// Starts them in another directory, so that several clusters of one store can run.
+    fn start_in(
+        &self,
+        directory: &str,
+        name: &'static str,
+        flags: &[&str],
+        tls: bool,
+    ) -> Result<Store> {
+        let data = self.data.join(directory);
         let store = match name {
             ETCD => etcd::start(&data, tls)?,
             FLOOR => floor::start(&data)?,

@@ -1,230 +1,410 @@
-//! Measures how much work a second executor takes from the replica's executor.
+//! Measures the share of the leader's CPU time that its first executor has, with eight executors.
 //!
-//! All connections go to the leader. The kernel gives each to one of its executors, by a hash of the
-//! port. Only that executor answers the connection's pings, so a burst of pings shows which it is.
-//! With `--shards 2`, the load uses only connections of the other executor.
+//! The first executor orders and applies all writes, so its time for an operation bounds the
+//! throughput on many cores. Thread clocks show that time on a machine with few cores, too.
 //!
-//! The part `cores` divides them equally instead, and caps each executor's thread, so that the load
-//! generator has room beside two of them. It needs root, and version 1 of control groups.
+//! All calls go to the leader, which deals the connections out. The clusters of all sides run at
+//! once, and take turns within each row. `secure-shards` adds TLS and a user, and omits etcd.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
+use std::{fs, slice};
 
-use super::{Bench, MOKV, Part, auth};
+use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use mokv::proto::mokv::v1::pipeline_call::Request;
+use mokv::proto::mokv::v1::pipeline_result::Response;
+use mokv::proto::mokv::v1::{PipelineCall, PipelineRequest, PipelineResponse};
+
+use super::{BASELINE, Bench, ETCD, MOKV, Part, auth};
 use crate::Result;
 use crate::http2::{Connection, Endpoint, Stream};
-use crate::keys::{KEYS, Workload};
+use crate::keys::Workload::{
+    self, Get, List, ObjectList, ObjectReplace, Page, Put, Replace, StaleGet,
+};
+use crate::keys::{self, KEYS, LIST_KEYS, OBJECTS, PIPELINE};
 use crate::load::{self, Load, micros_each};
-use crate::report::{Target, cell, number};
-use crate::store::Store;
+use crate::report::cell;
+use crate::store::{self, Store};
 use crate::watch::watchers::{self, WATCH, Watchers, watch};
 
-pub(super) const PART: Part =
-    Part { name: "shards", rows: || ROWS.map(|it| it.name.to_owned()).into(), run };
+pub(super) const PART: Part = Part {
+    name: "shards",
+    rows: || ROWS.map(|row| row.name(false)).into(),
+    run: |bench, names| run(bench, names, false),
+};
 
-pub(super) const CORES: Part = Part { name: "cores", rows: || vec!["cores".into()], run: cores };
+pub(super) const SECURE: Part = Part {
+    name: "secure-shards",
+    rows: || ROWS.map(|row| row.name(true)).into(),
+    run: |bench, names| run(bench, names, true),
+};
+
+/// Reads come first, so that all sides have the same history for them.
+const ROWS: [Row; 12] = [
+    Row::new("get", "get", Traffic::Unary(Get, 80)),
+    Row::new("pipelined-get", "pipelined get", Traffic::Pipelined(Get)),
+    Row::new("stale-get", "stale get", Traffic::Unary(StaleGet, 80)),
+    Row::new("page", "page of 100 keys", Traffic::Unary(Page, 20)),
+    Row::new("list", "list of small values, 100 keys", Traffic::Lists(List)),
+    Row::new("list2k", "list of 2 KiB, 100 keys", Traffic::Lists(ObjectList)),
+    Row::new("list-puts", "list beside puts, 100 keys", Traffic::ListsBesidePuts),
+    Row::new("event", "watch event", Traffic::Events),
+    Row::new("put", "put", Traffic::Unary(Put, 80)),
+    Row::new("pipelined-put", "pipelined put", Traffic::Pipelined(Put)),
+    Row::new("txn", "transaction", Traffic::Unary(Replace, 80)),
+    Row::new("txn2k", "transaction of 2 KiB, three watchers", Traffic::WatchedTxns),
+];
+
+const EXECUTORS: [usize; 2] = [1, 8];
+const CONNECTIONS: usize = 24;
+/// The calls in a message of a pipeline. One message is in flight on each connection.
+const PIPELINED_CALLS: u64 = 150;
+/// The connections with one list in flight.
+const LISTERS: usize = 8;
+/// The listed keys that count as one operation.
+const KEYS_PER_OPERATION: usize = 100;
+/// The puts a second that change the listed keys. Their CPU time counts towards the lists.
+const PUTS_BESIDE_LISTS: f64 = 2000.0;
+/// The watch streams of each connection.
+const STREAMS: usize = 40;
+/// The watchers of all objects, like the API servers of Kubernetes.
+const OBJECT_WATCHERS: usize = 3;
 
 #[derive(Clone, Copy)]
 struct Row {
-    name: &'static str,
+    suffix: &'static str,
     title: &'static str,
-    /// `None` for events: a watcher of one key takes the place of each call in flight.
-    workload: Option<Workload>,
-    /// The most CPU time of the replica's executor, as a share of that with one executor.
-    target: f64,
+    traffic: Traffic,
 }
 
-const ROWS: [Row; 3] = [
-    Row { name: "shards-get", title: "get", workload: Some(Workload::Get), target: 1.0 / 3.0 },
-    Row { name: "shards-put", title: "put", workload: Some(Workload::Put), target: 0.5 },
-    Row { name: "shards-event", title: "delivered event", workload: None, target: 0.25 },
-];
-const SIDES: [&str; 2] = ["--shards=1", "--shards=2"];
-/// The CPU time of the leader's two executors, and of all servers.
-const FIGURES: [&str; 3] = ["replica_executor_us", "other_executor_us", "cpu_us"];
-const CONNECTIONS: usize = 24;
-const CALLS: usize = 40;
-const PINGS: usize = 1000;
-/// The most connections that are tried. About half are of the other executor.
-const ATTEMPTS: usize = 20 * CONNECTIONS;
-/// The CPU time of a capped thread in each period, in µs.
-const QUOTA_US: [(&str, &str); 2] = [("cpu.cfs_period_us", "20000"), ("cpu.cfs_quota_us", "8000")];
-const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
-/// The keys that are written independently, so that capped executors always have events to send.
-const WATCHED_KEYS: usize = 4;
+#[derive(Clone, Copy)]
+enum Traffic {
+    /// This many calls in flight on each connection.
+    Unary(Workload, usize),
+    Pipelined(Workload),
+    Lists(Workload),
+    ListsBesidePuts,
+    /// Puts of a key that all streams watch. An operation is a delivered event.
+    Events,
+    /// Transactions whose watchers also get the previous values.
+    WatchedTxns,
+}
 
-/// The leader and the statistics of its executors' threads.
-struct Leader<'a> {
-    store: &'a Store,
+/// A filled cluster.
+struct Side {
+    name: String,
+    store: Store,
+    token: Option<String>,
+}
+
+/// The leader of a side during one measurement.
+struct Leader {
     endpoint: Endpoint,
-    executors: [Option<PathBuf>; 2],
+    process: u32,
+    /// The thread's directory in /proc. etcd has none.
+    first_executor: Option<PathBuf>,
+    duration: Duration,
 }
 
-/// A control group that caps one thread. It can be removed once that has ended.
-struct Cap(PathBuf);
+/// The operations of a measurement, and the time that they took.
+struct Sample {
+    operations: usize,
+    elapsed: Duration,
+    first_executor_cpu: Duration,
+    leader_cpu: Duration,
+}
 
-fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
-    let rows: Vec<_> =
-        ROWS.into_iter().filter(|row| names.iter().any(|it| it == row.name)).collect();
-    for side in bench.turns(&SIDES) {
-        let store = bench.start_filled(MOKV, &[side], false)?;
-        let leader = Leader::find(&store)?;
-        for row in &rows {
-            store.settle()?;
-            let cpu = load::block_on(bench.duration, leader.measure(row.workload, bench.duration))?;
-            bench.report.record(row.name, side, &Vec::from_iter(FIGURES.into_iter().zip(cpu)));
+fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
+    let mut stores = bench.measured();
+    stores.retain(|store| !is_secure || *store != ETCD);
+    let mut sides = Vec::new();
+    for &store in &stores {
+        for &executors in if store == ETCD { &EXECUTORS[..1] } else { &EXECUTORS } {
+            sides.push(Side::start(bench, store, executors, is_secure)?);
         }
     }
-    let mut shares = Vec::new();
-    for row in rows {
-        let [replica, other, total] =
-            FIGURES.map(|figure| SIDES.map(|side| bench.report.median(row.name, side, figure)));
-        let judged = |cpu: [f64; 2], target| {
-            let ratio = cpu[1] / cpu[0];
-            vec![cell(cpu), number(ratio), Target::AtMost(target).judge(ratio)]
-        };
-        let title = vec![row.title.to_owned()];
-        let (share, sum) = (judged(replica, row.target), judged(total, 1.25));
-        shares.push([title, share, vec![number(other[1])], sum].concat());
+
+    // This part has many rows and sides, so its measurements are shorter.
+    let duration = bench.duration.mul_f64(0.6);
+    let mut lines = Vec::new();
+    for row in ROWS.into_iter().filter(|row| names.contains(&row.name(is_secure))) {
+        let name = row.name(is_secure);
+        for number in bench.turns(&Vec::from_iter(0..sides.len())) {
+            let side = &mut sides[number];
+            if side.store.name != ETCD || !matches!(row.traffic, Traffic::Pipelined(_)) {
+                let figures = side.measure(row.traffic, duration)?;
+                bench.report.record(&name, &side.name, &figures);
+            }
+        }
+        lines.push(line(bench, &name, row.title));
     }
-    bench.report.table(
-        "CPU time at the leader in µs, one executor / two with all connections on the other:",
-        "24x40 | replica's executor | ratio | target | other executor | all servers | ratio | target",
-        &shares,
+
+    let title = format!(
+        "CPU time of an operation at the leader{}, by executors, in rounds of {duration:?}{}:",
+        if is_secure { " with TLS and a user" } else { "" },
+        if stores.contains(&BASELINE) { ", mökv / baseline" } else { "" },
     );
+    let header = "operation | 1: first executor, µs | 1: leader, µs | 1: a second | \
+        8: first executor, µs | 8: leader, µs | 8: share | 8: a second | \
+        etcd: leader, µs | etcd: a second";
+    bench.report.table(&title, header, &lines);
     Ok(())
 }
 
-fn cores(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
-    let rows = ["gets", "delivered events"];
-    for side in bench.turns(&SIDES) {
-        let mut caps = Vec::new();
-        let store = bench.start_filled(MOKV, &[side], true)?;
-        let mut leader = Leader::find(&store)?;
-        load::block_on(bench.duration, async {
-            auth::add_users(&leader.endpoint).await?;
-            auth::enable(std::slice::from_mut(&mut leader.endpoint)).await
-        })?;
-        for thread in leader.executors.iter().flatten() {
-            caps.push(Cap::new(thread)?);
-        }
-        let rates = load::block_on(bench.duration, leader.rates(bench.duration))?;
-        bench.report.record(CORES.name, side, &Vec::from_iter(rows.into_iter().zip(rates)));
-    }
-    let line = |row: &str| {
-        let rates = SIDES.map(|side| bench.report.median(CORES.name, side, row));
-        let ratio = rates[1] / rates[0];
-        vec![row.to_owned(), cell(rates), number(ratio), Target::AtLeast(1.6).judge(ratio)]
+/// Returns the cells of a row.
+fn line(bench: &Bench<'_>, row: &str, title: &str) -> Vec<String> {
+    let of_mokv = |executors, figure| {
+        let sides = [MOKV, BASELINE].map(|store| side_name(store, executors));
+        cell(sides.map(|side| bench.report.median(row, &side, figure)))
     };
-    let (title, lines) =
-        ("With TLS and access control, and 40% of a core for each executor:", rows.map(line));
-    bench.report.table(title, "a second | one executor / two | ratio | target", &lines);
-    Ok(())
+    let of_etcd = |figure| cell([bench.report.median(row, ETCD, figure)]);
+
+    let [one, many] = EXECUTORS;
+    let mut cells = vec![title.to_owned()];
+    cells.extend(["first_us", "leader_us", "per_second"].map(|figure| of_mokv(one, figure)));
+    cells.extend(
+        ["first_us", "leader_us", "share", "per_second"].map(|figure| of_mokv(many, figure)),
+    );
+    cells.extend(["leader_us", "per_second"].map(of_etcd));
+    cells
 }
 
-impl Leader<'_> {
-    fn find(store: &Store) -> Result<Leader<'_>> {
-        let mut executors = [None, None];
-        // Threads are listed by age. Those that an executor starts may inherit its name.
-        for thread in fs::read_dir(format!("/proc/{}/task", store.leader_process()?))? {
-            let thread = thread?.path();
-            let name = fs::read_to_string(thread.join("comm")).unwrap_or_default();
-            if let Some(number) = ["mokv-0\n", "mokv-1\n"].iter().position(|it| *it == name) {
-                executors[number].get_or_insert(thread);
-            }
-        }
-        executors[0].as_ref().ok_or("the leader has no thread mokv-0")?;
-        Ok(Leader { store, endpoint: store.endpoints()?.swap_remove(0), executors })
+fn side_name(store: &str, executors: usize) -> String {
+    if store == ETCD { store.to_owned() } else { format!("{store}-{executors}") }
+}
+
+impl Row {
+    const fn new(suffix: &'static str, title: &'static str, traffic: Traffic) -> Row {
+        Row { suffix, title, traffic }
     }
 
-    /// Returns the clocks of [`FIGURES`].
-    fn clocks(&self) -> Result<[Duration; 3]> {
-        let read = |executor: &Option<PathBuf>| -> Result<Duration> {
-            let Some(path) = executor else { return Ok(Duration::ZERO) };
-            let statistics = fs::read_to_string(path.join("schedstat"))?;
-            Ok(Duration::from_nanos(statistics.split(' ').next().unwrap_or_default().parse()?))
+    fn name(self, is_secure: bool) -> String {
+        format!("{}shards-{}", if is_secure { "secure-" } else { "" }, self.suffix)
+    }
+}
+
+impl Side {
+    fn start(
+        bench: &Bench<'_>,
+        store: &'static str,
+        executors: usize,
+        is_secure: bool,
+    ) -> Result<Side> {
+        let name = side_name(store, executors);
+        let flags = [&format!("--shards={executors}"), "--auth-token-ttl=1h"];
+        let store = bench.start_in(&name, store, &flags, is_secure)?;
+        keys::fill(&store, KEYS)?;
+        keys::fill_objects(&store)?;
+
+        let mut leader = store.endpoints()?.swap_remove(0);
+        if is_secure {
+            load::block_on(Duration::ZERO, async {
+                auth::add_users(&leader).await?;
+                auth::enable(slice::from_mut(&mut leader)).await
+            })?;
+        }
+        store.settle()?;
+        Ok(Side { name, store, token: leader.token })
+    }
+
+    /// Returns the figures of one round.
+    fn measure(
+        &mut self,
+        traffic: Traffic,
+        duration: Duration,
+    ) -> Result<Vec<(&'static str, f64)>> {
+        let store = &mut self.store;
+        store.leader = store.wait_for_leader()?;
+        let leader = Leader {
+            endpoint: Endpoint { token: self.token.clone(), ..store.endpoints()?.swap_remove(0) },
+            process: store.leader_process()?,
+            first_executor: if store.name == ETCD { None } else { Some(store.leader_executor(0)?) },
+            duration,
         };
-        Ok([read(&self.executors[0])?, read(&self.executors[1])?, self.store.cpu()?])
-    }
+        let sample = load::block_on(duration, leader.measure(traffic))?;
 
-    /// Opens connections that the last executor serves, or with `divides` each executor in turn.
-    async fn connect(&self, path: &str, divides: bool) -> Result<Vec<Connection>> {
-        let mut connections = Vec::new();
-        for _ in 0..ATTEMPTS {
-            let mut connection = Connection::open(&self.endpoint, path).await?;
-            let before = self.clocks()?;
-            connection.ping(PINGS).await?;
-            let after = self.clocks()?;
-            let wanted = if divides { connections.len() % 2 } else { 1 };
-            let used = |executor: usize| after[executor] - before[executor];
-            if self.executors[1].is_none() || used(wanted) > 4 * used(1 - wanted) {
-                connections.push(connection);
+        // Remaining work, such as a snapshot, would disturb the next side.
+        store.settle()?;
+        if store.wait_for_leader()? != store.leader {
+            return Err(format!("the leader of {} changed during a measurement", self.name).into());
+        }
+
+        let leader_us = micros_each(sample.leader_cpu, sample.operations);
+        let per_second = sample.operations as f64 / sample.elapsed.as_secs_f64();
+        let mut figures = vec![("per_second", per_second), ("leader_us", leader_us)];
+        if leader.first_executor.is_some() {
+            let first_us = micros_each(sample.first_executor_cpu, sample.operations);
+            figures.extend([("first_us", first_us), ("share", first_us / leader_us)]);
+        }
+        Ok(figures)
+    }
+}
+
+impl Leader {
+    /// Runs the traffic. If its operations are writes, checks that the store has applied each once.
+    async fn measure(&self, traffic: Traffic) -> Result<Sample> {
+        let (before, _) = keys::revisions(&self.endpoint, 0).await?;
+        let sample = match traffic {
+            Traffic::Unary(workload, calls) => {
+                self.unary(Load::new(workload, CONNECTIONS, calls)).await?
             }
-            if connections.len() == CONNECTIONS {
-                return Ok(connections);
-            }
-        }
-        Err("too few connections are clearly on one executor".into())
-    }
-
-    /// Returns the microseconds of each clock for a call or a delivered event.
-    async fn measure(&self, workload: Option<Workload>, duration: Duration) -> Result<[f64; 3]> {
-        let connections = self.connect(workload.map_or(WATCH, Workload::path), false).await?;
-        if let Some(workload) = workload {
-            let load = Load::new(workload, CONNECTIONS, CALLS);
-            return Ok(load.measure_on(connections, duration, || self.clocks()).await?.cpu_us);
-        }
-        let create = |it| Watchers::on(Stream::on(it), vec![watch(KEYS); CALLS]);
-        let streams = load::join(connections.into_iter().map(create)).await?;
-        let before = self.clocks()?;
-        let events = watchers::delays(&self.endpoint, streams, KEYS, duration).await?.len()
-            * CONNECTIONS
-            * CALLS;
-        let after = self.clocks()?;
-        Ok(std::array::from_fn(|i| micros_each(after[i] - before[i], events)))
-    }
-
-    /// Returns the gets and the delivered events a second.
-    async fn rates(&self, duration: Duration) -> Result<[f64; 2]> {
-        let load = Load::new(Workload::Get, CONNECTIONS, CALLS);
-        let connections = self.connect(load.workload.path(), true).await?;
-        let gets = load.measure_on(connections, duration, || self.clocks()).await?.per_second;
-        let (mut connections, mut groups) = (self.connect(WATCH, true).await?, Vec::new());
-        for key in 0..WATCHED_KEYS {
-            let create = |it| Watchers::on(Stream::on(it), vec![watch(key); CALLS * WATCHED_KEYS]);
-            groups.push((
-                key,
-                load::join(connections.drain(..CONNECTIONS / WATCHED_KEYS).map(create)).await?,
-            ));
-        }
-        let write = |(key, streams)| {
-            let leader = self.endpoint.clone();
-            async move { Ok(watchers::delays(&leader, streams, key, duration).await?.len()) }
+            Traffic::Pipelined(workload) => self.pipelined(workload).await?,
+            Traffic::Lists(workload) => self.lists(workload).await?,
+            Traffic::ListsBesidePuts => self.lists_beside_puts().await?,
+            Traffic::Events => self.events().await?,
+            Traffic::WatchedTxns => self.watched_txns().await?,
         };
+
+        let applied = keys::revisions(&self.endpoint, 0).await?.0 - before;
+        let are_writes = match traffic {
+            Traffic::Unary(workload, _) | Traffic::Pipelined(workload) => workload.writes(),
+            Traffic::Lists(_) | Traffic::ListsBesidePuts | Traffic::Events => false,
+            Traffic::WatchedTxns => true,
+        };
+        if are_writes && applied != sample.operations as i64 {
+            return Err(
+                format!("{} writes were answered, {applied} applied", sample.operations).into()
+            );
+        }
+        Ok(sample)
+    }
+
+    async fn unary(&self, load: Load) -> Result<Sample> {
+        let connections = load.connect(slice::from_ref(&self.endpoint)).await?;
+        let calls = load.measure_on(connections, self.duration, || Ok([]));
+        self.time(async { Ok(calls.await?.calls) }).await
+    }
+
+    async fn pipelined(&self, workload: Workload) -> Result<Sample> {
+        let mut streams = Vec::new();
+        for _ in 0..CONNECTIONS {
+            let mut stream = Stream::on(Connection::open(&self.endpoint, PIPELINE).await?);
+            let _limits: PipelineResponse = stream.receive().await?;
+            streams.push(stream);
+        }
+
+        let end = Instant::now() + self.duration;
+        let loops = streams.into_iter().map(|stream| fill_pipeline(stream, workload, end));
+        self.time(async { Ok(load::join(loops).await?.into_iter().sum()) }).await
+    }
+
+    async fn lists(&self, workload: Workload) -> Result<Sample> {
+        let keys = if workload == List { LIST_KEYS } else { OBJECTS.len() };
+        let mut sample = self.unary(Load::new(workload, LISTERS, 1)).await?;
+        sample.operations *= keys / KEYS_PER_OPERATION;
+        Ok(sample)
+    }
+
+    async fn lists_beside_puts(&self) -> Result<Sample> {
+        let mut sample = None;
+        let lists = async {
+            sample = Some(self.lists(List).await?);
+            Ok(())
+        };
+        let puts = Load { keys: LIST_KEYS, ..Load::new(Put, 1, 1) };
+        puts.open_loop(slice::from_ref(&self.endpoint), PUTS_BESIDE_LISTS, lists).await?;
+        Ok(sample.expect("the puts end after the lists"))
+    }
+
+    async fn events(&self) -> Result<Sample> {
+        let (key, mut streams) = (OBJECTS.end, Vec::new());
+        for _ in 0..CONNECTIONS {
+            let connection = Connection::open(&self.endpoint, WATCH).await?;
+            streams.push(Watchers::apart(connection, key, STREAMS).await?);
+        }
+
+        let puts = watchers::delays(&self.endpoint, streams, key, self.duration);
+        self.time(async { Ok(puts.await?.len() * CONNECTIONS * STREAMS) }).await
+    }
+
+    async fn watched_txns(&self) -> Result<Sample> {
+        let range_end = keys::name(OBJECTS.end).into();
+        let request = WatchCreateRequest { range_end, prev_kv: true, ..watch(OBJECTS.start) };
+        let events = Rc::new(Cell::new(0));
+        let mut counters = Vec::new();
+        for _ in 0..OBJECT_WATCHERS {
+            let stream = Stream::on(Connection::open(&self.endpoint, WATCH).await?);
+            let watcher = Watchers::on(stream, vec![request.clone()]).await?;
+            counters.push(count_events(watcher.stream, Rc::clone(&events)));
+        }
+
+        let load = Load::new(ObjectReplace, CONNECTIONS, 10);
+        let connections = load.connect(slice::from_ref(&self.endpoint)).await?;
+        let writes = self.time(async {
+            let calls = load.measure_on(connections, self.duration, || Ok([])).await?.calls;
+            while events.get() < calls * OBJECT_WATCHERS {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            Ok(calls)
+        });
+        tokio::select! {
+            sample = writes => sample,
+            Err(error) = load::join(counters.into_iter()) => Err(error),
+        }
+    }
+
+    /// Reads the clocks around `work`, which returns the number of its operations.
+    async fn time(&self, work: impl Future<Output = Result<usize>>) -> Result<Sample> {
+        let first_executor_before = self.first_executor_cpu()?;
+        let leader_before = store::cpu_of(self.process)?;
         let began = Instant::now();
-        let puts: usize = load::join(groups.into_iter().map(write)).await?.into_iter().sum();
-        Ok([gets, (puts * CONNECTIONS * CALLS) as f64 / began.elapsed().as_secs_f64()])
+
+        let operations = work.await?;
+        Ok(Sample {
+            operations,
+            elapsed: began.elapsed(),
+            first_executor_cpu: self.first_executor_cpu()? - first_executor_before,
+            leader_cpu: store::cpu_of(self.process)? - leader_before,
+        })
+    }
+
+    fn first_executor_cpu(&self) -> Result<Duration> {
+        let Some(thread) = &self.first_executor else { return Ok(Duration::ZERO) };
+        let statistics = fs::read_to_string(thread.join("schedstat"))?;
+        Ok(Duration::from_nanos(statistics.split(' ').next().unwrap_or_default().parse()?))
     }
 }
 
-impl Cap {
-    fn new(thread: &Path) -> Result<Cap> {
-        let id = thread.file_name().unwrap_or_default().to_string_lossy();
-        let cap = Cap(Path::new(CPU_GROUPS).join(format!("mokv-bench-{id}")));
-        fs::create_dir(&cap.0)
-            .map_err(|error| format!("cannot create a group in {CPU_GROUPS}: {error}"))?;
-        QUOTA_US
-            .into_iter()
-            .chain([("tasks", &*id)])
-            .try_for_each(|it| fs::write(cap.0.join(it.0), it.1))?;
-        Ok(cap)
+/// Sends gets or puts until `end`, one message at a time. Returns the number of calls.
+async fn fill_pipeline(mut stream: Stream, workload: Workload, end: Instant) -> Result<usize> {
+    let mut prng = load::fresh_prng();
+    let mut call = |id| {
+        let key = prng.below(KEYS as u64) as usize;
+        let request = if workload.writes() {
+            Request::Put(keys::put(key))
+        } else {
+            Request::Range(keys::range(key))
+        };
+        PipelineCall { id, timeout_ms: 0, request: Some(request) }
+    };
+
+    let mut answered = 0;
+    while answered == 0 || Instant::now() < end {
+        let sent = answered + PIPELINED_CALLS;
+        stream.send(&PipelineRequest { calls: (answered..sent).map(&mut call).collect() });
+        while answered < sent {
+            for result in stream.receive::<PipelineResponse>().await?.results {
+                match result.response {
+                    Some(Response::Put(_)) => {}
+                    Some(Response::Range(range)) if range.kvs.len() == 1 => {}
+                    other => return Err(format!("wrong result in a pipeline: {other:?}").into()),
+                }
+                answered += 1;
+            }
+        }
     }
+    Ok(answered as usize)
 }
 
-impl Drop for Cap {
-    fn drop(&mut self) {
-        // An empty group that stays does no harm.
-        let _ = fs::remove_dir(&self.0);
+/// Adds the events of a watch to `events`. Returns only with an error.
+async fn count_events(mut stream: Stream, events: Rc<Cell<usize>>) -> Result<()> {
+    loop {
+        let response: WatchResponse = stream.receive().await?;
+        if response.canceled {
+            return Err(format!("a watch ended: {response:?}").into());
+        }
+        events.set(events.get() + response.events.len());
     }
 }

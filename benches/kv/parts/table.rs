@@ -55,6 +55,7 @@ impl Row {
             Page => ("page", "page of 100 keys"),
             ApiSet => ("api-set", "`api.KV/Set`"),
             ApiGet => ("api-get", "`api.KV/Get`"),
+            other => unreachable!("no row has {other:?}"),
         };
         let (prefix, suffix) = if self.tls { ("tls-", ", TLS") } else { ("", "") };
         (format!("{prefix}{name}-{}", self.load), format!("{title} {}{suffix}", self.load))

@@ -18,9 +18,9 @@ pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The puts of a key that all watchers share.
 const SHARED_PUTS: usize = 10;
 
-/// The watchers of one stream.
+/// The watchers of one connection.
 pub(crate) struct Watchers {
-    pub(super) stream: Stream,
+    pub(crate) stream: Stream,
     /// The key of each watcher and the revision of its last event, by its id.
     watched: Vec<(bytes::Bytes, i64)>,
 }
@@ -44,6 +44,29 @@ impl Watchers {
             stream
                 .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
         }
+        Watchers::confirm(stream, watched).await
+    }
+
+    /// Creates `count` watchers of `key`, each in a call of its own.
+    pub(crate) async fn apart(
+        connection: Connection,
+        key: usize,
+        count: usize,
+    ) -> Result<Watchers> {
+        let mut stream = Stream::on(connection);
+        for watch_id in 0..count as i64 {
+            if watch_id > 0 {
+                stream.begin_call();
+            }
+            let request = WatchCreateRequest { watch_id, ..watch(key) };
+            stream
+                .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        }
+        Watchers::confirm(stream, vec![(name(key).into(), 0); count]).await
+    }
+
+    /// Waits until the member has confirmed each watcher.
+    async fn confirm(mut stream: Stream, watched: Vec<(bytes::Bytes, i64)>) -> Result<Watchers> {
         for _ in &watched {
             let response: WatchResponse = stream.receive().await?;
             assert!(response.created && !response.canceled, "a watch was refused: {response:?}");

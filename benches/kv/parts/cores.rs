@@ -1,0 +1,103 @@
+//! Measures the throughput of one executor and of two, with all connections at the leader.
+//!
+//! Each executor's thread is capped, so that the load generator has room beside two of them. That
+//! needs root, and version 1 of control groups.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::{Bench, MOKV, Part, auth};
+use crate::Result;
+use crate::http2::{Connection, Endpoint, Stream};
+use crate::keys::Workload;
+use crate::load::{self, Load};
+use crate::report::{Target, cell, number};
+use crate::watch::watchers::{self, WATCH, Watchers, watch};
+
+pub(super) const PART: Part = Part { name: "cores", rows: || vec!["cores".into()], run };
+
+const SIDES: [(&str, usize); 2] = [("--shards=1", 1), ("--shards=2", 2)];
+const CONNECTIONS: usize = 24;
+const CALLS: usize = 40;
+/// The CPU time of a capped thread in each period, in µs.
+const QUOTA_US: [(&str, &str); 2] = [("cpu.cfs_period_us", "20000"), ("cpu.cfs_quota_us", "8000")];
+const CPU_GROUPS: &str = "/sys/fs/cgroup/cpu";
+/// The keys that are written independently, so that capped executors always have events to send.
+const WATCHED_KEYS: usize = 4;
+
+/// A control group that caps one thread. It can be removed once that has ended.
+struct Cap(PathBuf);
+
+fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+    let rows = ["gets", "delivered events"];
+    for (side, executors) in bench.turns(&SIDES) {
+        let mut caps = Vec::new();
+        let store = bench.start_filled(MOKV, &[side], true)?;
+        let mut leader = store.endpoints()?.swap_remove(0);
+        load::block_on(bench.duration, async {
+            auth::add_users(&leader).await?;
+            auth::enable(std::slice::from_mut(&mut leader)).await
+        })?;
+        for number in 0..executors {
+            caps.push(Cap::new(&store.leader_executor(number)?)?);
+        }
+        let rates = load::block_on(bench.duration, rates(&leader, bench.duration))?;
+        bench.report.record(PART.name, side, &Vec::from_iter(rows.into_iter().zip(rates)));
+    }
+    let line = |row: &str| {
+        let rates = SIDES.map(|(side, _)| bench.report.median(PART.name, side, row));
+        let ratio = rates[1] / rates[0];
+        vec![row.to_owned(), cell(rates), number(ratio), Target::AtLeast(1.6).judge(ratio)]
+    };
+    let (title, lines) =
+        ("With TLS and access control, and 40% of a core for each executor:", rows.map(line));
+    bench.report.table(title, "a second | one executor / two | ratio | target", &lines);
+    Ok(())
+}
+
+/// Returns the gets and the delivered events a second.
+async fn rates(leader: &Endpoint, duration: Duration) -> Result<[f64; 2]> {
+    let load = Load::new(Workload::Get, CONNECTIONS, CALLS);
+    let connections = load.connect(std::slice::from_ref(leader)).await?;
+    let gets = load.measure_on(connections, duration, || Ok([])).await?.per_second;
+
+    let mut groups = Vec::new();
+    for key in 0..WATCHED_KEYS {
+        let mut streams = Vec::new();
+        for _ in 0..CONNECTIONS / WATCHED_KEYS {
+            let stream = Stream::on(Connection::open(leader, WATCH).await?);
+            streams.push(Watchers::on(stream, vec![watch(key); CALLS * WATCHED_KEYS]).await?);
+        }
+        groups.push((key, streams));
+    }
+
+    let write = |(key, streams)| {
+        let leader = leader.clone();
+        async move { Ok(watchers::delays(&leader, streams, key, duration).await?.len()) }
+    };
+    let began = Instant::now();
+    let puts: usize = load::join(groups.into_iter().map(write)).await?.into_iter().sum();
+    Ok([gets, (puts * CONNECTIONS * CALLS) as f64 / began.elapsed().as_secs_f64()])
+}
+
+impl Cap {
+    fn new(thread: &Path) -> Result<Cap> {
+        let id = thread.file_name().unwrap_or_default().to_string_lossy();
+        let cap = Cap(Path::new(CPU_GROUPS).join(format!("mokv-bench-{id}")));
+        fs::create_dir(&cap.0)
+            .map_err(|error| format!("cannot create a group in {CPU_GROUPS}: {error}"))?;
+        QUOTA_US
+            .into_iter()
+            .chain([("tasks", &*id)])
+            .try_for_each(|it| fs::write(cap.0.join(it.0), it.1))?;
+        Ok(cap)
+    }
+}
+
+impl Drop for Cap {
+    fn drop(&mut self) {
+        // An empty group that stays does no harm.
+        let _ = fs::remove_dir(&self.0);
+    }
+}
