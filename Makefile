@@ -219,13 +219,13 @@ process-tests: ## Build target/checked/process, the tests of real server process
 	$(call process_program,$(CHECKED),$(BUILT))
 
 # These measure time or need all cores. The others mostly wait, so they share the machine.
-ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: flood:: large:: machine:: memory:: on_call::top pause:: \
-	room::full room::overwrites serving:: shutdown::
+ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: executors:: flood:: large:: machine:: memory:: \
+	on_call::top pause:: room::full room::overwrites serving:: shutdown::
 # Of the others, these give each server four executors on epoll. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
-# These flood a server, or fill it with a million keys or to its memory limit. `make process-long` runs them.
-LONG := flood::no_flood flood::no_number_of_large large::a_delete_of_a_million memory::a_sole_voter memory::a_store_that_is_full \
-	memory::the_gaps memory::the_limit_holds on_call::top room::full_memory room::overwrites snapshot::a_million
+# These flood a server, restart it fifty times, or fill it with a million keys or to its memory limit. `make process-long` runs them.
+LONG := executors::fifty flood::no_flood flood::no_number_of_large large::a_delete_of_a_million memory::a_sole_voter \
+	memory::a_store_that_is_full memory::the_gaps memory::the_limit_holds on_call::top room::full_memory room::overwrites snapshot::a_million
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
 ONE_BY_ONE := $(PROCESS) $(ALONE)
 
@@ -280,11 +280,11 @@ chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas;
 
 ##@ Further parts of `make interop-full`
 
-process-long: server process-tests ## Run the long tests of memory, floods and large data that `make process` leaves out
+process-long: server process-tests ## Run the long tests of memory, floods, restarts and large data that `make process` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
-LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
+LONGEST := $(addprefix --skip ,snapshot:: chaos:: executors:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
 # Of two executors, the first also serves clients. Of four, it does not.
 process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make process` does not give them
 	$(call step,$@)
