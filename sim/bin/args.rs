@@ -115,6 +115,9 @@ struct Overrides {
     /// The size of a part of a response, which also scales the budgets
     #[arg(long)]
     part_bytes: Option<usize>,
+    /// The number of executors of each server
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    executors: Option<u8>,
     /// The number of clients with watches
     #[arg(long)]
     watchers: Option<usize>,
@@ -183,6 +186,7 @@ impl Overrides {
             history_ms: self.history_ms.unwrap_or(drawn.history_ms),
             max_memory_bytes: self.max_memory_bytes.unwrap_or(drawn.max_memory_bytes),
             part_bytes: self.part_bytes.unwrap_or(drawn.part_bytes),
+            executors: self.executors.map_or(drawn.executors, usize::from),
             watchers: self.watchers.unwrap_or(drawn.watchers),
             holders: self.holders.unwrap_or(drawn.holders),
             users: self.users.map_or(drawn.users, usize::from),
@@ -226,6 +230,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("history-ms", drawn.history_ms, plan.history_ms);
     number_differs("max-memory-bytes", drawn.max_memory_bytes as u64, plan.max_memory_bytes as u64);
     number_differs("part-bytes", drawn.part_bytes as u64, plan.part_bytes as u64);
+    number_differs("executors", drawn.executors as u64, plan.executors as u64);
     number_differs("watchers", drawn.watchers as u64, plan.watchers as u64);
     number_differs("holders", drawn.holders as u64, plan.holders as u64);
     number_differs("users", drawn.users as u64, plan.users as u64);

@@ -26,7 +26,6 @@ use mokv::replica::startup::{Home, Intent, Launch, PeerSettings, Refusal, Startu
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, RecoveryError};
-use mokv::store::Table;
 use mokv::types::{ClusterId, Format, NodeId, Profile, Seat, SnapshotMeta};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
@@ -362,7 +361,6 @@ impl Host {
         let free_bytes = if plan.has_long_logs { u64::MAX } else { 0 };
         let disk_use = replica::DiskUse { free_bytes, disk_bytes: free_bytes, data_bytes: 0 };
         replica.input(replica::Input::DiskUse(disk_use), now_ms);
-        let mut copy = Table::new(2);
         let disk = self.disk.view();
         while let Some(action) = replica.poll() {
             match action {
@@ -373,17 +371,13 @@ impl Host {
                         now_ms,
                     );
                 }
-                Action::Changed(changes) => {
-                    changes.into_iter().for_each(|change| copy.copy(change));
-                }
-                Action::Cleared => drop(copy.clear()),
                 Action::Free(garbage) => drop(garbage),
                 Action::Event(replica::Event::Oversized { .. }) => {}
                 Action::Fail(error) => return Err(error),
                 other => panic!("a server that starts only fills its store: {other:?}"),
             }
         }
-        let mut server = Server::new(id, replica, copy, limits(plan));
+        let mut server = Server::new(id, replica, limits(plan), plan);
         (server.is_healing, server.is_restored) = (is_healing, restored.is_some());
         self.process = Process::Running(Box::new(server));
         Ok(snapshot)
@@ -489,7 +483,7 @@ impl Host {
             latest_format: self.latest_format,
             finish_after_ms: plan.finish_after_ms,
             hash_seed: 1,
-            publishes_changes: true,
+            publishes_changes: plan.executors > 1,
             traces: true,
         }
         .scaled_to_memory()
@@ -507,6 +501,7 @@ fn limits(plan: &Plan) -> Limits {
         // Each response counts as one byte, so one or two streams exhaust it.
         event_bytes: 1 + plan.servers % 2,
         shard_bytes: 16 * part_bytes,
+        small_group_gets: usize::from(plan.seed.is_multiple_of(5)),
         watched_history_bytes: 4 * part_bytes,
         txn_keys: part_bytes.div_ceil(8),
         small_txn_keys: part_bytes / 64,

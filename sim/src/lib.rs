@@ -31,7 +31,7 @@
 //! # Not simulated
 //! The simulator executes actions in the simplest way. Tests with real processes cover glommio,
 //! gRPC, the framing of peer links and their flow control. The executors of a server share its
-//! thread, and pass calls to each other without delay. Tokens do not expire.
+//! thread, and only the channels between them have delays. Tokens do not expire.
 
 pub mod checker;
 mod clock;

@@ -225,6 +225,8 @@ pub struct Plan {
     pub history_ms: u64,
     /// The size of a part of a response. The budgets of the service are proportional to it.
     pub part_bytes: usize,
+    /// The number of executors of each server, 1 to 4.
+    pub executors: usize,
     /// The number of clients with watches.
     pub watchers: usize,
     /// The number of clients with leases and locks.
@@ -388,6 +390,7 @@ impl Plan {
                 usize::MAX
             },
             part_bytes: 64 << prng.below(7),
+            executors: [1, 2, 3, 4, 4][Prng::new(seed ^ 0x6578_6563).below(5) as usize],
             watchers: prng.below(4) as usize,
             // Leases keep the log busy, and some faults need a quiet one.
             holders: (prng.below(2) * (1 + prng.below(3))) as usize,
@@ -481,11 +484,11 @@ impl fmt::Display for Plan {
             self.max_requests,
             requests.join(" ")
         )?;
-        let Plan { watchers, holders, part_bytes, .. } = self;
+        let Plan { watchers, holders, part_bytes, executors, .. } = self;
         let memory = self.limits_memory().then_some(self.max_memory_bytes);
         writeln!(
             f,
-            "{watchers} watchers, {holders} lease holders, parts of {part_bytes} bytes, memory limit {memory:?}"
+            "{executors} executors, {watchers} watchers, {holders} lease holders, parts of {part_bytes} bytes, memory limit {memory:?}"
         )?;
         writeln!(f, "{} users, {} µs for a unit of work", self.users, self.work_us)?;
         writeln!(f, "{} non-voters; priorities: {}", self.non_voters, self.has_priorities)?;

@@ -87,6 +87,13 @@ impl Requests {
         }
     }
 
+    /// Draws a get of any key.
+    pub(super) fn get(&mut self, serializable: bool) -> service::Request {
+        let letter = if self.prng.below(2) == 0 { 'k' } else { 't' };
+        let key = format!("{letter}{}", self.prng.below(KEYS)).into();
+        service::Request::Range(RangeRequest { key, serializable, ..Default::default() })
+    }
+
     /// Draws a watch.
     pub(super) fn watch(&mut self) -> WatchCreateRequest {
         let (key, range_end) = self.bounds(b"kt");

@@ -9,12 +9,14 @@ use mokv::store::ROOT;
 use mokv::types::{Format, NameHash};
 
 /// A call, and the behaviour of its client.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Rpc {
     pub(crate) head: Head,
     pub(crate) caller: Caller,
     pub(crate) request: Request,
     pub(crate) pace: Pace,
+    /// Calls with the same number reach the same executor. Without one, a call reaches any.
+    pub(crate) connection: Option<u64>,
     /// Its entry in the history. Without one, the client gets each [`Reply`].
     pub(crate) recorded: Option<Call>,
 }
@@ -69,8 +71,15 @@ impl Rpc {
             request_bytes: 0,
             request_ms: 0,
         };
-        Rpc { head, caller: Caller::Nobody, request, pace: Pace::Fast, recorded: None }
-            .by(Caller::ROOT)
+        Rpc {
+            head,
+            caller: Caller::Nobody,
+            request,
+            pace: Pace::Fast,
+            connection: None,
+            recorded: None,
+        }
+        .by(Caller::ROOT)
     }
 
     /// Replaces the credential.

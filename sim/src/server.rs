@@ -19,11 +19,13 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 
-use self::calls::{EXECUTORS, Open, request_of};
+use self::calls::{Open, request_of};
 use self::lines::{event_line, message_line};
+use self::shards::{Channel, Mesh};
 use super::disk::{Block, DiskFault, SimDisk, Submitted};
 use super::history::Return;
 use super::invariants::{Seen, Watch};
+use super::plan::Plan;
 use super::rpc::{Reply, Rpc};
 use super::trace::Trace;
 use super::violation::Property;
@@ -31,9 +33,9 @@ use super::workload::RequestId;
 use mokv::prng::Prng;
 use mokv::replica::startup::{self, Ending};
 use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Replica, Step};
-use mokv::service::{self, CallId, Job, Limits, Message, Request, Service, Shard};
+use mokv::service::{self, CallId, Job, Layout, Limits, Request, Service};
 use mokv::storage::{DiskOp, FileName, SnapshotSource};
-use mokv::store::{Table, Version};
+use mokv::store::Version;
 use mokv::types::{ClusterId, MemberChange, NodeId};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
@@ -69,8 +71,8 @@ pub(super) enum Input {
     Job(CallId, Job),
     /// The pause between the turns of calls is over.
     Work,
-    /// The delay of the messages from the shard is over.
-    Delayed,
+    /// The delay of the messages from one executor to another is over.
+    Delayed(Channel),
     /// All clients know that the server drains.
     StopListening,
     Transfer,
@@ -201,10 +203,9 @@ pub(super) struct Turn<'a> {
 pub(super) struct Server {
     pub(super) id: NodeId,
     pub(super) service: Service,
-    /// The second executor. It has a copy of all keys.
-    shard: Shard,
-    /// Its messages that are on their way to the service.
-    delayed: Vec<Message>,
+    mesh: Mesh,
+    /// The store was hashed since the shards were last compared with it.
+    is_comparison_due: bool,
     calls: BTreeMap<CallId, Open>,
     /// True until [`Input::Work`] arrives.
     is_work_paused: bool,
@@ -242,21 +243,14 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// Creates a process after recovery. The stores hold the data of the snapshot.
-    pub(super) fn new(
-        id: NodeId,
-        replica: Replica<CallId>,
-        keys: Table<Version>,
-        limits: Limits,
-    ) -> Server {
+    /// Creates a process after recovery. The store holds the data of the snapshot.
+    pub(super) fn new(id: NodeId, replica: Replica<CallId>, limits: Limits, plan: &Plan) -> Server {
+        let layout = Layout { executors: plan.executors };
         Server {
             id,
-            service: Service::new(
-                replica,
-                service::Config { limits, executors: EXECUTORS, jwt: None },
-            ),
-            shard: Shard::new(1, EXECUTORS, limits, keys),
-            delayed: Vec::new(),
+            service: Service::new(replica, service::Config { limits, layout, jwt: None }),
+            mesh: Mesh::new(layout, limits, plan.faults.is_empty()),
+            is_comparison_due: false,
             calls: BTreeMap::new(),
             is_work_paused: false,
             is_observed: limits.audits,
@@ -337,8 +331,12 @@ impl Server {
                 return;
             }
             self.handle(input, turn);
-            self.execute_shard(turn);
+            self.execute_workers(turn);
         }
+        if self.is_fenced {
+            return;
+        }
+        self.exchange(turn);
         if self.is_observed && turn.now_ms % 30_000 < 5_000 {
             self.service.tamper().ask_for_usage(turn.now_ms);
         }
@@ -362,8 +360,10 @@ impl Server {
                 turn.watch.shows(self.id, self.service.replica());
             }
             has_more |= self.work(turn) | self.execute_calls(turn);
-            self.shard.receive(vec![Message::AnswerStaleReads(self.service.may_shards_answer())]);
+            self.compare_shards(turn);
+            has_more |= self.exchange(turn);
         }
+        self.check_rest(turn);
     }
 
     /// Gives a few calls their turns. Returns whether any had one.
@@ -413,7 +413,7 @@ impl Server {
                 self.service.job_done(id, job.run(random), now_ms);
             }
             Input::Work => self.is_work_paused = false,
-            Input::Delayed => self.delayed.drain(..).for_each(|it| service.receive(it, now_ms)),
+            Input::Delayed(channel) => self.mesh.release(channel),
             Input::StopListening => self.stop_listening(now_ms),
             Input::Transfer => {
                 // Only the leader accepts this; the operator asks all servers.
@@ -445,8 +445,6 @@ impl Server {
             Do::Send { to, message } => self.send(to, &message, turn),
             Do::Write { queue, op } => turn.write(self.id, queue, op),
             Do::Read(read) => self.read(read, turn),
-            Do::Changed(changes) => self.shard.receive(vec![Message::Changes(changes)]),
-            Do::Cleared => self.shard.receive(vec![Message::Clear]),
             Do::Free(garbage) => drop(garbage),
             Do::SendPacket { to, bytes } => turn.actions.push(Action::Packet { to, bytes }),
             Do::PushPull { to, bytes } => turn.actions.push(Action::PushPull { to, bytes }),
@@ -547,10 +545,7 @@ impl Server {
             }
             Step::Hashed(index, keys, history) => {
                 turn.watch.reaches(self.id, *index, keys.plus(*history));
-                if *keys != self.shard.keys.state_hash() {
-                    let detail = format!("the copy of the store of {} differs from it", self.id);
-                    turn.watch.report(Property::StateMachineSafety, detail);
-                }
+                self.is_comparison_due = true;
             }
             Step::Founding(hard_state, entry) => {
                 turn.watch.founds(self.id, *hard_state, entry.clone());

@@ -51,10 +51,6 @@ pub enum Action {
     },
     /// Read from the disk; then pass [`FileRead`](super::Input::FileRead).
     Read(FileRead),
-    /// Apply these changes to the other executors' copies of the store.
-    Changed(Vec<Version>),
-    /// Remove all keys from the other executors' copies of the store.
-    Cleared,
     /// Free this memory in small steps.
     Free(Garbage),
     /// Send a gossip datagram.

@@ -1,7 +1,7 @@
 //! Applies committed entries to the store, and keeps the store in order.
 //!
 //! ```text
-//!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Changed, Written, Serve
+//!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Written, Serve
 //! ```
 //!
 //! Apply pauses when its budget is spent, within an entry or a command if need be, so that Raft and
@@ -212,7 +212,6 @@ impl<R> Applier<R> {
         let (began, done_before) = (self.store.work(), committed.done);
         let written = self.apply(&mut committed, requests, cx.output);
         let (commands, work) = (committed.done - done_before, self.store.work() - began);
-        self.publish_changes(cx.output);
         cx.output.written(written);
         if committed.done < committed.entry.count() {
             self.backlog.entries.push_front(committed);
@@ -282,13 +281,6 @@ impl<R> Applier<R> {
         written
     }
 
-    fn publish_changes(&mut self, output: &mut Output<R>) {
-        let changes = self.store.take_changes();
-        if !changes.is_empty() {
-            output.push(Action::Changed(changes));
-        }
-    }
-
     /// Publishes the hashes of the store, if the simulator checks them.
     pub(crate) fn trace_hash(&self, output: &mut Output<R>) {
         let Applier { applied, store, .. } = self;
@@ -325,16 +317,10 @@ impl<R> Applier<R> {
         match part {
             SnapshotPart::Header { meta, compacted, keys, .. } => {
                 output.push(Action::Free(self.store.clear()));
-                if config.publishes_changes {
-                    output.push(Action::Cleared);
-                }
                 self.store.restore(meta.revision, compacted);
                 self.store.reserve(keys.min(config.max_memory_bytes / RESERVED_KEY_BYTES));
             }
-            SnapshotPart::Items(items) => {
-                self.store.load(&items);
-                self.publish_changes(output);
-            }
+            SnapshotPart::Items(items) => self.store.load(&items),
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Auth(part) => self.store.load_auth(part),
             SnapshotPart::Claims(part) => self.store.load_claims(&part),

@@ -107,7 +107,7 @@ pub struct Config {
     pub finish_after_ms: Option<u64>,
     /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
     pub hash_seed: u64,
-    /// Publishes changes of the store as [`Changed`](super::Action::Changed), for copies of parts of it.
+    /// The store collects its [changes](crate::store::Changes), for copies of parts of it.
     pub publishes_changes: bool,
     /// Whether to publish internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
     pub traces: bool,

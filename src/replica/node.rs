@@ -220,7 +220,7 @@ impl<R> Replica<R> {
     pub fn advance(&mut self, now_ms: u64) -> bool {
         self.notice_pause(now_ms);
         if now_ms >= self.trim_at_ms() {
-            self.applier.trim(&mut self.output, now_ms);
+            self.applier.trim(now_ms);
         }
 
         // A shorter backlog lets Raft return further entries.

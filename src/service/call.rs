@@ -65,15 +65,29 @@ impl Head {
     }
 }
 
+/// A request with its head. The transport keeps a reference until the call ends, so that the connection's
+/// executor frees it.
+#[derive(Debug)]
+pub struct Envelope {
+    /// The caller and the options.
+    pub head: Head,
+    /// The first message.
+    pub request: Request,
+}
+
+impl Envelope {
+    /// Prepares a request for the service.
+    #[must_use]
+    pub fn new(head: Head, request: Request) -> Arc<Envelope> {
+        Arc::new(Envelope { head, request })
+    }
+}
+
 /// An event of a call, for the service. Those of ended calls are ignored.
 #[derive(Debug)]
-#[allow(
-    clippy::large_enum_variant,
-    reason = "most inputs open a call, and a box would cost an allocation"
-)]
 pub enum Input {
     /// A call begins.
-    Open(Head, Request),
+    Open(Arc<Envelope>),
     /// The transport has refused a request. The service only records that, and ends the call.
     Refused(Box<(Head, Method, Error)>),
     /// The client's next messages, or none after its last one.
@@ -84,6 +98,13 @@ pub enum Input {
     Close,
     /// Does the same, and states that the client has not got the last response and never will.
     Cancel,
+}
+
+#[cfg(test)]
+impl Input {
+    pub(crate) fn open(head: Head, request: Request) -> Input {
+        Input::Open(Envelope::new(head, request))
+    }
 }
 
 /// An event of a call, for the transport.
@@ -101,8 +122,7 @@ pub enum Output {
 
 pub(super) struct Call {
     pub(super) generation: u32,
-    pub(super) head: Head,
-    pub(super) request: Request,
+    pub(super) envelope: Arc<Envelope>,
     /// Runs in place of the request's handler.
     pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
     pub(super) progress: Progress,
@@ -121,13 +141,8 @@ pub(super) struct Call {
 
 impl Call {
     /// Creates a call whose handler has not run.
-    pub(super) fn new(
-        id: CallId,
-        head: Head,
-        request: Request,
-        limits: &Limits,
-        now_ms: u64,
-    ) -> Call {
+    pub(super) fn new(id: CallId, envelope: Arc<Envelope>, limits: &Limits, now_ms: u64) -> Call {
+        let Envelope { head, request, .. } = &*envelope;
         let patience_ms = match head.timeout_ms {
             Some(timeout_ms) => timeout_ms - ANSWER_MS.min(timeout_ms / 4),
             None => limits.max_wait_ms,
@@ -152,8 +167,7 @@ impl Call {
         let times = Times { request_ms: head.request_ms, ..Times::default() };
         Call {
             generation: id.generation,
-            head,
-            request,
+            envelope,
             stream: None,
             progress,
             wait: Wait::Turn,
@@ -164,6 +178,24 @@ impl Call {
             opened_ms: now_ms,
             trace: Trace { times, since_ms: now_ms, ..Trace::default() },
         }
+    }
+
+    /// Creates a call of the same caller that has waited along with this one.
+    pub(super) fn beside(&self, id: CallId, envelope: Arc<Envelope>, limits: &Limits) -> Call {
+        let mut call = Call::new(id, envelope, limits, self.opened_ms);
+        call.wait = self.wait;
+
+        // The check of this call has covered only its own keys.
+        call.progress.caller = Caller { checked: None, ..self.progress.caller };
+
+        call.trace.times = Times { request_ms: call.trace.times.request_ms, ..self.trace.times };
+        call.trace.since_ms = self.trace.since_ms;
+        call.trace.behind_ms = self.trace.behind_ms;
+        call
+    }
+
+    pub(super) fn method(&self) -> Method {
+        self.envelope.request.method()
     }
 }
 
@@ -214,7 +246,7 @@ impl Calls {
     /// Returns the request of a call, unless it has ended.
     pub(super) fn request(&self, id: CallId) -> Option<&Request> {
         let slot = self.0.get(usize::from(id.executor))?.get(id.slot as usize)?;
-        Some(&slot.as_ref().filter(|it| it.generation == id.generation)?.request)
+        Some(&slot.as_ref().filter(|it| it.generation == id.generation)?.envelope.request)
     }
 
     /// Returns a call that is known to be open.
@@ -231,7 +263,7 @@ impl Calls {
         })
     }
 
-    pub(super) fn remove(&mut self, id: CallId) -> Call {
-        self.0[usize::from(id.executor)][id.slot as usize].take().expect("the call is open")
+    pub(super) fn remove(&mut self, id: CallId) {
+        self.0[usize::from(id.executor)][id.slot as usize] = None;
     }
 }

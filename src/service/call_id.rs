@@ -1,5 +1,7 @@
 //! The id of a call.
 
+use std::ops::RangeInclusive;
+
 /// The executor that runs the service. It has the whole store, and needs no copy.
 pub const SERVICE_EXECUTOR: usize = 0;
 
@@ -13,4 +15,15 @@ pub struct CallId {
     pub slot: u32,
     /// Tells the call from earlier ones in its slot.
     pub generation: u32,
+}
+
+impl CallId {
+    /// Returns the ids of all calls of the same executor.
+    pub(super) fn all_of_executor(self) -> RangeInclusive<CallId> {
+        CallId { slot: 0, generation: 0, ..self }..=CallId {
+            slot: u32::MAX,
+            generation: u32::MAX,
+            ..self
+        }
+    }
 }

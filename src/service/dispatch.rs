@@ -3,7 +3,9 @@
 //! A handler runs at once when its call opens, gets its read index or is committed. After any other
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
+mod batches;
 mod outages;
+mod owners;
 mod records;
 mod replica;
 mod shards;
@@ -18,18 +20,21 @@ use super::admission::limits::Limits;
 use super::admission::turns::Turns;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
-use super::call::{Call, Calls, Head, Input, Output, Wait};
+use super::call::{Call, Calls, Envelope, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
 use super::methods::{Mode, Request, Response, Shape};
 use super::record::{Occasion, Record};
 use super::response::Encode;
+use super::shards::gets::point_key;
+use super::shards::layout::Layout;
 use super::shards::mesh::Message;
-use super::shards::shard::point_key;
 use super::watchers::{WatchCounts, Watchers};
 use super::{guard, handlers};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
+use batches::Batches;
+use owners::Owners;
 use records::Recorder;
 
 /// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
@@ -40,8 +45,8 @@ const FEW_ITEMS: usize = 8;
 pub struct Config {
     /// The limits for clients.
     pub limits: Limits,
-    /// The number of executors. All but the service's have a [`Shard`](super::Shard).
-    pub executors: usize,
+    /// The executors. Each worker has a [`Shard`](super::Shard).
+    pub layout: Layout,
     /// The keys with which logins get a JWT.
     pub jwt: Option<Arc<Jwt>>,
 }
@@ -55,6 +60,8 @@ pub enum Action {
     Send(usize, Message),
     /// Run the job on another thread, and pass its result to [`Service::job_done`].
     Run(CallId, Job),
+    /// Count linearizable reads that the replica has served.
+    Served(usize),
     /// Count a read or a write that the replica did not serve.
     Failed(Mode, Failure),
     /// Log an ended call.
@@ -65,7 +72,9 @@ pub enum Action {
 pub struct Service {
     pub(super) replica: Replica<CallId>,
     shared: Shared,
-    executors: usize,
+    layout: Layout,
+    owners: Owners,
+    batches: Batches,
     drained_workers: usize,
     calls: Calls,
     /// Shared with the budgets, which add the calls that they admit.
@@ -87,12 +96,14 @@ impl Service {
     /// Creates a service without calls.
     #[must_use]
     pub fn new(replica: Replica<CallId>, config: Config) -> Service {
-        let Config { limits, executors, jwt } = config;
+        let Config { limits, layout, jwt } = config;
 
         Service {
             replica,
             shared: Shared::new(limits, jwt),
-            executors,
+            layout,
+            owners: Owners::new(layout),
+            batches: Batches::default(),
             drained_workers: 0,
             calls: Calls::default(),
             turns: Rc::default(),
@@ -108,8 +119,12 @@ impl Service {
 
     /// Handles an event of a call.
     pub fn input(&mut self, id: CallId, input: Input, now_ms: u64) {
+        if matches!(input, Input::Close | Input::Cancel) {
+            self.unbatch_for(id);
+        }
+
         match (input, self.calls.get(id)) {
-            (Input::Open(head, request), _) => self.open(id, head, request, false, now_ms),
+            (Input::Open(envelope), _) => self.open(id, envelope, now_ms),
             (Input::Refused(refused), _) => self.refuse(id, *refused, now_ms),
             (Input::Messages(messages), Some(call)) if call.is_receiving => {
                 call.is_receiving = messages.is_empty();
@@ -135,8 +150,11 @@ impl Service {
     }
 
     /// Continues reads whose read index the store has reached.
-    pub(super) fn serve(&mut self, mut reads: Vec<CallId>, now_ms: u64) {
-        reads.retain(|id| !self.delegate(*id, now_ms));
+    pub(super) fn serve(&mut self, reads: Vec<CallId>, now_ms: u64) {
+        let passed_on: usize = reads.iter().map(|id| self.serve_batch(*id, now_ms)).sum();
+        let reads = self.with_batches(reads);
+        self.actions.push_back(Action::Served(reads.len() + passed_on));
+
         for reads in reads.chunks(PREFETCH_KEYS) {
             let keys = reads.iter().filter_map(|id| point_key(self.calls.request(*id)?));
             self.replica.store().prefetch_reads(keys);
@@ -156,7 +174,7 @@ impl Service {
                 continue;
             };
             if let Some(record) = &mut call.trace.draft {
-                record.subject.amend(&call.request, &applied, self.replica.store());
+                record.subject.amend(&call.envelope.request, &applied, self.replica.store());
             }
             (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
             self.run(id, false, now_ms);
@@ -166,8 +184,8 @@ impl Service {
 
     /// Continues a call whose job has run.
     pub fn job_done(&mut self, id: CallId, result: JobResult, now_ms: u64) {
-        let Some(Call { request, progress, .. }) = self.calls.get(id) else { return };
-        if let Request::Authenticate(login) = request {
+        let Some(Call { envelope, progress, .. }) = self.calls.get(id) else { return };
+        if let Request::Authenticate(login) = &envelope.request {
             let tokens = self.shared.tokens.get_mut();
             handlers::auth::remember(login, &result, self.replica.store().auth(), tokens);
         }
@@ -184,7 +202,7 @@ impl Service {
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.
     pub(super) fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
         let is_exhausted = self.replica.alarms().memory;
-        for id in calls {
+        for id in self.with_batches(calls) {
             let Some(call) = self.calls.get(id) else {
                 self.shared.claims.get_mut().failed(id, now_ms);
                 continue;
@@ -193,7 +211,7 @@ impl Service {
             let is_transient = match failure {
                 Failure::Overloaded | Failure::Superseded => true,
                 Failure::MemoryFull => !is_exhausted,
-                Failure::OutcomeUnknown => call.request.method().row().mode == Mode::Renew,
+                Failure::OutcomeUnknown => call.method().row().mode == Mode::Renew,
                 _ => false,
             };
             let give_up_ms = call.progress.give_up_ms;
@@ -256,6 +274,7 @@ impl Service {
         let retry_ms = self.shared.claims.borrow().next_deadline_ms();
         timer_ms
             .min(retry_ms)
+            .min(self.owners.publish_at_ms)
             .min(self.recorder.next_deadline_ms())
             .min(self.replica.next_deadline_ms())
     }
@@ -272,6 +291,7 @@ impl Service {
         }
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
         self.tick_records(now_ms);
+        self.tick_owners(now_ms);
         while let Some((at_ms, id)) = self.timers.first().copied()
             && at_ms <= now_ms
         {
@@ -330,6 +350,7 @@ impl Service {
         self.timers.is_empty()
             && self.lacking_memory.is_empty()
             && self.pending_writes == 0
+            && !self.batches.has_gets()
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
             && self.shared.loans.borrow().is_empty()
@@ -340,21 +361,9 @@ impl Service {
 
 /// The steps of a call.
 impl Service {
-    fn open(
-        &mut self,
-        id: CallId,
-        head: Head,
-        request: Request,
-        has_read_index: bool,
-        now_ms: u64,
-    ) {
-        let refusal = match head.access < request.method().row().access {
-            true => Some(Error::NotAdmin),
-            false => self.refusal(&head, request.method(), now_ms),
-        };
-        let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
-        call.progress.has_read_index = has_read_index;
-        self.calls.insert(id, call);
+    fn open(&mut self, id: CallId, envelope: Arc<Envelope>, now_ms: u64) {
+        let refusal = self.refusal(&envelope.head, envelope.request.method(), now_ms);
+        self.calls.insert(id, Call::new(id, envelope, &self.shared.limits, now_ms));
         match refusal {
             Some(error) => self.end(id, Err(error), now_ms),
             None => self.run(id, false, now_ms),
@@ -363,13 +372,13 @@ impl Service {
 
     /// Runs the handler or the stream of a call until it responds or waits.
     fn run(&mut self, id: CallId, has_turn: bool, now_ms: u64) {
-        let Call { is_receiving, head, request, stream, progress, is_closed, .. } =
-            self.calls.open(id);
+        let Call { is_receiving, envelope, stream, progress, is_closed, .. } = self.calls.open(id);
         if *is_closed {
             return self.end_within(id, Ok(None), self.shared.limits.turn_keys, now_ms);
         }
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
+        let Envelope { head, request, .. } = &**envelope;
         let admitted = guard::admit(request, &head.credential, stream.is_some(), cx);
         let next = admitted.and_then(|()| match stream {
             Some(stream) => stream.next(cx),
@@ -439,9 +448,11 @@ impl Service {
     /// Sends the last response of a call. A large one is charged until the client has taken it.
     fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
         let (bytes, limits) = (response.len_bytes(), &self.shared.limits);
-        let Call { progress, wait, request, .. } = self.calls.open(id);
+        let Call { progress, wait, envelope, .. } = self.calls.open(id);
         // A lock is released if the transport cannot send its grant.
-        if bytes <= limits.small_response_bytes && request.method().row().shape != Shape::Wait {
+        if bytes <= limits.small_response_bytes
+            && envelope.request.method().row().shape != Shape::Wait
+        {
             return self.end(id, Ok(Some(response)), now_ms);
         }
         progress.permit(Resource::TxnKeys, &self.shared).charge(0);
@@ -469,15 +480,13 @@ impl Service {
         match call.wait {
             Wait::Idle | Wait::Lent => self.wake(id, Wait::Idle, now_ms),
             Wait::Memory => self.end(id, Err(Error::MemoryFull), now_ms),
-            Wait::Budget if call.request.method().is_endless() => {
-                self.end(id, Err(Error::Stalled), now_ms)
-            }
+            Wait::Budget if call.method().is_endless() => self.end(id, Err(Error::Stalled), now_ms),
             Wait::Sleep => self.wait(id, Wait::Turn, None, now_ms),
             Wait::Budget => {
                 self.end(id, Err(Error::Overloaded("timed out waiting for admission")), now_ms)
             }
             Wait::Credit | Wait::Close if is_contended => {
-                let error = call.request.method().unsent(Error::Unread);
+                let error = call.method().unsent(Error::Unread);
                 self.end(id, Err(error), now_ms);
             }
             wait @ (Wait::Credit | Wait::Close) => self.wait_for_client(id, wait, now_ms),
@@ -497,7 +506,7 @@ impl Service {
 
     /// Handles an input that a stream may wait for. Renewals do not wait for the turns of other calls.
     fn continue_stream(&mut self, id: CallId, from: Wait, now_ms: u64) {
-        if self.calls.open(id).request.method().row().mode != Mode::Renew {
+        if self.calls.open(id).method().row().mode != Mode::Renew {
             self.wake(id, from, now_ms);
         } else if self.ends_wait(id, from, now_ms) {
             self.run(id, false, now_ms);
@@ -533,7 +542,7 @@ impl Service {
         }
         self.timers.extend(timer_ms.map(|at_ms| (at_ms, id)));
         if wait == Wait::Turn {
-            self.turns.borrow_mut().push(call.head.client, id);
+            self.turns.borrow_mut().push(call.envelope.head.client, id);
         } else if wait == Wait::Memory {
             self.lacking_memory.insert((call.opened_ms, id));
         }

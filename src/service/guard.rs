@@ -88,7 +88,7 @@ fn admit_unsure(request: &Request, has_begun: bool, cx: &mut Context<'_>) -> Han
 }
 
 /// Returns whether a request asks for the data of this member, and must not wait for a leader.
-fn is_stale(request: &Request) -> bool {
+pub(super) fn is_stale(request: &Request) -> bool {
     match request {
         Request::Get(get) => get.stale,
         Request::Browse(browse) => browse.stale,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   busy, and up to date ── Lend ──> lent ── a request, a timer, a change of rights ── Recall ──+
-//!            ^                         +──── its client is behind ──────────────────────────────+
+//!            ^                         +──── its client is behind, or all streams are quiet ────+
 //!            +────────────────────────────── Return ────────────────────────────────────────────+
 //! ```
 //!

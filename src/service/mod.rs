@@ -48,7 +48,7 @@ pub use admission::limits::Limits;
 pub use auth::jwt::{Bearer, Jwt};
 pub use auth::password::{Job, JobResult};
 pub use auth::token::{Credential, Token};
-pub use call::{Head, Input, Output};
+pub use call::{Envelope, Head, Input, Output};
 pub use call_id::SERVICE_EXECUTOR;
 pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
@@ -63,8 +63,9 @@ pub use record::{Occasion, Operation, Record, Source, Span, Subject, Times, Verd
 pub use response::{
     Encode, Fragment, KeyValues, Parted, Prefix, Several, SmallRange, Values, WatchPart,
 };
+pub use shards::gets::{Gets, Group};
 pub use shards::layout::Layout;
-pub use shards::mesh::{Message, ShardRead};
+pub use shards::mesh::Message;
 pub use shards::shard::{Shard, ShardAction};
 pub use watchers::WatchCounts;
 

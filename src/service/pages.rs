@@ -214,7 +214,7 @@ mod tests {
             request_ms: 0,
         };
         let id = CallId { executor: 0, slot: 0, generation: 0 };
-        solo.service.input(id, Input::Open(head, request), solo.now_ms);
+        solo.service.input(id, Input::open(head, request), solo.now_ms);
         loop {
             if let Some((_, Output::End(result))) = solo.run(1).pop() {
                 return result;

@@ -1,7 +1,7 @@
 //! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
 
 use crate::replica::{self, Action, Bootstrap, Input, Replica};
-use crate::service::{self, CallId, Limits, Occasion, Output, Record, Service};
+use crate::service::{self, CallId, Layout, Limits, Message, Occasion, Output, Record, Service};
 use crate::storage::{Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId, Profile};
 use crate::{gossip, raft};
@@ -10,6 +10,8 @@ pub(crate) struct Solo {
     pub(crate) service: Service,
     pub(crate) now_ms: u64,
     pub(crate) logged: Vec<(Occasion, Record)>,
+    /// The messages for workers, other than outputs.
+    pub(crate) sent: Vec<(usize, Message)>,
     /// No further write completes.
     pub(crate) is_disk_hung: bool,
 }
@@ -25,6 +27,16 @@ impl Solo {
         limits: Limits,
         max_memory_bytes: usize,
         history_bytes: usize,
+    ) -> Solo {
+        Solo::with_layout(limits, max_memory_bytes, history_bytes, Layout { executors: 1 })
+    }
+
+    /// Returns the same with several executors. The caller runs the workers.
+    pub(crate) fn with_layout(
+        limits: Limits,
+        max_memory_bytes: usize,
+        history_bytes: usize,
+        layout: Layout,
     ) -> Solo {
         let id = NodeId(1);
         let member = gossip::Identity {
@@ -76,17 +88,18 @@ impl Solo {
             latest_format: Format::LATEST,
             finish_after_ms: None,
             hash_seed: 1,
-            publishes_changes: false,
+            publishes_changes: layout.executors > 1,
             traces: false,
         };
         let (storage, _) = Storage::create(Identity { node: id, cluster: None }, SEGMENT_BYTES);
         let replica =
             Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
-        let config = service::Config { limits, executors: 1, jwt: None };
+        let config = service::Config { limits, layout, jwt: None };
         Solo {
             service: Service::new(replica, config),
             now_ms: 0,
             logged: Vec::new(),
+            sent: Vec::new(),
             is_disk_hung: false,
         }
     }
@@ -142,7 +155,8 @@ impl Solo {
                     service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
                 }
                 service::Action::Log(occasion, record) => self.logged.push((occasion, *record)),
-                service::Action::Send(..) | service::Action::Failed(..) => {}
+                service::Action::Send(to, message) => self.sent.push((to, message)),
+                service::Action::Served(_) | service::Action::Failed(..) => {}
             }
         }
         outputs

@@ -57,7 +57,7 @@ impl Solo {
         let mut results: Vec<Result<_, Error>> = vec![Ok(BytesMut::new()); requests.len()];
         let mut open = requests.len();
         for (slot, request) in requests.into_iter().enumerate() {
-            self.input(slot, Input::Open(head.clone(), request));
+            self.input(slot, Input::open(head.clone(), request));
         }
         while open > 0 {
             for (call, output) in self.run(1) {
@@ -208,12 +208,12 @@ fn a_stalled_reader_keeps_its_budget_only_until_others_need_it() {
     let limits = Limits { response_bytes: 30_000, part_bytes: 9000, ..Limits::default() };
     let mut solo = ready(limits);
     solo.fill(600, 100);
-    solo.input(0, Input::Open(HEAD, Request::List(())));
+    solo.input(0, Input::open(HEAD, Request::List(())));
     assert!(matches!(solo.run(0)[..], [(_, Output::More(_))]));
     assert!(solo.run(limits.max_unread_contended_ms).is_empty());
 
-    solo.input(1, Input::Open(Head { timeout_ms: Some(1000), ..HEAD }, Request::List(())));
-    solo.input(2, Input::Open(HEAD, Request::List(())));
+    solo.input(1, Input::open(Head { timeout_ms: Some(1000), ..HEAD }, Request::List(())));
+    solo.input(2, Input::open(HEAD, Request::List(())));
     assert!(solo.run(0).is_empty());
     let early = solo.run(900);
     assert!(matches!(early[..], [(call, Output::End(Err(Error::Overloaded(_))))] if call == id(1)));
@@ -269,7 +269,7 @@ fn only_a_serializable_transaction_is_answered_without_a_read_index() {
     let mut solo = ready(Limits::default());
     for serializable in [true, false] {
         let range = RangeRequest { serializable, ..all_keys() };
-        solo.input(0, Input::Open(HEAD, txn(Operation::RequestRange(range))));
+        solo.input(0, Input::open(HEAD, txn(Operation::RequestRange(range))));
         let action = solo.service.poll();
         assert_eq!(matches!(action, Some(Action::Output(_, Output::End(Ok(_))))), serializable);
     }
@@ -320,8 +320,8 @@ fn the_parts_of_a_streamed_range_add_up_to_its_response() {
 fn an_unread_backup_delays_no_large_read() {
     let mut solo = ready(Limits::new(0, 1));
     solo.fill(8, 1 << 20);
-    solo.input(0, Input::Open(HEAD, Request::Snapshot(Default::default())));
-    solo.input(STREAM, Input::Open(HEAD, Request::Range(all_keys())));
+    solo.input(0, Input::open(HEAD, Request::Snapshot(Default::default())));
+    solo.input(STREAM, Input::open(HEAD, Request::Range(all_keys())));
     assert_eq!(solo.read::<RangeResponse>(0)[0].kvs.len(), 8);
 }
 

@@ -137,7 +137,7 @@ impl Store {
             self.events[first + later] = new.clone();
         }
         if let Some(changes) = &mut self.changes {
-            changes.push(new.clone());
+            changes.push(Some(old), &new);
         }
         self.leases.attach(&new);
         self.order.replace(old, new.clone(), Place::default());

@@ -22,6 +22,7 @@
 
 mod auth;
 mod block;
+mod changes;
 mod check;
 mod claim;
 mod compare;
@@ -64,7 +65,8 @@ use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
-pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Rights, Use, check_change};
+pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Readable, Rights, Use, check_change};
+pub use changes::Changes;
 pub use check::{Deleted, TxnLimits, check_range, check_txn, is_known_in};
 pub use decide::MAX_TXN_VISITS;
 pub use estimate::{Estimate, max_copied_bytes};
@@ -152,9 +154,8 @@ pub struct Store {
     history_bytes: usize,
     /// The size of all history that was ever recorded.
     recorded_bytes: usize,
-    /// The versions since the last call of [`take_changes`](Store::take_changes), if they are
-    /// published.
-    changes: Option<Vec<Version>>,
+    /// `None` unless changes are published.
+    changes: Option<Changes>,
     counts: Counts,
 }
 
@@ -289,7 +290,7 @@ impl Store {
             sizes: Sizes::default(),
             history_bytes: 0,
             recorded_bytes: 0,
-            changes: publishes_changes.then(Vec::new),
+            changes: publishes_changes.then(Changes::default),
             counts: Counts::default(),
         }
     }
@@ -482,7 +483,7 @@ impl Store {
         deletes.iter().for_each(|delete| self.add_event(delete));
         deletes.iter().for_each(|delete| drop(self.newest.insert(delete.clone())));
         if let Some(changes) = &mut self.changes {
-            changes.extend_from_slice(&deletes);
+            olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
         self.order.delete_all(&olds, deletes);
         olds.iter().for_each(|old| self.leases.detach(old));
@@ -502,7 +503,7 @@ impl Store {
     /// Updates all but the table, in which `version` has taken the place of `old`.
     fn replaced(&mut self, old: Option<Version>, version: Version) {
         if let Some(changes) = &mut self.changes {
-            changes.push(version.clone());
+            changes.push(old.as_ref(), &version);
         }
         self.sizes.add(&version);
         old.iter().for_each(|old| self.leases.detach(old));
@@ -575,7 +576,9 @@ impl Store {
         (self.sizes, self.history_bytes, self.released) = (Sizes::default(), 0, 0);
         self.marks = VecDeque::from([(Revision(0), self.recorded_bytes)]);
         (self.paused, self.auth) = (None, Auth::default());
-        self.take_changes();
+        if let Some(changes) = &mut self.changes {
+            *changes = Changes { is_cleared: true, versions: Vec::new() };
+        }
         self.trimmed += self.events.len() as u64;
         self.pins.clear();
         self.is_damaged.set(false);
@@ -593,16 +596,6 @@ impl Store {
     #[must_use]
     pub fn auth(&self) -> &Auth {
         &self.auth
-    }
-
-    /// Returns the changes of whole revisions since the last call, if they are published.
-    pub fn take_changes(&mut self) -> Vec<Version> {
-        let Some(changes) = &mut self.changes else { return Vec::new() };
-        if self.paused.is_none() {
-            return std::mem::take(changes);
-        }
-        let whole = changes.partition_point(|change| change.revision() <= self.revision);
-        changes.drain(..whole).collect()
     }
 
     /// Returns the format that all members know.
@@ -652,6 +645,13 @@ impl Store {
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         self.newest.state_hash()
+    }
+
+    /// Returns the hash of some keys at the last whole revision. The simulator compares shards with it.
+    #[must_use]
+    pub fn state_hash_of(&self, is_wanted: impl Fn(&[u8]) -> bool) -> StateHash {
+        let wanted = self.order.range(&[], None).filter(|newest| is_wanted(newest.key()));
+        wanted.filter_map(|newest| self.at(newest, self.revision)).map(Version::state_hash).sum()
     }
 
     /// Returns the hash of the leases, the users and all versions since the compacted revision, without the

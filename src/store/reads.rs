@@ -6,7 +6,8 @@
 use std::ops::Deref;
 
 use super::{
-    Expiry, Hold, LeasedKeys, Page, Query, Reader, Reading, Store, StoreError, View, Watched,
+    Changes, Expiry, Hold, LeasedKeys, Page, Query, Reader, Reading, Store, StoreError, View,
+    Watched,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::Revision;
@@ -59,6 +60,7 @@ impl StoreReads<'_> {
         fn query_on(query: &mut Query, max_work: usize) -> Result<Option<(TxnResponse, Revision)>, StoreError>;
 
         fn set_watched(watched: Option<Watched>);
+        fn take_changes() -> Option<Changes>;
         fn take_expiries(collects: bool) -> Vec<Expiry>;
     }
 }

@@ -376,7 +376,7 @@ proptest! {
         steps in proptest::collection::vec((any_command(), 1u64..4), 0..80),
     ) {
         let (mut eager, mut lazy) = (upgraded(), upgraded());
-        lazy.changes = Some(Vec::new());
+        lazy.changes = Some(Changes::default());
         for (command, work) in steps {
             let mut applied = lazy.begin(command.clone(), true, lazy.work() + work);
             while applied.is_none() {
@@ -384,11 +384,12 @@ proptest! {
                 prop_assert_eq!(all_at(&mut lazy, 0), all_at(&mut eager, 0));
                 prop_assert_eq!(lazy.get(b"c"), eager.get(b"c"));
                 prop_assert_eq!(lazy.count_at((b"c", Some(b"h")), lazy.revision(), usize::MAX).0, eager.count(b"c", Some(b"h")));
-                let changes = lazy.take_changes();
-                prop_assert!(changes.iter().all(|change| change.revision() <= eager.revision()));
+                let changes = lazy.take_changes().unwrap_or_default().versions;
+                prop_assert!(changes.iter().all(|(change, _)| change.revision() > lazy.revision()));
                 applied = lazy.resume(lazy.work() + work);
             }
             prop_assert_eq!(applied, Some(eager.apply(&command)));
+            lazy.take_changes();
         }
         while lazy.trim() || eager.trim() {}
         prop_assert!(lazy.events.iter_from(0).eq(eager.events.iter_from(0)));

@@ -25,6 +25,16 @@ impl Watch {
         }
     }
 
+    /// Returns the earliest version of the users and roles by which the next response may be decided.
+    pub(crate) fn auth_version(&self) -> usize {
+        self.own.access.turn_version
+    }
+
+    /// Replaces that version, for a response that was decided in an earlier turn.
+    pub(crate) fn set_auth_version(&mut self, version: usize) {
+        self.own.access.turn_version = version;
+    }
+
     /// Notes that a server received a request.
     pub(crate) fn asks<R>(&mut self, id: RequestId, rpc: &Rpc, replica: &Replica<R>) {
         self.own.answers.asks(id, self.own.state_machine.last());

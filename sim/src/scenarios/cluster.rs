@@ -57,6 +57,7 @@ impl Cluster {
             speeds: crate::speeds::Speeds::default(),
             max_memory_bytes: usize::MAX,
             part_bytes: 128 << 10,
+            executors: 3,
             faults: [].into(),
             value_bytes: 16,
             latency_us: (200, 1_000),

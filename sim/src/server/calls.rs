@@ -13,13 +13,11 @@ use crate::violation::Property;
 use crate::workload::RequestId;
 use mokv::replica::Unready;
 use mokv::service::{
-    self, CallId, Encode, Error, Message, Method, Occasion, Output, Record, Request, Response,
-    SERVICE_EXECUTOR, Shape, Verdict,
+    self, CallId, Encode, Envelope, Error, Message, Method, Occasion, Output, Record, Request,
+    Response, SERVICE_EXECUTOR, Shape, Verdict,
 };
 use mokv::types::{ClusterId, Format, LogRoom};
 
-/// The number of executors. The second one has a shard.
-pub(super) const EXECUTORS: usize = 2;
 /// The longest time that the job of a call takes, such as the hash of a password, in µs.
 const JOB_US: u64 = 200_000;
 /// The longest time for which the grant of a lock waits to be sent, in µs.
@@ -104,7 +102,9 @@ impl Server {
         if !self.is_listening || self.is_flipped() {
             return turn.actions.push(Action::Answer { request, answer: Return::NotDone });
         }
-        let executor = turn.prng.below(EXECUTORS as u64) as u16;
+        let serving = self.mesh.layout.serving();
+        let connection = rpc.connection.unwrap_or_else(|| turn.prng.next_u64());
+        let executor = (serving.start + connection as usize % serving.len()) as u16;
         let is_free =
             |slot: &u32| self.calls.keys().all(|id| (id.executor, id.slot) != (executor, *slot));
         let slot = (0..).find(is_free).expect("few slots are taken");
@@ -115,7 +115,7 @@ impl Server {
             turn.actions
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
         }
-        let (head, request) = (rpc.head.clone(), rpc.request.clone());
+        let envelope = Envelope::new(rpc.head.clone(), rpc.request.clone());
         let (buffer, unsent) = (BytesMut::new(), Vec::new());
         self.calls.insert(
             id,
@@ -129,7 +129,7 @@ impl Server {
                 known_until_ms: turn.now_ms + OUTAGE_MS,
             },
         );
-        self.pass(id, service::Input::Open(head, request), turn.now_ms);
+        self.pass(id, service::Input::Open(envelope), turn.now_ms);
     }
 
     /// Notes that this server has entered a cluster, whose records must know its open calls.
@@ -140,10 +140,6 @@ impl Server {
                 turn.watch.asks(request_of(*id), &open.rpc, self.service.replica());
             }
         }
-    }
-
-    pub(super) fn request(&self, id: CallId) -> Option<&Request> {
-        self.calls.get(&id).map(|open| &open.rpc.request)
     }
 
     /// Passes a client's message to its stream. Without a message, cancels the call.
@@ -209,9 +205,9 @@ impl Server {
             match action {
                 service::Action::Output(id, output) => match usize::from(id.executor) {
                     SERVICE_EXECUTOR => self.output(id, output, turn),
-                    _ => self.send_to_shard(Message::Output(id, output), turn),
+                    to => self.send_to_worker(to, Message::Output(id, output), turn),
                 },
-                service::Action::Send(_, message) => self.send_to_shard(message, turn),
+                service::Action::Send(to, message) => self.send_to_worker(to, message, turn),
                 service::Action::Run(id, job) => {
                     let after_us = turn.prng.below(JOB_US);
                     turn.actions.push(Action::Later { after_us, input: Input::Job(id, job) });
@@ -219,18 +215,21 @@ impl Server {
                 service::Action::Log(Occasion::Audit, record) if !is_consistent(&record) => {
                     turn.watch.report(Property::Answers, format!("{} audits {record:?}", self.id));
                 }
-                service::Action::Failed(..) | service::Action::Log(..) => {}
+                service::Action::Served(_)
+                | service::Action::Failed(..)
+                | service::Action::Log(..) => {}
             }
         }
-        if had_any
-            && self.calls.is_empty()
-            && !(self.service.is_at_rest() && self.shard.is_at_rest())
-        {
+        had_any
+    }
+
+    /// Checks that nothing is in use without calls.
+    pub(super) fn check_rest(&self, turn: &mut Turn<'_>) {
+        if self.calls.is_empty() && !(self.service.is_at_rest() && self.mesh.is_at_rest()) {
             let detail =
                 format!("{} has no call, but a budget, a watcher or a timer is in use", self.id);
             turn.watch.report(Property::Calls, detail);
         }
-        had_any
     }
 
     pub(super) fn output(&mut self, id: CallId, output: Output, turn: &mut Turn<'_>) {

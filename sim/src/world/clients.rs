@@ -1,7 +1,7 @@
 //! Transfers requests to processes, and answers to clients.
 
 use super::{Event, World};
-use crate::history::{Call, OperationId, Return};
+use crate::history::{Call, Key, OperationId, Return};
 use crate::requests::Requests;
 use crate::rpc::{Reply, Rpc};
 use crate::server::Input;
@@ -10,6 +10,8 @@ use mokv::service::Error;
 
 /// The number of addresses of the clients. Those with one address share their budgets.
 const ADDRESSES: u64 = 3;
+/// The most gets that a client sends at once.
+const BURST_GETS: u64 = 8;
 
 impl World {
     /// Begins a burst of requests, many of them to machine `focus`.
@@ -53,11 +55,38 @@ impl World {
         self.tally.requests += 1;
         let message = self.requests(request.0, value_bytes).request(call);
         let rpc = Rpc { recorded: Some(call), ..Rpc::new((request.0 % ADDRESSES) as u8, message) };
-        let rpc = if varies { rpc.by(self.caller()).vary(&mut self.prng) } else { rpc };
-        let input = Input::Open(request, Box::new(rpc));
-        self.hosts[host].asked.insert(request);
+        let mut rpc = if varies { rpc.by(self.caller()).vary(&mut self.prng) } else { rpc };
+        rpc.connection = Some(self.prng.next_u64());
+
+        let is_get = matches!(call, Call::Get { .. } | Call::StaleGet { .. });
+        let count =
+            if varies && is_get { self.prng.below(2) * self.prng.below(BURST_GETS) } else { 0 };
+        let mut calls: Vec<_> = (0..count).map(|_| self.get_beside(&rpc)).collect();
+        calls.push((request, rpc));
+
         let after_us = self.network.delay_us();
-        self.plan_event(after_us, Event::Arrive { host, life: None, input });
+        for (request, rpc) in calls {
+            let input = Input::Open(request, Box::new(rpc));
+            self.hosts[host].asked.insert(request);
+            self.plan_event(after_us, Event::Arrive { host, life: None, input });
+        }
+    }
+
+    /// Draws a further get of the same connection, so that workers have batches. Its answer is compared with
+    /// the model, and is not in the history. Some have another caller, deadline or consistency.
+    fn get_beside(&mut self, get: &Rpc) -> (RequestId, Rpc) {
+        let id = self.workload.request();
+        let is_stale =
+            matches!(get.recorded, Some(Call::StaleGet { .. })) != (self.prng.below(8) == 0);
+        let call = if is_stale { Call::StaleGet { key: Key(0) } } else { Call::Range };
+
+        let request = self.requests(id.0, 0).get(is_stale);
+        let rpc = Rpc { request, recorded: Some(call), ..get.clone() };
+        match self.prng.below(8) {
+            0 => (id, rpc.by(self.caller())),
+            1 => (id, rpc.vary(&mut self.prng)),
+            _ => (id, rpc),
+        }
     }
 
     pub(crate) fn requests(&self, number: u64, value_bytes: usize) -> Requests {

@@ -16,7 +16,6 @@ use super::Applier;
 use crate::replica::capacity::{Capacity, Rooms};
 use crate::replica::config::Config;
 use crate::replica::context::{Context, Leadership};
-use crate::replica::output::Output;
 use crate::replica::requests::Requests;
 use crate::store::Reader;
 use crate::types::{Command, Format, LogRoom, Revision, Timing};
@@ -181,11 +180,10 @@ impl<R> Applier<R> {
     }
 
     /// Frees a part of the compacted history, and takes the next step of defragmentation.
-    pub(crate) fn trim(&mut self, output: &mut Output<R>, now_ms: u64) {
+    pub(crate) fn trim(&mut self, now_ms: u64) {
         (self.upkeep.trimmed_at_ms, self.upkeep.has_garbage) = (now_ms, self.store.trim());
         if let Some(from) = self.upkeep.defragment_from.take_if(|_| !self.store.is_paused()) {
             self.upkeep.defragment_from = self.store.defragment(&from);
-            self.publish_changes(output);
         }
     }
 

@@ -11,9 +11,10 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Waker;
 
-use crate::service::{CallId, Input, Output, Permit};
+use crate::service::{CallId, Envelope, Input, Output, Permit};
 
 /// The service, as the connections of one executor reach it.
 pub trait Backend: 'static {
@@ -53,6 +54,8 @@ struct Destination {
     token: Option<u64>,
     /// The memory of the request, which the service keeps even if its client is gone.
     _request_bytes: Option<Permit>,
+    /// The last reference, so that the service spends no time on freeing the request.
+    _envelope: Option<Arc<Envelope>>,
 }
 
 /// The outputs that wait for the next turn of one connection: at most three for each call.
@@ -69,10 +72,17 @@ impl Router {
         Router { executor, generation: Cell::new(0), routes: RefCell::default() }
     }
 
-    pub(super) fn open(&self, inbox: &Rc<Inbox>, token: u64, request: Option<Permit>) -> CallId {
+    pub(super) fn open(
+        &self,
+        inbox: &Rc<Inbox>,
+        token: u64,
+        envelope: Option<Arc<Envelope>>,
+        request: Option<Permit>,
+    ) -> CallId {
         let generation = self.generation.replace(self.generation.get().wrapping_add(1));
         let (inbox, token) = (Rc::clone(inbox), Some(token));
-        let route = Destination { generation, inbox, token, _request_bytes: request };
+        let route =
+            Destination { generation, inbox, token, _request_bytes: request, _envelope: envelope };
         let slot = self.routes.borrow_mut().insert(route) as u32;
         CallId { executor: self.executor, slot, generation }
     }

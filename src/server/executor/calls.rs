@@ -77,6 +77,9 @@ impl Driver {
                     self.jobs.borrow_mut().push((call, job));
                     self.has_input.raise();
                 }
+                Action::Served(reads) => {
+                    self.common.metrics.mokv_raft_reads_served_total.inc_by(reads as u64)
+                }
                 Action::Failed(mode, failure) => {
                     self.common.metrics.count_failure(mode == Mode::Write, failure);
                 }

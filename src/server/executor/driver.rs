@@ -30,7 +30,7 @@ use crate::server::metrics::PeerTally;
 use crate::server::plan::Plan;
 use crate::server::shared::Phase;
 use crate::server::{event_log, fail_stop, logging, names, progress};
-use crate::service::{self, CallId, Job, Message, Service};
+use crate::service::{self, CallId, Job, Service};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
 use crate::store::Garbage;
 use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
@@ -101,7 +101,7 @@ impl Driver {
             (plan.config.gossip.identity.peer_addr.clone(), plan.config.is_healing);
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
         let (limits, jwt) = (common.limits, common.port.jwt.clone());
-        let config = service::Config { limits, executors: mesh.executors(), jwt };
+        let config = service::Config { limits, layout: mesh.layout(), jwt };
         let mut driver = Driver {
             quota: QuotaRecord::new(replica.quota_state()),
             service: RefCell::new(Service::new(replica, config)),
@@ -151,6 +151,7 @@ impl Driver {
         while self.replica().is_loading() {
             self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
             self.execute_actions();
+            self.execute_service_actions();
             progress::record(self.replica().recovery());
             self.mesh.has_room().await;
             self.has_input.wait().await;
@@ -244,7 +245,6 @@ impl Driver {
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
-        self.mesh.allow_stale_reads(service.may_shards_answer());
         self.quota.update(service.replica(), &self.files, self.home);
         has_more
     }
@@ -263,17 +263,6 @@ impl Driver {
             Action::Send { to, message } => self.send_to(to, &message),
             Action::Write { queue, op } => self.write(queue, op),
             Action::Read(read) => self.read(read),
-            Action::Changed(changes) => {
-                // No shard may answer with a value that was written under access control.
-                if self.replica().store().auth().is_enabled() {
-                    self.mesh.allow_stale_reads(false);
-                }
-                self.mesh.publish(changes);
-            }
-            Action::Cleared => {
-                self.mesh.allow_stale_reads(false);
-                self.mesh.send_others(|| Message::Clear);
-            }
             Action::Free(garbage) => free(garbage),
             Action::SendPacket { to, bytes } => self.transport().send_packet(to, bytes),
             Action::PushPull { to, bytes } => self.transport().push_pull(to, bytes),

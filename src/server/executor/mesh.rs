@@ -4,7 +4,7 @@
 //! its turn, because waking another core is the largest cost. An executor that falls behind makes
 //! the others wait, and the replica too.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
-use crate::service::{Message, Shard};
-use crate::store::Version;
+use crate::service::{Layout, Message};
 
 /// The most batches on their way from all executors to one.
 const MAX_BATCHES: usize = 1 << 10;
@@ -38,10 +37,8 @@ pub(super) struct Mesh {
     pub(super) local: usize,
     /// The messages of this turn, by receiver.
     batches: Vec<RefCell<Vec<Message>>>,
-    /// Raised when there are messages.
-    has_messages: Signal,
-    /// The last value that was sent as [`Message::AnswerStaleReads`].
-    may_answer: Cell<bool>,
+    /// Raised when there are messages, or may be some to flush.
+    pub(super) has_messages: Signal,
 }
 
 impl Mesh {
@@ -50,13 +47,11 @@ impl Mesh {
             local,
             batches: (0..executors).map(|_| RefCell::default()).collect(),
             has_messages: Signal::default(),
-            may_answer: Cell::new(false),
         })
     }
 
-    /// Returns the number of executors.
-    pub(super) fn executors(&self) -> usize {
-        self.batches.len()
+    pub(super) fn layout(&self) -> Layout {
+        Layout { executors: self.batches.len() }
     }
 
     /// Sends a message to another executor.
@@ -82,41 +77,21 @@ impl Mesh {
         }
     }
 
-    /// Sends changes of the replica's store to the executors that have copies of those parts.
-    pub(super) fn publish(&self, changes: Vec<Version>) {
-        for change in changes {
-            let owner = Shard::owner(change.key(), self.executors());
-            if let Some(Message::Changes(last)) = self.batches[owner].borrow_mut().last_mut() {
-                last.push(change);
-            } else if owner != self.local {
-                self.send(owner, Message::Changes(vec![change]));
-            }
-        }
-    }
-
-    /// Tells the other executors whether their copies may answer stale reads, if that has changed.
-    pub(super) fn allow_stale_reads(&self, may_answer: bool) {
-        if self.may_answer.replace(may_answer) != may_answer {
-            self.send_others(|| Message::AnswerStaleReads(may_answer));
-        }
-    }
-
-    /// Sends a message to all other executors.
-    pub(super) fn send_others(&self, message: impl Fn() -> Message) {
-        let others = (0..self.executors()).filter(|to| *to != self.local);
-        others.for_each(|to| self.send(to, message()));
-    }
-
-    /// Starts the exchange of batches with the other executors. `receive` gets each batch.
+    /// Starts the exchange of batches with the other executors. `receive` gets each batch, and `flush` may
+    /// add messages at the end of a turn.
     pub(super) fn connect(
         self: &Rc<Mesh>,
         (senders, mut receiver): Channels,
         receive: impl Fn(Vec<Message>) + 'static,
+        flush: impl Fn() + 'static,
     ) {
         let mesh = Rc::clone(self);
         runtime::spawn(async move {
             loop {
                 mesh.has_messages.wait().await;
+                flush();
+                mesh.has_messages.lower();
+
                 for (batch, sender) in mesh.batches.iter().zip(&senders) {
                     let batch = batch.take();
                     if !batch.is_empty() {
@@ -130,6 +105,7 @@ impl Mesh {
         runtime::spawn(async move {
             while let Some(batch) = receiver.recv().await {
                 receive(batch);
+                runtime::yield_if_needed().await;
             }
         })
         .detach();

@@ -88,7 +88,7 @@ async fn recover(
     let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
     let driver = Driver::open(plan, common, &mesh).await?;
     let receiver = Rc::clone(&driver);
-    mesh.connect(channels, move |batch| receiver.receive(batch));
+    mesh.connect(channels, move |batch| receiver.receive(batch), || {});
     driver.recover(peers, announcer).await?;
     drop(extension);
 
@@ -111,8 +111,7 @@ async fn run_worker(
     clients: Clients,
 ) -> Result<(), ServeError> {
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
-    let receiver = Rc::clone(&shard);
-    mesh.connect(channels, move |batch| receiver.step(|shard| shard.receive(batch)));
+    shard.connect(channels);
 
     let (reporter, metrics, executor) = (Rc::clone(&shard), common.metrics.clone(), mesh.local);
     let report = move || {

@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::driver::free;
-use super::mesh::Mesh;
+use super::mesh::{Channels, Mesh};
 use crate::rpc::client::{Backend, Router};
-use crate::service::{CallId, Input, Limits, Shard, ShardAction};
-use crate::store::Table;
+use crate::service::{CallId, Input, Limits, Message, Shard, ShardAction};
 
 /// Connects one executor's shard and connections to the other executors.
 pub(super) struct ShardDriver {
@@ -18,12 +17,23 @@ pub(super) struct ShardDriver {
 
 impl ShardDriver {
     pub(super) fn new(mesh: &Rc<Mesh>, limits: Limits, hash_seed: u64) -> Rc<ShardDriver> {
-        let shard = Shard::new(mesh.local, mesh.executors(), limits, Table::new(hash_seed));
+        let shard = Shard::new(mesh.local, mesh.layout(), limits, hash_seed);
         Rc::new(ShardDriver {
             mesh: Rc::clone(mesh),
             shard: shard.into(),
             router: Router::new(mesh.local),
         })
+    }
+
+    /// Starts the exchange of messages with the other executors.
+    pub(super) fn connect(self: &Rc<Self>, channels: Channels) {
+        let (receiver, sender) = (Rc::clone(self), Rc::clone(self));
+        let receive = move |messages: Vec<Message>| {
+            for message in messages {
+                receiver.step(|shard| shard.receive(message));
+            }
+        };
+        self.mesh.connect(channels, receive, move || sender.step(Shard::flush));
     }
 
     /// Passes an input to the shard, and executes its actions.
@@ -43,6 +53,7 @@ impl ShardDriver {
 impl Backend for ShardDriver {
     fn send(&self, call: CallId, input: Input) {
         self.step(|shard| shard.input(call, input));
+        self.mesh.has_messages.raise();
     }
 
     fn router(&self) -> &Router {

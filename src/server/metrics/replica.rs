@@ -34,10 +34,8 @@ impl Metrics {
 
     /// Counts the requests that the replica has served.
     pub(in crate::server) fn count_answer<R>(&self, answer: &Answer<R>) {
-        match answer {
-            Answer::Written(it) => self.mokv_raft_proposals_committed_total.inc_by(it.len() as u64),
-            Answer::Serve(it) => self.mokv_raft_reads_served_total.inc_by(it.len() as u64),
-            Answer::Failed(..) | Answer::SentAway(..) => {}
+        if let Answer::Written(writes) = answer {
+            self.mokv_raft_proposals_committed_total.inc_by(writes.len() as u64);
         }
     }
 

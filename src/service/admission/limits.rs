@@ -39,6 +39,8 @@ pub struct Limits {
     /// An executor's budget for the events and large values that it sends by itself. The service sends
     /// those beyond it.
     pub shard_bytes: usize,
+    /// The service looks up this many gets of one shard itself, because waking the owner would cost more.
+    pub small_group_gets: usize,
     /// The compacted history that is kept for watchers that have not read it.
     pub watched_history_bytes: usize,
     /// The interval of progress notifications.
@@ -160,6 +162,7 @@ impl Limits {
             watcher_bytes: (memory_bytes / 8).clamp(8 * MIB, 1024 * MIB),
             event_bytes: (memory_bytes / 32).clamp(8 * MIB, 256 * MIB),
             shard_bytes: (memory_bytes / 64 / executors).clamp(MIB, 64 * MIB),
+            small_group_gets: 8,
             watched_history_bytes: memory_bytes / 16,
             progress_interval_ms: 600_000,
             max_leaderless_ms: 2_500,

@@ -20,7 +20,7 @@ pub struct Jwt {
 }
 
 /// The claims of a token whose signature is right.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bearer {
     pub(in crate::service) name: NameHash,
     pub(in crate::service) revision: u64,

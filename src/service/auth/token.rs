@@ -30,7 +30,7 @@ use crate::types::{NameHash, UserId};
 const MAX_REMEMBERED: usize = 128 << 10;
 
 /// The proof of a caller's identity. The calls of a connection share it, which keeps their state small.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
     /// The caller has none.
     None,
@@ -99,6 +99,14 @@ impl Credential {
             || matches!(self, Credential::Jwt(bearer) if bearer.revision > auth.revision())
     }
 }
+
+impl PartialEq for Token {
+    fn eq(&self, other: &Token) -> bool {
+        self.claims == other.claims && self.mac.matches(other.mac)
+    }
+}
+
+impl Eq for Token {}
 
 impl fmt::Debug for Token {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

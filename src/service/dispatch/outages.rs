@@ -10,6 +10,10 @@ use crate::service::methods::{Method, Mode, Right};
 impl Service {
     /// Returns the error of a call that may not open now. The replica refuses reads and writes itself.
     pub(super) fn refusal(&mut self, head: &Head, method: Method, now_ms: u64) -> Option<Error> {
+        if head.access < method.row().access {
+            return Some(Error::NotAdmin);
+        }
+
         let is_stream = follows_store(method);
         if !is_stream && !head.requires_leader {
             return None;
@@ -38,7 +42,7 @@ impl Service {
 
     /// Ends calls that the replica has sent to other servers.
     pub(super) fn sent_away(&mut self, calls: Vec<CallId>, reason: Unready, now_ms: u64) {
-        for id in calls {
+        for id in self.with_batches(calls) {
             self.fail(id, reason.failure(), reason.into(), now_ms);
         }
     }
@@ -51,7 +55,7 @@ impl Service {
         call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
         let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
         self.actions.push_back(Action::Failed(mode, failure));
-        let error = error_for(&call.head, error);
+        let error = error_for(&call.envelope.head, error);
         self.end(id, Err(error), now_ms);
     }
 
@@ -60,7 +64,7 @@ impl Service {
     pub(super) fn send_streams_away(&mut self, now_ms: u64) {
         let Some(reason) = self.replica.sends_readers_away() else { return };
         let must_end = |call: &Call| {
-            let (method, progress) = (call.request.method(), &call.progress);
+            let (method, progress) = (call.method(), &call.progress);
             let is_writing = method.row().mode == Mode::Write && progress.is_in_doubt;
             follows_store(method) && !is_writing && !call.is_closed && call.wait != Wait::Close
         };
@@ -72,14 +76,15 @@ impl Service {
     pub(super) fn notice_leader(&mut self, now_ms: u64) {
         if self.shared.notice_outage(&self.replica, now_ms) {
             let must_end = |call: &Call| {
-                let is_stream = call.request.method().is_endless() && call.wait != Wait::Close;
-                call.head.requires_leader && (is_stream || call.wait == Wait::ReadIndex)
+                let is_stream = call.method().is_endless() && call.wait != Wait::Close;
+                call.envelope.head.requires_leader && (is_stream || call.wait == Wait::ReadIndex)
             };
             self.end_all(must_end, &Error::NoLeader, now_ms);
         }
     }
 
     fn end_all(&mut self, must_end: impl Fn(&Call) -> bool, error: &Error, now_ms: u64) {
+        self.unbatch(..);
         let ids: Vec<_> =
             self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
         ids.into_iter().for_each(|id| self.end(id, Err(error.clone()), now_ms));

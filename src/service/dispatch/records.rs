@@ -5,12 +5,13 @@ use prost::Message;
 
 use super::{Action, Service};
 use crate::proto::mokv::v1;
-use crate::service::call::{Call, Head, Wait};
+use crate::service::admission::limits::Limits;
+use crate::service::call::{Call, Envelope, Head, Wait};
 use crate::service::call_id::CallId;
 use crate::service::error::Error;
 use crate::service::methods::{Method, Mode, Request, Response};
 use crate::service::record::{
-    Occasion, Operation, Record, Sample, SlowCalls, Span, Subject, Tally, Usage, Verdict,
+    Occasion, Operation, Record, Sample, SlowCalls, Span, Subject, Tally, Times, Usage, Verdict,
     is_administrative, is_change, is_write,
 };
 use crate::service::response::Encode;
@@ -95,10 +96,10 @@ impl Recorder {
 
     fn count(&mut self, call: &Call, usage: [f64; 4]) {
         if let Some(tally) = &mut self.tally
-            && call.request.method() != Method::Top
+            && call.method() != Method::Top
             && let Some(sample) = sample(call)
         {
-            tally.add(sample, &call.request, Usage(usage));
+            tally.add(sample, &call.envelope.request, Usage(usage));
         }
     }
 
@@ -117,7 +118,7 @@ impl Service {
     /// Begins the record of a call that proposes a write, if it will be logged.
     pub(super) fn record_proposal(&mut self, id: CallId) {
         let call = self.calls.open(id);
-        let method = call.request.method();
+        let method = call.method();
         let is_logged =
             is_change(method) || self.shared.limits.audits && method.row().mode == Mode::Write;
         if is_logged && call.trace.draft.is_none() {
@@ -134,7 +135,7 @@ impl Service {
     ) {
         let request =
             method.decode(Bytes::new(), self.shared.limits.txn).expect("all fields are optional");
-        let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
+        let mut call = Call::new(id, Envelope::new(head, request), &self.shared.limits, now_ms);
         call.trace.draft = self.shared.limits.audits.then(|| {
             Box::new(Record {
                 subject: Subject::default(),
@@ -188,10 +189,8 @@ impl Service {
         now_ms: u64,
     ) {
         let (call, limits) = (self.calls.open(id), &self.shared.limits);
-        let (method, times) = (call.request.method(), call.trace.times);
-        let is_slow = (times.total_ms() > limits.slow_call_ms
-            || u64::from(times.store_ms) > limits.slow_store_ms)
-            && has_latency(method);
+        let (method, times) = (call.method(), call.trace.times);
+        let is_slow = is_slow(times, limits) && has_latency(method);
         let is_noted = is_change(method) || method == Method::Authenticate;
         if !(is_slow || is_noted || limits.audits || self.recorder.is_counting()) {
             return;
@@ -201,7 +200,7 @@ impl Service {
         let is_error =
             verdict != Verdict::Ok && (verdict != Verdict::Cancelled || !method.is_endless());
         let took_ms = if has_latency(method) { times.total_ms() } else { 0 };
-        let bytes = u64::from(call.head.request_bytes) + last_bytes;
+        let bytes = u64::from(call.envelope.head.request_bytes) + last_bytes;
         let calls = u64::from(!call.trace.has_requests);
         self.recorder.count(call, [calls, bytes, took_ms, is_error.into()].map(|it| it as f64));
 
@@ -225,7 +224,9 @@ impl Service {
         self.actions.extend(occasion.map(|it| Action::Log(it, finish(begun.clone()))));
         let is_refusal = matches!(verdict, Verdict::Refused(_));
         if limits.audits
-            && (is_write(&call.request) || is_administrative(&call.request) || is_refusal)
+            && (is_write(&call.envelope.request)
+                || is_administrative(&call.envelope.request)
+                || is_refusal)
         {
             self.actions.push_back(Action::Log(Occasion::Audit, finish(begun.take())));
         }
@@ -268,6 +269,11 @@ impl Service {
     }
 }
 
+/// Returns whether a call with these times belongs in the log of slow calls.
+pub(super) fn is_slow(times: Times, limits: &Limits) -> bool {
+    times.total_ms() > limits.slow_call_ms || u64::from(times.store_ms) > limits.slow_store_ms
+}
+
 /// Returns whether the duration of a method says how fast the server is. The others last as long as their
 /// client wants, or wait for members that may be down.
 fn has_latency(method: Method) -> bool {
@@ -276,12 +282,13 @@ fn has_latency(method: Method) -> bool {
 
 fn sample(call: &Call) -> Option<Sample<'_>> {
     let (source, user) =
-        (call.head.source.as_ref()?, call.progress.caller.user.unwrap_or(UserId::NOBODY));
-    Some(Sample { source, user, method: call.request.method(), key: &[], range_end: &[] })
+        (call.envelope.head.source.as_ref()?, call.progress.caller.user.unwrap_or(UserId::NOBODY));
+    Some(Sample { source, user, method: call.method(), key: &[], range_end: &[] })
 }
 
 /// Returns the record of a call without its end.
-fn draft(Call { head, request, progress, .. }: &Call, auth: &Auth) -> Record {
+fn draft(Call { envelope, progress, .. }: &Call, auth: &Auth) -> Record {
+    let Envelope { head, request, .. } = &**envelope;
     Record {
         method: request.method(),
         source: head.source.clone(),
@@ -296,7 +303,7 @@ fn draft(Call { head, request, progress, .. }: &Call, auth: &Auth) -> Record {
 
 /// Returns the result of a call. A write counts as executed whether or not its client has waited.
 fn verdict(call: &Call, result: &Result<Option<Response>, Error>) -> Verdict {
-    let (progress, method) = (&call.progress, call.request.method());
+    let (progress, method) = (&call.progress, call.method());
     let is_write = method.row().mode == Mode::Write;
     match (result, &progress.applied) {
         (Err(error), _) => Verdict::of(error),

@@ -10,6 +10,7 @@ impl Service {
     /// Passes an event of the network, the disk or the process to the replica.
     pub fn tell(&mut self, input: replica::Input, now_ms: u64) {
         self.replica.input(input, now_ms);
+        self.collect_changes(now_ms);
     }
 
     /// Returns the reply to a peer's push-pull, or `None` to refuse.
@@ -25,6 +26,7 @@ impl Service {
         mut observe: impl FnMut(&Answer<CallId>, &Replica<CallId>),
     ) -> bool {
         let has_more = self.replica.advance(now_ms);
+        self.collect_changes(now_ms);
         self.recorder.set_behind(self.replica.is_applying(), now_ms);
         while let Some(answer) = self.replica.poll_answer() {
             observe(&answer, &self.replica);

@@ -1,23 +1,22 @@
-//! The service's side of the other executors: passes reads, streams and events to them, and takes them back.
+//! The service's side of the other executors: takes their messages, and lends them streams of watches.
 
 use std::sync::Arc;
 
 use super::{Action, Service};
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::service::call::{Call, Wait};
-use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
+use crate::service::call::Wait;
+use crate::service::call_id::CallId;
 use crate::service::loans::{Batch, Loan, Returned};
-use crate::service::shards::mesh::{Message, ShardRead};
-use crate::service::shards::shard::Shard;
+use crate::service::shards::mesh::Message;
 
 impl Service {
     /// Handles a message from another executor.
     pub fn receive(&mut self, message: Message, now_ms: u64) {
         match message {
             Message::Input(id, input) => self.input(id, input, now_ms),
-            Message::Read(ShardRead { id, head, request, .. }) => {
-                self.open(id, head, request, true, now_ms);
-            }
+            Message::Gets(batch) => self.open_batch(batch, now_ms),
+            Message::Reopen(group) => self.reopen(group, now_ms),
+            Message::Handled { owner, keys } => self.owners.handled(owner, keys),
             Message::Return(id, returned) => self.take_back(id, returned, now_ms),
             Message::Relayed(report) => {
                 self.watchers.sent_events += report.sent_events;
@@ -31,34 +30,7 @@ impl Service {
     /// Returns whether all workers have closed their connections, and their last inputs have arrived.
     #[must_use]
     pub fn are_workers_drained(&self) -> bool {
-        self.drained_workers == self.executors - 1
-    }
-
-    /// Returns whether shards may answer stale reads by themselves. They know no users, and count nothing.
-    #[must_use]
-    pub fn may_shards_answer(&self) -> bool {
-        self.replica.has_caught_up()
-            && self.replica.sends_away().is_none()
-            && !self.replica.store().auth().is_enabled()
-            && !self.recorder.is_counting()
-    }
-
-    /// Passes a read of another executor's connection to a shard. Returns false if none may answer it.
-    pub(super) fn delegate(&mut self, id: CallId, now_ms: u64) -> bool {
-        if usize::from(id.executor) != SERVICE_EXECUTOR
-            && !self.recorder.is_counting()
-            && let Some(call) = self.calls.get(id)
-            && call.progress.caller.checked == Some(self.replica.store().auth().version())
-            && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
-        {
-            self.recorder.end_wait(call, now_ms);
-            self.record_end(id, &Ok(None), now_ms);
-            let Call { head, request, .. } = self.calls.remove(id);
-            let read = ShardRead { id, head, request, header: Some(self.replica.header()) };
-            self.actions.push_back(Action::Send(owner, Message::Read(read)));
-            return true;
-        }
-        false
+        self.drained_workers == self.layout.workers().len()
     }
 
     pub(super) fn lend(&mut self, id: CallId, loan: Loan, until_ms: u64, now_ms: u64) {

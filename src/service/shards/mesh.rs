@@ -5,11 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::service::call::{Head, Input, Output};
+use super::gets::{Gets, Group};
+use crate::service::call::{Input, Output};
 use crate::service::call_id::CallId;
 use crate::service::loans::{Batch, Loan, Relayed, Returned};
-use crate::service::methods::{Request, Response};
 use crate::store::Version;
 
 /// A message between executors.
@@ -19,16 +18,25 @@ pub enum Message {
     Input(CallId, Input),
     /// An event of a call, for the executor of its connection.
     Output(CallId, Output),
-    /// A read for the receiver's part of the store, or one that returns to the service.
-    Read(ShardRead),
-    /// The large response to a read, for the executor of its connection, which accounts for it.
-    Large(Box<(ShardRead, Response)>),
-    /// Changes to the receiver's part of the store. A large delete has millions, of 8 bytes each.
+    /// A batch of gets, for the service.
+    Gets(Gets),
+    /// Gets for the owner of their keys.
+    LookUp(Group),
+    /// Gets with their results, for the executor of their connections.
+    Found(Group),
+    /// Gets that the service must answer as ordinary calls.
+    Reopen(Group),
+    /// Changes to the receiver's shard. They may end within a revision.
     Changes(Vec<Version>),
-    /// The receiver's part of the store is empty now.
+    /// The receiver's shard is empty now.
     Clear,
-    /// True if the receiver may answer stale reads without the service.
-    AnswerStaleReads(bool),
+    /// An owner has handled further changes and gets.
+    Handled {
+        /// The sender.
+        owner: usize,
+        /// The number of changes and gets.
+        keys: usize,
+    },
     /// The receiver sends the events of this stream from now on.
     Lend(CallId, Loan),
     /// The next events, for the streams that the receiver has.
@@ -41,18 +49,4 @@ pub enum Message {
     Relayed(Relayed),
     /// The last connection of a stopping worker has ended.
     Drained,
-}
-
-/// A call that a shard may answer.
-#[derive(Debug)]
-pub struct ShardRead {
-    /// The call.
-    pub id: CallId,
-    /// Its caller and options.
-    pub head: Head,
-    /// Its request, which reads one key.
-    pub request: Request,
-    /// The state of the store after the changes that the shard gets before this read. If it is there,
-    /// the service has checked the caller's rights as of that state.
-    pub header: Option<ResponseHeader>,
 }

@@ -1,5 +1,6 @@
 //! The part of the service that runs on the other executors, and its messages.
 
+pub(super) mod gets;
 pub(super) mod layout;
 pub(super) mod mesh;
 mod relay;

@@ -5,6 +5,7 @@
 //! ```
 //!
 //! A stream whose queue is full goes back to the service, which reads its events from the store.
+//! All streams go back once none gets events, because each write wakes an executor that has one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,6 +21,10 @@ use crate::service::watchers::{Slot, Watchers};
 use crate::store::Event;
 use crate::types::Revision;
 
+/// The number of useless batches in a row after which the streams are returned. Each stream adds one, because
+/// its return costs about as much.
+const QUIET_BATCHES: usize = 8;
+
 /// The lent streams of one executor.
 pub(super) struct Relay {
     /// All are parked.
@@ -31,6 +36,8 @@ pub(super) struct Relay {
     pub(super) queued_bytes: usize,
     /// The first needed revision in the last report.
     reported: Revision,
+    /// The number of batches since a stream was lent or had an event.
+    quiet_batches: usize,
 }
 
 #[derive(Default)]
@@ -47,7 +54,14 @@ struct Queue {
 impl Relay {
     pub(super) fn new() -> Relay {
         let (watchers, streams, header) = (Watchers::new(), BTreeMap::new(), <_>::default());
-        Relay { watchers, streams, header, queued_bytes: 0, reported: Revision(0) }
+        Relay {
+            watchers,
+            streams,
+            header,
+            queued_bytes: 0,
+            reported: Revision(0),
+            quiet_batches: 0,
+        }
     }
 
     pub(super) fn has(&self, id: CallId) -> bool {
@@ -62,6 +76,12 @@ impl Relay {
         self.streams.is_empty()
     }
 
+    /// Returns a stream to give back, if all have been quiet for long.
+    pub(super) fn next_quiet(&self) -> Option<CallId> {
+        let is_quiet = self.quiet_batches >= QUIET_BATCHES + self.streams.len();
+        if is_quiet { self.streams.keys().next().copied() } else { None }
+    }
+
     pub(super) fn borrow(&mut self, call: CallId, Loan(watchers): Loan) {
         let mut queue = Queue::default();
         for (id, filter, next) in watchers {
@@ -70,6 +90,7 @@ impl Relay {
             queue.slots.push(slot);
         }
         self.streams.insert(call, queue);
+        self.quiet_batches = 0;
     }
 
     /// Queues the events of a batch, while all queues stay below `room_bytes`. Returns the streams that
@@ -80,10 +101,13 @@ impl Relay {
         room_bytes: usize,
         limits: &Limits,
     ) -> Vec<CallId> {
-        let Relay { watchers, streams, queued_bytes, .. } = self;
+        let Relay { watchers, streams, queued_bytes, quiet_batches, .. } = self;
+        *quiet_batches += 1;
+
         let mut calls = Vec::new();
         for Event { version, previous } in &batch.events {
             for slot in watchers.matching(version) {
+                *quiet_batches = 0;
                 let watcher = &watchers[slot];
                 let queue = streams.get_mut(&watcher.call).expect("a watcher has a stream");
                 if queue.is_full {

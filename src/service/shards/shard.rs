@@ -1,39 +1,36 @@
-//! The part of the service on each other executor: it answers reads of one key from a copy of a part of
-//! the store, and sends the events of busy watches (`relay.rs`).
+//! The part of the service on a worker: batches the gets of its connections (`gets.rs`), looks up those of
+//! its shard of the keys, and sends the events of busy watches (`relay.rs`).
 //!
-//! ```text
-//!   stale:          connection ─────────────────────────────> owner of the key ──> connection
-//!   linearizable:   connection ──> service: read index ─────> owner of the key ──> connection
-//!                                           and rights, behind the changes that the read must see
-//! ```
-//!
-//! A shard knows no leader and no users. So the service also answers stale reads under access control,
-//! and etcd's serializable ones, whose header has the store's revision. A shard never waits for memory:
-//! what does not fit in its own budget goes back to the service.
+//! A shard knows no leader and no users. It never waits for memory: a response that does not fit in its own
+//! budget goes back to the service.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::mesh::{Message, ShardRead};
+use super::gets::{Get, Gets, Group};
+use super::layout::Layout;
+use super::mesh::Message;
 use super::relay::Relay;
 use crate::service::admission::limits::Limits;
-use crate::service::call::{Head, Input, Output};
+use crate::service::call::{Input, Output};
 use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
-use crate::service::error::Error;
-use crate::service::handlers::range::{is_plain_get, point_response};
 use crate::service::loans::Batch;
-use crate::service::methods::{Request, Response};
-use crate::service::response::{Encode, Values};
+use crate::service::response::Encode;
 use crate::store::{Garbage, PREFETCH_KEYS, Table, Version};
-use crate::types::MAX_KEY_BYTES;
+
+/// The most batches that take further gets. Each get is compared with all of them.
+const MAX_OPEN_BATCHES: usize = 8;
 
 /// One executor's part of the keys and of the watches.
 pub struct Shard {
     executor: usize,
-    executors: usize,
+    layout: Layout,
     limits: Limits,
     /// The present versions. They share their memory with the store.
     pub keys: Table<Version>,
-    answers_stale_reads: bool,
+    /// The handled changes and gets since the last [`Message::Handled`].
+    unreported_keys: usize,
+    /// The gets of this turn.
+    open: Vec<Gets>,
     relay: Relay,
     /// The size of each response of this shard that its client has not taken, and whether it is the last.
     unread: BTreeMap<CallId, (usize, bool)>,
@@ -53,15 +50,16 @@ pub enum ShardAction {
 }
 
 impl Shard {
-    /// Creates the shard of one of the `executors`.
+    /// Creates the shard of a worker, without keys.
     #[must_use]
-    pub fn new(executor: usize, executors: usize, limits: Limits, keys: Table<Version>) -> Shard {
+    pub fn new(executor: usize, layout: Layout, limits: Limits, hash_seed: u64) -> Shard {
         Shard {
             executor,
-            executors,
+            layout,
             limits,
-            keys,
-            answers_stale_reads: false,
+            keys: Table::new(hash_seed),
+            unreported_keys: 0,
+            open: Vec::new(),
             relay: Relay::new(),
             unread: BTreeMap::new(),
             unread_bytes: 0,
@@ -69,52 +67,46 @@ impl Shard {
         }
     }
 
-    /// Returns the executor whose part of the store contains `key`.
-    #[must_use]
-    pub fn owner(key: &[u8], executors: usize) -> usize {
-        super::layout::Layout { executors }.owner(key)
-    }
-
-    /// Returns the executor whose shard may answer a request now, if any.
-    pub(in crate::service) fn serving(
-        head: &Head,
-        request: &Request,
-        has_read_index: bool,
-        executors: usize,
-    ) -> Option<usize> {
-        let is_stale = matches!(request, Request::Get(get) if get.stale && !head.requires_leader);
-        let key = point_key(request).filter(|_| has_read_index || is_stale)?;
-        let owner = Shard::owner(key, executors);
-        (owner != SERVICE_EXECUTOR && (1..=MAX_KEY_BYTES).contains(&key.len())).then_some(owner)
-    }
-
     /// Handles an event of a call on one of this executor's connections.
     pub fn input(&mut self, id: CallId, input: Input) {
         match input {
-            Input::Open(head, request)
-                if self.answers_stale_reads
-                    && let Some(owner) = Shard::serving(&head, &request, false, self.executors) =>
-            {
-                self.send(owner, Message::Read(ShardRead { id, head, request, header: None }));
-            }
+            Input::Open(envelope) => match Get::new(id, envelope) {
+                Ok(get) => self.add_get(get),
+                Err(envelope) => self.pass_on(id, Input::Open(envelope)),
+            },
             Input::Close | Input::Cancel if self.unread.get(&id).is_some_and(|(_, last)| *last) => {
                 self.output(id, Output::End(Ok(None)));
             }
+            Input::Cancel => {
+                // The service would ignore a cancellation that overtakes its call.
+                self.flush();
+                self.pass_on(id, input);
+            }
             Input::Credit if self.taken(id) && self.relay.has(id) => self.relay_to(id),
-            input => self.send(SERVICE_EXECUTOR, Message::Input(id, input)),
+            input => self.pass_on(id, input),
         }
     }
 
-    /// Handles messages from another executor.
-    pub fn receive(&mut self, messages: Vec<Message>) {
-        let mut messages = messages.into_iter();
-        while messages.len() > 0 {
-            let next = messages.as_slice().iter().take(PREFETCH_KEYS);
-            self.keys.prefetch(next.filter_map(|message| match message {
-                Message::Read(read) => point_key(&read.request),
-                _ => None,
-            }));
-            messages.by_ref().take(PREFETCH_KEYS).for_each(|message| self.handle(message));
+    /// Sends the open batches of gets. Call it at the end of each turn that had an input.
+    pub fn flush(&mut self) {
+        let send = |gets| ShardAction::Send(SERVICE_EXECUTOR, Message::Gets(gets));
+        self.actions.extend(self.open.drain(..).map(send));
+    }
+
+    /// Handles a message from another executor.
+    pub fn receive(&mut self, message: Message) {
+        match message {
+            Message::Output(id, output) => self.output(id, output),
+            Message::LookUp(group) => self.look_up(group),
+            Message::Found(group) => self.answer(group),
+            Message::Changes(changes) => self.copy(changes),
+            Message::Clear => {
+                self.actions.push_back(ShardAction::Free(Box::new(self.keys.clear())))
+            }
+            Message::Lend(id, loan) => self.relay.borrow(id, loan),
+            Message::Events(batch) => self.relay_all(&batch),
+            Message::Recall(id) => self.give_back(id),
+            _ => unreachable!("only the service's executor gets this"),
         }
     }
 
@@ -136,59 +128,67 @@ impl Shard {
         self.relay.is_empty() && self.relay.queued_bytes + self.unread_bytes == 0
     }
 
-    fn handle(&mut self, message: Message) {
-        match message {
-            Message::Output(id, output) => self.output(id, output),
-            Message::Read(read) => self.read(read),
-            Message::Large(large) => self.send_large(large.0, large.1),
-            Message::Changes(changes) => {
-                let mut changes = changes.into_iter();
-                while changes.len() > 0 {
-                    self.keys.prefetch(changes.as_slice().iter().map(Version::key));
-                    changes.by_ref().take(PREFETCH_KEYS).for_each(|change| self.keys.copy(change));
+    fn pass_on(&mut self, id: CallId, input: Input) {
+        self.actions.push_back(ShardAction::Send(SERVICE_EXECUTOR, Message::Input(id, input)));
+    }
+
+    fn add_get(&mut self, get: Get) {
+        if let Some(batch) = self.open.iter_mut().rfind(|batch| batch.accepts(&get)) {
+            return batch.push(get, self.layout);
+        }
+
+        if self.open.len() == MAX_OPEN_BATCHES {
+            self.flush();
+        }
+        self.open.push(Gets::new(get));
+    }
+
+    fn copy(&mut self, changes: Vec<Version>) {
+        self.count_handled(changes.len());
+
+        let mut changes = changes.into_iter();
+        while changes.len() > 0 {
+            self.keys.prefetch(changes.as_slice().iter().map(Version::key));
+            changes.by_ref().take(PREFETCH_KEYS).for_each(|change| self.keys.copy(change));
+        }
+    }
+
+    fn look_up(&mut self, mut group: Group) {
+        self.count_handled(group.gets.len());
+
+        let prefetch = |gets: &[Get]| drop(self.keys.prefetch(gets.iter().map(Get::key)));
+        group.look_up(prefetch, |key| self.keys.get(key));
+        self.send(group.origin(), Message::Found(group));
+    }
+
+    /// Reports the progress to the service, in steps that are worth a message.
+    fn count_handled(&mut self, keys: usize) {
+        self.unreported_keys += keys;
+        if self.unreported_keys >= self.limits.turn_keys {
+            let keys = std::mem::take(&mut self.unreported_keys);
+            self.send(SERVICE_EXECUTOR, Message::Handled { owner: self.executor, keys });
+        }
+    }
+
+    /// Responds to gets of this executor's connections, and leaves the unusual ones to the service.
+    fn answer(&mut self, mut group: Group) {
+        for mut get in std::mem::take(&mut group.gets) {
+            let result = get.take_result(group.header);
+            let bytes = result.iter().flatten().map(Encode::len_bytes).sum();
+            match result {
+                Some(result) if bytes <= self.limits.small_response_bytes => {
+                    self.output(get.id, Output::End(result.map(Some)));
                 }
-            }
-            Message::Clear => {
-                self.answers_stale_reads = false;
-                self.actions.push_back(ShardAction::Free(Box::new(self.keys.clear())));
-            }
-            Message::AnswerStaleReads(may_answer) => self.answers_stale_reads = may_answer,
-            Message::Lend(id, loan) => self.relay.borrow(id, loan),
-            Message::Events(batch) => self.relay_all(&batch),
-            Message::Recall(id) => self.give_back(id),
-            Message::Input(..) | Message::Return(..) | Message::Relayed(_) | Message::Drained => {
-                unreachable!("only the service's executor gets this")
+                Some(Ok(response)) if self.relay.queued_bytes + bytes <= self.room_bytes() => {
+                    self.respond(get.id, bytes, Output::Last(response));
+                }
+                _ => group.gets.push(get),
             }
         }
-    }
 
-    fn read(&mut self, read: ShardRead) {
-        if read.header.is_none() && !self.answers_stale_reads {
-            return self.send(SERVICE_EXECUTOR, Message::Read(read));
+        if !group.gets.is_empty() {
+            self.send(SERVICE_EXECUTOR, Message::Reopen(group));
         }
-        let found = point_key(&read.request).and_then(|key| self.keys.get(key)).cloned();
-        let is_large =
-            found.as_ref().is_some_and(|it| it.payload_bytes() > self.limits.small_response_bytes);
-        let result = match (&read.request, read.header, found) {
-            (Request::Range(range), Some(header), found) => {
-                Ok(Response::Range(point_response(range, found, header)))
-            }
-            (_, _, Some(version)) => Ok(Response::Get(Values([version].into()))),
-            (_, _, None) => Err(Error::KeyNotFound),
-        };
-        let (id, to) = (read.id, usize::from(read.id.executor));
-        match result {
-            Ok(response) if is_large => self.send(to, Message::Large(Box::new((read, response)))),
-            result => self.send(to, Message::Output(id, Output::End(result.map(Some)))),
-        }
-    }
-
-    fn send_large(&mut self, read: ShardRead, response: Response) {
-        let bytes = response.len_bytes();
-        if self.relay.queued_bytes + bytes > self.room_bytes() {
-            return self.send(SERVICE_EXECUTOR, Message::Read(read));
-        }
-        self.respond(read.id, bytes, Output::Last(response));
     }
 
     fn relay_all(&mut self, batch: &Batch) {
@@ -198,6 +198,10 @@ impl Shard {
             } else if !self.unread.contains_key(&id) {
                 self.relay_to(id);
             }
+        }
+
+        while let Some(id) = self.relay.next_quiet() {
+            self.give_back(id);
         }
     }
 
@@ -238,17 +242,8 @@ impl Shard {
 
     fn send(&mut self, to: usize, message: Message) {
         match to == self.executor {
-            true => self.handle(message),
+            true => self.receive(message),
             false => self.actions.push_back(ShardAction::Send(to, message)),
         }
-    }
-}
-
-/// Returns the key of a request that reads the present version of one key.
-pub(crate) fn point_key(request: &Request) -> Option<&[u8]> {
-    match request {
-        Request::Get(get) => Some(get.key.as_bytes()),
-        Request::Range(range) if is_plain_get(range) => Some(&range.key),
-        _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! Counts the allocations of the hot paths, from the decoded request to the response.
+//! Counts the allocations of the hot paths, from the envelope of a request to the response.
 
 use super::*;
 
@@ -11,10 +11,10 @@ fn allocations(solo: &mut Solo, request: impl Fn(usize) -> Request) -> u64 {
     let mut count = 0;
     // The list of a key's older versions doubles, but not for the sixth.
     for _ in 0..7 {
-        let requests: Vec<_> = (0..CALLS).map(&request).collect();
+        let requests: Vec<_> = (0..CALLS).map(|key| Input::open(HEAD, request(key))).collect();
         let counted = allocation_counter::measure(|| {
             for (slot, request) in requests.into_iter().enumerate() {
-                solo.input(slot, Input::Open(HEAD, request));
+                solo.input(slot, request);
             }
             let outputs = solo.run(1);
             let succeeded = outputs.iter().filter(|(_, it)| matches!(it, Output::End(Ok(_))));

@@ -172,7 +172,7 @@ impl Solo {
     fn open_as(&mut self, credential: &Credential, request: Request) -> Option<String> {
         let is_watch = request.method() == Method::Watch;
         let head = Head { access: Access::Admin, ..head(credential.clone()) };
-        self.input(STREAM, Input::Open(head, request));
+        self.input(STREAM, Input::open(head, request));
         let refusal = self.refusal();
         if !is_watch {
             return refusal;
@@ -269,9 +269,9 @@ fn an_open_stream_outlives_changes_of_others_but_not_its_password() {
             solo.root(Request::Lock(LockRequest { name: queue(), lease: 0 }));
             let token = solo.token(kind);
             assert_eq!(solo.open_as(&token, request), None, "{method:?}");
-            solo.input(0, Input::Open(head(ROOT), add_role("other")));
+            solo.input(0, Input::open(head(ROOT), add_role("other")));
             assert_eq!(solo.refusal(), None, "{method:?}");
-            solo.input(0, Input::Open(head(ROOT), new_password("new")));
+            solo.input(0, Input::open(head(ROOT), new_password("new")));
             assert_eq!(solo.refusal(), Some(InvalidAuthToken.to_string()), "{kind:?} {method:?}");
         }
     }
@@ -282,7 +282,7 @@ fn a_write_behind_a_new_password_in_the_log_has_no_effect() {
     for kind in [Kind::Simple, Kind::Jwt] {
         let mut solo = administered();
         let token = solo.token(kind);
-        solo.input(0, Input::Open(head(ROOT), new_password("")));
+        solo.input(0, Input::open(head(ROOT), new_password("")));
         assert!(solo.open_as(&token, add_role("late")).is_some(), "{kind:?}");
         assert!(solo.service.replica.store().auth().role("late").is_none(), "{kind:?}");
     }
@@ -390,12 +390,12 @@ fn only_the_present_password_logs_in() {
 fn passwords_are_hashed_one_at_a_time_while_other_calls_go_on() {
     let (mut solo, alice) = guarded();
     for slot in 0..3 {
-        solo.input(slot, Input::Open(HEAD, login("alice", "guess")));
+        solo.input(slot, Input::open(HEAD, login("alice", "guess")));
         solo.service.serve(vec![id(slot)], solo.now_ms);
     }
     solo.input(0, Input::Close);
     let stale = RangeRequest { serializable: true, range_end: "".into(), ..all_keys() };
-    solo.input(3, Input::Open(head(alice), Request::Range(stale)));
+    solo.input(3, Input::open(head(alice), Request::Range(stale)));
     solo.service.work(solo.now_ms);
     let actions: Vec<_> = std::iter::from_fn(|| solo.service.poll()).collect();
     let [Action::Run(..), Action::Output(_, Output::End(Ok(_)))] = actions[..] else {
@@ -454,8 +454,8 @@ fn every_part_of_a_transaction_needs_its_permission() {
 #[test]
 fn a_write_behind_a_revocation_in_the_log_has_no_effect() {
     let (mut solo, alice) = guarded();
-    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
-    solo.input(1, Input::Open(head(alice), Request::Put(put(1, 1))));
+    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
+    solo.input(1, Input::open(head(alice), Request::Put(put(1, 1))));
     let outputs: Vec<_> = (0..5).flat_map(|_| solo.run(1)).collect();
     let [(_, Output::End(Ok(_))), (_, Output::End(Err(error)))] = &outputs[..] else {
         panic!("{outputs:?}")
@@ -472,13 +472,13 @@ fn the_go_client_must_resume_a_revoked_watch_and_is_then_told_why() {
         let source = Source { agent: b"app grpc-go/1.71.0".into(), ..Source::default() };
         let go = Head { source: Some(source.into()), ..head(alice) };
         let open = |solo: &mut Solo| {
-            solo.input(STREAM, Input::Open(go.clone(), Request::Watch(Default::default())));
+            solo.input(STREAM, Input::open(go.clone(), Request::Watch(Default::default())));
             assert_eq!(solo.refusal(), None);
             solo.input(STREAM, Input::Messages(vec![create_watch()]));
             solo.refusal()
         };
         assert_eq!(open(&mut solo), None);
-        solo.input(0, Input::Open(head(ROOT), change));
+        solo.input(0, Input::open(head(ROOT), change));
         assert_eq!(solo.refusal(), Some(Error::WatchRevoked.to_string()));
         assert!(solo.service.is_at_rest());
         assert_eq!(open(&mut solo), Some(reason.to_string()));
@@ -493,17 +493,17 @@ fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
     let go = Head { source: Some(source.into()), ..head(alice) };
     let create = pb::WatchCreateRequest { key: "m".into(), ..Default::default() };
     let other = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    solo.input(STREAM, Input::Open(go, Request::Watch(Default::default())));
+    solo.input(STREAM, Input::open(go, Request::Watch(Default::default())));
     assert_eq!(solo.refusal(), None);
     solo.input(STREAM, Input::Messages(vec![create_watch(), Request::Watch(other)]));
     assert_eq!(solo.refusal(), None);
     let put = Request::Put(pb::PutRequest { key: "x".into(), ..Default::default() });
     let compact = Request::Compact(pb::CompactionRequest { revision: 2, physical: false });
     for request in [put, compact] {
-        solo.input(0, Input::Open(head(ROOT), request));
+        solo.input(0, Input::open(head(ROOT), request));
         assert_eq!(solo.refusal(), None);
     }
-    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
+    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
     assert_eq!(solo.refusal(), Some(PermissionDenied.to_string()));
 }
 
@@ -511,7 +511,7 @@ fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
 fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
     let (mut solo, alice) = guarded();
     solo.root(grant(Type::Read, "r", ""));
-    solo.input(STREAM, Input::Open(head(alice), Request::Watch(Default::default())));
+    solo.input(STREAM, Input::open(head(alice), Request::Watch(Default::default())));
     solo.run(0);
     let create = |key: &'static str| {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
@@ -530,15 +530,15 @@ fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
     assert_eq!(seen(&mut solo, 0), ["0 0 ", "1 0 ", &format!("-1 0 {denied}")]);
     assert!(seen(&mut solo, 2 * TTL_MS).is_empty());
 
-    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
-    solo.input(1, Input::Open(head(ROOT), Request::Put(put(1, 1))));
+    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
+    solo.input(1, Input::open(head(ROOT), Request::Put(put(1, 1))));
     assert_eq!(seen(&mut solo, 1), [format!("0 0 {denied}")]);
     solo.input(
         0,
-        Input::Open(head(ROOT), Request::Put(pb::PutRequest { key: "r".into(), ..put(0, 0) })),
+        Input::open(head(ROOT), Request::Put(pb::PutRequest { key: "r".into(), ..put(0, 0) })),
     );
     assert_eq!(seen(&mut solo, 1), ["1 1 "]);
-    solo.input(0, Input::Open(head(ROOT), new_password("")));
+    solo.input(0, Input::open(head(ROOT), new_password("")));
     let ended = "1 0 rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
     assert_eq!(seen(&mut solo, 1), [ended]);
 }
@@ -548,9 +548,9 @@ fn a_wait_for_a_lock_ends_with_its_permission_and_leaves_the_queue() {
     let (mut solo, alice) = guarded();
     let lock = || Request::Lock(LockRequest { name: "k".into(), lease: 0 });
     assert_eq!(solo.call_as(alice.clone(), lock()), Ok(()));
-    solo.input(STREAM, Input::Open(head(alice), lock()));
+    solo.input(STREAM, Input::open(head(alice), lock()));
     assert!((0..5).all(|_| solo.run(1).is_empty()) && solo.service.replica.store().len() == 2);
-    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
+    solo.input(0, Input::open(head(ROOT), revoke("k", "l")));
     let outputs: Vec<_> = (0..5).flat_map(|_| solo.run(1)).collect();
     let [_, (_, Output::End(Err(error)))] = &outputs[..] else { panic!("{outputs:?}") };
     assert_eq!((error, solo.service.replica.store().len()), (&PermissionDenied.into(), 1));
@@ -562,10 +562,10 @@ fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
         let (mut solo, alice) = guarded();
         (1..=3)
             .for_each(|id| solo.root(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 })));
-        solo.input(STREAM, Input::Open(head(alice), Request::LeaseKeepAlive(Default::default())));
+        solo.input(STREAM, Input::open(head(alice), Request::LeaseKeepAlive(Default::default())));
         solo.run(300);
         let forbid = pb::PutRequest { key: "other".into(), lease: 2, ..Default::default() };
-        solo.input(0, Input::Open(head(ROOT), Request::Put(forbid)));
+        solo.input(0, Input::open(head(ROOT), Request::Put(forbid)));
         if is_concurrent {
             solo.service.replica.advance(solo.now_ms);
         } else {

@@ -81,7 +81,7 @@ impl Metered {
 
     /// Runs a call to its end, and drops its responses.
     fn call(&mut self, request: Request) -> Result<(), Error> {
-        self.input(0, Input::Open(HEAD, request));
+        self.input(0, Input::open(HEAD, request));
         loop {
             for (_, output) in self.run(1).into_iter().filter(|(call, _)| *call == id(0)) {
                 match output {
@@ -107,7 +107,7 @@ impl Metered {
     }
 
     fn open_watches(&mut self) {
-        self.input(STREAM, Input::Open(HEAD, Request::Watch(Default::default())));
+        self.input(STREAM, Input::open(HEAD, Request::Watch(Default::default())));
         self.run(0);
     }
 
@@ -319,7 +319,7 @@ fn a_transaction_that_only_reads_sees_one_revision_while_writes_go_on() {
     let read = Request::Txn(txn_of(vec![Operation::RequestRange(all_keys()); 2]));
     let expected: pb::TxnResponse = solo.call(read.clone()).unwrap();
     let serializable = Operation::RequestRange(RangeRequest { serializable: true, ..all_keys() });
-    solo.input(STREAM, Input::Open(HEAD, Request::Txn(txn_of(vec![serializable; 2]))));
+    solo.input(STREAM, Input::open(HEAD, Request::Txn(txn_of(vec![serializable; 2]))));
     solo.service.work(solo.now_ms);
     let store = solo.service.replica.tamper_with_store();
     store.replay(crate::types::Command::Delete { key: put(599, 0).key });
@@ -339,10 +339,10 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
     // These are ahead of the others in the log, but not applied when those are admitted.
     for number in 0..8 {
         let value = vec![7; 512 << 10].into();
-        solo.input(100 + number, Input::Open(HEAD, txn(put_of('l', number, value))));
+        solo.input(100 + number, Input::open(HEAD, txn(put_of('l', number, value))));
     }
     for slot in 0..60 {
-        solo.input(slot, Input::Open(HEAD, Request::Txn(txn_of((0..8).map(keep_value)))));
+        solo.input(slot, Input::open(HEAD, Request::Txn(txn_of((0..8).map(keep_value)))));
     }
     // The leader does not compact in between if it has logged all of them at once.
     let (mut open, mut most_bytes) = (68, 0);
@@ -363,8 +363,8 @@ fn few_transactions_with_ranges_are_admitted_behind_writes_that_may_fill_these()
     let count = Operation::RequestRange(RangeRequest { count_only: true, ..all_keys() });
     let request = Request::Txn(txn_of([count, put_of('x', 0, Bytes::new())]));
     for (ahead, expected) in [(Bytes::new(), TXNS), (large_value(), 32)] {
-        solo.input(TXNS, Input::Open(HEAD, txn(put_of('k', 0, ahead))));
-        (0..TXNS).for_each(|slot| solo.input(slot, Input::Open(HEAD, request.clone())));
+        solo.input(TXNS, Input::open(HEAD, txn(put_of('k', 0, ahead))));
+        (0..TXNS).for_each(|slot| solo.input(slot, Input::open(HEAD, request.clone())));
         assert_eq!(solo.service.pending_writes() - 1, expected);
         let mut open = TXNS + 1;
         while open > 0 {
@@ -428,7 +428,7 @@ fn a_stream_with_many_watches_wakes_notifies_checks_and_ends_them_in_turns() {
     let request_union = Some(RequestUnion::ProgressRequest(Default::default()));
     server.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
     server.read_events(0);
-    server.input(0, Input::Open(HEAD, txn(put_of('k', 0, Bytes::new()))));
+    server.input(0, Input::open(HEAD, txn(put_of('k', 0, Bytes::new()))));
     assert_eq!(server.read_events(1), WATCHERS);
     server.close_watches();
 }

@@ -95,10 +95,10 @@ impl Solo {
     /// Opens a large delete, and runs `ahead` in the log between its refusal and its second proposal.
     fn delete_behind(&mut self, credential: Credential, ahead: Request) {
         let head = Head { credential, ..HEAD };
-        self.input(STREAM, Input::Open(head, Request::DeleteRange(delete_all())));
+        self.input(STREAM, Input::open(head, Request::DeleteRange(delete_all())));
         self.service.work(self.now_ms);
         assert_eq!(self.service.pending_writes(), 1);
-        self.input(0, Input::Open(Head { credential: ROOT, ..HEAD }, ahead));
+        self.input(0, Input::open(Head { credential: ROOT, ..HEAD }, ahead));
     }
 }
 
@@ -165,7 +165,7 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
     let mut solo = ready(Limits { turn_keys: 16, part_bytes: 4000, ..Limits::default() });
     solo.fill(2000, 1);
     let [one, many] = [1, 40].map(|count| {
-        solo.input(STREAM, Input::Open(HEAD, Request::Txn(reads(vec![all_keys(); count]))));
+        solo.input(STREAM, Input::open(HEAD, Request::Txn(reads(vec![all_keys(); count]))));
         allocation_counter::measure(|| solo.parts(|_, _| {}).unwrap()).bytes_max
     });
     assert!(many < one + 40 * 2000, "{many} bytes, and {one} for one range");
@@ -175,7 +175,7 @@ fn many_ranges_need_the_memory_of_one_and_see_one_revision_despite_compactions()
     let request =
         Request::Txn(txn_of([Operation::RequestRange(all_keys()), Operation::RequestTxn(past)]));
     let (expected, mut bytes) = (solo.call_all(HEAD, vec![request.clone()]), BytesMut::new());
-    solo.input(STREAM, Input::Open(HEAD, request));
+    solo.input(STREAM, Input::open(HEAD, request));
     let result = solo.parts(|solo, part| {
         part.put(&mut bytes, |_, _| {});
         overwrite_and_compact(solo.service.replica.tamper_with_store());
@@ -193,12 +193,12 @@ fn a_transaction_whose_versions_are_freed_starts_over_until_its_first_part() {
     };
     let request = Request::Txn(reads(vec![RangeRequest { serializable: true, ..all_keys() }; 2]));
     for turns in [1, 10, 45, 70] {
-        solo.input(STREAM, Input::Open(HEAD, request.clone()));
+        solo.input(STREAM, Input::open(HEAD, request.clone()));
         (0..turns).for_each(|_| solo.service.work(solo.now_ms));
         free(&mut solo);
         assert!(solo.read::<pb::TxnResponse>(0) == [solo.call(request.clone()).unwrap()]);
     }
-    solo.input(STREAM, Input::Open(HEAD, request));
+    solo.input(STREAM, Input::open(HEAD, request));
     assert_eq!(solo.parts(|solo, _| free(solo)), Err(Error::ReadEnded));
 }
 
@@ -249,10 +249,10 @@ fn a_large_delete_needs_the_right_to_read_and_is_never_reported_as_refused_once_
 
     solo.call_as(ROOT, grant(Type::Readwrite, "k", "l")).unwrap();
     let (head, mut parts) = (Head { credential: alice, ..HEAD }, 0);
-    solo.input(STREAM, Input::Open(head, Request::DeleteRange(delete_all())));
+    solo.input(STREAM, Input::open(head, Request::DeleteRange(delete_all())));
     let result = solo.parts(|solo, _| {
         parts += 1;
-        solo.input(0, Input::Open(Head { credential: ROOT, ..HEAD }, only_write.clone()));
+        solo.input(0, Input::open(Head { credential: ROOT, ..HEAD }, only_write.clone()));
         solo.run(1);
     });
     let (error, store) = (result.unwrap_err(), solo.service.replica.store());

@@ -21,7 +21,7 @@ impl Solo {
 }
 
 fn revoke(id: i64) -> Input {
-    Input::Open(HEAD, Request::LeaseRevoke(pb::LeaseRevokeRequest { id }))
+    Input::open(HEAD, Request::LeaseRevoke(pb::LeaseRevokeRequest { id }))
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn a_lease_deletes_its_keys_at_one_revision_soon_after_its_time_to_live() {
     solo.call_all(HEAD, puts.collect());
     solo.fill(1, 1);
     (0..100).for_each(|_| drop(solo.run(100)));
-    solo.input(STREAM, Input::Open(HEAD, Request::LeaseKeepAlive(Default::default())));
+    solo.input(STREAM, Input::open(HEAD, Request::LeaseKeepAlive(Default::default())));
     solo.run(0);
     solo.input(
         STREAM,
@@ -61,7 +61,7 @@ fn a_lock_passes_over_waiters_that_were_cancelled_or_lost_their_lease() {
     let mut solo = ready(Limits::default());
     (1..=4).for_each(|id| solo.grant(id, 60));
     for (lease, slot) in (1..).zip([1, 2, 3, STREAM]) {
-        solo.input(slot, Input::Open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+        solo.input(slot, Input::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
     }
     assert!(matches!(solo.run(1)[..], [(call, Output::Last(_))] if call == id(1)));
     solo.input(1, Input::Close);
@@ -82,9 +82,9 @@ fn an_observer_gets_each_value_of_each_leader() {
     (1..=2).for_each(|id| solo.grant(id, 60));
     let request = LeaderRequest { name: "a".into() };
     assert_eq!(solo.call::<()>(Request::Leader(request.clone())), Err(Error::NoElectedLeader));
-    solo.input(STREAM, Input::Open(HEAD, Request::Observe(request)));
+    solo.input(STREAM, Input::open(HEAD, Request::Observe(request)));
     let campaign = |lease, value: &'static str| {
-        Input::Open(
+        Input::open(
             HEAD,
             Request::Campaign(CampaignRequest { name: "a".into(), lease, value: value.into() }),
         )
@@ -104,7 +104,7 @@ fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
     let mut solo = ready(Limits::default());
     (1..=2).for_each(|id| solo.grant(id, 60));
     for (lease, slot) in [(1, 1), (2, 2), (2, STREAM)] {
-        solo.input(slot, Input::Open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+        solo.input(slot, Input::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
     }
     solo.run(1);
     solo.input(2, Input::Close);
@@ -119,7 +119,7 @@ fn in_turns(
     request: Request,
     mut between: impl FnMut(&mut Solo, usize),
 ) -> (Response, usize) {
-    solo.input(STREAM, Input::Open(HEAD, request));
+    solo.input(STREAM, Input::open(HEAD, request));
     solo.service.serve(vec![id(STREAM)], solo.now_ms);
     for turns in 1.. {
         assert!(solo.service.has_work());
@@ -175,7 +175,7 @@ fn leases_are_listed_in_turns_and_once_while_they_are_renewed() {
 fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes() {
     let mut solo = ready(Limits::default());
     solo.grant(1, 3);
-    solo.input(STREAM, Input::Open(HEAD, Request::LeaseKeepAlive(Default::default())));
+    solo.input(STREAM, Input::open(HEAD, Request::LeaseKeepAlive(Default::default())));
     let left_ms = |solo: &Solo| {
         let replica = &solo.service.replica;
         replica.lease_left_ms(replica.store().lease(1).expect("the lease lives"))
@@ -187,7 +187,7 @@ fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes
     let delete =
         pb::DeleteRangeRequest { key: vec![1; MAX_KEY_BYTES].into(), ..Default::default() };
     for slot in STREAM + 1..STREAM + 17_000 {
-        solo.input(slot, Input::Open(HEAD, Request::DeleteRange(delete.clone())));
+        solo.input(slot, Input::open(HEAD, Request::DeleteRange(delete.clone())));
     }
     let renewal = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 });
     solo.input(STREAM, Input::Messages(vec![renewal]));

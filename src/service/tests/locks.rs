@@ -15,7 +15,7 @@ fn campaign(lease: i64) -> Request {
 }
 
 fn unlock(key: &'static str) -> Input {
-    Input::Open(HEAD, Request::Unlock(UnlockRequest { key: key.into() }))
+    Input::open(HEAD, Request::Unlock(UnlockRequest { key: key.into() }))
 }
 
 /// Returns a server with the leases 1 and 2. The first one holds the lock.
@@ -58,7 +58,7 @@ fn a_call_that_is_cancelled_at_any_step_leaves_the_queue() {
         let mut was_granted = false;
         for steps in 0..40 {
             let mut solo = locked();
-            solo.input(1, Input::Open(HEAD, request.clone()));
+            solo.input(1, Input::open(HEAD, request.clone()));
             for step in 0..steps {
                 if step == unlocks_at {
                     solo.input(2, unlock("a/1"));
@@ -78,7 +78,7 @@ fn a_granted_call_keeps_the_lock_whenever_another_one_with_its_lease_is_cancelle
     for (cancelled, granted) in [(1, 2), (2, 1)] {
         for steps in 0..30 {
             let mut solo = locked();
-            (1..=2).for_each(|slot| solo.input(slot, Input::Open(HEAD, lock(2))));
+            (1..=2).for_each(|slot| solo.input(slot, Input::open(HEAD, lock(2))));
             solo.input(3, unlock("a/1"));
             (0..steps).for_each(|_| solo.step());
             solo.input(cancelled, Input::Cancel);
@@ -95,7 +95,7 @@ fn a_granted_call_keeps_the_lock_whenever_another_one_with_its_lease_is_cancelle
 #[test]
 fn a_withdrawal_is_repeated_until_it_is_applied() {
     let mut solo = locked();
-    solo.input(1, Input::Open(HEAD, lock(2)));
+    solo.input(1, Input::open(HEAD, lock(2)));
     solo.run(1);
     solo.input(1, Input::Cancel);
     for failure in Failure::VARIANTS {
@@ -111,11 +111,11 @@ fn a_withdrawal_is_repeated_until_it_is_applied() {
 #[test]
 fn a_claim_with_an_unknown_outcome_has_no_effect_after_its_withdrawal() {
     let mut solo = locked();
-    solo.input(1, Input::Open(HEAD, lock(2)));
+    solo.input(1, Input::open(HEAD, lock(2)));
     solo.service.work(solo.now_ms);
     solo.fail_writes(Failure::OutcomeUnknown);
     // This call's claim is logged behind the withdrawal, so it has to claim again.
-    solo.input(2, Input::Open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
+    solo.input(2, Input::open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
     assert!(matches!(solo.run(1)[..], [(_, Output::End(Err(_))), (_, Output::Last(_))]));
     let late = Claim { key: "a/2".into(), lease: 2, ..Claim::default() };
     solo.service.replica.request_write(id(1), Command::Claim(Box::new(late)), solo.now_ms);
@@ -131,7 +131,7 @@ fn repeated_calls_of_a_holder_take_no_memory() {
         assert!(solo.call_all(HEAD, vec![lock(1); 10]).iter().all(Result::is_ok));
         assert!(solo.service.replica.store().present_bytes() <= bytes);
     }
-    solo.input(1, Input::Open(HEAD, lock(1)));
+    solo.input(1, Input::open(HEAD, lock(1)));
     solo.run(1);
     solo.input(1, Input::Cancel);
     solo.run(1);

@@ -40,7 +40,7 @@ impl Solo {
     }
 
     fn top(&mut self) -> v1::TopResponse {
-        self.input(STREAM - 1, Input::Open(HEAD, Request::Top(v1::TopRequest {})));
+        self.input(STREAM - 1, Input::open(HEAD, Request::Top(v1::TopRequest {})));
         let mut outputs = self.run(0).into_iter();
         match outputs.rfind(|(call, _)| *call == id(STREAM - 1)) {
             Some((_, Output::End(Ok(Some(Response::Top(top)))))) => *top,
@@ -100,7 +100,7 @@ fn a_write_has_a_revision_only_if_it_changed_a_key() {
 #[test]
 fn a_write_is_logged_although_its_client_has_gone() {
     let mut solo = ready(audited());
-    solo.input(0, Input::Open(HEAD, Request::Put(put(1, 1))));
+    solo.input(0, Input::open(HEAD, Request::Put(put(1, 1))));
     solo.input(0, Input::Cancel);
     solo.input(1, Input::Refused(Box::new((HEAD, Method::Put, Error::MessageTooLarge(9, 8)))));
     solo.run(1);
@@ -123,7 +123,7 @@ fn refusals_and_changes_name_their_user() {
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     solo.input(
         STREAM,
-        Input::Open(Head { credential: alice, ..HEAD }, Request::Watch(Default::default())),
+        Input::open(Head { credential: alice, ..HEAD }, Request::Watch(Default::default())),
     );
     solo.run(0);
     solo.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
@@ -155,12 +155,12 @@ fn refusals_and_changes_name_their_user() {
 fn slow_calls_are_logged_at_a_bounded_rate_with_the_cause_of_their_wait() {
     let mut solo = ready(Limits { response_bytes: 30_000, part_bytes: 9000, ..Limits::default() });
     solo.fill(600, 100);
-    solo.input(0, Input::Open(HEAD, Request::List(())));
+    solo.input(0, Input::open(HEAD, Request::List(())));
     solo.run(0);
-    solo.input(1, Input::Open(Head { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())));
+    solo.input(1, Input::open(Head { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())));
     solo.run(0);
     solo.run(800);
-    (2..100).for_each(|slot| solo.input(slot, Input::Open(HEAD, Request::Put(put(1, 1)))));
+    (2..100).for_each(|slot| solo.input(slot, Input::open(HEAD, Request::Put(put(1, 1)))));
     solo.run(400);
     solo.input(0, Input::Cancel);
     solo.run(0);
@@ -206,9 +206,8 @@ fn calls_are_counted_while_somebody_asks() {
     assert_eq!(rows(&top.clients), ["10.0.0.1 lister 1 102 kB", "10.0.0.1 writer 50 1 kB"]);
     assert_eq!(rows(&top.prefixes), ["app:users/ writer 50 1 kB", "k lister 1 102 kB"]);
     assert_eq!(rows(&top.keys), ["app:users/7 writer 50 1 kB"]);
-    assert!(!solo.service.may_shards_answer());
     solo.run(15_000);
-    assert!(solo.service.may_shards_answer() && solo.top().clients.is_empty());
+    assert!(solo.top().clients.is_empty());
 }
 
 #[test]
@@ -217,7 +216,7 @@ fn a_watch_whose_client_does_not_read_is_found_among_many() {
     for (slot, key, count) in [(200, "idle", 100_000), (201, "k00001", 1)] {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-        solo.input(slot, Input::Open(from(key), Request::Watch(Default::default())));
+        solo.input(slot, Input::open(from(key), Request::Watch(Default::default())));
         solo.run(0);
         solo.input(
             slot,
@@ -229,7 +228,7 @@ fn a_watch_whose_client_does_not_read_is_found_among_many() {
     }
     solo.top();
     for _ in 0..4 {
-        solo.input(0, Input::Open(HEAD, Request::Put(put(1, 1))));
+        solo.input(0, Input::open(HEAD, Request::Put(put(1, 1))));
         solo.run(0);
         solo.run(1_000);
     }
@@ -274,7 +273,7 @@ fn each_request_on_a_stream_counts_as_one_call() {
         solo.run(0);
         let empty = request.method().decode(Bytes::new(), Limits::default().txn).unwrap();
         for input in
-            [Input::Open(from("client"), empty), Input::Messages(vec![request; 30]), Input::Cancel]
+            [Input::open(from("client"), empty), Input::Messages(vec![request; 30]), Input::Cancel]
         {
             solo.input(STREAM, input);
             solo.run(0);

@@ -24,7 +24,7 @@ impl Solo {
     }
 
     fn watch_in(&mut self, slot: usize, requests: impl IntoIterator<Item = WatchCreateRequest>) {
-        self.input(slot, Input::Open(HEAD, Request::Watch(Default::default())));
+        self.input(slot, Input::open(HEAD, Request::Watch(Default::default())));
         self.run(0);
         let message = |it| {
             Request::Watch(pb::WatchRequest {
@@ -35,7 +35,7 @@ impl Solo {
     }
 
     fn write(&mut self, request: Request) -> Vec<WatchResponse> {
-        self.input(0, Input::Open(HEAD, request));
+        self.input(0, Input::open(HEAD, request));
         self.read(1)
     }
 }
@@ -86,7 +86,7 @@ fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_fo
         let compact = Request::Compact(pb::CompactionRequest { revision: 51, physical: false });
         // The client leaves the first event unread.
         for request in vec![Request::Put(put(0, 100)); 50].into_iter().chain([compact]) {
-            solo.input(0, Input::Open(HEAD, request));
+            solo.input(0, Input::open(HEAD, request));
             solo.run(1);
         }
         solo.run(10);
@@ -102,7 +102,7 @@ fn with_overtaken_watch() -> Solo {
     let mut solo = ready(Limits::default());
     let compact = Request::Compact(pb::CompactionRequest { revision: 4, physical: false });
     for request in vec![Request::Put(put(0, 1)); 3].into_iter().chain([compact]) {
-        solo.input(0, Input::Open(HEAD, request));
+        solo.input(0, Input::open(HEAD, request));
         solo.run(1);
     }
     solo.run(100 - solo.now_ms % 100);

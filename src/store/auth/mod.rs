@@ -23,7 +23,7 @@ use thiserror::Error;
 
 pub use change::check_change;
 use rights::{Merged, Ranges};
-pub use rights::{Rights, Use};
+pub use rights::{Readable, Rights, Use};
 
 use super::StateHash;
 use crate::proto::authpb::{self, Permission};

@@ -2,6 +2,7 @@
 //! permissions of all roles of a user are merged at its first check after a change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -33,8 +34,12 @@ enum End {
 }
 
 /// Ranges of keys in ascending order. None touches another.
-#[derive(Debug)]
-pub(super) struct Ranges(Vec<(Bytes, End)>);
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ranges(Arc<[(Bytes, End)]>);
+
+/// The keys that a user may read, as of one moment. `None` stands for all keys.
+#[derive(Clone, Debug)]
+pub struct Readable(Option<Ranges>);
 
 /// The merged ranges of users with several roles.
 #[derive(Debug, Default)]
@@ -87,13 +92,21 @@ impl Ranges {
                 _ => ranges.push((key, end)),
             }
         }
-        Ranges(ranges)
+        Ranges(ranges.into())
     }
 
     /// Returns the end of the range that has `key`.
     fn end_after(&self, key: &[u8]) -> Option<&End> {
         let after = self.0.partition_point(|(start, _)| **start <= *key);
         self.0[..after].last().map(|(_, end)| end).filter(|end| end.is_after(key))
+    }
+}
+
+impl Readable {
+    /// Returns whether the user may read `key`.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|ranges| ranges.end_after(key).is_some())
     }
 }
 
@@ -117,14 +130,14 @@ impl Auth {
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
         let mut of_roles = roles.map(|role| &role.ranges[usage as usize]);
         if user.roles.len() <= 1 {
-            return read(of_roles.next().unwrap_or(&Ranges(Vec::new())));
+            return read(of_roles.next().unwrap_or(&Ranges::default()));
         }
         let Merged { by_user, len } = &mut *self.merged.borrow_mut();
         if *len >= MAX_MERGED_RANGES {
             (*by_user, *len) = (BTreeMap::new(), 0);
         }
         read(by_user.entry((user.id, usage as usize)).or_insert_with(|| {
-            let mut all: Vec<_> = of_roles.flat_map(|ranges| &ranges.0).collect();
+            let mut all: Vec<_> = of_roles.flat_map(|ranges| ranges.0.iter()).collect();
             all.sort_by_key(|(start, _)| start);
             let merged = Ranges::merge(all.into_iter().cloned());
             *len += 1 + merged.0.len();
@@ -157,6 +170,12 @@ impl<'a> Rights<'a> {
             Some(End::Before(end)) => range_end != [0] && **end >= *range_end,
             end => end.is_some(),
         }))
+    }
+
+    /// Returns the readable keys, for checks on another executor.
+    #[must_use]
+    pub fn readable(self) -> Readable {
+        Readable(self.limited.map(|user| self.auth.with_ranges(user, Use::Read, Ranges::clone)))
     }
 
     /// Checks a put, without the other keys of its lease.

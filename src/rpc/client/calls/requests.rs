@@ -1,12 +1,14 @@
 //! Decodes the request of a unary, streaming or pipelined call, and passes it to the service.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::Calls;
 use crate::rpc::client::backend::Backend;
 use crate::rpc::client::call::Call;
 use crate::rpc::client::exchange::Responder;
-use crate::service::{Error, Input, Permit, Request};
+use crate::service::{Envelope, Error, Input, Permit, Request};
 
 impl<B: Backend, R: Responder> Calls<B, R> {
     /// Passes a request to the service, or has the service record its refusal.
@@ -26,7 +28,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     /// Has the service record a refused request. That counts as an open call until it is done.
     fn report_refusal(&self, call: &Call, bytes: usize, error: Error) {
         let (backend, head) = (&self.port.backend, call.head(&self.remote, bytes, self.now));
-        let id = backend.router().open(&self.inbox, call.token, None);
+        let id = backend.router().open(&self.inbox, call.token, None, None);
         backend.router().close(id);
         backend.send(id, Input::Refused(Box::new((head, call.options.method, error))));
     }
@@ -45,8 +47,10 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         bytes: usize,
         permit: Option<Permit>,
     ) {
-        let head = call.head(&self.remote, bytes, self.now);
-        let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
-        self.port.backend.send(id, Input::Open(head, request));
+        let envelope = Envelope::new(call.head(&self.remote, bytes, self.now), request);
+        let router = self.port.backend.router();
+        let id = router.open(&self.inbox, call.token, Some(Arc::clone(&envelope)), permit);
+        call.id = Some(id);
+        self.port.backend.send(id, Input::Open(envelope));
     }
 }

@@ -42,20 +42,21 @@ impl Backend for TestBackend {
     fn send(&self, call: CallId, input: Input) {
         self.closed_calls
             .update(|count| count + usize::from(matches!(input, Input::Close | Input::Cancel)));
-        if matches!(input, Input::Open(_, Request::List(()))) && self.get(ENDLESS).is_some() {
+        let request =
+            if let Input::Open(envelope) = &input { Some(&envelope.request) } else { None };
+        if matches!(request, Some(Request::List(()))) && self.get(ENDLESS).is_some() {
             self.endless_lists.borrow_mut().insert(call);
         }
         if self.endless_lists.borrow().contains(&call) {
             return self.deliver(call, self.list(&input));
         }
-        if matches!(input, Input::Open(_, Request::Watch(_))) && self.get(BROKEN).is_some() {
+        if matches!(request, Some(Request::Watch(_))) && self.get(BROKEN).is_some() {
             return self.deliver(call, Output::End(Err(Error::NoLeader)));
         }
-        let key = match &input {
-            Input::Open(
-                _,
-                Request::Get(GetRequest { key, .. }) | Request::Set(SetRequest { key, .. }),
-            ) => key,
+        let key = match request {
+            Some(Request::Get(GetRequest { key, .. }) | Request::Set(SetRequest { key, .. })) => {
+                key
+            }
             _ => "",
         };
         match key {

@@ -1,0 +1,149 @@
+//! Batches the reads of single keys, so that the service's cost does not grow with their number.
+//!
+//! ```text
+//!   connection's worker       service                          owner of the keys
+//!   Gets ───────────────────> read index, permissions, header
+//!                             Changes ───────────────────────> updates its shard
+//!                             LookUp ────────────────────────> checks and finds each key
+//!   responds <──────────────────────────────────────────────── Found
+//!   Reopen ─────────────────> an ordinary call for each forbidden key, and each value without room
+//! ```
+//!
+//! The first get of a batch is an ordinary call, whose checks stand for all (`dispatch/batches.rs`). Stale gets
+//! take the same way without the read index, so they follow each write that the member has answered.
+
+use std::sync::Arc;
+
+use super::layout::Layout;
+use crate::proto::etcdserverpb::ResponseHeader;
+use crate::service::auth::token::Credential;
+use crate::service::call::Envelope;
+use crate::service::call_id::CallId;
+use crate::service::error::Error;
+use crate::service::guard::is_stale;
+use crate::service::handlers::range::{is_plain_get, point_response};
+use crate::service::methods::{Request, Response};
+use crate::service::response::Values;
+use crate::store::{PREFETCH_KEYS, Readable, Version, check_range};
+use crate::types::MAX_KEY_BYTES;
+
+/// The gets of one turn of a worker that need the same checks.
+#[derive(Debug)]
+pub struct Gets {
+    pub(in crate::service) first: Get,
+    /// The further gets, by the owner of their keys.
+    pub(in crate::service) rest: Vec<(usize, Vec<Get>)>,
+    /// The longest time that one of the requests took to arrive.
+    pub(in crate::service) request_ms: u32,
+}
+
+/// The admitted gets of one batch and one owner. There is at least one.
+#[derive(Debug)]
+pub struct Group {
+    pub(in crate::service) gets: Vec<Get>,
+    /// The state of the store after the changes that the owner gets before this group.
+    pub(in crate::service) header: ResponseHeader,
+    /// The caller's permissions in that state.
+    pub(in crate::service) readable: Readable,
+    /// The time at which the batch reached the service. Deadlines count from it.
+    pub(in crate::service) opened_ms: u64,
+    pub(in crate::service) has_read_index: bool,
+}
+
+/// A valid read of the present version of one key.
+#[derive(Debug)]
+pub(in crate::service) struct Get {
+    pub(in crate::service) id: CallId,
+    pub(in crate::service) envelope: Arc<Envelope>,
+    /// The result of the look-up. It stays `None` for a key that the caller may not read.
+    found: Option<Option<Version>>,
+}
+
+impl Get {
+    /// Returns the call as a get, or the envelope if it cannot join a batch.
+    pub(super) fn new(id: CallId, envelope: Arc<Envelope>) -> Result<Get, Arc<Envelope>> {
+        let is_valid = match &envelope.request {
+            Request::Get(get) => (1..=MAX_KEY_BYTES).contains(&get.key.len()),
+            Request::Range(range) => is_plain_get(range) && check_range(range).is_ok(),
+            _ => false,
+        };
+        if is_valid { Ok(Get { id, envelope, found: None }) } else { Err(envelope) }
+    }
+
+    /// Takes the result for the client, unless the key is forbidden.
+    pub(super) fn take_result(
+        &mut self,
+        header: ResponseHeader,
+    ) -> Option<Result<Response, Error>> {
+        Some(match (&self.envelope.request, self.found.take()?) {
+            (Request::Range(range), found) => {
+                Ok(Response::Range(point_response(range, found, header)))
+            }
+            (_, Some(version)) => Ok(Response::Get(Values([version].into()))),
+            (_, None) => Err(Error::KeyNotFound),
+        })
+    }
+
+    pub(in crate::service) fn key(&self) -> &[u8] {
+        point_key(&self.envelope.request).expect("a get has one key")
+    }
+
+    /// Returns all that the service's checks depend on, apart from the key.
+    fn terms(&self) -> (impl PartialEq, &Credential) {
+        let Envelope { head, request, .. } = &*self.envelope;
+        ((head.access, head.requires_leader, is_stale(request)), &head.credential)
+    }
+}
+
+impl Gets {
+    pub(super) fn new(first: Get) -> Gets {
+        Gets { request_ms: first.envelope.head.request_ms, first, rest: Vec::new() }
+    }
+
+    /// Returns whether the checks of this batch also hold for `get`.
+    pub(super) fn accepts(&self, get: &Get) -> bool {
+        self.first.terms() == get.terms()
+    }
+
+    pub(super) fn push(&mut self, get: Get, layout: Layout) {
+        self.request_ms = self.request_ms.max(get.envelope.head.request_ms);
+
+        let owner = layout.owner(get.key());
+        match self.rest.iter_mut().find(|(other, _)| *other == owner) {
+            Some((_, group)) => group.push(get),
+            None => self.rest.push((owner, vec![get])),
+        }
+    }
+}
+
+impl Group {
+    /// Returns the executor of the connections.
+    pub(in crate::service) fn origin(&self) -> usize {
+        self.gets[0].id.executor.into()
+    }
+
+    /// Looks up the keys that the caller may read.
+    pub(in crate::service) fn look_up<'a>(
+        &mut self,
+        prefetch: impl Fn(&[Get]),
+        find: impl Fn(&[u8]) -> Option<&'a Version>,
+    ) {
+        for gets in self.gets.chunks_mut(PREFETCH_KEYS) {
+            prefetch(gets);
+            for get in gets {
+                if self.readable.contains(get.key()) {
+                    get.found = Some(find(get.key()).cloned());
+                }
+            }
+        }
+    }
+}
+
+/// Returns the key of a request that reads the present version of one key.
+pub(crate) fn point_key(request: &Request) -> Option<&[u8]> {
+    match request {
+        Request::Get(get) => Some(get.key.as_bytes()),
+        Request::Range(range) if is_plain_get(range) => Some(&range.key),
+        _ => None,
+    }
+}
