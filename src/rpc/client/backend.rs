@@ -33,9 +33,20 @@ pub trait Backend: 'static {
 
     /// Delivers an output of the service to its connection.
     fn deliver(&self, call: CallId, output: Output) {
-        if !self.router().deliver(call, output) {
-            // The first `Close` may have overtaken a call that came by way of a shard.
-            self.send(call, Input::Close);
+        let router = self.router();
+        if router.deliver(call, output) {
+            return;
+        }
+
+        // The first `Close` may have overtaken a call that came by way of a shard. Sending another one may
+        // deliver thousands of such outputs, so only the outermost call of this function sends any.
+        router.to_close.borrow_mut().push(call);
+        if !router.is_closing.replace(true) {
+            let next = || router.to_close.borrow_mut().pop();
+            while let Some(call) = next() {
+                self.send(call, Input::Close);
+            }
+            router.is_closing.set(false);
         }
     }
 }
@@ -45,6 +56,9 @@ pub struct Router {
     executor: u16,
     generation: Cell<u32>,
     routes: RefCell<slab::Slab<Destination>>,
+    /// The closed calls that need another [`Input::Close`].
+    to_close: RefCell<Vec<CallId>>,
+    is_closing: Cell<bool>,
 }
 
 struct Destination {
@@ -69,7 +83,13 @@ impl Router {
     #[must_use]
     pub fn new(executor: usize) -> Router {
         let executor = u16::try_from(executor).expect("the settings allow few executors");
-        Router { executor, generation: Cell::new(0), routes: RefCell::default() }
+        Router {
+            executor,
+            generation: Cell::new(0),
+            routes: RefCell::default(),
+            to_close: RefCell::default(),
+            is_closing: Cell::new(false),
+        }
     }
 
     pub(super) fn open(
@@ -136,5 +156,41 @@ impl Inbox {
             self.waker.wake_by_ref();
         }
         self.outputs.borrow_mut().push_back((token, output));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Executes all queued outputs after each input, as the drivers do.
+    struct Queued(Router, RefCell<VecDeque<(CallId, Output)>>);
+
+    impl Backend for Queued {
+        fn send(&self, call: CallId, _: Input) {
+            self.1.borrow_mut().push_back((call, Output::End(Ok(None))));
+            let next = || self.1.borrow_mut().pop_front();
+            while let Some((call, output)) = next() {
+                self.deliver(call, output);
+            }
+        }
+
+        fn router(&self) -> &Router {
+            &self.0
+        }
+    }
+
+    #[test]
+    fn outputs_for_many_closed_calls_end_them_without_exhausting_the_stack() {
+        let backend = Queued(Router::new(1), RefCell::default());
+        let inbox = Inbox::new(Waker::noop().clone());
+        let open = || backend.0.open(&inbox, 0, None, None);
+        for call in (0..100_000).map(|_| open()) {
+            backend.0.close(call);
+            backend.1.borrow_mut().push_back((call, Output::Receive));
+        }
+
+        backend.close(Some(open()), false);
+        assert_eq!(inbox.expected(), 0);
     }
 }
