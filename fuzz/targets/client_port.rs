@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use mokv::rpc::Scheme;
-use mokv::rpc::client::{Acceptor, Backend, CallEnd, Observer, PortConfig, Router, Services, serve};
+use mokv::rpc::client::{ClientAcceptor, Backend, CallEnd, Observer, PortConfig, Router, Services, serve};
 use mokv::runtime::{Address, Listener};
 use mokv::service::{CallId, Input, Limits, Method};
 use mokv::{gossip, raft, replica, service, storage, types};
@@ -37,7 +37,7 @@ async fn run(started: Sender<SocketAddr>) {
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
     let member = Rc::new(Member { solo, router: Router::new(0) });
     let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
-    let mut acceptor = Acceptor::new(limits.max_connections);
+    let mut acceptor = ClientAcceptor::new(limits.max_connections);
     let serving = serve(acceptor.add_executor(), member, Rc::new(Ignored), PortConfig::default(), limits);
     futures_lite::future::zip(acceptor.run(listeners, std::future::pending()), serving).await;
 }

@@ -20,7 +20,7 @@ use super::message::{PeerMessage, Place};
 use super::output::Output;
 use crate::raft::{MAX_UNSETTLED_BYTES, Raft, ReadState};
 use crate::store::{Applied, Store};
-use crate::types::{Command, Entry, Format, Index, NodeId, Term};
+use crate::types::{Command, EncodedTxn, Entry, Format, Index, NodeId, Term};
 use forwarding::Forwarding;
 use reads::Reads;
 use serving::Serving;
@@ -141,6 +141,11 @@ impl<R> Requests<R> {
     /// Queues the admitted write of a client.
     pub(crate) fn write(&mut self, reply: R, command: &Command, now_ms: u64) {
         self.writes.push(Waiter::Local(reply), command, now_ms);
+    }
+
+    /// Does the same for an encoded transaction.
+    pub(crate) fn write_txn(&mut self, reply: R, txn: EncodedTxn<'_>, now_ms: u64) {
+        self.writes.push_txn(Waiter::Local(reply), txn, now_ms);
     }
 
     /// Queues the read of a client, unless too many wait.

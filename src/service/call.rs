@@ -22,9 +22,11 @@ use super::admission::limits::Limits;
 use super::auth::token::Credential;
 use super::context::{CallId, Caller, Progress, Stream};
 use super::error::Error;
+use super::handlers::txn_admission;
 use super::methods::{Access, Method, Request, Response};
 use super::record::{Source, Times, Trace};
-use crate::types::Format;
+use crate::store::TxnLimits;
+use crate::types::{EncodedTxn, Format, UserId};
 
 /// The assumed time for an answer to reach its client.
 const ANSWER_MS: u64 = 200;
@@ -73,13 +75,27 @@ pub struct Envelope {
     pub head: Head,
     /// The first message.
     pub request: Request,
+    /// The encoding for the log, if the request is a small and valid transaction with writes.
+    encoded_txn: Option<Vec<u8>>,
 }
 
 impl Envelope {
-    /// Prepares a request for the service.
+    /// Prepares a request for the service, with the work that needs none of its state.
     #[must_use]
-    pub fn new(head: Head, request: Request) -> Arc<Envelope> {
-        Arc::new(Envelope { head, request })
+    pub fn new(head: Head, request: Request, limits: TxnLimits) -> Arc<Envelope> {
+        let encoded_txn = match &request {
+            Request::Txn(txn) => txn_admission::encode(txn, limits),
+            _ => None,
+        };
+        Arc::new(Envelope { head, request, encoded_txn })
+    }
+
+    /// Returns the encoded transaction as a command of `user`.
+    pub(super) fn txn_by(&self, user: UserId) -> EncodedTxn<'_> {
+        let (Request::Txn(request), Some(encoded)) = (&self.request, &self.encoded_txn) else {
+            unreachable!("the envelope has an encoded transaction");
+        };
+        EncodedTxn { user: (user != UserId::NOBODY).then_some(user), request, encoded }
     }
 }
 
@@ -103,7 +119,7 @@ pub enum Input {
 #[cfg(test)]
 impl Input {
     pub(crate) fn open(head: Head, request: Request) -> Input {
-        Input::Open(Envelope::new(head, request))
+        Input::Open(Envelope::new(head, request, TxnLimits::DEFAULT))
     }
 }
 
@@ -151,6 +167,7 @@ impl Call {
             client: head.client,
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
+            is_txn_encoded: envelope.encoded_txn.is_some(),
             drops_cancel_reasons: request.method() == Method::Watch && head.is_from("grpc-go/"),
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,

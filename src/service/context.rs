@@ -52,6 +52,8 @@ pub(super) enum Halt {
     ReadIndex,
     /// Waits until the command is applied.
     Commit(Command),
+    /// Waits until the transaction in the call's envelope is applied, as one of this user.
+    CommitEncoded(UserId),
     /// Waits until the driver has run the job.
     Job(Job),
     /// Waits for this amount of a budget.
@@ -170,6 +172,8 @@ pub(super) struct Progress {
     /// The time when the call stops waiting, so that its client gets a definite answer.
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
+    /// The request is a transaction that the transport has checked and encoded.
+    pub(super) is_txn_encoded: bool,
     pub(super) copies_values: bool,
     pub(super) is_pipelined: bool,
     /// The server makes the call for a page such as `/readyz`, and ignores the keys that it finds.

@@ -326,6 +326,7 @@ fn get_response(version: &Version) -> [Field<'_>; 3] {
 }
 
 /// Returns the fields of an `mvccpb.KeyValue`.
+#[inline]
 fn key_value(version: &Version, keys_only: bool) -> [Field<'_>; 6] {
     let item = version.item();
     [
@@ -347,12 +348,13 @@ fn event_len(event: &Event) -> usize {
     len_of(&event_type(event)) + len(&event.version) + event.previous.as_ref().map_or(0, len)
 }
 
-fn put_message(tag: u8, fields: &[Field<'_>], out: &mut BytesMut) {
+fn put_message(tag: u8, fields: &[Field<'_>; 6], out: &mut BytesMut) {
     put_delimiter(tag, len_of(fields), out);
     put_fields(fields, out);
 }
 
-fn len_of(fields: &[Field<'_>]) -> usize {
+#[inline]
+fn len_of<const N: usize>(fields: &[Field<'_>; N]) -> usize {
     let len = |field: &Field<'_>| match field {
         Field::Bytes([]) | Field::Number(0) => 0,
         Field::Bytes(bytes) => delimited_len(bytes.len()),

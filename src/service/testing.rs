@@ -39,18 +39,9 @@ impl Solo {
         layout: Layout,
     ) -> Solo {
         let id = NodeId(1);
-        let member = gossip::Identity {
-            id,
-            name: "one".to_owned(),
-            cluster: None,
-            addr: ([127, 0, 0, 1], 8401).into(),
-            peer_addr: "127.0.0.1:8401".to_owned(),
-            rpc_addr: "127.0.0.1:8400".to_owned(),
-            incarnation: 1,
-        };
         let config = replica::Config {
             raft: raft::Config::lan(id, 1),
-            gossip: gossip::Config::lan(member, 1),
+            gossip: gossip::Config::lan(identity(id), 1),
             bootstrap: Bootstrap::Alone,
             cluster_name: String::new(),
             flag_names: replica::FlagNames::default(),
@@ -160,5 +151,17 @@ impl Solo {
             }
         }
         outputs
+    }
+}
+
+fn identity(id: NodeId) -> gossip::Identity {
+    gossip::Identity {
+        id,
+        name: "one".to_owned(),
+        cluster: None,
+        addr: ([127, 0, 0, 1], 8401).into(),
+        peer_addr: "127.0.0.1:8401".to_owned(),
+        rpc_addr: "127.0.0.1:8400".to_owned(),
+        incarnation: 1,
     }
 }

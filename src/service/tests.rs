@@ -9,6 +9,7 @@ mod leases;
 mod locks;
 mod records;
 mod released_texts;
+mod shards;
 mod watches;
 
 use bytes::{Bytes, BytesMut};

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::compare::expected_value;
 use super::decide::{MAX_COMPARED_BYTES, MAX_TXN_VISITS, can_widen, overlap, range_of};
+use super::found::max_encoded_bytes;
 use super::meter::VISIT_BYTES;
 use super::range::upper_bound;
 use super::{Store, StoreError, Version};
@@ -164,6 +165,14 @@ impl Estimating<'_> {
     }
 
     fn add_read(&mut self, range: &RangeRequest) -> Option<()> {
+        if range.range_end.is_empty() && range.revision <= 0 {
+            // Each update of Kubernetes has such a read, so it allocates nothing.
+            self.store.work.charge(1);
+            let found = self.store.get(&range.key).filter(|_| !range.count_only);
+            self.sum.bytes += found.map_or(0, |version| max_encoded_bytes(version, range));
+            return Some(());
+        }
+
         // A read of a revision that is not kept fails later.
         let Ok(mut reading) = self.store.read(self.store.readable(range)) else { return Some(()) };
         let is_range = !range.range_end.is_empty();

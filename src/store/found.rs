@@ -16,6 +16,8 @@ use crate::types::Revision;
 pub(super) const MAX_NUMBERS_BYTES: usize = 64;
 /// The most versions of a block. An insert moves a quarter of them on average.
 const BLOCK: usize = 512;
+/// The initial capacity of the first block.
+const FIRST_BLOCK: usize = 16;
 
 /// The first versions of a response.
 #[derive(Debug, Default)]
@@ -32,6 +34,8 @@ pub(super) struct Found {
     pub(super) compared_bytes: usize,
     /// The versions stay in the order of their keys. Without a limit, the sizes above are the same.
     pub(super) is_unsorted: bool,
+    /// The request has no filter, and the order of the keys.
+    is_plain: bool,
 }
 
 /// A version with the number by which it is sorted, or with 0 if the target has bytes.
@@ -41,7 +45,7 @@ impl Found {
     pub(super) fn new(request: &RangeRequest) -> Found {
         // One more than the limit shows that there are more.
         let most = if request.count_only { 0 } else { limit(request).saturating_add(1) };
-        Found { most, ..Found::default() }
+        Found { most, is_plain: is_by_key(request) && !has_filters(request), ..Found::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -60,7 +64,32 @@ impl Found {
 
     /// Adds a version with a later key than all others, if it passes the filters and is among the
     /// first ones.
+    #[inline]
     pub(super) fn add(&mut self, version: &Version, request: &RangeRequest, meter: &Meter) {
+        if !self.is_plain {
+            self.insert(version, request, meter);
+        } else if self.len < self.most {
+            self.len += 1;
+            self.encoded_bytes += max_encoded_bytes(version, request);
+            self.append((0, version.clone()));
+        }
+    }
+
+    #[inline]
+    fn append(&mut self, new: Ranked) {
+        match self.blocks.back_mut() {
+            Some(last) if last.len() < BLOCK => last.push_back(new),
+            last => {
+                // A range that has filled a block probably fills the next one.
+                let keys = if last.is_some() { BLOCK } else { FIRST_BLOCK };
+                let mut block = VecDeque::with_capacity(keys.min(self.most));
+                block.push_back(new);
+                self.blocks.push_back(block);
+            }
+        }
+    }
+
+    fn insert(&mut self, version: &Version, request: &RangeRequest, meter: &Meter) {
         if self.is_full(request) || !passes(version, request) {
             return;
         }
@@ -74,10 +103,7 @@ impl Found {
             if self.len == self.most {
                 return;
             }
-            match self.blocks.back_mut() {
-                Some(last) if last.len() < BLOCK => last.push_back(new),
-                _ => self.blocks.push_back([new].into()),
-            }
+            self.append(new);
         } else {
             meter.charge(self.len.ilog2() as usize / 4);
             let at = self.blocks.partition_point(|block| is_before(&block[0])).saturating_sub(1);
@@ -109,12 +135,23 @@ impl Found {
     pub(super) fn take(&mut self, max_bytes: usize, request: &RangeRequest) -> Vec<Version> {
         let mut taken = Vec::with_capacity(self.len.min(max_bytes / MAX_NUMBERS_BYTES + 1));
         let mut bytes = 0;
+        if self.encoded_bytes <= max_bytes {
+            // All fit, so none needs to be loaded.
+            for block in self.blocks.drain(..) {
+                taken.extend(block.into_iter().map(|(_, version)| version));
+            }
+        }
+
         while bytes < max_bytes
-            && let Some((_, version)) = self.blocks.front_mut().and_then(VecDeque::pop_front)
+            && let Some(block) = self.blocks.front_mut()
         {
+            let is_last = |(_, version): &Ranked| {
+                bytes += max_encoded_bytes(version, request);
+                bytes >= max_bytes
+            };
+            let count = block.iter().position(is_last).map_or(block.len(), |last| last + 1);
+            taken.extend(block.drain(..count).map(|(_, version)| version));
             self.blocks.pop_front_if(|block| block.is_empty());
-            bytes += max_encoded_bytes(&version, request);
-            taken.push(version);
         }
         self.len -= taken.len();
         taken
@@ -177,7 +214,7 @@ pub fn has_filters(request: &RangeRequest) -> bool {
 }
 
 /// Returns the most bytes that a version needs in the response.
-fn max_encoded_bytes(version: &Version, request: &RangeRequest) -> usize {
+pub(super) fn max_encoded_bytes(version: &Version, request: &RangeRequest) -> usize {
     let payload_bytes = match request.keys_only {
         true => version.key().len(),
         false => version.payload_bytes(),

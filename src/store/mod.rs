@@ -396,7 +396,7 @@ impl Store {
         {
             return Err(StoreError::LongKey(longest));
         }
-        for operations in request.success.chunks(PREFETCH_KEYS) {
+        for operations in request.success.chunks(PREFETCH_KEYS).filter(|chunk| chunk.len() > 1) {
             self.prefetch_writes(operations.iter().filter_map(txn::put_key));
         }
 

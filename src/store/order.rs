@@ -241,15 +241,21 @@ impl Order {
         end: Option<&'a [u8]>,
         revision: Revision,
     ) -> impl Iterator<Item = &'a Version> {
-        let versions = self.chunks_of(start, end, revision).enumerate().flat_map(
-            move |(number, (_, chunk))| {
-                #[cfg(test)]
-                super::steps::count(1);
-                // Only the first chunk may have earlier keys.
-                chunk.versions_from(if number == 0 { chunk.first_from(start) } else { 0 }, revision)
-            },
-        );
-        versions.take_while(move |version| end.is_none_or(|end| version.key() < end))
+        let mut chunks = self.chunks_of(start, end, revision).enumerate().peekable();
+        let next_part = move || {
+            let (number, (_, chunk)) = chunks.next()?;
+            #[cfg(test)]
+            super::steps::count(1);
+
+            // Only the first chunk may have earlier keys, and only the last one later keys.
+            let first = if number == 0 { chunk.first_from(start) } else { 0 };
+            let after = match end {
+                Some(end) if chunks.peek().is_none() => chunk.first_near(first, end),
+                _ => chunk.versions.len(),
+            };
+            Some(chunk.versions_in(first..after, revision))
+        };
+        std::iter::from_fn(next_part).flatten()
     }
 
     /// Counts the keys from `start` on, and before `end`, that had a value at `revision`. Calls
@@ -358,15 +364,17 @@ impl Chunk {
         self.deleted[position] = is_deleted;
     }
 
-    /// Returns the versions from position `first` on, as [`Order::range_at`] does.
-    fn versions_from(&self, first: usize, revision: Revision) -> impl Iterator<Item = &Version> {
+    /// Returns the versions at some positions, as [`Order::range_at`] does.
+    fn versions_in(
+        &self,
+        part: Range<usize>,
+        revision: Revision,
+    ) -> impl Iterator<Item = &Version> {
         let last = self.versions.len().saturating_sub(1);
         let is_settled = self.counted_from <= revision;
         let skipped = if is_settled { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
-        let first = if is_settled && self.live == 0 { first.max(last) } else { first };
-        (first..self.versions.len())
-            .filter(|at| skipped.get(*at) != Some(&true))
-            .map(|at| &self.versions[at])
+        let first = if is_settled && self.live == 0 { part.start.max(last) } else { part.start };
+        (first..part.end).filter(|at| skipped.get(*at) != Some(&true)).map(|at| &self.versions[at])
     }
 
     /// Returns the positions of the keys from `start` on, and before `end`.
@@ -387,6 +395,18 @@ impl Chunk {
     /// Returns the position of the first key that is not before `key`.
     fn first_from(&self, key: &[u8]) -> usize {
         self.versions.partition_point(|version| version.key() < key)
+    }
+
+    /// Does the same from position `from` on. It loads few keys if the result is near.
+    fn first_near(&self, from: usize, key: &[u8]) -> usize {
+        let (later, is_before) = (&self.versions[from..], |version: &Version| version.key() < key);
+        let mut step = 1;
+        while later.get(step - 1).is_some_and(is_before) {
+            step *= 2;
+        }
+
+        let candidates = &later[step / 2..later.len().min(step - 1)];
+        from + step / 2 + candidates.partition_point(is_before)
     }
 
     fn position(&self, key: &[u8]) -> Result<usize, usize> {

@@ -208,6 +208,11 @@ impl Store {
 
     fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
         let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+        if !(*prev_kv || *ignore_value || *ignore_lease) {
+            self.put(key, value, *lease, at);
+            return PutResponse { header: header(at), prev_kv: None };
+        }
+
         let previous = self.get(key).cloned();
         previous.iter().filter(|_| *ignore_value).for_each(|copied| self.rely_on(copied));
         let kept = previous.as_ref().map(Version::item);

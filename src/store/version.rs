@@ -167,6 +167,7 @@ impl Version {
 
     /// Returns all fields.
     #[must_use]
+    #[inline]
     pub fn item(&self) -> Item<'_> {
         let mut rest = self.fields();
         let mut number = || {

@@ -29,6 +29,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint};
 use thiserror::Error;
 
 use super::{
@@ -107,6 +108,33 @@ pub enum Command {
         /// 0 to [`MAX_VALUE_BYTES`] bytes.
         value: Bytes,
     },
+}
+
+/// A checked transaction with its encoding, which a batch only needs to copy.
+#[derive(Clone, Copy, Debug)]
+pub struct EncodedTxn<'a> {
+    /// `None` without access control.
+    pub user: Option<UserId>,
+    /// The transaction.
+    pub request: &'a TxnRequest,
+    /// The same in protobuf's encoding.
+    pub encoded: &'a [u8],
+}
+
+impl EncodedTxn<'_> {
+    /// Returns a copy as a command.
+    #[must_use]
+    pub fn to_command(self) -> Command {
+        let command = Command::Txn(Box::new(self.request.clone()));
+        if let Some(user) = self.user { command.by(user) } else { command }
+    }
+
+    /// Returns its size in an entry's body.
+    #[must_use]
+    pub fn len_bytes(self) -> usize {
+        Header { kind: TXN, user: self.user, key_bytes: 0, value_bytes: self.encoded.len() }
+            .command_bytes()
+    }
 }
 
 /// The name of a batch that a follower has forwarded.
@@ -290,6 +318,12 @@ impl EntryBuilder {
         self.begin_command(kind, user, key.len(), value.len());
         self.body_mut().put_slice(key);
         self.body_mut().put_slice(value);
+    }
+
+    /// Appends a transaction to the batch.
+    pub fn push_txn(&mut self, txn: EncodedTxn<'_>) {
+        self.begin_command(TXN, txn.user, 0, txn.encoded.len());
+        self.body_mut().put_slice(txn.encoded);
     }
 
     fn push_message(&mut self, kind: u8, user: Option<UserId>, message: &impl Message) {
@@ -484,14 +518,18 @@ impl Commands {
         Commands { rest: body }
     }
 
-    /// Returns the keys of the next `count` commands, as far as these set or delete one.
+    /// Returns the keys of the next `count` commands, as far as these set or delete one. A transaction has the key of
+    /// its first compare, which is usually the one that it writes.
     pub fn keys(&self, count: usize) -> impl Iterator<Item = &[u8]> + Clone {
         let mut rest = &self.rest[..];
         let next = move || {
             let header = Header::read(rest).ok()?;
             let (key, later) = rest[header.len_bytes()..].split_at(header.key_bytes);
             rest = &later[header.value_bytes..];
-            Some(key)
+            Some(match header.kind {
+                TXN => compared_key(&later[..header.value_bytes]).unwrap_or_default(),
+                _ => key,
+            })
         };
         std::iter::from_fn(next).take(count).filter(|key| !key.is_empty())
     }
@@ -530,6 +568,27 @@ impl Commands {
             Some(user) => command.by(user),
             None => command,
         })
+    }
+}
+
+/// Returns the key of an encoded transaction's first compare, without decoding the rest.
+fn compared_key(txn: &[u8]) -> Option<&[u8]> {
+    const COMPARE: u32 = 1;
+    const KEY: u32 = 3;
+    first_delimited(first_delimited(txn, COMPARE)?, KEY)
+}
+
+/// Returns the first field of a message that is no number, if it has this tag.
+fn first_delimited(mut message: &[u8], tag: u32) -> Option<&[u8]> {
+    loop {
+        let (field, value) = (decode_key(&mut message).ok()?, decode_varint(&mut message).ok()?);
+        match field {
+            (_, WireType::Varint) => {}
+            (found, WireType::LengthDelimited) if found == tag => {
+                return message.get(..value as usize);
+            }
+            _ => return None,
+        }
     }
 }
 
@@ -632,5 +691,25 @@ mod tests {
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = Commands::decode(Bytes::from(bytes)).count();
         }
+    }
+
+    #[test]
+    fn an_encoded_transaction_is_logged_like_its_command_and_shows_its_compared_key() {
+        use crate::proto::etcdserverpb::Compare;
+
+        let compare = Compare { result: 1, target: 2, key: "pod".into(), ..Compare::default() };
+        let request = &TxnRequest { compare: vec![compare], ..TxnRequest::default() };
+        let encoded = &request.encode_to_vec();
+        for user in [None, Some(UserId(7))] {
+            let txn = EncodedTxn { user, request, encoded };
+            let [mut copied, mut plain] =
+                [(); 2].map(|()| EntryBuilder::new(EntryKind::Commands, 0));
+            copied.push_txn(txn);
+            plain.push(&txn.to_command());
+
+            assert_eq!((copied.body(), txn.len_bytes()), (plain.body(), plain.body().len()));
+            assert!(Commands::decode(plain.body().to_vec().into()).keys(9).eq([b"pod"]));
+        }
+        assert!((0..encoded.len()).all(|len| compared_key(&encoded[..len]).is_none()));
     }
 }

@@ -14,7 +14,7 @@ use crate::workload::RequestId;
 use mokv::replica::Unready;
 use mokv::service::{
     self, CallId, Encode, Envelope, Error, Message, Method, Occasion, Output, Record, Request,
-    Response, SERVICE_EXECUTOR, Shape, Verdict,
+    Response, SERVICE_EXECUTOR, Shape, TxnLimits, Verdict,
 };
 use mokv::types::{ClusterId, Format, LogRoom};
 
@@ -115,7 +115,7 @@ impl Server {
             turn.actions
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
         }
-        let envelope = Envelope::new(rpc.head.clone(), rpc.request.clone());
+        let envelope = Envelope::new(rpc.head.clone(), rpc.request.clone(), TxnLimits::DEFAULT);
         let (buffer, unsent) = (BytesMut::new(), Vec::new());
         self.calls.insert(
             id,

@@ -141,7 +141,7 @@ impl Server {
         let mut has_input = false;
         while let Some(((from, to), letter)) = self.mesh.due.pop_front() {
             if to == SERVICE_EXECUTOR {
-                self.service.receive(letter.message, turn.now_ms);
+                self.service.receive(vec![letter.message], turn.now_ms);
                 self.execute_calls(turn);
                 has_input = true;
             } else {

@@ -8,7 +8,7 @@ use crate::replica::failure::{Failure, Unready};
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{Batch, REFUSED_PAUSE_MS, Waiter};
 use crate::store::is_known_in;
-use crate::types::{Command, Format, LogRoom, NodeId, Revision, are_renewals};
+use crate::types::{Command, EncodedTxn, Format, LogRoom, NodeId, Revision, are_renewals};
 
 impl<R> Replica<R> {
     /// Handles a client's write.
@@ -29,6 +29,19 @@ impl<R> Replica<R> {
                 self.output.send_away(vec![reply], Unready::DiskFull);
             }
             Some(failure) => self.output.fail(vec![reply], failure),
+        }
+    }
+
+    /// Does the same for a transaction that is encoded already.
+    pub fn request_txn(&mut self, reply: R, txn: EncodedTxn<'_>, now_ms: u64) {
+        let admits_any_write = self.store().format() == Format::LATEST
+            && self.storage().log_room() >= LogRoom::Deletes
+            && self.sends_away().is_none()
+            && self.refuses_write(false, || LogRoom::Short, now_ms).is_none();
+
+        match admits_any_write {
+            true => self.requests.write_txn(reply, txn, now_ms),
+            false => self.request_write(reply, txn.to_command(), now_ms),
         }
     }
 

@@ -23,8 +23,8 @@ use crate::raft::Spacing;
 use crate::replica::message::Place;
 use crate::store::max_copied_bytes;
 use crate::types::{
-    BatchId, Command, CommandError, Commands, Entry, EntryBuilder, EntryKind, Index, NodeId, Term,
-    are_renewals, command_sizes, has_upgrade, inspect_commands,
+    BatchId, Command, CommandError, Commands, EncodedTxn, Entry, EntryBuilder, EntryKind, Index,
+    NodeId, Term, are_renewals, command_sizes, has_upgrade, inspect_commands,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -287,6 +287,14 @@ impl<R> Writes<R> {
         let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
         batch.builder.push(command);
         batch.copied_bytes += command.txn().map_or(0, max_copied_bytes);
+        batch.waiters.push(waiter);
+    }
+
+    /// Adds the encoded transaction of a client.
+    pub(super) fn push_txn(&mut self, waiter: Waiter<R>, txn: EncodedTxn<'_>, now_ms: u64) {
+        let batch = self.open_batch(false, txn.len_bytes(), now_ms);
+        batch.builder.push_txn(txn);
+        batch.copied_bytes += max_copied_bytes(txn.request);
         batch.waiters.push(waiter);
     }
 

@@ -23,7 +23,7 @@ pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_QUEUED: usize = 64;
 
 /// Distributes new connections among the executors.
-pub struct Acceptor {
+pub struct ClientAcceptor {
     /// The channel to each executor, and the counter that its connections share.
     executors: Vec<(Sender<Accepted>, Arc<()>)>,
     max_connections: usize,
@@ -42,11 +42,11 @@ pub(super) struct Accepted {
     pub(super) counted: Arc<()>,
 }
 
-impl Acceptor {
+impl ClientAcceptor {
     /// Creates an acceptor without executors.
     #[must_use]
-    pub fn new(max_connections: usize) -> Acceptor {
-        Acceptor { executors: Vec::new(), max_connections, next: Cell::new(0) }
+    pub fn new(max_connections: usize) -> ClientAcceptor {
+        ClientAcceptor { executors: Vec::new(), max_connections, next: Cell::new(0) }
     }
 
     /// Adds an executor, which must [serve](super::serve) the result.
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn the_executor_with_the_fewest_is_chosen_and_at_the_limit_each_in_turn() {
-        let mut acceptor = Acceptor::new(7);
+        let mut acceptor = ClientAcceptor::new(7);
         let _incoming = [(); 3].map(|()| acceptor.add_executor());
         let connect = |()| {
             let executor = acceptor.choose();

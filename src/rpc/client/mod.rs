@@ -53,7 +53,7 @@ mod turn;
 /// The names of the versions of HTTP in the TLS handshake. grpc-go requires the first.
 pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
 
-pub use accept::{Acceptor, Incoming};
+pub use accept::{ClientAcceptor, Incoming};
 pub use backend::{Backend, Router};
 pub(crate) use http2::LOG_FILTER;
 pub use listen::serve;

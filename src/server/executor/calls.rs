@@ -26,8 +26,7 @@ impl Backend for Driver {
 impl Driver {
     /// Handles messages from another executor.
     pub(super) fn receive(&self, messages: Vec<Message>) {
-        let (mut service, now_ms) = (self.service.borrow_mut(), self.now_ms());
-        messages.into_iter().for_each(|message| service.receive(message, now_ms));
+        self.service.borrow_mut().receive(messages, self.now_ms());
         self.has_input.raise();
     }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::common::Common;
-use crate::rpc::client::{self, Acceptor, Backend, Incoming};
+use crate::rpc::client::{self, Backend, ClientAcceptor, Incoming};
 use crate::runtime::{self, Listener, Priority, every};
 use crate::server::error::{ServeError, cannot_listen};
 use crate::server::metrics::{PUBLISH_INTERVAL, RpcTally};
@@ -17,13 +17,13 @@ use crate::service::Layout;
 pub(super) struct Clients {
     incoming: Incoming,
     /// One executor accepts the connections of all.
-    acceptor: Option<Acceptor>,
+    acceptor: Option<ClientAcceptor>,
 }
 
 impl Clients {
     /// Returns the part of each executor that has connections.
     pub(super) fn of_executors(layout: Layout, max_connections: usize) -> BTreeMap<usize, Clients> {
-        let mut acceptor = Acceptor::new(max_connections);
+        let mut acceptor = ClientAcceptor::new(max_connections);
         let add =
             |executor| (executor, Clients { incoming: acceptor.add_executor(), acceptor: None });
         let mut all: BTreeMap<_, _> = layout.serving().map(add).collect();
@@ -55,7 +55,7 @@ impl Clients {
 }
 
 /// Binds the addresses for clients, and starts the acceptor.
-fn listen(acceptor: Acceptor, common: &Common, priority: Priority) -> Result<(), ServeError> {
+fn listen(acceptor: ClientAcceptor, common: &Common, priority: Priority) -> Result<(), ServeError> {
     let mut listeners = Vec::new();
     for (addr, services) in &common.listeners {
         let listener = Listener::bind(addr).map_err(|error| cannot_listen(addr, error))?;

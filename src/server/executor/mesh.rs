@@ -18,6 +18,8 @@ use crate::service::{Layout, Message};
 const MAX_BATCHES: usize = 1 << 10;
 /// The most messages that wait for one executor before the replica pauses.
 const MAX_WAITING: usize = 64 << 10;
+/// The most messages for which an empty batch has memory.
+const RESERVED_MESSAGES: usize = 256;
 /// The pause between two checks whether they are fewer.
 const ROOM_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -93,8 +95,11 @@ impl Mesh {
                 mesh.has_messages.lower();
 
                 for (batch, sender) in mesh.batches.iter().zip(&senders) {
-                    let batch = batch.take();
-                    if !batch.is_empty() {
+                    let len = batch.borrow().len();
+                    if len > 0 {
+                        // Under load, batches have similar sizes, and one that grows copies its messages.
+                        let batch = batch.replace(Vec::with_capacity(len.min(RESERVED_MESSAGES)));
+
                         // Sending fails only if the other executor has stopped. Then all stop.
                         let _ = sender.send(batch).await;
                     }

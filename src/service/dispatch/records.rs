@@ -135,7 +135,12 @@ impl Service {
     ) {
         let request =
             method.decode(Bytes::new(), self.shared.limits.txn).expect("all fields are optional");
-        let mut call = Call::new(id, Envelope::new(head, request), &self.shared.limits, now_ms);
+        let mut call = Call::new(
+            id,
+            Envelope::new(head, request, self.shared.limits.txn),
+            &self.shared.limits,
+            now_ms,
+        );
         call.trace.draft = self.shared.limits.audits.then(|| {
             Box::new(Record {
                 subject: Subject::default(),

@@ -4,14 +4,25 @@ use std::sync::Arc;
 
 use super::{Action, Service};
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::service::call::Wait;
+use crate::service::call::{Input, Wait};
 use crate::service::call_id::CallId;
 use crate::service::loans::{Batch, Loan, Returned};
+use crate::service::methods::Request;
 use crate::service::shards::mesh::Message;
+use crate::store::PREFETCH_KEYS;
 
 impl Service {
-    /// Handles a message from another executor.
-    pub fn receive(&mut self, message: Message, now_ms: u64) {
+    /// Handles messages from a worker.
+    pub fn receive(&mut self, messages: Vec<Message>, now_ms: u64) {
+        let mut messages = messages.into_iter();
+        while messages.len() > 0 {
+            let next = messages.as_slice().iter().take(PREFETCH_KEYS);
+            self.replica.store().prefetch_reads(next.filter_map(estimated_key));
+            messages.by_ref().take(PREFETCH_KEYS).for_each(|message| self.handle(message, now_ms));
+        }
+    }
+
+    fn handle(&mut self, message: Message, now_ms: u64) {
         match message {
             Message::Input(id, input) => self.input(id, input, now_ms),
             Message::Gets(batch) => self.open_batch(batch, now_ms),
@@ -80,4 +91,11 @@ impl Service {
         let send = |executor| Action::Send(executor, Message::Events(Arc::clone(&batch)));
         self.actions.extend(loans.executors().map(send));
     }
+}
+
+/// Returns the key that the admission of a transaction will probably look up.
+fn estimated_key(message: &Message) -> Option<&[u8]> {
+    let Message::Input(_, Input::Open(envelope)) = message else { return None };
+    let Request::Txn(txn) = &envelope.request else { return None };
+    Some(&txn.compare.first()?.key)
 }

@@ -5,7 +5,7 @@
 
 use super::assembly::max_memory_bytes;
 use super::large_txn::{LargeDelete, LargeQuery};
-use super::txn_admission::{check, command, estimate};
+use super::txn_admission::{admit, check, command, estimate};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
@@ -72,7 +72,7 @@ pub(crate) fn txn(
     if is_read_only(request) {
         return query(request, cx);
     }
-    match commit_txn(request, cx) {
+    match commit_request(request, cx) {
         Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
             Ok(Reply::Stream(Box::new(LargeDelete::new(request.clone(), false, cx)?)))
         }
@@ -102,6 +102,15 @@ fn query(
         return Ok(Parted::Whole(TxnResponse { header, ..response }).into());
     }
     Ok(Reply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
+}
+
+/// Waits until the call's own transaction is applied.
+fn commit_request(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
+    if cx.progress.is_txn_encoded && cx.progress.applied.is_none() {
+        admit(request, cx)?;
+        return Err(Halt::CommitEncoded(cx.progress.caller.user?));
+    }
+    commit_txn(request, cx)
 }
 
 /// Waits until a transaction is applied.

@@ -22,5 +22,5 @@ pub(super) mod range;
 pub(super) mod range_stream;
 pub(super) mod reflection;
 pub(super) mod top;
-mod txn_admission;
+pub(super) mod txn_admission;
 pub(super) mod watch;

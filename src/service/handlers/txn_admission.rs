@@ -5,19 +5,29 @@ use prost::Message;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::service::context::{Context, Handled, Resource};
 use crate::service::error::Error;
-use crate::store::{Estimate, MAX_TXN_VISITS, StoreError, TxnLimits, check_txn};
+use crate::store::{Estimate, MAX_TXN_VISITS, StoreError, TxnLimits, check_txn, is_read_only};
 use crate::types::{Command, Format};
 
 /// The most transactions in flight whose cost the store could not tell at their admission.
 const UNCERTAIN_TXNS: usize = 64;
+/// The largest transaction that is encoded before its admission. No budget counts that copy.
+const MAX_ENCODED_BYTES: usize = 8 << 10;
+
+/// Returns the encoding of a small transaction with writes, if it passes the checks of [`command`].
+pub(crate) fn encode(request: &TxnRequest, limits: TxnLimits) -> Option<Vec<u8>> {
+    let len_bytes = request.encoded_len();
+    if len_bytes > MAX_ENCODED_BYTES || is_read_only(request) || check(request, limits).is_err() {
+        return None;
+    }
+
+    let mut encoded = Vec::with_capacity(len_bytes);
+    request.encode_raw(&mut encoded);
+    Some(encoded)
+}
 
 /// Returns the command of a transaction, once it is admitted.
 pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
     check(&request, cx.shared.limits.txn)?;
-    if !cx.replica.has_caught_up() {
-        // The cost of a transaction depends on the data.
-        cx.read(false)?;
-    }
     admit(&request, cx)?;
     Ok(Command::Txn(Box::new(request)))
 }
@@ -42,7 +52,12 @@ pub(super) fn estimate(
 }
 
 /// Waits until the budgets cover the keys that a logged transaction may visit, and its response.
-fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+pub(super) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+    if !cx.replica.has_caught_up() {
+        // The cost of a transaction depends on the data.
+        cx.read(false)?;
+    }
+
     let (store, limits) = (cx.replica.store(), &cx.shared.limits);
     let estimate = if store.format() < Format::METERED {
         // Members of that format neither limit a transaction nor pause within it.

@@ -26,7 +26,7 @@ pub(super) fn grant(kind: Type, key: &'static str, end: &'static str) -> Request
     Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm })
 }
 
-fn revoke(key: &'static str, end: &'static str) -> Request {
+pub(super) fn revoke(key: &'static str, end: &'static str) -> Request {
     let (role, key, range_end) = ("app".into(), key.into(), end.into());
     Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
 }
@@ -54,7 +54,10 @@ fn guarded() -> (Solo, Credential) {
 }
 
 pub(super) fn guarded_with(limits: Limits) -> (Solo, Credential) {
-    let mut solo = ready(Limits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..limits });
+    guard(ready(Limits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..limits }))
+}
+
+pub(super) fn guard(mut solo: Solo) -> (Solo, Credential) {
     solo.root(Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
     solo.root(grant(Type::Readwrite, "k", "l"));
     for (name, role) in [("root", "root"), ("alice", "app")] {
@@ -397,7 +400,8 @@ fn passwords_are_hashed_one_at_a_time_while_other_calls_go_on() {
     let stale = RangeRequest { serializable: true, range_end: "".into(), ..all_keys() };
     solo.input(3, Input::open(head(alice), Request::Range(stale)));
     solo.service.work(solo.now_ms);
-    let actions: Vec<_> = std::iter::from_fn(|| solo.service.poll()).collect();
+    let mut actions: Vec<_> = std::iter::from_fn(|| solo.service.poll()).collect();
+    actions.retain(|action| !matches!(action, Action::Served(_)));
     let [Action::Run(..), Action::Output(_, Output::End(Ok(_)))] = actions[..] else {
         panic!("{actions:?}")
     };

@@ -39,7 +39,7 @@ impl Solo {
         self.logged.drain(..).filter(|it| it.0 == occasion).map(line).collect()
     }
 
-    fn top(&mut self) -> v1::TopResponse {
+    pub(super) fn top(&mut self) -> v1::TopResponse {
         self.input(STREAM - 1, Input::open(HEAD, Request::Top(v1::TopRequest {})));
         let mut outputs = self.run(0).into_iter();
         match outputs.rfind(|(call, _)| *call == id(STREAM - 1)) {

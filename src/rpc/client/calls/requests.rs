@@ -47,7 +47,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         bytes: usize,
         permit: Option<Permit>,
     ) {
-        let envelope = Envelope::new(call.head(&self.remote, bytes, self.now), request);
+        let envelope =
+            Envelope::new(call.head(&self.remote, bytes, self.now), request, self.budgets.txn);
         let router = self.port.backend.router();
         let id = router.open(&self.inbox, call.token, Some(Arc::clone(&envelope)), permit);
         call.id = Some(id);

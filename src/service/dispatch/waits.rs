@@ -1,0 +1,101 @@
+//! Begins and ends the waits of calls, and handles their timers.
+
+use super::Service;
+use crate::service::admission::budget::Permit;
+use crate::service::call::{Call, Wait};
+use crate::service::call_id::CallId;
+use crate::service::error::Error;
+use crate::service::methods::Mode;
+
+impl Service {
+    /// Handles the timer of a call.
+    pub(super) fn expire(&mut self, id: CallId, now_ms: u64) {
+        let call = self.calls.open(id);
+        let is_wanted = |permit: &Permit| {
+            permit.is_wanted() || permit.amount() > 0 && self.replica.is_memory_full()
+        };
+        let is_contended =
+            call.progress.permits.as_ref().is_some_and(|permits| permits.iter().any(is_wanted));
+        match call.wait {
+            Wait::Idle | Wait::Lent => self.wake(id, Wait::Idle, now_ms),
+            Wait::Memory => self.end(id, Err(Error::MemoryFull), now_ms),
+            Wait::Budget if call.method().is_endless() => self.end(id, Err(Error::Stalled), now_ms),
+            Wait::Sleep => self.wait(id, Wait::Turn, None, now_ms),
+            Wait::Budget => {
+                self.end(id, Err(Error::Overloaded("timed out waiting for admission")), now_ms)
+            }
+            Wait::Credit | Wait::Close if is_contended => {
+                let error = call.method().unsent(Error::Unread);
+                self.end(id, Err(error), now_ms);
+            }
+            wait @ (Wait::Credit | Wait::Close) => self.wait_for_client(id, wait, now_ms),
+            wait => unreachable!("a wait for {wait:?} has no timer"),
+        }
+    }
+
+    pub(super) fn wait_for_commit(&mut self, id: CallId, now_ms: u64) {
+        self.calls.open(id).progress.is_in_doubt = true;
+        self.record_proposal(id);
+        self.wait(id, Wait::Commit, None, now_ms);
+    }
+
+    pub(super) fn wait_for_client(&mut self, id: CallId, wait: Wait, now_ms: u64) {
+        let has_budget = self.calls.open(id).progress.permits.is_some();
+        self.wait(
+            id,
+            wait,
+            has_budget.then_some(now_ms + self.shared.limits.max_unread_contended_ms),
+            now_ms,
+        );
+    }
+
+    /// Handles an input that a stream may wait for. Renewals do not wait for the turns of other calls.
+    pub(super) fn continue_stream(&mut self, id: CallId, from: Wait, now_ms: u64) {
+        if self.calls.open(id).method().row().mode != Mode::Renew {
+            self.wake(id, from, now_ms);
+        } else if self.ends_wait(id, from, now_ms) {
+            self.run(id, false, now_ms);
+        }
+    }
+
+    /// Gives a stream its next turn if it has this wait. A lent one counts as idle, and must return first.
+    pub(super) fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
+        if self.ends_wait(id, from, now_ms) {
+            self.wait(id, Wait::Turn, None, now_ms);
+        } else if from == Wait::Idle && self.calls.open(id).wait == Wait::Lent {
+            self.wait(id, Wait::Return, None, now_ms);
+        }
+    }
+
+    /// Returns whether a stream has this wait. Its next response may then wait as long as the first.
+    fn ends_wait(&mut self, id: CallId, from: Wait, now_ms: u64) -> bool {
+        let Call { wait, progress, .. } = self.calls.open(id);
+        if *wait == from {
+            progress.give_up_ms = progress.give_up_ms.max(now_ms + self.shared.limits.max_wait_ms);
+        }
+        *wait == from
+    }
+
+    /// Replaces the wait and the timer of a call.
+    pub(super) fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>, now_ms: u64) {
+        let call = self.calls.open(id);
+        self.recorder.end_wait(call, now_ms);
+        let before = std::mem::replace(&mut call.wait, wait);
+        self.pending_writes += usize::from(wait == Wait::Commit);
+        if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
+            self.timers.remove(&(at_ms, id));
+        }
+        self.timers.extend(timer_ms.map(|at_ms| (at_ms, id)));
+        if wait == Wait::Turn {
+            self.turns.borrow_mut().push(call.envelope.head.client, id);
+        } else if wait == Wait::Memory {
+            self.lacking_memory.insert((call.opened_ms, id));
+        }
+        match before {
+            Wait::Memory if wait != before => _ = self.lacking_memory.remove(&(call.opened_ms, id)),
+            Wait::Commit => self.pending_writes -= 1,
+            Wait::Lent => self.recall(id),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Tests of the messages between four executors. The simulator checks their races.
+
+use std::collections::BTreeMap;
+
+use super::auth::{ROOT, guard, revoke};
+use super::*;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::service;
+use crate::store::AuthError;
+
+const LAYOUT: Layout = Layout { executors: 4 };
+/// The worker that has the connections.
+const ORIGIN: usize = 1;
+
+struct Server {
+    solo: Solo,
+    shards: BTreeMap<usize, Shard>,
+    /// This worker handles no message.
+    stalled: Option<usize>,
+    /// The receiver and the kind of each message from the service, other than outputs.
+    sent: Vec<(usize, String)>,
+    outputs: Vec<(usize, Output)>,
+}
+
+fn filled(limits: Limits, keys: usize, value_bytes: usize) -> Server {
+    let mut solo = Solo::with_layout(limits, 1 << 30, 1 << 30, LAYOUT).ready();
+    solo.fill(keys, value_bytes);
+    let shards = LAYOUT.workers().map(|it| (it, Shard::new(it, LAYOUT, limits, 1))).collect();
+    let mut server = Server { solo, shards, stalled: None, sent: Vec::new(), outputs: Vec::new() };
+    server.run(1_000);
+    server.sent.clear();
+    server
+}
+
+impl Server {
+    fn input(&mut self, slot: usize, input: Input) {
+        let call = CallId { executor: ORIGIN as u16, ..id(slot) };
+        self.shards.get_mut(&ORIGIN).unwrap().input(call, input);
+    }
+
+    /// Opens a get of each of the first keys.
+    fn get(&mut self, head: &Head, keys: usize, serializable: bool) {
+        for key in 0..keys {
+            let range = RangeRequest { key: put(key, 0).key, serializable, ..Default::default() };
+            self.input(key, Input::open(head.clone(), Request::Range(range)));
+        }
+    }
+
+    /// Executes the actions of the workers. Returns whether they had any.
+    fn run_workers(&mut self) -> bool {
+        self.shards.values_mut().for_each(Shard::flush);
+        let mut had_any = false;
+        while let Some(action) = self.shards.values_mut().find_map(Shard::poll) {
+            had_any = true;
+            match action {
+                ShardAction::Output(call, output) => {
+                    self.outputs.push((call.slot as usize, output))
+                }
+                ShardAction::Send(0, it) => self.solo.service.receive(vec![it], self.solo.now_ms),
+                ShardAction::Send(to, it) => self.shards.get_mut(&to).unwrap().receive(it),
+                ShardAction::Free(_) => {}
+            }
+        }
+        had_any
+    }
+
+    fn run(&mut self, elapsed_ms: u64) {
+        self.run_workers();
+        for (call, output) in self.solo.run(elapsed_ms) {
+            if let Some(worker) = self.shards.get_mut(&call.executor.into()) {
+                worker.receive(service::Message::Output(call, output));
+            }
+        }
+        for (to, message) in std::mem::take(&mut self.solo.sent) {
+            self.sent.push((to, format!("{message:?}").split('(').next().unwrap().to_owned()));
+            if self.stalled != Some(to) {
+                self.shards.get_mut(&to).unwrap().receive(message);
+            }
+        }
+        if self.run_workers() {
+            self.run(0);
+        }
+    }
+
+    fn count(&self, kind: &str) -> usize {
+        self.sent.iter().filter(|it| it.1 == kind).count()
+    }
+
+    /// Takes the answers to gets: the size of each value, in the order of the keys.
+    fn answers(&mut self) -> Vec<Result<Option<usize>, Error>> {
+        let value_bytes = |response: Response| {
+            let mut bytes = BytesMut::new();
+            response.put(&mut bytes, |_, _| {});
+            RangeResponse::decode(bytes).unwrap().kvs.first().map(|it| it.value.len())
+        };
+        let answer = |(_, output)| match output {
+            Output::End(result) => result.map(|it| it.and_then(value_bytes)),
+            Output::Last(response) => Ok(value_bytes(response)),
+            other => panic!("{other:?}"),
+        };
+        self.outputs.sort_by_key(|it| it.0);
+        self.outputs.drain(..).map(answer).collect()
+    }
+}
+
+#[test]
+fn puts_and_a_few_gets_wake_no_owner_for_a_second() {
+    let mut server = filled(Limits::default(), 100, 1);
+    server.solo.fill(100, 2);
+    server.get(&HEAD, 9, false);
+    server.run(1);
+    assert_eq!(server.answers(), vec![Ok(Some(2)); 9]);
+    assert!(server.sent.iter().all(|it| *it == (ORIGIN, "Found".into())), "{:?}", server.sent);
+
+    server.run(1_000);
+    assert_eq!(server.count("Changes"), 3);
+}
+
+#[test]
+fn many_gets_go_to_their_owners_behind_the_last_write() {
+    for is_stale in [false, true] {
+        let mut server = filled(Limits::default(), 100, 1);
+        server.solo.fill(100, 2);
+        server.get(&HEAD, 100, is_stale);
+        server.run(1);
+        assert_eq!(server.answers(), vec![Ok(Some(2)); 100]);
+        assert_eq!((server.count("Changes"), server.count("LookUp"), server.sent.len()), (3, 3, 6));
+    }
+}
+
+#[test]
+fn a_small_change_is_published_at_once_if_it_replaces_a_large_value() {
+    let mut server = filled(Limits::new(256 << 20, 4), 1, 300 << 10);
+    server.solo.fill(1, 1);
+    server.run(0);
+    assert_eq!(server.count("Changes"), 1);
+}
+
+#[test]
+fn a_large_delete_goes_in_pieces_and_no_get_sees_a_part_of_it() {
+    let mut server = filled(Limits { turn_keys: 100, ..Limits::default() }, 6_000, 1);
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    server.solo.input(0, Input::open(HEAD, Request::DeleteRange(delete)));
+    server.run(1);
+    assert!(server.solo.service.replica().store().is_paused() && server.count("Changes") > 3);
+
+    while server.solo.service.replica().store().is_paused() {
+        server.get(&HEAD, 100, true);
+        server.run(1);
+        assert_eq!(server.answers(), vec![Ok(Some(1)); 100]);
+    }
+    server.get(&HEAD, 100, true);
+    server.run(1);
+    assert_eq!((server.answers(), server.count("LookUp")), (vec![Ok(None); 100], 3));
+}
+
+#[test]
+fn no_get_waits_for_an_owner_that_is_behind() {
+    let mut server = filled(Limits { turn_keys: 10, ..Limits::default() }, 0, 0);
+    server.stalled = Some(2);
+    server.solo.fill(600, 1);
+    server.run(0);
+
+    server.get(&HEAD, 100, false);
+    server.run(1);
+    assert_eq!((server.answers(), server.count("LookUp")), (vec![Ok(Some(1)); 100], 2));
+}
+
+#[test]
+fn a_cancelled_get_ends_and_the_rest_of_its_batch_is_answered() {
+    for cancelled in [0, 7] {
+        let mut server = filled(Limits::default(), 50, 1);
+        server.get(&HEAD, 50, false);
+        server.input(cancelled, Input::Cancel);
+        server.run(1);
+
+        let expected = (0..50).map(|key| Ok((key != cancelled).then_some(1)));
+        assert_eq!(server.answers(), Vec::from_iter(expected));
+        assert!(server.solo.service.is_at_rest());
+    }
+}
+
+#[test]
+fn each_get_of_a_failed_batch_fails() {
+    let mut server = filled(Limits::default(), 50, 1);
+    server.solo.service.tell(crate::replica::Input::Stop, server.solo.now_ms);
+    server.get(&HEAD, 50, false);
+    server.run(1);
+    assert_eq!(server.answers(), vec![Err(Error::ShuttingDown); 50]);
+}
+
+#[test]
+fn the_service_sends_the_values_that_exceed_the_budget_of_a_worker() {
+    let mut server = filled(Limits { shard_bytes: 100_000, ..Limits::default() }, 50, 20_000);
+    server.get(&HEAD, 50, false);
+    server.run(1);
+    assert_eq!(server.answers(), vec![Ok(Some(20_000)); 50]);
+
+    (0..50).for_each(|slot| server.input(slot, Input::Close));
+    server.run_workers();
+    assert_eq!(server.outputs.len(), 4, "the worker ends only its own calls");
+    server.run(1);
+    assert!(server.solo.service.is_at_rest() && server.shards[&ORIGIN].is_at_rest());
+}
+
+#[test]
+fn each_key_of_a_batch_needs_its_permission() {
+    let mut server = filled(Limits { bcrypt_cost: 4, ..Limits::default() }, 100, 1);
+    let credential;
+    (server.solo, credential) = guard(server.solo);
+    let narrow = auth::grant(crate::proto::authpb::permission::Type::Read, "k", "k00060");
+    for change in [narrow, revoke("k", "l")] {
+        server.solo.call_as(ROOT, change).unwrap();
+    }
+
+    let expected =
+        [vec![Ok(Some(1)); 60], vec![Err(AuthError::PermissionDenied.into()); 40]].concat();
+    for is_stale in [false, true] {
+        server.get(&Head { credential: credential.clone(), ..HEAD }, 100, is_stale);
+        server.run(1);
+        assert_eq!(server.answers(), expected);
+    }
+    assert_eq!(server.count("LookUp"), 6);
+}
+
+#[test]
+fn slow_gets_and_those_beside_top_are_ordinary_calls() {
+    let mut server = filled(Limits::default(), 100, 1);
+    let look_ups = |server: &mut Server, wait_ms| {
+        server.get(&HEAD, 100, false);
+        server.run(wait_ms);
+        assert_eq!(server.answers(), vec![Ok(Some(1)); 100]);
+        server.count("LookUp")
+    };
+    assert_eq!(look_ups(&mut server, 301), 0);
+
+    server.solo.top();
+    assert_eq!(look_ups(&mut server, 1), 0);
+    server.run(15_000);
+    assert_eq!(look_ups(&mut server, 1), 3);
+}
+
+#[test]
+fn a_quiet_stream_stops_waking_its_worker_and_still_gets_its_next_event() {
+    let mut server = filled(Limits::default(), 0, 0);
+    let create = pb::WatchCreateRequest { key: put(1, 0).key, ..Default::default() };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let open = Input::open(HEAD, Request::Watch(Default::default()));
+    for input in [open, Input::Messages(vec![Request::Watch(create)]), Input::Credit] {
+        server.input(0, input);
+        server.run(1);
+    }
+
+    let mut events_of_put = |key| {
+        server.outputs.clear();
+        server.solo.input(0, Input::open(HEAD, Request::Put(put(key, 1))));
+        server.run(1);
+        let events = server.outputs.len();
+        server.input(0, Input::Credit);
+        server.run(1);
+        events
+    };
+    assert_eq!(events_of_put(1), 1);
+    assert!((0..100).all(|_| events_of_put(2) == 0));
+    assert_eq!(events_of_put(1), 1);
+    assert_eq!((server.count("Lend"), server.count("Events")), (1, 9));
+}
