@@ -28,6 +28,7 @@ impl Driver {
     pub(super) fn receive(&self, messages: Vec<Message>) {
         self.service.borrow_mut().receive(messages, self.now_ms());
         self.has_input.raise();
+        self.execute_service_actions();
     }
 
     /// Gives calls their turns until the process ends.

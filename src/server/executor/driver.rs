@@ -178,7 +178,18 @@ impl Driver {
             } else {
                 self.wait(&mut alarm).await;
             }
+            self.yield_to_workers().await;
             self.service.borrow_mut().tick(self.now_ms());
+        }
+    }
+
+    /// Answers the workers between two steps of a large command. Their calls pass three tasks here, each of
+    /// which would otherwise wait for a step of its own.
+    async fn yield_to_workers(&self) {
+        if self.replica().store().is_paused() && !self.mesh.layout().workers().is_empty() {
+            // The first pause notices their messages. The second lasts until the tasks have run, or for a time slice.
+            runtime::yield_to_io().await;
+            runtime::yield_to_io().await;
         }
     }
 
