@@ -1,15 +1,16 @@
 //! Scenarios in which one request takes a server longer than an election timeout.
 
 use super::cluster::Cluster;
-use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use crate::rpc::Rpc;
+use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use mokv::service::Request;
 
 const KEYS: u64 = 1_000;
 /// At this speed, the delete of all keys takes a second.
 const WORK_US: u64 = 1_000;
 
-#[test]
-fn a_delete_that_outlasts_the_election_timeout_deposes_no_leader() {
+/// Returns a cluster with the keys, and its leader.
+fn filled() -> (Cluster, usize) {
     // A page of a hash has a thousand keys, which also takes a second at this speed.
     let mut cluster = Cluster::planned(3, |plan| plan.check_interval_ms = 600_000).settle();
     let leader = cluster.leader();
@@ -17,13 +18,43 @@ fn a_delete_that_outlasts_the_election_timeout_deposes_no_leader() {
         let key = format!("many/{number}").into();
         cluster.call(leader, Request::Put(PutRequest { key, ..Default::default() }));
     }
+    (cluster, leader)
+}
+
+fn delete_all() -> Request {
+    let (key, range_end) = ("many/".into(), "many0".into());
+    Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
+#[test]
+fn a_delete_that_outlasts_the_election_timeout_deposes_no_leader() {
+    let (mut cluster, leader) = filled();
     let term = |cluster: &Cluster| (0..3).map(|at| cluster.replica(at).status().term).max();
     let (before, began_us) = (term(&cluster), cluster.world.now_us);
     cluster.world.plan.work_us = WORK_US;
-    let (key, range_end) = ("many/".into(), "many0".into());
-    cluster
-        .call(leader, Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));
+    cluster.call(leader, delete_all());
     assert!(cluster.world.now_us - began_us >= KEYS * WORK_US, "the work takes its time");
     cluster.run_for(3_000);
     assert_eq!(term(&cluster), before, "the delete causes an election");
+}
+
+#[test]
+fn no_shard_answers_with_a_part_of_a_delete() {
+    let (mut cluster, leader) = filled();
+    cluster.world.plan.work_us = WORK_US;
+    let delete = cluster.world.open(leader, Rpc::new(0, delete_all()));
+    cluster.step_until(|cluster| cluster.replica(leader).store().is_paused());
+
+    // The server compares each shard with the store when it gets a group.
+    let get = |number| {
+        let key = format!("many/{number}").into();
+        let request =
+            Request::Range(RangeRequest { key, serializable: true, ..Default::default() });
+        cluster.world.open(leader, Rpc::new(0, request))
+    };
+    for get in Vec::from_iter((0..100).map(get)) {
+        cluster.finish(get).expect("a stale get is answered");
+    }
+    assert!(!cluster.world.has_ended(delete), "the gets do not wait for the delete");
+    cluster.finish(delete).expect("the delete ends");
 }
