@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use mokv::rpc::Scheme;
-use mokv::rpc::client::{ClientAcceptor, Backend, CallEnd, Observer, PortConfig, Router, Services, serve};
+use mokv::rpc::client::{Backend, CallEnd, ClientAcceptor, Observer, PortConfig, Router, Services, serve};
 use mokv::runtime::{Address, Listener};
 use mokv::service::{CallId, Input, Limits, Method};
 use mokv::{gossip, raft, replica, service, storage, types};
