@@ -493,6 +493,8 @@ impl Host {
 /// Returns limits at which a few small keys need several turns and parts, and exhaust the budgets.
 fn limits(plan: &Plan) -> Limits {
     let part_bytes = plan.part_bytes;
+    // A real window widens with the time of a commit.
+    let is_narrow = plan.seed % 13 > 8 && plan.speeds.patience() == 1;
     Limits {
         part_bytes,
         turn_keys: part_bytes.div_ceil(128),
@@ -504,6 +506,7 @@ fn limits(plan: &Plan) -> Limits {
         small_group_gets: usize::from(plan.seed.is_multiple_of(5)),
         watched_history_bytes: 4 * part_bytes,
         txn_keys: part_bytes.div_ceil(8),
+        pending_write_bytes: if is_narrow { 256 } else { Limits::default().pending_write_bytes },
         small_txn_keys: part_bytes / 64,
         // The timer of frequent notifications would hide a lost wake-up.
         progress_interval_ms: if plan.seed.is_multiple_of(2) { 1_500 } else { 3_600_000 },

@@ -7,9 +7,7 @@
 //!   leader within the election timeout, so a removed server cannot depose the leader either.
 //! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact
 //!   with a majority. Otherwise stickiness could preserve a leader that cannot commit.
-//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader gives way to a
-//!   majority with much faster disks. If all disks are slow, it stays. It also gives way to any majority
-//!   that can commit without it: after some seconds, or at once if its disk hangs.
+//! - *Stalled disks*: a server with a stalled disk does not campaign, and such a leader gives way (`stall`).
 //!
 //! Three rules let an election succeed however long it takes, and whatever the timeouts are:
 //! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
@@ -31,15 +29,11 @@ use super::progress::Progress;
 use super::quorum::{self, Outcome};
 use super::read_index::ReadRounds;
 use super::ready::StepDown;
+use super::stall::Stall;
 use super::status::RecentCommits;
 use super::{Leader, Raft, Role};
 use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 
-/// The number of election timeouts without a confirmed write after which a disk counts as stalled.
-/// Shared disks sometimes pause for one; waiting that long is faster than an election.
-const STALLED_DISK_TIMEOUTS: u64 = 4;
-/// The time for which a majority waits for one write of the leader: twice the slowest supported fsync.
-const AWAITED_DISK_MS: u64 = 4_000;
 /// The least interval between two pre-votes after the leader's death. Others may notice it a little later.
 const MIN_RETRY_MS: u64 = 10;
 
@@ -175,11 +169,7 @@ impl Raft {
             self.step_down();
             return;
         }
-        let awaited_ms = self.durability.track_wait(self.is_replaceable(), self.now_ms);
-        if self.durability.is_outpaced(self.now_ms, self.stall_ms())
-            || awaited_ms
-                .is_some_and(|ms| self.is_hung() || ms >= AWAITED_DISK_MS.max(self.stall_ms()))
-        {
+        if self.is_stalled_alone() {
             self.outbox.step_down = Some(StepDown::StalledDisk);
             self.hand_over_and_step_down();
             return;
@@ -189,6 +179,7 @@ impl Raft {
             return self.step_aside();
         }
         self.expire_transfer();
+        self.probe_disks();
         let Role::Leader(leader) = &mut self.role else { return };
         if self.now_ms >= leader.heartbeat_deadline_ms {
             leader.heartbeat_deadline_ms = self.now_ms + self.config.timing.heartbeat_ms();
@@ -367,6 +358,7 @@ impl Raft {
             commits: RecentCommits::new(next_index, self.now_ms),
             reads: ReadRounds::default(),
             transfer: None,
+            stall: Stall::default(),
         }));
         self.leader = Some(id);
         self.incoming = None;
@@ -383,15 +375,6 @@ impl Raft {
                 self.leader.is_some() && silent_ms < self.config.timing.election_ms()
             }
         }
-    }
-
-    /// Returns the time after which a disk counts as stalled. Failed elections stretch it only up to
-    /// [`AWAITED_DISK_MS`], which covers a slow disk.
-    fn stall_ms(&self) -> u64 {
-        let timing = &self.config.timing;
-        let usual_ms = STALLED_DISK_TIMEOUTS * timing.reply_ms();
-        let stretched_ms = STALLED_DISK_TIMEOUTS * timing.election_ms();
-        usual_ms.max(stretched_ms.min(AWAITED_DISK_MS))
     }
 
     /// Returns whether a majority of the voters was in contact within the election timeout.

@@ -10,7 +10,6 @@
 //! takes one round trip. A fixed order would make the others wait for a follower that lags or is down.
 
 use super::message::Message;
-use super::progress::Progress;
 use super::{Raft, Role};
 use crate::types::{HUNG_DISK_MS, NodeId, Timing};
 
@@ -36,17 +35,6 @@ impl Raft {
     #[must_use]
     pub fn is_hung(&self) -> bool {
         self.is_stalled_for(HUNG_DISK_MS) && !self.is_installing()
-    }
-
-    /// Returns whether the other voters can commit without this leader's disk: a majority
-    /// has stored more than it has, or waits only for that disk.
-    pub(super) fn is_replaceable(&self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        let works = |it: &Progress| {
-            self.now_ms - it.contact_ms() < self.config.timing.election_ms()
-                && (it.match_index() > self.durability.index() || it.needs_disk(&self.log))
-        };
-        self.is_majority(|voter| leader.progress.get(&voter).is_some_and(works))
     }
 
     /// Handles a dial that the machine of `peer` refused: no process listens there.

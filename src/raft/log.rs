@@ -118,6 +118,10 @@ impl Log {
         self.commit
     }
 
+    pub(super) fn emitted(&self) -> Index {
+        self.emitted
+    }
+
     /// Returns the newest durable snapshot.
     pub(super) fn snapshot(&self) -> &SnapshotMeta {
         &self.snapshot

@@ -35,6 +35,7 @@
 //! - `election`: pre-votes, votes, stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
 //! - `liveness`: evidence that a peer is dead or alive, and pauses of this server.
 //! - `delivery`: evidence that entries reach the followers.
+//! - `stall`: evidence that the leader's disk alone has stalled.
 //! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis
 //!   §10.2.1); `progress` tracks one follower, and `latency` its speed.
 //! - `follower`: received appends, heartbeats and commits.
@@ -74,6 +75,7 @@ mod ready;
 mod replication;
 mod snapshot;
 mod spacing;
+mod stall;
 mod status;
 mod transfer;
 pub mod wire;
@@ -107,6 +109,7 @@ use log::Log;
 use progress::Progress;
 use read_index::{ForwardedReads, ReadRounds};
 use snapshot::Incoming;
+use stall::Stall;
 use status::RecentCommits;
 use transfer::Transfer;
 
@@ -186,6 +189,7 @@ struct Leader {
     commits: RecentCommits,
     reads: ReadRounds,
     transfer: Option<Transfer>,
+    stall: Stall,
 }
 
 impl Raft {
@@ -428,12 +432,17 @@ impl Raft {
         }
     }
 
-    /// Returns whether an entry is not on this server's disk although it is committed, as far as Raft
+    /// Returns whether an entry is not available although it is committed, as far as Raft
     /// knows or up to `committed`. A snapshot that is being installed has them all.
     #[must_use]
     pub fn lacks(&self, committed: Index) -> bool {
-        let commit = self.log.commit();
-        !self.is_installing() && committed.max(commit) > commit.min(self.durability.index())
+        !self.is_installing() && committed.max(self.log.commit()) > self.available_index()
+    }
+
+    /// Returns the last committed entry that was returned to be applied, or is durable and thus will be.
+    #[must_use]
+    pub fn available_index(&self) -> Index {
+        self.log.commit().min(self.durability.index()).max(self.log.emitted())
     }
 
     /// Returns the index up to which the log is durable on this server.

@@ -49,6 +49,8 @@ pub(super) struct Progress {
     /// The time since which entries wait, because the quorum does not need this follower.
     held_ms: Option<u64>,
     pub(super) latency: Latency,
+    /// The time that the last acknowledged append took.
+    took_ms: u64,
     /// The time for which bytes have been in flight since any were known to arrive. It outlasts a link.
     pub(super) undelivered_ms: u64,
     /// The time at which a link to or from the follower last broke or was replaced.
@@ -129,6 +131,7 @@ impl Progress {
             reads_until_ms: 0,
             held_ms: None,
             latency: Latency::default(),
+            took_ms: 0,
             undelivered_ms: 0,
             linked_ms: 0,
             fetched: Fetched::default(),
@@ -166,6 +169,14 @@ impl Progress {
             State::Replicate(pipeline) => !pipeline.flights.is_empty(),
             State::Snapshot(transfer) => transfer.is_sending(),
         }
+    }
+
+    /// Returns whether an append is unacknowledged for much longer than the last one was. A write may queue behind
+    /// another, and then takes twice as long.
+    pub(super) fn is_overdue(&self, timing: &Timing, now_ms: u64) -> bool {
+        let State::Replicate(pipeline) = &self.state else { return false };
+        let limit_ms = 2 * self.took_ms + timing.reply_ms();
+        pipeline.oldest_ms().is_some_and(|sent_ms| now_ms >= sent_ms + limit_ms)
     }
 
     /// Returns whether the follower needs data that only the leader's disk has.
@@ -335,6 +346,7 @@ impl Progress {
             State::Replicate(pipeline) => {
                 if let Some(took_ms) = pipeline.arrive(index, now_ms) {
                     self.latency.record(took_ms);
+                    self.took_ms = took_ms;
                 }
                 self.next_index = self.next_index.max(index.next());
             }

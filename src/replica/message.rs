@@ -26,7 +26,7 @@
 //!   16                                        AskReport, from format 2 on
 //!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
 //!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
-//!   18     a `google.protobuf.UInt64Value`    Received, from format 3 on
+//!   18     a `Receipt`                        Received, from format 3 on
 //!   19     a `Proposal`                       Propose, from format 3 on
 //!   20     a `Profile`                        Profile, from format 3 on
 //!   21     a `MemberChange`                   Change, from format 3 on
@@ -85,6 +85,17 @@ pub struct Proposal {
     /// Any number of commands, encoded as in the body of an entry.
     #[prost(bytes = "bytes", tag = "4")]
     pub commands: Bytes,
+}
+
+/// The leader's answer to a [`Proposal`] that it has queued.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Receipt {
+    /// The number of the proposal.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The bytes of the follower's writes that the leader should hold at once. Releases up to 0.7.0 set no limit.
+    #[prost(uint32, optional, tag = "2")]
+    pub share_bytes: Option<u32>,
 }
 
 /// The state of a member beyond its [`Report`], whose encoding cannot grow.
@@ -150,8 +161,8 @@ pub enum PeerMessage {
         /// Its place in the log.
         place: Place,
     },
-    /// The leader has queued the proposal with this number.
-    Received(u64),
+    /// The leader has queued a proposal.
+    Received(Receipt),
     /// The sender asks to be removed from the cluster for good.
     Leave {
         /// Allows fewer than `min_voters` voters to remain.
@@ -327,7 +338,7 @@ impl PeerMessage {
                 out.put_u64_le(outcome.map_or(0, |revision| revision.0));
             }
             PeerMessage::Placed { id, place } => encode_place(*id, place, out),
-            PeerMessage::Received(id) => encode_protobuf(RECEIVED, id, out),
+            PeerMessage::Received(receipt) => encode_protobuf(RECEIVED, receipt, out),
             PeerMessage::Propose(proposal) => encode_protobuf(PROPOSE, proposal, out),
             PeerMessage::Leave { is_forced } => out.put_slice(&[LEAVE, u8::from(*is_forced)]),
             PeerMessage::Patient(is_patient) => out.put_slice(&[PATIENT, u8::from(*is_patient)]),
@@ -594,7 +605,9 @@ mod tests {
             (any::<u64>(), proptest::option::of(1..u64::MAX)).prop_map(|(term, to)| {
                 PeerMessage::Transfer { term: Term(term), to: to.map(NodeId) }
             }),
-            any::<u64>().prop_map(PeerMessage::Received),
+            any::<(u64, Option<u32>)>().prop_map(|(number, share_bytes)| PeerMessage::Received(
+                Receipt { number, share_bytes }
+            )),
             any::<u64>().prop_map(PeerMessage::Poll),
             any::<u64>().prop_map(PeerMessage::PollReply),
             any::<u64>().prop_map(PeerMessage::Finish),

@@ -72,7 +72,7 @@ pub use membership::admission::LeaveError;
 pub use membership::neighbours::Neighbour;
 #[cfg(feature = "searches")]
 pub use membership::random as random_foundings;
-pub use message::{Condition, PeerMessage, PeerMessageError, Proposal};
+pub use message::{Condition, PeerMessage, PeerMessageError, Proposal, Receipt};
 pub use node::Replica;
 pub use peers::MAX_SKEW_MS;
 pub use report::{Bucket, DiskUse, MemberProgress, Report, Traffic};

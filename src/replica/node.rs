@@ -21,6 +21,7 @@ macro_rules! context {
 }
 
 mod data;
+mod deferral;
 mod gossip;
 mod input;
 mod membership;
@@ -64,6 +65,7 @@ pub struct Replica<R> {
     applier: Applier<R>,
     persistence: Persistence,
     capacity: Capacity,
+    deferral: deferral::Deferral,
     pace: Pace,
     /// The time of the last housekeeping, and the applied index then.
     housekept: Option<(u64, Index)>,
@@ -95,6 +97,7 @@ impl<R> Replica<R> {
             peers: Peers::new(id, config.latest_format),
             persistence: Persistence::new(storage, config.snapshots, id, now_ms),
             capacity: Capacity::new(&config),
+            deferral: deferral::Deferral::default(),
             pace: Pace::default(),
             housekept: None,
             output: Output::new(config.traces),
@@ -244,6 +247,7 @@ impl<R> Replica<R> {
             self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
         }
         self.requests.report_patience(self.applier.store(), context!(self), now_ms);
+        self.announce_holding();
 
         // The followers get their entries before those leave the memory.
         let has_more = self.take_readies(now_ms);

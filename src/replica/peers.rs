@@ -287,6 +287,11 @@ impl Peers {
         self.ids(|peer| peer.profile.as_ref().is_some_and(|it| it.is_draining))
     }
 
+    /// Returns whether a connected peer has said that new values must wait.
+    pub(crate) fn holds_values(&self, id: NodeId) -> bool {
+        self.profile_of(id).is_some_and(|profile| profile.holds_values) && self.is_connected(id)
+    }
+
     /// Records that the log of a peer has less than enough room, until `until_ms`.
     pub(crate) fn set_room(&mut self, id: NodeId, room: LogRoom, until_ms: u64) {
         if let Some(peer) = self.records.get_mut(&id).filter(|peer| peer.addr.is_some()) {

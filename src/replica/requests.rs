@@ -20,7 +20,7 @@ use super::message::{PeerMessage, Place};
 use super::output::Output;
 use crate::raft::{MAX_UNSETTLED_BYTES, Raft, ReadState};
 use crate::store::{Applied, Store};
-use crate::types::{Command, EncodedTxn, Entry, Format, Index, NodeId, Term};
+use crate::types::{Command, EncodedTxn, Entry, Format, Index, NodeId, Term, Timing};
 use forwarding::Forwarding;
 use reads::Reads;
 use serving::Serving;
@@ -107,6 +107,23 @@ impl<R> Requests<R> {
     /// Returns whether new renewals, or other new writes, are refused as overload.
     pub(crate) fn is_overloaded(&self, is_renewal: bool) -> bool {
         self.writes.is_full(is_renewal)
+    }
+
+    /// Returns the bytes of its clients' writes that this server should hold, or `None` if it fails them for lack of
+    /// a leader or a working disk.
+    pub(crate) fn window_bytes(
+        &self,
+        is_leader: bool,
+        timing: &Timing,
+        now_ms: u64,
+    ) -> Option<usize> {
+        if now_ms > self.served_at_ms + timing.call_ms() {
+            None
+        } else if is_leader {
+            Some(self.writes.share_bytes())
+        } else {
+            Some(self.forwarding.window_bytes(timing))
+        }
     }
 
     /// Returns whether this replica has caught up with the current leader.

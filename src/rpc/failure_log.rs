@@ -7,7 +7,7 @@ const MAX_CAUSES: usize = 8;
 
 /// Selects the failures to log: the first of each cause, then one of that cause in each interval.
 #[derive(Debug)]
-pub(super) struct FailureLog {
+pub(crate) struct FailureLog {
     interval: Duration,
     /// The causes that were logged within the last interval, each with the time of its line.
     recent: Vec<(String, Instant)>,
@@ -26,7 +26,7 @@ impl FailureLog {
     }
 
     /// Returns true if a failure for `cause` at `now` should be logged.
-    pub(super) fn is_news(&mut self, cause: &str, now: Instant) -> bool {
+    pub(crate) fn is_news(&mut self, cause: &str, now: Instant) -> bool {
         self.recent.retain(|(_, logged_at)| now.duration_since(*logged_at) < self.interval);
 
         let is_known = self.recent.iter().any(|(known, _)| known == cause);
@@ -40,7 +40,7 @@ impl FailureLog {
     }
 
     /// Returns the number of failures that were no news since the last call.
-    pub(super) fn take_suppressed(&mut self) -> u64 {
+    pub(crate) fn take_suppressed(&mut self) -> u64 {
         std::mem::take(&mut self.suppressed)
     }
 

@@ -10,7 +10,7 @@
 //! and [`peer::PeerEvents`], and makes no decisions of the store.
 
 pub mod client;
-mod failure_log;
+pub(crate) mod failure_log;
 pub(crate) mod lookup;
 pub mod nss;
 pub mod peer;

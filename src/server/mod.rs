@@ -180,7 +180,16 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
         given.min(ceiling)
     };
     let or_never = |ms| if ms == 0 { u64::MAX } else { ms };
+
+    // A client that may be paused for that long reads nothing either.
+    let keepalive_interval_ms = or_never(settings.keepalive_interval_ms);
+    let keepalive_timeout_ms = or_never(settings.keepalive_timeout_ms);
+    let max_pause_ms = keepalive_interval_ms.saturating_add(keepalive_timeout_ms);
     Limits {
+        keepalive_interval_ms,
+        keepalive_timeout_ms,
+        max_unread_ms: limits.max_unread_ms.max(max_pause_ms),
+        max_unread_stream_ms: limits.max_unread_stream_ms.max(max_pause_ms),
         txn: TxnLimits {
             bytes: within(
                 "max-request-bytes",

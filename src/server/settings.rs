@@ -133,6 +133,10 @@ pub struct Settings {
     pub etcd_monitoring: bool,
     /// The interval of progress notifications for idle watches, in milliseconds.
     pub watch_progress_ms: u64,
+    /// The silence after which a client of HTTP/2 gets a ping, in milliseconds; 0 means never.
+    pub keepalive_interval_ms: u64,
+    /// The time in which it must answer, in milliseconds; 0 means no limit.
+    pub keepalive_timeout_ms: u64,
     /// The time after its issue or its last use at which a token ends, in seconds.
     pub auth_token_ttl_s: u64,
     /// The bcrypt cost of new passwords.
@@ -218,6 +222,8 @@ impl Default for Settings {
             jwt: None,
             etcd_monitoring: false,
             watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
+            keepalive_interval_ms: crate::service::Limits::default().keepalive_interval_ms,
+            keepalive_timeout_ms: crate::service::Limits::default().keepalive_timeout_ms,
             auth_token_ttl_s: crate::service::Limits::default().token_ttl_ms / 1000,
             bcrypt_cost: crate::service::Limits::default().bcrypt_cost,
             shards: None,

@@ -19,6 +19,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::admission::limits::Limits;
+use super::admission::writes::Ticket;
 use super::auth::token::Credential;
 use super::context::{CallId, Caller, Progress, Stream};
 use super::error::Error;
@@ -143,6 +144,8 @@ pub(super) struct Call {
     pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
     pub(super) progress: Progress,
     pub(super) wait: Wait,
+    /// Its write, while it waits for the window or the commit. A renewal has none.
+    pub(super) ticket: Option<Ticket>,
     /// The time of its timer, if the wait has one.
     pub(super) timer_ms: Option<u64>,
     /// The transport or the service has closed the call, which ends when its wait does.
@@ -165,6 +168,7 @@ impl Call {
         };
         let progress = Progress {
             client: head.client,
+            port: head.source.as_ref().and_then(|source| source.addr).map_or(0, |addr| addr.port()),
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
             is_txn_encoded: envelope.encoded_txn.is_some(),
@@ -188,6 +192,7 @@ impl Call {
             stream: None,
             progress,
             wait: Wait::Turn,
+            ticket: None,
             timer_ms: None,
             is_closed: false,
             result: None,
@@ -220,6 +225,8 @@ impl Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     ReadIndex,
+    /// The window has room for its write.
+    Window,
     Commit,
     Job,
     Budget,

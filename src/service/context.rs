@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use super::admission::budget::{Budget, Permit};
 use super::admission::limits::Limits;
+use super::admission::watches::WatchMemory;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
 use super::auth::token::Tokens;
@@ -50,10 +51,8 @@ pub(super) enum Halt {
     Fail(Error),
     /// Waits until the store has all writes that were committed before now.
     ReadIndex,
-    /// Waits until the command is applied.
-    Commit(Command),
-    /// Waits until the transaction in the call's envelope is applied, as one of this user.
-    CommitEncoded(UserId),
+    /// Waits until the write is applied.
+    Commit(Write),
     /// Waits until the driver has run the job.
     Job(Job),
     /// Waits for this amount of a budget.
@@ -66,6 +65,13 @@ pub(super) enum Halt {
     Idle(Option<u64>),
     /// Has the executor of the connection send the events, until this time at the latest.
     Lend(Loan, u64),
+}
+
+/// The write of a call.
+pub(super) enum Write {
+    Command(Command),
+    /// The transaction in the call's envelope, as one of this user.
+    EncodedTxn(UserId),
 }
 
 impl<E: Into<Error>> From<E> for Halt {
@@ -136,7 +142,7 @@ pub(super) struct Shared {
     /// By [`Resource`].
     pub(super) budgets: [Budget; RESOURCES],
     /// See [`Limits::watcher_bytes`].
-    pub(super) watcher_bytes: Budget,
+    pub(super) watch_memory: WatchMemory,
     /// Signs the tokens of logins, in place of `tokens`.
     pub(super) jwt: Option<Arc<Jwt>>,
     /// The time when the shutdown began.
@@ -146,8 +152,8 @@ pub(super) struct Shared {
     pub(super) tokens: RefCell<Tokens>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
-    /// The watches that the running stream has refused for lack of a right.
-    pub(super) refused_watches: RefCell<Vec<(Filter, AuthError)>>,
+    /// The watches that the running stream has refused for lack of a right or of memory.
+    pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
 }
 
 /// The result of the last check of a call's credential.
@@ -169,6 +175,8 @@ impl Caller {
 /// The waits that a call has behind it.
 pub(super) struct Progress {
     pub(super) client: IpAddr,
+    /// The client's port, which tells its connections apart.
+    pub(super) port: u16,
     /// The time when the call stops waiting, so that its client gets a definite answer.
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
@@ -219,7 +227,7 @@ impl Shared {
                 response_bytes,
             ]
             .map(Budget::new),
-            watcher_bytes: Budget::new(limits.watcher_bytes),
+            watch_memory: WatchMemory::new(limits.watcher_bytes),
             jwt,
             draining_since_ms: None,
             led_at_ms: None,
@@ -319,10 +327,11 @@ impl Context<'_> {
         command: impl FnOnce(&mut Self) -> Handled<Command>,
     ) -> Handled<(ResponseHeader, Effect)> {
         let Some(Applied { revision, result }) = self.progress.applied.take() else {
-            return Err(Halt::Commit(match (command(self)?, self.progress.caller.user?) {
+            let command = match (command(self)?, self.progress.caller.user?) {
                 (command, UserId::NOBODY) => command,
                 (command, user) => command.by(user),
-            }));
+            };
+            return Err(Halt::Commit(Write::Command(command)));
         };
         Ok((self.header_at(revision), result?))
     }

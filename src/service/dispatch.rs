@@ -10,6 +10,7 @@ mod records;
 mod replica;
 mod shards;
 mod waits;
+mod writes;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -25,7 +26,7 @@ use super::call::{Call, Calls, Envelope, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
 use super::methods::{Mode, Request, Response, Shape};
-use super::record::{Occasion, Record};
+use super::record::{Occasion, Record, Source};
 use super::response::Encode;
 use super::shards::gets::point_key;
 use super::shards::layout::Layout;
@@ -37,6 +38,7 @@ use crate::store::{Applied, PREFETCH_KEYS};
 use batches::Batches;
 use owners::Owners;
 use records::Recorder;
+use writes::WriteQueues;
 
 /// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
 const FEW_ITEMS: usize = 8;
@@ -65,6 +67,8 @@ pub enum Action {
     Served(usize),
     /// Count a read or a write that the replica did not serve.
     Failed(Mode, Failure),
+    /// Count and log a watch of this client that was refused for lack of memory. Its stream goes on.
+    RefusedWatch(Arc<Source>),
     /// Log an ended call.
     Log(Occasion, Box<Record>),
 }
@@ -83,7 +87,8 @@ pub struct Service {
     timers: BTreeSet<(u64, CallId)>,
     /// The writes that wait for memory, by the time when they opened.
     lacking_memory: BTreeSet<(u64, CallId)>,
-    /// The number of calls that wait for a commit.
+    writes: WriteQueues,
+    /// The number of calls that wait for the window or for a commit.
     pending_writes: usize,
     watchers: Watchers<CallId>,
     /// The version of the users and roles that idle streams were last checked against.
@@ -110,6 +115,7 @@ impl Service {
             turns: Rc::default(),
             timers: BTreeSet::new(),
             lacking_memory: BTreeSet::new(),
+            writes: WriteQueues::new(),
             pending_writes: 0,
             watchers: Watchers::new(),
             auth_version: 0,
@@ -174,13 +180,16 @@ impl Service {
                 self.shared.claims.get_mut().written(id);
                 continue;
             };
+            if let Some(ticket) = call.ticket.take() {
+                self.writes.of(ticket.bytes).finish(ticket, true, now_ms);
+            }
             if let Some(record) = &mut call.trace.draft {
                 record.subject.amend(&call.envelope.request, &applied, self.replica.store());
             }
             (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
             self.run(id, false, now_ms);
         }
-        self.admit_writes(now_ms);
+        self.fill_memory(now_ms);
     }
 
     /// Continues a call whose job has run.
@@ -230,7 +239,7 @@ impl Service {
                     ),
                 }
             } else {
-                self.fail(id, failure, self.error_of(failure), now_ms);
+                self.give_up(id, failure, now_ms);
             }
         }
     }
@@ -287,7 +296,7 @@ impl Service {
             self.keep_watched_history();
             self.notice_leader(now_ms);
             self.send_streams_away(now_ms);
-            self.admit_writes(now_ms);
+            self.fill_memory(now_ms);
             self.shared.hand_over(&mut self.replica, now_ms);
         }
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
@@ -351,11 +360,12 @@ impl Service {
         self.timers.is_empty()
             && self.lacking_memory.is_empty()
             && self.pending_writes == 0
+            && self.writes.are_empty()
             && !self.batches.has_gets()
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
             && self.shared.loans.borrow().is_empty()
-            && is_unused(&self.shared.watcher_bytes)
+            && self.shared.watch_memory.is_unused()
             && self.shared.budgets.iter().all(is_unused)
     }
 }
@@ -416,14 +426,7 @@ impl Service {
                 self.wait(id, Wait::ReadIndex, None, now_ms);
                 self.replica.request_read(id, now_ms);
             }
-            Halt::Commit(command) => {
-                self.wait_for_commit(id, now_ms);
-                self.replica.request_write(id, command, now_ms);
-            }
-            Halt::CommitEncoded(user) => {
-                self.wait_for_commit(id, now_ms);
-                self.replica.request_txn(id, self.calls.open(id).envelope.txn_by(user), now_ms);
-            }
+            Halt::Commit(write) => self.commit(id, write, now_ms),
             Halt::Job(job) => {
                 self.wait(id, Wait::Job, None, now_ms);
                 self.actions.push_back(Action::Run(id, job));
@@ -506,15 +509,6 @@ impl Service {
 
     fn output(&mut self, id: CallId, output: Output) {
         self.actions.push_back(Action::Output(id, output));
-    }
-
-    /// Continues the writes that wait for memory, oldest first, as far as there is room.
-    fn admit_writes(&mut self, now_ms: u64) {
-        while let Some((_, id)) = self.lacking_memory.first().copied()
-            && (!self.replica.lacks_memory(now_ms) || self.replica.alarms().memory)
-        {
-            self.run(id, false, now_ms);
-        }
     }
 
     fn must_scan(&self) -> bool {

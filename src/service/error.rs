@@ -43,7 +43,7 @@ pub enum Error {
     )]
     OutcomeUnknown,
     #[error("{0}; nothing was done. Send fewer at once, or try again shortly")]
-    Overloaded(&'static str),
+    Overloaded(#[from] Overload),
     #[error(
         "disk full on the leader or on a majority of the members; nothing was done. Delete keys, \
          or make room on the disks"
@@ -170,6 +170,37 @@ pub enum Error {
          \"integrity\" or a service of this server"
     )]
     UnknownHealthService(String),
+}
+
+/// The cause of an [`Error::Overloaded`]. Clients and the metrics get its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Overload {
+    #[error("too many requests wait for the disk or the network")]
+    Backlog,
+    #[error("the memory is taken by writes in flight, or by a snapshot")]
+    Memory,
+    #[error("new values wait until a snapshot has freed disk space or memory")]
+    Snapshot,
+    #[error("timed out waiting for admission")]
+    Budget,
+    #[error("too many calls of this client are open")]
+    OpenCalls,
+    #[error("too many large requests wait")]
+    WaitingRequests,
+    #[error("timed out waiting for the request")]
+    SlowRequest,
+    #[error("too many watches are open")]
+    Watches,
+    #[error("too many health watches are open")]
+    HealthWatches,
+    #[error("the member is applying a large write")]
+    LargeWrite,
+    #[error("too many cancelled candidates wait to leave")]
+    Withdrawals,
+    #[error("the member has no memory for the list")]
+    LeaseList,
 }
 
 /// A gRPC status code that this server sends, with its number in the protocol.
@@ -325,6 +356,7 @@ impl Error {
             Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
             Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
             Error::MessageTooLarge(_, max) => Some(("max_message_bytes", max.to_string())),
+            Error::Overloaded(cause) => Some(("cause", <&str>::from(cause).to_owned())),
             Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
             _ => None,
         };
@@ -367,9 +399,7 @@ impl From<Failure> for Error {
         match failure {
             Failure::NoLeader | Failure::Superseded => Error::NoLeader,
             Failure::OutcomeUnknown => Error::OutcomeUnknown,
-            Failure::Overloaded => {
-                Error::Overloaded("too many requests wait for the disk or the network")
-            }
+            Failure::Overloaded => Error::Overloaded(Overload::Backlog),
             Failure::DiskFull => Error::DiskFull,
             Failure::NotJoined => Error::NotAMember,
             Failure::ShuttingDown => Error::ShuttingDown,

@@ -52,7 +52,7 @@ pub use call::{Envelope, Head, Input, Output};
 pub use call_id::SERVICE_EXECUTOR;
 pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
-pub use error::{Api, Code, Error, Outcome, Status};
+pub use error::{Api, Code, Error, Outcome, Overload, Status};
 pub use handlers::health::Probe;
 pub use handlers::range::RangePart;
 pub use key_call::{KeyCall, KeyResult, KeyVerb};

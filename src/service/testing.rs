@@ -147,7 +147,9 @@ impl Solo {
                 }
                 service::Action::Log(occasion, record) => self.logged.push((occasion, *record)),
                 service::Action::Send(to, message) => self.sent.push((to, message)),
-                service::Action::Served(_) | service::Action::Failed(..) => {}
+                service::Action::Served(_)
+                | service::Action::RefusedWatch(_)
+                | service::Action::Failed(..) => {}
             }
         }
         outputs

@@ -139,6 +139,9 @@ pub struct Profile {
     /// It has a priority, is ready, and has no slow disk.
     #[prost(bool, tag = "9")]
     pub wants_leadership: bool,
+    /// New values must wait for a snapshot. Releases up to 0.7.0 ignore this field, and the following ones.
+    #[prost(bool, tag = "10")]
+    pub holds_values: bool,
 }
 
 /// A tool's request to change a member. It may be repeated.

@@ -216,6 +216,7 @@ impl Server {
                     turn.watch.report(Property::Answers, format!("{} audits {record:?}", self.id));
                 }
                 service::Action::Served(_)
+                | service::Action::RefusedWatch(_)
                 | service::Action::Failed(..)
                 | service::Action::Log(..) => {}
             }

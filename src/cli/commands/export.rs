@@ -373,7 +373,7 @@ mod tests {
             (of_mokv(Refusal::MessageTooLarge(2, 1)), true),
             ("grpc: received message larger than max (3000000 vs. 2097152)".to_owned(), true),
             (of_mokv(Refusal::MemoryFull), false),
-            (of_mokv(Refusal::Overloaded("busy")), false),
+            (of_mokv(Refusal::Overloaded(mokv::service::Overload::Backlog)), false),
             (of_mokv(mokv::store::StoreError::TooManyOperations.into()), false),
         ] {
             let message = format!("[::1]:8400: {text}");

@@ -110,6 +110,10 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "max-request-bytes" => server.max_request_bytes: SIZE, "The largest write of etcd's API, up to 8323072 bytes";
     "watch-progress-notify-interval" => server.watch_progress_ms: MILLISECONDS,
         "Interval of the progress notifications that idle watches ask for; at least 100ms";
+    "grpc-keepalive-interval" => server.keepalive_interval_ms: MILLISECONDS,
+        "Ping a client of gRPC that is silent for this long; 0 never pings";
+    "grpc-keepalive-timeout" => server.keepalive_timeout_ms: MILLISECONDS,
+        "Close its connection if the ping has no answer for this long; 0 never closes";
     "auth-token" => server.jwt: TOKEN,
         "simple, or jwt,sign-method=RS256,priv-key=FILE with the further options pub-key=FILE and ttl=5m";
     "auth-token-ttl" => server.auth_token_ttl_s: SECONDS,

@@ -120,7 +120,7 @@ fn each_peer_message_has_its_released_bytes() {
         Patient(true) => "0f 01",
         AskReport => "10",
         Report(report.into()) => "11 04 01 00 01 #3 #4 #5 #6 #7 #8 #9 '0.4.0",
-        Received(1) => "12 0801",
+        Received(super::Receipt { number: 1, share_bytes: None }) => "12 0801",
         Propose(Proposal { term: 1, origin: 2, number: 3, commands: "c".into() }) => "13 0801 11 #2 19 #3 2201 'c",
         Profile(profile) => "14 0a08 'unix://p 1208 'unix://c 1801",
         Change(change) => "15 0802 11 #1 1a01 'p 21 #4 2805",

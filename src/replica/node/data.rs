@@ -5,16 +5,16 @@ use std::io;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::raft::{self, ApplyLimit, SnapshotRead};
+use crate::raft::{ApplyLimit, SnapshotRead};
 use crate::replica::action::{Action, DiskQueue, Event};
-use crate::replica::capacity::{Pressure, Usage, needed_room_of_batch};
+use crate::replica::capacity::{Pressure, Usage};
 use crate::replica::disk::Piece;
 use crate::replica::file_read::{FileRead, Purpose};
 use crate::replica::log::{LogStep, Rejection};
 use crate::replica::status::Recovery;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, entries_in};
 use crate::store::{Reader, View};
-use crate::types::{Entry, EntryKind, Format, HashVerdict, Index, LogRoom, SnapshotMeta};
+use crate::types::{Format, HashVerdict, Index, LogRoom, SnapshotMeta};
 
 /// The pause after a snapshot from the leader was rejected. A disk without room for it would soon
 /// refuse it again.
@@ -277,20 +277,8 @@ impl<R> Replica<R> {
         self.raft.snapshot_installed(meta, now_ms);
     }
 
-    /// Returns whether a message is dropped because its new values must wait for memory, or for the snapshot
-    /// that needs their disk space. The leader sends them again.
-    pub(super) fn defers(&self, message: &raft::Message) -> bool {
-        let raft::Message::Append { entries, .. } = message else { return false };
-        let has_values = |entry: &Entry| {
-            entry.kind() == EntryKind::Commands
-                && needed_room_of_batch(self.store(), &entry.body()) >= LogRoom::Short
-        };
-        let lacks_memory = self.pressure() == Pressure::Exceeded && self.is_freeing();
-        (lacks_memory || self.persistence.holds_values_back(0)) && entries.iter().any(has_values)
-    }
-
     /// Returns whether work is under way that ends by itself and may free memory.
-    fn is_freeing(&self) -> bool {
+    pub(super) fn is_freeing(&self) -> bool {
         self.persistence.is_snapshotting()
             || self.applier.is_trimming()
             || self.applier.has_backlog()

@@ -96,7 +96,7 @@ impl<R> Replica<R> {
                     now_ms,
                 );
             }
-            PeerMessage::Received(id) => self.requests.proposal_queued(from, id, now_ms),
+            PeerMessage::Received(receipt) => self.requests.proposal_queued(from, receipt, now_ms),
             PeerMessage::Delegate { id, command } => {
                 self.delegate_received(from, id, command, now_ms)
             }

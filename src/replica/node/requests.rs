@@ -45,6 +45,16 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Returns the bytes of unanswered writes that keep the cluster busy. Further ones should wait where they can be
+    /// dropped. Returns `None` while writes fail, so that their clients learn the cause.
+    #[must_use]
+    pub fn write_window_bytes(&self) -> Option<usize> {
+        if self.is_stopping() || self.sends_away().is_some() {
+            return None;
+        }
+        self.requests.window_bytes(self.is_leader(), self.timing(), self.pace.now_ms())
+    }
+
     /// Handles a client's linearizable read. [`Answer::Serve`](crate::replica::Answer::Serve) answers it.
     pub fn request_read(&mut self, reply: R, now_ms: u64) {
         if self.is_stopping() {
@@ -85,9 +95,7 @@ impl<R> Replica<R> {
             Some(Failure::DiskFull)
         } else if self.lacks_memory(now_ms) && needed() >= LogRoom::Short {
             Some(Failure::MemoryFull)
-        } else if self.persistence.holds_values_back(self.requests.len_bytes())
-            && needed() > LogRoom::Deletes
-        {
+        } else if self.holds_values() && needed() > LogRoom::Deletes {
             // The service, or the follower, repeats the write while its client waits.
             Some(Failure::Overloaded)
         } else {
@@ -150,7 +158,7 @@ impl<R> Replica<R> {
         let Some((batch, failure)) = refused else { return };
         if failure == Failure::MemoryFull {
             self.capacity.leader_lacks_memory(now_ms + REFUSED_PAUSE_MS);
-        } else {
+        } else if failure == Failure::DiskFull {
             let room = match needed_room_of_batch(self.store(), &batch.commands()) {
                 LogRoom::Reserved => {
                     return self.requests.fail(batch.into_waiters(), failure, &mut self.output);

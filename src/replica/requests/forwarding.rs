@@ -22,13 +22,14 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::Requests;
+use super::window::{FIRST_BYTES, MAX_DELAY_MS};
 use super::writes::{Batch, Class, Placement, Waiter};
 use crate::replica::context::{Context, Leadership};
 use crate::replica::failure::Failure;
-use crate::replica::message::{PeerMessage, Place, Proposal};
+use crate::replica::message::{PeerMessage, Place, Proposal, Receipt};
 use crate::replica::output::Output;
 use crate::store::{Applied, Effect};
-use crate::types::{BatchId, Format, Index, NodeId, Revision};
+use crate::types::{BatchId, Format, Index, NodeId, Revision, Timing};
 
 /// The pause of a follower after the leader refused a forwarded batch.
 pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
@@ -47,11 +48,19 @@ pub(super) struct Forwarding {
     /// The number of empty batches that the leader has queued since the last other one. Each doubles the
     /// pause, so that they do not fill the queue of a slow disk.
     doublings: u32,
+    /// The share in the leader's last receipt.
+    share_bytes: Option<u32>,
     /// As the leader: the last proposal of each origin, the most recent first.
     last_received: VecDeque<BatchId>,
 }
 
 impl Forwarding {
+    /// Returns this follower's share of the leader's window, and the bytes that are on their way at that rate.
+    pub(super) fn window_bytes(&self, timing: &Timing) -> usize {
+        let share_bytes = self.share_bytes.map_or(FIRST_BYTES as u64, u64::from);
+        (share_bytes + share_bytes * timing.round_trip_ms() / MAX_DELAY_MS) as usize
+    }
+
     /// Records a proposal. Returns false if it is repeated, or a later one has passed it.
     fn is_next(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
@@ -142,7 +151,10 @@ impl<R> Requests<R> {
     }
 
     /// Handles the leader's receipt for a proposal.
-    pub(crate) fn proposal_queued(&mut self, from: NodeId, id: u64, now_ms: u64) {
+    pub(crate) fn proposal_queued(&mut self, from: NodeId, receipt: Receipt, now_ms: u64) {
+        let Receipt { number: id, share_bytes } = receipt;
+        self.forwarding.share_bytes = Some(share_bytes.unwrap_or(u32::MAX).max(1));
+
         self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
             self.forwarding.resume_at_ms = 0;
@@ -183,7 +195,7 @@ impl<R> Requests<R> {
     }
 
     /// Handles the answer to a forwarded batch. Returns the batch if the leader has no disk space or no
-    /// memory for it.
+    /// memory for it, or holds values back.
     pub(crate) fn forward_answered(
         &mut self,
         from: NodeId,
@@ -196,6 +208,9 @@ impl<R> Requests<R> {
         match outcome {
             Ok(first_revision) => cx.output.written(numbered(batch.waiters, first_revision)),
             Err(failure @ (Failure::DiskFull | Failure::MemoryFull)) => {
+                return Some((batch, failure));
+            }
+            Err(failure @ Failure::Overloaded) if cx.peers.holds_values(from) => {
                 return Some((batch, failure));
             }
             Err(failure @ Failure::OutcomeUnknown) => self.fail(batch.waiters, failure, cx.output),
@@ -245,11 +260,12 @@ impl<R> Requests<R> {
         output: &mut Output<R>,
         now_ms: u64,
     ) {
+        let share_bytes = Some(self.writes.share_bytes() as u32);
         if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
             output.refuse_message(from, &error, now_ms);
         } else if origin.is_some() {
             // The follower must not take the wait in this queue for a slow link.
-            output.send(from, PeerMessage::Received(id));
+            output.send(from, PeerMessage::Received(Receipt { number: id, share_bytes }));
         }
     }
 }

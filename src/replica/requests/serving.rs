@@ -24,7 +24,9 @@ pub(super) struct Serving {
     committed: Index,
     /// The last time when the log took data, or a read round ended.
     informed_ms: u64,
-    /// The last time when the log took data, or lacked none.
+    /// The last committed entry that the store has, or can get.
+    available: Index,
+    /// The last time when the log or the store took data, or lacked none.
     progress_ms: u64,
     is_stalled: bool,
     /// The time until which forwarded writes count as undeliverable.
@@ -61,7 +63,7 @@ impl<R> Requests<R> {
         (self.serving.informed_ms, self.serving.progress_ms) = (now_ms, now_ms);
     }
 
-    /// Returns whether committed entries do not reach this server's disk.
+    /// Returns whether committed entries reach neither this server's disk nor its store.
     pub(crate) fn is_stalled(&self) -> bool {
         self.serving.is_stalled
     }
@@ -142,11 +144,18 @@ impl<R> Requests<R> {
         {
             cx.output.event(Event::NoMajority(missing));
         }
-        if leadership.leader.is_none() && !serving.is_stalled || !raft.lacks(serving.committed) {
+
+        // The store may run ahead of a stalled disk, and then serves.
+        let available = raft.available_index();
+        let has_advanced = std::mem::replace(&mut serving.available, available) < available;
+        if has_advanced || !has_leader && !serving.is_stalled || !raft.lacks(serving.committed) {
             serving.progress_ms = now_ms;
         }
-        serving.is_stalled = now_ms >= serving.progress_ms + raft.timing().call_ms()
-            || raft.is_hung() && raft.lacks(serving.committed);
+        let timing = raft.timing();
+        let has_stalled_disk = raft.is_hung() || raft.is_stalled_for(timing.call_ms());
+        let patience_ms = if has_stalled_disk { timing.reply_ms() } else { timing.call_ms() };
+        serving.is_stalled = now_ms >= serving.progress_ms + patience_ms;
+
         serving.undelivered_until_ms.take_if(|until_ms| now_ms >= *until_ms);
         serving.founding_until_ms.take_if(|until_ms| now_ms >= *until_ms);
     }

@@ -14,11 +14,11 @@ use std::collections::VecDeque;
 
 /// The time for which a batch should wait behind earlier ones, at most. It is well below the election
 /// timeout.
-const MAX_DELAY_MS: u64 = 100;
+pub(super) const MAX_DELAY_MS: u64 = 100;
 /// The least window.
 const MIN_BYTES: usize = 64 << 10;
 /// The window before the first sample.
-const FIRST_BYTES: usize = 256 << 10;
+pub(super) const FIRST_BYTES: usize = 256 << 10;
 /// The largest window. The limits on full batches are lower.
 const MAX_BYTES: usize = 32 << 20;
 
@@ -57,6 +57,12 @@ impl Window {
     /// Returns the size to which the next batch is cut, or `None` if it must wait.
     pub(super) fn batch_bytes(&self) -> Option<usize> {
         (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
+    }
+
+    /// Returns the bytes that each member should have queued or in flight on this path. A lone sender gets the
+    /// whole window. With several, a queue forms and lowers their shares, so it stays short.
+    pub(super) fn share_bytes(&self, queued_bytes: usize) -> usize {
+        self.limit_bytes * self.limit_bytes / (self.limit_bytes + queued_bytes)
     }
 
     /// Records a batch. `is_divisible` is false if it cannot be cut.

@@ -258,6 +258,11 @@ impl<R> Writes<R> {
         }
     }
 
+    /// Returns the bytes of one member's writes that this leader should have queued or in flight.
+    pub(super) fn share_bytes(&self) -> usize {
+        self.uncommitted.share_bytes(queued_bytes(&self.queue)).min(MAX_PROPOSED * MAX_BATCH_BYTES)
+    }
+
     /// Returns the size of all writes.
     pub(super) fn len_bytes(&self) -> usize {
         queued_bytes(&self.queue) + queued_bytes(&self.renewals) + self.in_flight_bytes()

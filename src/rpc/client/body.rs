@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::codec::Decoder;
 use super::exchange::{Abort, RequestBody};
-use crate::service::{Budget, Error, Limits, Method, Mode, Permit, TxnLimits};
+use crate::service::{Budget, Error, Limits, Method, Mode, Overload, Permit, TxnLimits};
 
 /// The memory of a decoded message beside its bytes.
 const MESSAGE_BYTES: usize = 128;
@@ -25,6 +25,8 @@ pub(super) struct Body<S> {
     pub(super) failure: Option<Abort>,
     /// The bytes that were received and not returned to the client's window.
     withheld_bytes: usize,
+    /// The size of the admitted message that is incomplete, or 0.
+    incomplete_bytes: usize,
     /// Covers the buffered bytes that `admission` does not.
     buffered: Option<Permit>,
     /// The memory of the messages that the service has not finished.
@@ -60,6 +62,7 @@ impl<S: RequestBody> Body<S> {
             has_ended: false,
             failure: None,
             withheld_bytes: 0,
+            incomplete_bytes: 0,
             buffered: None,
             delivered_bytes: 0,
             is_admission_used: false,
@@ -105,7 +108,7 @@ impl<S: RequestBody> Body<S> {
                     messages.push(message);
                 }
                 Poll::Pending if messages.is_empty() => {
-                    self.charge(budgets)?;
+                    self.hold(budgets, cx)?;
                     return Poll::Pending;
                 }
                 Poll::Ready(None) | Poll::Pending => break,
@@ -163,7 +166,8 @@ impl<S: RequestBody> Body<S> {
     }
 
     fn charge(&mut self, budgets: &RequestBudgets) -> Result<(), Abort> {
-        let kept_bytes = self.decoder.keep();
+        let reserved_bytes = self.stream.pause(self.withheld_bytes, self.incomplete_bytes);
+        let kept_bytes = self.decoder.keep().saturating_sub(reserved_bytes);
         let is_admitted = self.admission.as_ref().is_some_and(|permit| !permit.is_waiting());
         let bytes = self.delivered_bytes + if is_admitted { 0 } else { kept_bytes };
         let permit =
@@ -171,7 +175,7 @@ impl<S: RequestBody> Body<S> {
         if permit.resize_for(self.method.row().mode == Mode::Renew, bytes) {
             Ok(())
         } else {
-            Err(Error::Overloaded("too many large requests wait").into())
+            Err(Error::Overloaded(Overload::WaitingRequests).into())
         }
     }
 
@@ -222,6 +226,7 @@ impl<S: RequestBody> Body<S> {
         self.stream.release(released_bytes)?;
         self.withheld_bytes -= released_bytes;
         self.has_moved |= released_bytes > 0;
+        self.incomplete_bytes = if is_complete { 0 } else { needed_bytes };
         if !is_complete {
             return Poll::Pending;
         }

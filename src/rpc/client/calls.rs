@@ -43,14 +43,14 @@ use super::route::{CallOptions, Route, route};
 use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
 use crate::service::{
-    Encode, Error, Input, Method, Mode, Outcome, Output, Permit, Response, Shape, Source,
+    Encode, Error, Input, Method, Mode, Outcome, Output, Overload, Permit, Response, Shape, Source,
 };
 use dense_map::DenseMap;
 use pipeline::{Piped, Pipeline};
 
 /// The size of the buffer that small responses are written into.
 const ANSWER_BLOCK_BYTES: usize = 4 << 10;
-const TOO_MANY_CALLS: Error = Error::Overloaded("too many calls of this client are open");
+const TOO_MANY_CALLS: Error = Error::Overloaded(Overload::OpenCalls);
 
 /// All open calls of a connection. A token is in exactly one of `receiving`, `waiting`, `sending` and `piped`.
 pub(super) struct Calls<B: Backend, R: Responder> {
@@ -309,7 +309,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         for token in unfinished.chain(unread).collect::<Vec<_>>() {
             self.abort(token, |call| match call.id {
                 Some(_) => call.options.method.unsent(Error::Unread).into(),
-                None => Error::Overloaded("timed out waiting for the request").into(),
+                None => Error::Overloaded(Overload::SlowRequest).into(),
             });
         }
         self.unread_ms = if has_read { 0 } else { self.unread_ms + limits.tick_ms };
@@ -543,6 +543,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     fn fail(&mut self, call: Call, responder: R, abort: Abort) {
         let Abort::Failed(error) = abort else { return self.end(&call, CallEnd::Cancelled) };
         let CallOptions { method, codec, .. } = call.options;
+        self.port.observer.call_failed(method, &call.source, &error);
         let status = codec.status(method, &error);
         let sent = self.reply(responder, codec.failure(&status, call.id.map(|_| method)));
         self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
@@ -562,7 +563,10 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let (outflow, &CallOptions { method, codec, .. }) = (streaming.outflow, &call.options);
         let mut failure = match self.end_pipeline(call.token, result) {
             Ok(()) => None,
-            Err(Abort::Failed(error)) if outflow.has_begun => Some(codec.status(method, &error)),
+            Err(Abort::Failed(error)) if outflow.has_begun => {
+                self.port.observer.call_failed(method, &call.source, &error);
+                Some(codec.status(method, &error))
+            }
             Err(abort) => return self.fail(call, outflow.responder, abort),
         };
         if let Some(status) = failure.as_mut().filter(|_| method == Method::Pipeline) {

@@ -31,6 +31,12 @@ pub(super) trait RequestBody {
 
     /// Lets the client send this many further bytes.
     fn release(&mut self, bytes: usize) -> Result<(), Abort>;
+
+    /// Notes that reading pauses with `withheld_bytes` unreleased. `admitted_bytes` is the size of the admitted
+    /// message that is on its way, or 0. Returns the part of the withheld bytes whose memory the connection has reserved.
+    fn pause(&mut self, _withheld_bytes: usize, _admitted_bytes: usize) -> usize {
+        0
+    }
 }
 
 /// Sends one response.

@@ -15,7 +15,7 @@ use super::accept::{Accepted, Incoming, LOG_INTERVAL};
 use super::backend::Backend;
 use super::connection::{ClientConnection, ConnectionEnd};
 use super::http1::Http1;
-use super::http2::{CorkedSocket, Http2};
+use super::http2::{CorkedSocket, Http2, Windows};
 use super::observe::Observer;
 use super::port::{Port, PortConfig, Remote, Services};
 use super::slots::{Slot, Slots};
@@ -31,7 +31,7 @@ const FIRST_READ_BYTES: usize = 4 << 10;
 const HANDSHAKE_LINGER: Duration = Duration::from_secs(1);
 /// The time for which a client may go on sending a refused request, before it reads the response.
 const REQUEST_LINGER: Duration = Duration::from_secs(5);
-/// The silence after which TCP probes a client of HTTP/1, which has no ping, and the time between probes.
+/// The silence after which TCP probes a client, and the time between probes. They find a dead machine without pings.
 const PROBES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(5));
 
 /// The connections of one executor.
@@ -67,6 +67,7 @@ pub async fn serve<B: Backend>(
             limits,
             request_bytes,
             buffer_bytes,
+            window_bytes: Budget::shared(limits.window_bytes, 0, all.window_bytes),
             drain,
         }),
         slots: RefCell::new(Slots::new(all.connections)),
@@ -157,9 +158,9 @@ async fn serve_connection<B: Backend>(
         first => first?,
     };
     let remote = Remote::new(addr, services, &stream, port.config.tls.as_deref());
+    // A Unix socket needs no probes, and refuses them.
+    let _ = stream.socket().set_keepalive(PROBES.0, PROBES.1);
     if is_http1 {
-        // A Unix socket needs no probes, and refuses them.
-        let _ = stream.socket().set_keepalive(PROBES.0, PROBES.1);
         let stream = Rc::new(RefCell::new(stream));
         let mut connection =
             ClientConnection::new(Http1::new(&stream, received), port, slot, remote);
@@ -169,7 +170,8 @@ async fn serve_connection<B: Backend>(
     }
     let socket =
         Rc::new(RefCell::new(CorkedSocket::new(stream, received, port.limits.max_streams)));
-    let shaking = handshake(Http2::handshake(&socket, &port.limits), slot, port).await;
+    let windows = Windows::new(&port.limits, &port.window_bytes, remote.origin);
+    let shaking = handshake(Http2::handshake(&socket, &port.limits, windows), slot, port).await;
     match shaking.map(|http2| ClientConnection::new(http2, port, slot, remote)) {
         Ok(mut connection) => poll_fn(|_| connection.poll()).await,
         Err(end @ ConnectionEnd::Handshake(_)) => {

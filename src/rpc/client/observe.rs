@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use crate::service::{Code, Method, Response};
+use crate::service::{Code, Error, Method, Response, Source};
 
 /// Counts connections and calls. Each executor has one. It is called for every call, so it must be
 /// cheap.
@@ -34,6 +34,9 @@ pub trait Observer: 'static {
 
     /// Notes the bytes of requests and of responses.
     fn moved(&self, _received_bytes: usize, _sent_bytes: usize) {}
+
+    /// Notes the error with which a call is about to end.
+    fn call_failed(&self, _method: Method, _source: &Source, _error: &Error) {}
 
     /// Notes that a call ended, `took` after its head was read: its response was handed to HTTP,
     /// or its client had cancelled it or disconnected.

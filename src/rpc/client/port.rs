@@ -36,6 +36,7 @@ pub struct Totals {
     pub(super) connections: Arc<AtomicUsize>,
     pub(super) request_bytes: Arc<AtomicUsize>,
     pub(super) buffer_bytes: Arc<AtomicUsize>,
+    pub(super) window_bytes: Arc<AtomicUsize>,
 }
 
 /// What one listener serves, beside the health pages.
@@ -68,6 +69,8 @@ pub(super) struct Port<B> {
     pub(super) request_bytes: Budget,
     /// See [`Limits::buffer_bytes`].
     pub(super) buffer_bytes: Budget,
+    /// See [`Limits::window_bytes`].
+    pub(super) window_bytes: Budget,
     /// Cancelled when the server starts to drain.
     pub(super) drain: CancellationToken,
 }

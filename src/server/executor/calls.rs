@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::driver::Driver;
 use crate::rpc::client::{Backend, Router};
 use crate::runtime;
-use crate::service::{Action, CallId, Input, Message, Mode};
+use crate::service::{Action, CallId, Input, Message, Method, Mode, Overload};
 
 /// The time after which calls that take turns let the executor look for new I/O.
 const WORK_SLICE: Duration = Duration::from_millis(1);
@@ -82,6 +82,9 @@ impl Driver {
                 }
                 Action::Failed(mode, failure) => {
                     self.common.metrics.count_failure(mode == Mode::Write, failure);
+                }
+                Action::RefusedWatch(source) => {
+                    self.refusals.record(Method::Watch, &source, &Overload::Watches.into());
                 }
                 Action::Log(occasion, record) => self.common.call_log.write(occasion, &record),
             }

@@ -26,7 +26,7 @@ use crate::server::data_dir::{Announcer, Damage, StdFiles, restart};
 use crate::server::disk::{DataDir, may_retry};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::memory::Resident;
-use crate::server::metrics::PeerTally;
+use crate::server::metrics::{PeerTally, Refusals};
 use crate::server::plan::Plan;
 use crate::server::shared::Phase;
 use crate::server::{event_log, fail_stop, logging, names, progress};
@@ -76,6 +76,7 @@ pub(super) struct Driver {
     /// Set once, before the replica sends a message.
     transport: OnceCell<PeerTransport>,
     pub(super) peer_tally: PeerTally,
+    pub(super) refusals: Refusals,
     pub(super) contact: RefCell<Contact>,
     pub(super) common: Common,
     pub(super) mesh: Rc<Mesh>,
@@ -118,6 +119,7 @@ impl Driver {
             warned_full_at: Cell::new(None),
             transport: OnceCell::new(),
             peer_tally: PeerTally::default(),
+            refusals: Refusals::new(&common.metrics),
             contact: RefCell::default(),
             common: common.clone(),
             mesh: Rc::clone(mesh),

@@ -3,6 +3,7 @@
 //! ```text
 //!  table     name, type, labels and help text of every metric
 //!  rpc       calls and connections      counted on each executor, published 4 times a second
+//!  refusals  calls without capacity     counted and logged when they fail
 //!  replica   Raft, gossip and storage   read 4 times a second; actions counted when executed
 //!  system    process and disk space     measured at each scrape
 //!  etcd      the series of etcd         copied at each scrape, or counted beside the others
@@ -13,6 +14,7 @@
 
 mod endpoint;
 mod etcd;
+mod refusals;
 mod replica;
 mod rpc;
 mod system;
@@ -27,6 +29,7 @@ use strum::VariantArray;
 pub(super) use endpoint::serve;
 pub use endpoint::serve_metrics;
 pub(super) use etcd::PeerTally;
+pub(super) use refusals::Refusals;
 pub(super) use rpc::RpcTally;
 pub(super) use table::Metrics;
 

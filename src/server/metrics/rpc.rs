@@ -12,10 +12,11 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
 use super::etcd::call_labels;
+use super::refusals::Refusals;
 use super::table::{CALL_BOUNDS, EtcdMetrics, Metrics};
 use crate::replica::{Bucket, Traffic};
 use crate::rpc::client::{CallEnd, Observer};
-use crate::service::{Encode, Method, Response, Shape};
+use crate::service::{Encode, Error, Method, Response, Shape, Source};
 
 /// The calls that the console plots as reads, and as writes.
 const READS: [Method; 4] = [Method::Get, Method::List, Method::Range, Method::RangeStream];
@@ -38,6 +39,7 @@ pub(in crate::server) struct RpcTally {
     /// The change of the calls in flight since the last publication.
     in_flight: Cell<i64>,
     pipelined: LocalIntCounter,
+    refusals: Refusals,
 }
 
 /// The counts of one method in etcd's series.
@@ -89,6 +91,7 @@ impl RpcTally {
             durations: Method::VARIANTS.iter().map(duration).collect(),
             in_flight: Cell::new(0),
             pipelined: metrics.mokv_rpc_pipelined_total.local(),
+            refusals: Refusals::new(metrics),
         }
     }
 
@@ -167,6 +170,10 @@ impl Observer for RpcTally {
         {
             counts.sent.inc_by(response.messages() as u64);
         }
+    }
+
+    fn call_failed(&self, method: Method, source: &Source, error: &Error) {
+        self.refusals.record(method, source, error);
     }
 
     fn call_ended(&self, method: Method, end: CallEnd, took: Duration) {

@@ -132,6 +132,8 @@ metrics! {
     mokv_rpc_connections: IntGauge,
     /// Calls that are not gRPC, or use an unsupported method or encoding
     mokv_rpc_refused_total: IntCounter,
+    /// Calls and watches that were refused because of overload, full memory or a full disk, by cause
+    mokv_capacity_refusals_total: IntCounterVec["cause"],
     /// Calls that came in a pipeline; the other metrics count them under their own methods
     mokv_rpc_pipelined_total: IntCounter,
 

@@ -120,10 +120,10 @@ impl Permit {
         self.resize_for(false, amount)
     }
 
-    /// Does the same. For a renewal, the client may hold up to three times as much as is free.
+    /// Does the same. For a preferred use, such as a renewal, the client may hold up to three times as much as is free.
     #[must_use]
-    pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
-        let factor = if is_renewal { 3 } else { 1 };
+    pub fn resize_for(&mut self, is_preferred: bool, amount: usize) -> bool {
+        let factor = if is_preferred { 3 } else { 1 };
         let fits = amount <= self.amount
             || self.accounts.borrow().admits_up_to(factor, self.client, amount - self.amount);
         if fits {

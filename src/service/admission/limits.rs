@@ -50,6 +50,14 @@ pub struct Limits {
     /// The bytes that a client may send of a request that waits for admission. The windows of 1024
     /// calls fit into its client's half of `buffer_bytes`.
     pub stream_window_bytes: u32,
+    /// The bytes that a connection may have on their way, and the largest window of one of its streams.
+    pub connection_window_bytes: u32,
+    /// The budget for stream windows above `stream_window_bytes`. Beyond it, large requests take more round trips.
+    pub window_bytes: usize,
+    /// The silence after which a client of HTTP/2 gets a ping.
+    pub keepalive_interval_ms: u64,
+    /// The time in which it must answer.
+    pub keepalive_timeout_ms: u64,
 
     /// The budget for requests, from their first byte until their answer. A request waits for it.
     pub request_bytes: usize,
@@ -66,6 +74,8 @@ pub struct Limits {
     pub buffer_bytes: usize,
     /// The part of it that an executor has whatever the others use.
     pub own_buffer_bytes: usize,
+    /// The largest window for the small writes that wait for their commit, and for the large ones.
+    pub pending_write_bytes: usize,
     /// The limits of one transaction. That of every request follows from them.
     pub txn: TxnLimits,
     /// The key budget of logged transactions in flight. It bounds the delay of the writes behind them.
@@ -167,6 +177,10 @@ impl Limits {
             progress_interval_ms: 600_000,
             max_leaderless_ms: 2_500,
             stream_window_bytes: (buffer_bytes / 3072).min(64 * KIB) as u32,
+            connection_window_bytes: (memory_bytes / 512).clamp(2 * MIB, 8 * MIB) as u32,
+            window_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),
+            keepalive_interval_ms: 30_000,
+            keepalive_timeout_ms: 20_000,
             request_bytes: request_part(1),
             own_request_bytes: request_part(executors),
             small_request_bytes: 2 * KIB,
@@ -174,6 +188,7 @@ impl Limits {
             small_response_bytes: 8 * KIB,
             buffer_bytes,
             own_buffer_bytes: buffer_part(executors),
+            pending_write_bytes: 8 * MIB,
             txn: TxnLimits::DEFAULT,
             txn_keys: 3 * crate::store::MAX_TXN_VISITS,
             small_txn_keys: 32,

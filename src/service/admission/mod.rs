@@ -3,3 +3,5 @@
 pub(super) mod budget;
 pub(super) mod limits;
 pub(super) mod turns;
+pub(super) mod watches;
+pub(super) mod writes;

@@ -4,7 +4,7 @@ use super::{Action, Service};
 use crate::replica::{Failure, Unready};
 use crate::service::call::{Call, Head, Wait};
 use crate::service::context::CallId;
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 use crate::service::methods::{Method, Mode, Right};
 
 impl Service {
@@ -31,13 +31,19 @@ impl Service {
         self.replica.unready() == Some(Unready::NoMajority)
     }
 
-    /// Returns the error of a failed call. It sends the client to other servers if that helps.
-    pub(super) fn error_of(&self, failure: Failure) -> Error {
-        match (failure, self.replica.sends_away()) {
+    /// Ends a failed call with its cause. That sends the client to other servers if it helps.
+    pub(super) fn give_up(&mut self, id: CallId, failure: Failure, now_ms: u64) {
+        let error = match (failure, self.replica.sends_away()) {
             (Failure::Superseded, Some(reason)) => reason.into(),
             (Failure::NoLeader, _) if self.lacks_majority() => Unready::NoMajority.into(),
+            // Without the alarm, the memory is taken by writes and snapshots that will end.
+            (Failure::MemoryFull, _) if !self.replica.alarms().memory => {
+                return self.fail(id, Failure::Overloaded, Overload::Memory.into(), now_ms);
+            }
+            (Failure::Overloaded, _) if self.replica.holds_values() => Overload::Snapshot.into(),
             _ => failure.into(),
-        }
+        };
+        self.fail(id, failure, error, now_ms);
     }
 
     /// Ends calls that the replica has sent to other servers.
@@ -53,7 +59,7 @@ impl Service {
             return self.shared.claims.get_mut().failed(id, now_ms);
         };
         call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
-        let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
+        let mode = if call.wait == Wait::ReadIndex { Mode::Read } else { Mode::Write };
         self.actions.push_back(Action::Failed(mode, failure));
         let error = error_for(&call.envelope.head, error);
         self.end(id, Err(error), now_ms);

@@ -71,7 +71,7 @@ impl Recorder {
                 add(&mut times.quorum_ms, waited_ms.saturating_sub(store_ms));
             }
             Wait::Sleep => add(&mut times.quorum_ms, waited_ms),
-            Wait::Budget | Wait::Memory => add(&mut times.budget_ms, waited_ms),
+            Wait::Budget | Wait::Window | Wait::Memory => add(&mut times.budget_ms, waited_ms),
             Wait::Turn => add(&mut times.store_ms, waited_ms),
             Wait::Job => add(&mut times.password_ms, waited_ms),
             Wait::Credit | Wait::Close => add(&mut times.client_ms, waited_ms),
@@ -151,14 +151,17 @@ impl Service {
         self.end(id, Err(error), now_ms);
     }
 
-    /// Logs the watches that a stream has just refused for lack of a right.
+    /// Logs the watches that a stream has just refused.
     pub(super) fn record_refused_watches(&mut self, id: CallId) {
         for (filter, error) in std::mem::take(self.shared.refused_watches.get_mut()) {
             let call = self.calls.open(id);
             self.recorder.count(call, [0.0, 0.0, 0.0, 1.0]);
+            if let Error::Overloaded(_) = error {
+                self.actions.extend(call.envelope.head.source.clone().map(Action::RefusedWatch));
+            }
             if self.shared.limits.audits {
                 let mut record = draft(call, self.replica.store().auth());
-                record.verdict = Verdict::of(&error.into());
+                record.verdict = Verdict::of(&error);
                 record
                     .subject
                     .add_unless(false, Span::new(Operation::Read, &filter.key, &filter.range_end));

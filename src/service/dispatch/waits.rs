@@ -1,10 +1,11 @@
 //! Begins and ends the waits of calls, and handles their timers.
 
 use super::Service;
+use crate::replica::Failure;
 use crate::service::admission::budget::Permit;
 use crate::service::call::{Call, Wait};
 use crate::service::call_id::CallId;
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 use crate::service::methods::Mode;
 
 impl Service {
@@ -18,12 +19,14 @@ impl Service {
             call.progress.permits.as_ref().is_some_and(|permits| permits.iter().any(is_wanted));
         match call.wait {
             Wait::Idle | Wait::Lent => self.wake(id, Wait::Idle, now_ms),
-            Wait::Memory => self.end(id, Err(Error::MemoryFull), now_ms),
+            Wait::Memory => self.give_up(id, Failure::MemoryFull, now_ms),
+            Wait::Window if self.replica.raft().leadership().1.is_none() => {
+                self.give_up(id, Failure::NoLeader, now_ms);
+            }
+            Wait::Window => self.give_up(id, Failure::Overloaded, now_ms),
             Wait::Budget if call.method().is_endless() => self.end(id, Err(Error::Stalled), now_ms),
             Wait::Sleep => self.wait(id, Wait::Turn, None, now_ms),
-            Wait::Budget => {
-                self.end(id, Err(Error::Overloaded("timed out waiting for admission")), now_ms)
-            }
+            Wait::Budget => self.end(id, Err(Overload::Budget.into()), now_ms),
             Wait::Credit | Wait::Close if is_contended => {
                 let error = call.method().unsent(Error::Unread);
                 self.end(id, Err(error), now_ms);
@@ -31,12 +34,6 @@ impl Service {
             wait @ (Wait::Credit | Wait::Close) => self.wait_for_client(id, wait, now_ms),
             wait => unreachable!("a wait for {wait:?} has no timer"),
         }
-    }
-
-    pub(super) fn wait_for_commit(&mut self, id: CallId, now_ms: u64) {
-        self.calls.open(id).progress.is_in_doubt = true;
-        self.record_proposal(id);
-        self.wait(id, Wait::Commit, None, now_ms);
     }
 
     pub(super) fn wait_for_client(&mut self, id: CallId, wait: Wait, now_ms: u64) {
@@ -81,7 +78,14 @@ impl Service {
         let call = self.calls.open(id);
         self.recorder.end_wait(call, now_ms);
         let before = std::mem::replace(&mut call.wait, wait);
-        self.pending_writes += usize::from(wait == Wait::Commit);
+        self.pending_writes += usize::from(matches!(wait, Wait::Window | Wait::Commit));
+        if let Some(ticket) = call.ticket.take() {
+            let queue = self.writes.of(ticket.bytes);
+            match before {
+                Wait::Window => drop(queue.remove(call.progress.client, ticket)),
+                _ => queue.finish(ticket, false, now_ms),
+            }
+        }
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
             self.timers.remove(&(at_ms, id));
         }
@@ -93,7 +97,7 @@ impl Service {
         }
         match before {
             Wait::Memory if wait != before => _ = self.lacking_memory.remove(&(call.opened_ms, id)),
-            Wait::Commit => self.pending_writes -= 1,
+            Wait::Window | Wait::Commit => self.pending_writes -= 1,
             Wait::Lent => self.recall(id),
             _ => {}
         }

@@ -7,7 +7,7 @@ use crate::backup::etcd::EtcdEncoder;
 use crate::backup::{ETCD_VERSION, Encoder, Writer};
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 use crate::store::{Reader, View};
 use crate::types::{Format, SnapshotMeta};
 
@@ -26,7 +26,7 @@ pub(crate) fn snapshot(
     }
     let opened = cx.replica.open_snapshot(Reader::Backup, format.unwrap_or(Format::LATEST));
     let Some((view, snapshot)) = opened else {
-        return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
+        return Err(cx.poll_or(Error::Overloaded(Overload::LargeWrite)));
     };
     if !is_own {
         cx.replica.reader().retain_pages(&view);

@@ -4,7 +4,7 @@ use super::reflection;
 use crate::proto::grpc::health::v1::health_check_response::ServingStatus;
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 
 /// The interval at which a watch looks for a change.
 const WATCH_INTERVAL_MS: u64 = 500;
@@ -48,7 +48,7 @@ pub(crate) fn watch(
     cx: &mut Context<'_>,
 ) -> Handled<Reply<HealthCheckRequest, HealthCheckResponse>> {
     if !cx.progress.permit(Resource::HealthWatches, cx.shared).resize(1) {
-        return Err(Error::Overloaded("too many health watches are open").into());
+        return Err(Error::Overloaded(Overload::HealthWatches).into());
     }
     Ok(Reply::Stream(Box::new(Watch { probe: Probe::by_name(&request.service), sent: None })))
 }

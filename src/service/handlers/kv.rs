@@ -9,7 +9,7 @@ use super::txn_admission::{admit, check, command, estimate};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
-use crate::service::context::{Context, Halt, Handled, Reply, Resource};
+use crate::service::context::{Context, Halt, Handled, Reply, Resource, Write};
 use crate::service::error::Error;
 use crate::service::response::Parted;
 use crate::store::{Effect, StoreError, is_read_only};
@@ -108,7 +108,7 @@ fn query(
 fn commit_request(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
     if cx.progress.is_txn_encoded && cx.progress.applied.is_none() {
         admit(request, cx)?;
-        return Err(Halt::CommitEncoded(cx.progress.caller.user?));
+        return Err(Halt::Commit(Write::EncodedTxn(cx.progress.caller.user?)));
     }
     commit_txn(request, cx)
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::proto::etcdserverpb::{self as pb, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 use crate::service::response::Several;
 use crate::store::{AuthError, Effect, LeasedKeys, Use};
 use crate::types::{Command, LeaseCommand};
@@ -119,7 +119,7 @@ impl Stream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for KeyList
         };
         let Some(is_complete) = cx.replica.store().search_lease_on(search, turn_keys) else {
             self.close(cx);
-            return Err(cx.poll_or(Error::Overloaded("the member has no memory for the list")));
+            return Err(cx.poll_or(Error::Overloaded(Overload::LeaseList)));
         };
         let bytes = search.key_bytes() + (search.count() + self.response.keys.len()) * LISTED_BYTES;
         if bytes > Limits::MAX_LISTED_BYTES {

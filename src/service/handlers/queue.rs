@@ -15,7 +15,7 @@ use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::v3electionpb::LeaderKey;
 use crate::service::context::{Context, Halt, Handled, Next, Progress, Stream};
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 use crate::service::watchers::Slot;
 use crate::store::{Effect, Filter, Reading, Version};
 use crate::types::{Claim, Command, Format, Withdrawal};
@@ -169,7 +169,7 @@ impl<R> Candidate<R> {
         let txn = txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.id = self.id.or_else(|| claims.open(cx.replica));
-        let id = self.id.ok_or(Error::Overloaded("too many cancelled candidates wait to leave"))?;
+        let id = self.id.ok_or(Error::Overloaded(Overload::Withdrawals))?;
         let store = cx.replica.store();
         self.epoch = (store.format() >= Format::CLAIMED).then(|| store.claim_epoch());
         let Some(epoch) = self.epoch else { return Ok(txn) };

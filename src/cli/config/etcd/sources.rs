@@ -15,7 +15,9 @@ use crate::cli::input::values;
 /// The most edits between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
 /// The durations that a file may give as a number of nanoseconds.
-const NANOSECONDS: [&str; 4] = [
+const NANOSECONDS: [&str; 6] = [
+    "grpc-keepalive-interval",
+    "grpc-keepalive-timeout",
     "watch-progress-notify-interval",
     "corrupt-check-time",
     "warning-unary-request-duration",

@@ -54,6 +54,10 @@ pub(super) const MAPPED: Rows = &[
     ),
     ("max-txn-ops max-request-bytes", "as for `mokv serve`"),
     ("watch-progress-notify-interval", "the interval of progress notifications"),
+    (
+        "grpc-keepalive-interval grpc-keepalive-timeout",
+        "as for `mokv serve`, and with its defaults",
+    ),
     ("heartbeat-interval election-timeout", "as for `mokv serve`, and with its defaults"),
     ("corrupt-check-time", "the interval of the checks of files and hashes; `0s` means `10m`"),
     ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` never rebuilds from peers"),
@@ -122,8 +126,8 @@ pub(super) const IGNORED: &str = "\
     distributed-tracing-instance-id distributed-tracing-sampling-rate \
     distributed-tracing-service-name downgrade-check-time \
     enable-distributed-tracing? enable-lease-checkpoint? enable-lease-checkpoint-persist? \
-    enable-log-rotation? enable-pprof? enable-v2? enable-v2v3 feature-gates grpc-keepalive-interval \
-    grpc-keepalive-min-time grpc-keepalive-timeout initial-cluster-token \
+    enable-log-rotation? enable-pprof? enable-v2? enable-v2v3 feature-gates \
+    grpc-keepalive-min-time initial-cluster-token \
     initial-corrupt-check? initial-election-tick-advance? log-output log-package-levels \
     log-rotation-config-json logger max-concurrent-streams max-learners \
     max-snapshots max-wals memory-mlock? metrics next-cluster-version-compatible? \

@@ -302,6 +302,16 @@ impl Translation<'_> {
                 self.set(name, name, format!("{ms}ms"));
             }
         }
+
+        // For these, etcd takes 0 for off, and not for its default.
+        for name in ["grpc-keepalive-interval", "grpc-keepalive-timeout"] {
+            let Some(given) = self.flags.get(name) else { continue };
+            match milliseconds(self.flags, name, "") {
+                Ok(ms) => self.set(name, name, format!("{}ms", ms.unwrap_or(0))),
+                // Earlier releases start with any value.
+                Err(_) => self.ignored.push(given.origin.clone()),
+            }
+        }
         Ok(())
     }
 

@@ -29,7 +29,7 @@ use crate::rpc::client::observe::CallEnd;
 use crate::rpc::client::route::CallOptions;
 use crate::rpc::client::streaming::NextStep;
 use crate::service::pipeline::{Envelope, last_message, put_result, take_call};
-use crate::service::{Encode, Error, Input, Method, Output, Permit, Response};
+use crate::service::{Encode, Error, Input, Method, Output, Overload, Permit, Response};
 
 /// The size at which a message takes no further small result.
 const RESULTS_BYTES: usize = 32 << 10;
@@ -236,7 +236,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         // `begin_calls` takes no further message while too much waits.
         let mut buffer = self.port.buffer_bytes.permit(self.remote.origin);
         if !buffer.resize(message.len()) {
-            return Err(Error::Overloaded("too many large requests wait"));
+            return Err(Error::Overloaded(Overload::WaitingRequests));
         }
         let pipeline = self.pipeline(stream);
         let waker = pipeline.waker.clone();
@@ -364,6 +364,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                             parts.clear();
                         }
                         Err(it) => {
+                            self.port.observer.call_failed(method, &call.source, it);
                             put_result(*id, None, &[grpc::details(&codec.status(method, it))], out);
                         }
                     }

@@ -71,7 +71,7 @@ pub(in crate::rpc::client) struct CorkedSocket {
     frames: Frames,
     /// The client has cancelled a call.
     has_reset: bool,
-    /// The client has acknowledged the server's settings.
+    /// The client has acknowledged the server's last settings.
     has_settled: bool,
     /// The cost of received frames that sent bytes have not paid for since the last tick.
     unpaid_bytes: usize,
@@ -167,6 +167,11 @@ impl CorkedSocket {
         self.unread.is_empty() && self.has_settled
     }
 
+    /// Notes that the server sends new settings.
+    pub(super) fn unsettle(&mut self) {
+        self.has_settled = false;
+    }
+
     /// Sends the corked bytes. Ready when none are left.
     pub(super) fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.cork.is_empty() {
@@ -246,7 +251,7 @@ impl CorkedSocket {
         let mut received = &self.read_ahead[..read];
         while let Some(part) = self.frames.next(&mut received) {
             let FramePart::Head(FrameHead { kind, flags, .. }) = part else { continue };
-            self.settings += usize::from(kind == SETTINGS);
+            self.settings += usize::from(kind == SETTINGS && flags != ACK);
             self.has_reset |= kind == RST_STREAM;
             self.has_settled |= kind == SETTINGS && flags == ACK;
 

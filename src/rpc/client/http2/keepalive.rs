@@ -4,10 +4,7 @@ use std::task::Context;
 
 use h2::{Ping, PingPong};
 
-/// The time without bytes from a client after which the server sends a ping.
-const PING_AFTER_MS: u64 = 30_000;
-/// The time without bytes from a client after which the server closes the connection.
-const DEAD_AFTER_MS: u64 = 50_000;
+use crate::service::Limits;
 
 /// The keepalive state of one connection.
 pub(super) struct Keepalive {
@@ -23,13 +20,22 @@ impl Keepalive {
     }
 
     /// Counts silence, and returns whether the client is alive. Called every `tick_ms`.
-    pub(super) fn tick(&mut self, has_received: bool, tick_ms: u64, cx: &mut Context<'_>) -> bool {
+    pub(super) fn tick(
+        &mut self,
+        has_received: bool,
+        limits: &Limits,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let tick_ms = limits.tick_ms;
         self.silent_ms = if has_received { 0 } else { self.silent_ms + tick_ms };
         self.is_pinging = self.is_pinging && self.ping.poll_pong(cx).is_pending();
-        if self.silent_ms >= PING_AFTER_MS && !self.is_pinging {
+        if self.silent_ms >= limits.keepalive_interval_ms && !self.is_pinging {
             // This fails only if the connection is closing already.
             self.is_pinging = self.ping.send_ping(Ping::opaque()).is_ok();
         }
-        self.silent_ms < DEAD_AFTER_MS
+
+        // The timeout counts from the tick that has sent the ping.
+        let pinged_ms = limits.keepalive_interval_ms.div_ceil(tick_ms).saturating_mul(tick_ms);
+        self.silent_ms.saturating_sub(pinged_ms) < limits.keepalive_timeout_ms
     }
 }

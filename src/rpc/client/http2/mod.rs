@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  bytes for the socket               256 KiB                the connection waits
-//!  silence in and after a handshake   10 s, 50 s             closed, logged
+//!  silence in and after a handshake   10 s, 50 s by default  closed, logged
 //!  frames that belong to no call      some 8,000 in 5 s      ENHANCE_YOUR_CALM
 //! ```
 
@@ -15,9 +15,11 @@ mod linger;
 mod messages;
 mod stream;
 mod transport;
+mod windows;
 
 /// The log filter of this module: any client can cause the warnings of `h2`, as often as it likes.
 pub(crate) const LOG_FILTER: &str = "h2=error";
 
 pub(super) use io::CorkedSocket;
 pub(super) use transport::Http2;
+pub(super) use windows::Windows;

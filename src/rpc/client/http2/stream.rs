@@ -14,10 +14,12 @@ use http::{HeaderMap, Response};
 
 use super::linger::Lingering;
 use super::messages::{MessageSender, Splitter, poll_capacity};
+use super::windows::StreamBacklog;
 use crate::rpc::client::exchange::{Abort, RequestBody, Responder};
 
 pub(in crate::rpc::client) struct StreamBody {
     pub(super) stream: RecvStream,
+    pub(super) backlog: StreamBacklog,
     /// Takes the stream if the body is dropped before its end.
     pub(super) lingering: Option<Rc<Lingering>>,
 }
@@ -58,6 +60,10 @@ impl RequestBody for StreamBody {
 
     fn release(&mut self, bytes: usize) -> Result<(), Abort> {
         Ok(self.stream.flow_control().release_capacity(bytes)?)
+    }
+
+    fn pause(&mut self, withheld_bytes: usize, admitted_bytes: usize) -> usize {
+        self.backlog.set(withheld_bytes, admitted_bytes)
     }
 }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use h2::{FlowControl, Reason, server};
+use h2::{Reason, server};
 use http::header::EXPECT;
 use http::{HeaderMap, Method, Response, StatusCode};
 
@@ -15,6 +15,7 @@ use super::io::{CorkedIo, CorkedSocket};
 use super::keepalive::Keepalive;
 use super::linger::Lingering;
 use super::stream::{StreamBody, StreamResponder};
+use super::windows::Windows;
 use crate::rpc::client::backend::Backend;
 use crate::rpc::client::calls::Calls;
 use crate::rpc::client::connection::{ConnectionEnd, Transport};
@@ -24,16 +25,16 @@ use crate::service::Limits;
 
 /// The bytes of one response that `h2` buffers for a slow client.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// The most calls in [`Http2::early_windows`]. Clients assume a limit of 100 until they have the
-/// settings.
-const MAX_EARLY_CALLS: usize = 256;
+/// The streams that `h2` remembers after their reset. Its default would take megabytes for each connection.
+const MAX_RESET_STREAMS: usize = 64;
 
 /// A connection after its handshake.
 pub(in crate::rpc::client) struct Http2 {
     h2: server::Connection<CorkedIo, Bytes>,
     socket: Rc<RefCell<CorkedSocket>>,
-    /// The windows of the calls that began before the client acknowledged the settings. `None` after it.
-    early_windows: Option<Vec<FlowControl>>,
+    windows: Windows,
+    /// The connection window that `h2` has.
+    connection_window_bytes: u32,
     keepalive: Keepalive,
     lingering: Rc<Lingering>,
 }
@@ -42,12 +43,15 @@ impl Http2 {
     pub(in crate::rpc::client) async fn handshake(
         socket: &Rc<RefCell<CorkedSocket>>,
         limits: &Limits,
+        windows: Windows,
     ) -> Result<Http2, ConnectionEnd> {
-        let Limits { stream_window_bytes, max_streams, .. } = *limits;
+        let Limits { stream_window_bytes, connection_window_bytes, max_streams, .. } = *limits;
         let mut shaking = server::Builder::new()
             .initial_window_size(stream_window_bytes)
-            // Requests that wait for admission must leave some of this window to the admitted ones.
-            .initial_connection_window_size(stream_window_bytes * (max_streams + max_streams / 2))
+            .initial_connection_window_size(connection_window_bytes)
+            // All streams may fill their windows with small frames.
+            .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
+            .max_concurrent_reset_streams(MAX_RESET_STREAMS)
             .max_concurrent_streams(max_streams)
             // These guards of `h2` would end a client that cancels many calls. The socket bounds the
             // memory instead: a turn accepts all that it reads, and reads wait while answers do.
@@ -71,7 +75,8 @@ impl Http2 {
         Ok(Http2 {
             h2,
             socket: Rc::clone(socket),
-            early_windows: Some(Vec::new()),
+            windows,
+            connection_window_bytes,
             keepalive,
             lingering: Rc::default(),
         })
@@ -84,12 +89,21 @@ impl Http2 {
         let _ = self.socket.borrow_mut().poll_send(cx);
     }
 
-    /// Sends the window updates that the settings have made due. They may shrink a window below what the
-    /// client has sent, but `h2` considers an update only when capacity is released.
-    fn renew_early_windows(&mut self) {
-        let windows = self.early_windows.take_if(|_| self.socket.borrow().has_settled());
-        for mut window in windows.into_iter().flatten() {
-            window.release_capacity(0).expect("no capacity is too little");
+    /// Passes new sizes of the windows to `h2`.
+    fn adjust_windows(&mut self, cx: &mut Context<'_>) {
+        let mut socket = self.socket.borrow_mut();
+        // `h2` refuses until it has processed the last acknowledgement. The next call tries again.
+        if let Some(bytes) = self.windows.next_stream_window(socket.has_settled())
+            && self.h2.set_initial_window_size(bytes).is_ok()
+        {
+            self.windows.set_stream_window(bytes);
+            socket.unsettle();
+            cx.waker().wake_by_ref();
+        }
+
+        let bytes = self.windows.connection_window(socket.has_settled());
+        if std::mem::replace(&mut self.connection_window_bytes, bytes) != bytes {
+            self.h2.set_target_window_size(bytes);
         }
     }
 }
@@ -126,29 +140,27 @@ impl Transport for Http2 {
         calls: &mut Calls<B, StreamResponder>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>> {
+        // `h2` is about to send window updates, which cannot be taken back.
+        self.adjust_windows(cx);
+
         while let Poll::Ready(accepted) = self.h2.poll_accept(cx) {
             let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
             let (request, mut respond) =
                 accepted.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/2: {error}")))?;
-            let (head, mut body) = request.into_parts();
-            if let Some(windows) =
-                self.early_windows.as_mut().filter(|it| it.len() < MAX_EARLY_CALLS)
-            {
-                windows.push(body.flow_control().clone());
-            }
+            let (head, body) = request.into_parts();
             let is_upload = head.uri.path().starts_with(raw::PREFIX) && !body.is_end_stream();
             if is_upload {
                 invite_body(&head.headers, &mut respond, cx);
             }
             let body = StreamBody {
                 stream: body,
+                backlog: self.windows.open_stream(),
                 lingering: is_upload.then(|| Rc::clone(&self.lingering)),
             };
             let splitter = Rc::clone(&self.socket.borrow().splitter);
             let responder = StreamResponder::new(respond, head.method == Method::HEAD, splitter);
             calls.open(&head, body, responder, cx);
         }
-        self.renew_early_windows();
         if self.socket.borrow_mut().take_reset() {
             calls.end_cancelled(cx);
         }
@@ -160,6 +172,7 @@ impl Transport for Http2 {
             self.close(Reason::ENHANCE_YOUR_CALM, cx);
             return Err(ConnectionEnd::Flood);
         }
+        self.adjust_windows(cx);
         let socket = &mut *self.socket.borrow_mut();
         socket.set_paused(is_congested);
         let _ = socket.poll_send(cx).map_err(ConnectionEnd::Socket)?;
@@ -180,8 +193,9 @@ impl Transport for Http2 {
         cx: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd> {
         self.lingering.tick();
+        self.windows.tick();
         let activity = self.socket.borrow_mut().tick();
-        let is_alive = self.keepalive.tick(activity.has_received, limits.tick_ms, cx);
+        let is_alive = self.keepalive.tick(activity.has_received, limits, cx);
         if is_alive { Ok(activity.has_read) } else { Err(ConnectionEnd::Dead) }
     }
 

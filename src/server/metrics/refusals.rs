@@ -1,0 +1,60 @@
+//! Counts the calls and watches that are refused for lack of capacity, and logs their clients at a bounded rate.
+
+use std::cell::RefCell;
+use std::time::Instant;
+
+use prometheus::IntCounterVec;
+use strum::VariantArray;
+
+use super::table::Metrics;
+use crate::escape::escape;
+use crate::rpc::failure_log::FailureLog;
+use crate::service::{Error, Method, Overload, Source};
+
+/// The refusals of one executor.
+pub(in crate::server) struct Refusals {
+    counters: IntCounterVec,
+    log: RefCell<FailureLog>,
+}
+
+impl Refusals {
+    pub(in crate::server) fn new(metrics: &Metrics) -> Refusals {
+        let counters = metrics.mokv_capacity_refusals_total.clone();
+        let overloads = Overload::VARIANTS.iter().copied().map(Error::from);
+        for cause in
+            overloads.chain([Error::MemoryFull, Error::DiskFull]).filter_map(|error| cause(&error))
+        {
+            counters.with_label_values(&[cause]);
+        }
+        Refusals { counters, log: RefCell::default() }
+    }
+
+    /// Records the failure of a call, if it is such a refusal.
+    pub(in crate::server) fn record(&self, method: Method, source: &Source, error: &Error) {
+        let Some(cause) = cause(error) else { return };
+        self.counters.with_label_values(&[cause]).inc();
+
+        let mut log = self.log.borrow_mut();
+        let host = source.addr.map(|addr| addr.ip());
+        if log.is_news(&format!("{cause} {host:?}"), Instant::now()) {
+            tracing::warn!(
+                method = method.as_ref(),
+                client = source.address(),
+                agent = &*escape(&source.agent),
+                cause,
+                %error,
+                suppressed = log.take_suppressed(),
+                "refused a call"
+            );
+        }
+    }
+}
+
+fn cause(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::Overloaded(cause) => Some(cause.into()),
+        Error::MemoryFull => Some("memory_full"),
+        Error::DiskFull => Some("disk_full"),
+        _ => None,
+    }
+}

@@ -1,0 +1,194 @@
+//! Holds writes back while the member has enough in flight. Here a cancelled or expired one costs nothing.
+//!
+//! ```text
+//!   handler ──> waiting ── the window has room ──> pending in the replica ──> answered
+//!                      └── too late for its deadline ──> refused
+//! ```
+//!
+//! Clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The least duration that is assumed for a round. A shorter one says little about the next.
+const MIN_ROUND_MS: u64 = 10;
+/// A round was a stall or an election if it took this much longer than twice the usual time.
+const STALL_MS: u64 = 200;
+
+/// The name and the size of a waiting or pending write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Ticket {
+    number: u64,
+    pub(crate) bytes: usize,
+}
+
+/// The waiting writes, and the size of the pending ones.
+pub(crate) struct WriteQueue<T> {
+    clients: BTreeMap<IpAddr, ClientWrites<T>>,
+    /// The same clients by their turn.
+    turns: BTreeSet<(u64, IpAddr)>,
+    /// The turn of the last admitted write.
+    turn: u64,
+    last_number: u64,
+    pending_bytes: usize,
+    /// The pending write that measures the present round, and the time of its admission.
+    timed: Option<(Ticket, u64)>,
+    /// The last times from an admission to its answer, newest first. They do not overlap, so a stall lengthens one.
+    rounds_ms: [u64; 3],
+}
+
+struct ClientWrites<T> {
+    /// The virtual time, in bytes, at which its oldest write is due.
+    turn: u64,
+    /// By number. It is never empty.
+    writes: BTreeMap<u64, (Ticket, T)>,
+}
+
+impl<T> WriteQueue<T> {
+    pub(crate) fn new() -> WriteQueue<T> {
+        WriteQueue {
+            clients: BTreeMap::new(),
+            turns: BTreeSet::new(),
+            turn: 0,
+            last_number: 0,
+            pending_bytes: 0,
+            timed: None,
+            rounds_ms: [0; 3],
+        }
+    }
+
+    /// Returns the ticket for a new write.
+    pub(crate) fn ticket(&mut self, bytes: usize) -> Ticket {
+        self.last_number += 1;
+        Ticket { number: self.last_number, bytes }
+    }
+
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.turns.is_empty()
+    }
+
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.pending_bytes
+    }
+
+    pub(crate) fn push(&mut self, client: IpAddr, ticket: Ticket, write: T) {
+        let queue = self.clients.entry(client).or_insert_with(|| {
+            let turn = self.turn + ticket.bytes as u64;
+            self.turns.insert((turn, client));
+            ClientWrites { turn, writes: BTreeMap::new() }
+        });
+        queue.writes.insert(ticket.number, (ticket, write));
+    }
+
+    /// Removes the write whose turn it is. Its client keeps the turn until a write is [admitted](Self::admit).
+    pub(crate) fn pop(&mut self) -> Option<(Ticket, T)> {
+        let (turn, client) = *self.turns.first()?;
+        self.turn = turn;
+
+        let (ticket, _) = self.clients[&client].writes.values().next()?;
+        self.remove(client, *ticket)
+    }
+
+    /// Removes a write, if it still waits.
+    pub(crate) fn remove(&mut self, client: IpAddr, ticket: Ticket) -> Option<(Ticket, T)> {
+        let queue = self.clients.get_mut(&client)?;
+        let write = queue.writes.remove(&ticket.number);
+        if queue.writes.is_empty() {
+            self.turns.remove(&(queue.turn, client));
+            self.clients.remove(&client);
+        }
+        write
+    }
+
+    /// Counts a write as pending, and ends its client's turn.
+    pub(crate) fn admit(&mut self, client: IpAddr, ticket: Ticket, now_ms: u64) {
+        self.pending_bytes += ticket.bytes;
+        self.timed.get_or_insert((ticket, now_ms));
+
+        if let Some(queue) = self.clients.get_mut(&client) {
+            self.turns.remove(&(queue.turn, client));
+            queue.turn += ticket.bytes as u64;
+            self.turns.insert((queue.turn, client));
+        }
+    }
+
+    /// Notes that a pending write was applied, or has failed.
+    pub(crate) fn finish(&mut self, ticket: Ticket, is_applied: bool, now_ms: u64) {
+        self.pending_bytes -= ticket.bytes;
+        let Some((_, admitted_ms)) = self.timed.take_if(|(timed, _)| *timed == ticket) else {
+            return;
+        };
+
+        // A quick refusal is no measure of a commit.
+        let took_ms = now_ms.saturating_sub(admitted_ms);
+        if is_applied || took_ms > self.round_ms() {
+            self.rounds_ms.rotate_right(1);
+            self.rounds_ms[0] = took_ms;
+        }
+    }
+
+    /// Returns whether a write has waited in a standing queue, and would probably miss its deadline. The queue after
+    /// a stall or an election does not stand: it may drain at once.
+    pub(crate) fn is_too_late(&self, waited_ms: u64, left_ms: u64, now_ms: u64) -> bool {
+        let round_ms = self.round_ms();
+        let present_ms = self.timed.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
+        let commits_go_on = self.rounds_ms[0].max(present_ms) <= 2 * round_ms + STALL_MS;
+
+        commits_go_on && waited_ms >= round_ms / 2 && left_ms < 2 * round_ms
+    }
+
+    /// Returns the median of the last rounds.
+    fn round_ms(&self) -> u64 {
+        let [first, second, third] = self.rounds_ms;
+        third.clamp(first.min(second), first.max(second)).max(MIN_ROUND_MS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(number: u8) -> IpAddr {
+        [10, 0, 0, number].into()
+    }
+
+    #[test]
+    fn clients_get_equal_bytes_however_many_writes_they_cancel() {
+        let mut queue = WriteQueue::new();
+        for number in 0..1000 {
+            let (large, small) = (queue.ticket(1000), queue.ticket(100));
+            queue.push(client(1), large, 1);
+            queue.push(client(2), small, 2);
+            if number % 10 > 0 {
+                queue.remove(client(1), large).unwrap();
+            }
+        }
+
+        let mut bytes = [0; 3];
+        for _ in 0..220 {
+            let (ticket, number) = queue.pop().unwrap();
+            queue.admit(client(number), ticket, 0);
+            bytes[usize::from(number)] += ticket.bytes;
+        }
+        assert_eq!(bytes[1..], [20_000, 20_000]);
+    }
+
+    #[test]
+    fn only_a_standing_queue_makes_a_write_too_late() {
+        let after = |rounds_ms: [u64; 3]| {
+            let mut queue = WriteQueue::<()>::new();
+            for took_ms in rounds_ms {
+                let ticket = queue.ticket(1);
+                queue.admit(client(1), ticket, 0);
+                queue.finish(ticket, true, took_ms);
+            }
+            queue
+        };
+
+        assert!(after([300, 300, 300]).is_too_late(1_500, 500, 0));
+        assert!(!after([300, 300, 300]).is_too_late(1_300, 700, 0));
+        assert!(!after([300, 300, 300]).is_too_late(0, 500, 0), "it has a short deadline");
+        assert!(!after([300, 300, 8_000]).is_too_late(8_000, 500, 0), "a stall has just ended");
+        assert!(!after([5, 8_000, 5]).is_too_late(8_000, 500, 0));
+    }
+}
