@@ -55,6 +55,8 @@ pub(crate) struct Flush {
     pub(crate) jitter: Duration,
     /// The length of the stalls, which begin at random times. A flush waits for the end of a stall.
     pub(crate) stall: Duration,
+    /// The further time for each byte that was written since the last flush.
+    pub(crate) per_byte: Duration,
 }
 
 /// A mounted disk. Drop its servers first.
@@ -67,6 +69,7 @@ pub(crate) struct Disk {
 struct Device {
     image: File,
     flush: Flush,
+    unflushed_bytes: u32,
     /// The start of the current or the next stall.
     stall_at: Instant,
     prng: Prng,
@@ -91,7 +94,7 @@ impl Disk {
     }
 
     pub(crate) fn set(&self, flush: Flush) -> Result<()> {
-        let line = serde_json::to_string(&[flush.mean, flush.jitter, flush.stall])?;
+        let line = serde_json::to_string(&[flush.mean, flush.jitter, flush.stall, flush.per_byte])?;
         let mut input = self.device.stdin.as_ref().expect("the input is piped");
         Ok(writeln!(input, "{line}")?)
     }
@@ -120,7 +123,13 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
 
     let (sender, changes) = mpsc::channel();
     let prng = Prng::new(process::id().into());
-    let device = Device { image, flush: Flush::default(), stall_at: Instant::now(), prng };
+    let device = Device {
+        image,
+        flush: Flush::default(),
+        unflushed_bytes: 0,
+        stall_at: Instant::now(),
+        prng,
+    };
     thread::spawn(move || device.serve(fuse, &changes));
 
     // The loop device keeps the file open, so the file needs no name afterwards.
@@ -133,8 +142,8 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
         // This line tells the parent that the disk is mounted.
         writeln!(io::stdout())?;
         for line in io::stdin().lines() {
-            let [mean, jitter, stall]: [Duration; 3] = serde_json::from_str(&line?)?;
-            sender.send(Flush { mean, jitter, stall })?;
+            let [mean, jitter, stall, per_byte]: [Duration; 4] = serde_json::from_str(&line?)?;
+            sender.send(Flush { mean, jitter, stall, per_byte })?;
         }
         Ok(())
     };
@@ -221,12 +230,14 @@ impl Device {
             }
             WRITE => {
                 self.image.write_all_at(&request[WRITE_IN_BYTES..], offset())?;
+                self.unflushed_bytes = self.unflushed_bytes.saturating_add(size());
                 words(&[size(), 0])
             }
             FSYNC => {
-                let Flush { mean, jitter, .. } = self.flush;
+                let Flush { mean, jitter, per_byte, .. } = self.flush;
                 let flush = mean - jitter + jitter.mul_f64(2.0 * load::uniform(&mut self.prng));
-                thread::sleep(self.rest_of_stall() + flush);
+                let transfer = per_byte * std::mem::take(&mut self.unflushed_bytes);
+                thread::sleep(self.rest_of_stall() + flush + transfer);
                 Vec::new()
             }
             _ => return Err(Errno::NOSYS.into()),

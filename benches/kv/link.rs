@@ -1,4 +1,4 @@
-//! Delays TCP connections, as a link between distant sites does. It loses nothing, and limits no rate.
+//! Delays TCP connections, as a link between distant sites does. It loses nothing.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -16,47 +16,55 @@ pub(crate) const FAR: Duration = Duration::from_millis(30);
 
 pub(crate) static DELAYED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// An address that leads to a server, with a round trip for each calling process.
+/// The speed of a connection. The default has no limits.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Speed {
+    pub(crate) round_trip: Duration,
+    /// The time that each byte takes, in either direction.
+    pub(crate) per_byte: Duration,
+}
+
+/// An address that leads to a server, with a speed for each calling process.
 pub(crate) struct Link {
     pub(crate) addr: String,
-    /// The round trips by process id. Other callers have no delay.
-    round_trips: Arc<Mutex<BTreeMap<u32, Duration>>>,
+    /// The speeds by process id. Other callers have no delay.
+    speeds: Arc<Mutex<BTreeMap<u32, Speed>>>,
 }
 
 impl Link {
     pub(crate) fn open(target: String) -> Result<Link> {
-        let round_trips = Arc::new(Mutex::new(BTreeMap::new()));
-        let shared = round_trips.clone();
+        let speeds = Arc::new(Mutex::new(BTreeMap::new()));
+        let shared = speeds.clone();
         let addr = listen(target, move |socket| {
             let caller = calling_process(socket)?;
             let shared = shared.clone();
             Some(move || {
-                let round_trips = shared.lock().expect("no thread panics with the lock");
-                round_trips.get(&caller).copied().unwrap_or_default()
+                let speeds = shared.lock().expect("no thread panics with the lock");
+                speeds.get(&caller).copied().unwrap_or_default()
             })
         })?;
-        Ok(Link { addr, round_trips })
+        Ok(Link { addr, speeds })
     }
 
-    /// Sets the round trip of a process, also for its open connections.
-    pub(crate) fn set(&self, caller: u32, round_trip: Duration) {
-        self.round_trips.lock().expect("no thread panics with the lock").insert(caller, round_trip);
+    /// Sets the speed of a process, also for its open connections.
+    pub(crate) fn set(&self, caller: u32, speed: Speed) {
+        self.speeds.lock().expect("no thread panics with the lock").insert(caller, speed);
     }
 }
 
 /// Returns an address that leads to `target`, with a round trip of [`FAR`] for all callers.
 pub(crate) fn distant(target: String) -> Result<String> {
-    listen(target, |_| Some(|| FAR))
+    listen(target, |_| Some(|| Speed { round_trip: FAR, ..Speed::default() }))
 }
 
 /// Returns an address that leads to `target`. For each connection, `admit` returns a function for
-/// its current round trip, or `None` to close it.
+/// its current speed, or `None` to close it.
 fn listen<R>(
     target: String,
     admit: impl Fn(&TcpStream) -> Option<R> + Send + 'static,
 ) -> Result<String>
 where
-    R: Fn() -> Duration + Clone + Send + 'static,
+    R: Fn() -> Speed + Clone + Send + 'static,
 {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?.to_string();
@@ -64,25 +72,23 @@ where
         loop {
             let near = listener.accept()?.0;
             let Ok(far) = TcpStream::connect(&target) else { continue };
-            let Some(round_trip) = admit(&near) else { continue };
-            forward(near.try_clone()?, far.try_clone()?, round_trip.clone());
-            forward(far, near, round_trip);
+            let Some(speed) = admit(&near) else { continue };
+            forward(near.try_clone()?, far.try_clone()?, speed.clone());
+            forward(far, near, speed);
         }
     });
     Ok(addr)
 }
 
 /// Copies one direction of a connection, half a round trip late.
-fn forward(
-    mut from: TcpStream,
-    mut to: TcpStream,
-    round_trip: impl Fn() -> Duration + Send + 'static,
-) {
+fn forward(mut from: TcpStream, mut to: TcpStream, speed: impl Fn() -> Speed + Send + 'static) {
     let (sender, line) = mpsc::sync_channel(1 << 14);
     thread::spawn(move || {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
-            let due = Instant::now() + round_trip() / 2;
+            let Speed { round_trip, per_byte } = speed();
+            thread::sleep(per_byte * len as u32);
+            let due = Instant::now() + round_trip / 2;
             if sender.send((due, buffer[..len].to_vec())).is_err() {
                 break;
             }

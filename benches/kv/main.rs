@@ -12,6 +12,7 @@
 //! leases: see `watch`.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
+mod channel;
 mod disk;
 mod etcd;
 mod failover;

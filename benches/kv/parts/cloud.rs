@@ -3,17 +3,19 @@
 //! Each member has a [`Disk`] of its own, and its peers reach it through a [`Link`]. Clients reach
 //! all members without delay. Arrays of three are in the order of [`ROLES`].
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use super::{Bench, ETCD, MOKV, Part, STORES};
+use crate::channel::Channel;
 use crate::disk::{Disk, Flush};
 use crate::keys::Workload::{self, Get, Put};
-use crate::link::{FAR, Link};
+use crate::link::{self, FAR, Link, Speed};
 use crate::load::{self, Arrivals, Load, quantile_ms};
 use crate::ports::free_ports;
 use crate::report::{cell, number};
 use crate::store::{self, Server, Store};
-use crate::{Result, etcd, keys, mokv};
+use crate::{Result, etcd, grpc, keys, mokv};
 
 pub(super) const PART: Part =
     Part { name: "cloud", rows: || ROWS.map(|row| row.name.into()).into(), run };
@@ -22,13 +24,21 @@ const ROLES: [&str; 3] = ["leader", "follower1", "follower2"];
 const LEADER: usize = 0;
 const KEYS: usize = 10_000;
 const CLIENTS: usize = 48;
+const LARGE_KIB: [usize; 2] = [100, 1000];
+/// The calls of each size and kind, after one that warms the connection.
+const LARGE_CALLS: usize = 7;
 
 const FLUSH: Duration = Duration::from_millis(4);
 const SLOW: Duration = Duration::from_millis(60);
 const NEAR: Duration = Duration::from_millis(2);
 
-const ZONES: Situation =
-    Situation { flushes: [FLUSH; 3], stall: Duration::ZERO, distances: [NEAR; 3] };
+pub(super) const ZONES: Situation = Situation {
+    flushes: [FLUSH; 3],
+    stall: Duration::ZERO,
+    distances: [NEAR; 3],
+    disk_byte: Duration::ZERO,
+    link_byte: Duration::ZERO,
+};
 const REGIONS: Situation = Situation { distances: [FAR; 3], ..ZONES };
 const FAR_FOLLOWER: Situation = Situation { distances: [NEAR, NEAR, FAR], ..ZONES };
 const SLOW_FOLLOWER: Situation = Situation { flushes: [FLUSH, FLUSH, SLOW], ..ZONES };
@@ -38,7 +48,7 @@ const SPIKES: Situation = Situation { stall: SLOW, ..ZONES };
 const LIGHT: Traffic = Traffic::Open(&[(Put, 150.0), (Get, 300.0)]);
 const BUSY: Traffic = Traffic::Open(&[(Put, 5000.0)]);
 
-const ROWS: [Row; 11] = [
+const ROWS: [Row; 13] = [
     Row { name: "cloud-zones", situation: ZONES, traffic: LIGHT, length: 4 },
     Row { name: "cloud-regions", situation: REGIONS, traffic: LIGHT, length: 4 },
     Row { name: "cloud-far-follower", situation: FAR_FOLLOWER, traffic: LIGHT, length: 4 },
@@ -51,6 +61,18 @@ const ROWS: [Row; 11] = [
     Row { name: "cloud-5000", situation: ZONES, traffic: BUSY, length: 2 },
     Row { name: "cloud-5000-slow-follower", situation: SLOW_FOLLOWER, traffic: BUSY, length: 2 },
     Row { name: "cloud-5000-slow-leader", situation: SLOW_LEADER, traffic: BUSY, length: 2 },
+    Row {
+        name: "cloud-large-far-client",
+        situation: ZONES,
+        traffic: Traffic::Large { is_far: true },
+        length: 1,
+    },
+    Row {
+        name: "cloud-large-regions",
+        situation: REGIONS,
+        traffic: Traffic::Large { is_far: false },
+        length: 1,
+    },
 ];
 
 struct Row {
@@ -63,11 +85,14 @@ struct Row {
 
 /// The disks and the distances of three members. The default has no delays.
 #[derive(Default)]
-struct Situation {
-    flushes: [Duration; 3],
-    stall: Duration,
+pub(super) struct Situation {
+    pub(super) flushes: [Duration; 3],
+    pub(super) stall: Duration,
     /// The round trip between two members is the greater of their distances.
-    distances: [Duration; 3],
+    pub(super) distances: [Duration; 3],
+    /// The time that a byte takes on each disk, and on each link.
+    pub(super) disk_byte: Duration,
+    pub(super) link_byte: Duration,
 }
 
 /// The calls that the members share evenly.
@@ -77,12 +102,14 @@ enum Traffic {
     Open(&'static [(Workload, f64)]),
     /// One call in flight for each of [`CLIENTS`].
     Closed(Workload),
+    /// Puts and gets of [`LARGE_KIB`] at the leader, one at a time. Only this client may be [`FAR`] away.
+    Large { is_far: bool },
 }
 
 /// Three members, with their devices in the order of the servers.
-struct Cluster {
+pub(super) struct Cluster {
     /// The servers are dropped before their disks.
-    store: Store,
+    pub(super) store: Store,
     disks: Vec<Disk>,
     links: Vec<Link>,
 }
@@ -101,6 +128,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     show_latencies(bench, &rows, LIGHT, "150 puts and 300 gets a second");
     show_throughput(bench, &rows);
     show_latencies(bench, &rows, BUSY, "5,000 puts a second");
+    show_large(bench, &rows);
     Ok(())
 }
 
@@ -126,6 +154,13 @@ fn measure(bench: &mut Bench<'_>, cluster: &mut Cluster, row: &Row) -> Result<()
             let load = Load { keys: KEYS, ..Load::new(workload, CLIENTS, 1) };
             let measured = load.measure(store, &store.endpoints()?, duration)?;
             bench.report.record(row.name, store.name, &measured.figures());
+        }
+        Traffic::Large { is_far } => {
+            let addr =
+                if is_far { link::distant(store.leader.clone())? } else { store.leader.clone() };
+            for (call, p50_ms) in load::block_on(duration, large_calls(&addr))? {
+                bench.report.record(row.name, store.name, &[(&call, p50_ms)]);
+            }
         }
     }
 
@@ -157,6 +192,26 @@ fn open_loop(
         }
     }
     load::block_on(duration, load::join(loops.into_iter()))
+}
+
+/// Returns the median latency of each kind and size of call.
+async fn large_calls(addr: &str) -> Result<Vec<(String, f64)>> {
+    let channel = Channel::open(Ipv4Addr::LOCALHOST, addr).await?;
+    let mut medians = Vec::new();
+    for kib in LARGE_KIB {
+        let fields = ["large", &"v".repeat(kib << 10)];
+        for (kind, path, fields) in
+            [("put", keys::PUT, &fields[..]), ("get", keys::RANGE, &fields[..1])]
+        {
+            let body = grpc::framed(&store::request(fields));
+            let mut times = Vec::new();
+            for _ in 0..=LARGE_CALLS {
+                times.push(channel.call(path, &body, Duration::from_secs(10)).await?);
+            }
+            medians.push((format!("{kind}_{kib}_ms"), quantile_ms(&mut times[1..], 0.5)));
+        }
+    }
+    Ok(medians)
 }
 
 fn call_name(workload: Workload, role: usize) -> String {
@@ -191,7 +246,7 @@ impl Situation {
 
 impl Cluster {
     /// Starts three empty members on devices without delays.
-    fn start(bench: &Bench<'_>, name: &'static str) -> Result<Cluster> {
+    pub(super) fn start(bench: &Bench<'_>, name: &'static str) -> Result<Cluster> {
         let data = bench.data.join(if name == MOKV { "mokv" } else { name });
         let addrs = Vec::from_iter(free_ports(6).iter().map(|port| format!("127.0.0.1:{port}")));
         let (clients, peers) = addrs.split_at(3);
@@ -227,17 +282,23 @@ impl Cluster {
     }
 
     /// Sets the delays of all devices. The roles are in the order of [`Store::endpoints`].
-    fn arrange(&self, situation: &Situation) -> Result<()> {
+    pub(super) fn arrange(&self, situation: &Situation) -> Result<()> {
         let mut servers = [0, 1, 2];
         servers.rotate_left(self.store.leader_index()?);
 
         for (role, at) in servers.into_iter().enumerate() {
             let mean = situation.flushes[role];
-            self.disks[at].set(Flush { mean, jitter: mean / 4, stall: situation.stall })?;
+            self.disks[at].set(Flush {
+                mean,
+                jitter: mean / 4,
+                stall: situation.stall,
+                per_byte: situation.disk_byte,
+            })?;
 
             for (peer_role, peer) in servers.into_iter().enumerate() {
                 let caller = self.store.servers[peer].process.id();
-                self.links[at].set(caller, situation.round_trip(peer_role, role));
+                let round_trip = situation.round_trip(peer_role, role);
+                self.links[at].set(caller, Speed { round_trip, per_byte: situation.link_byte });
             }
         }
         Ok(())
@@ -283,6 +344,19 @@ fn show_throughput(bench: &mut Bench<'_>, rows: &[&Row]) {
     let title = format!("{CLIENTS} clients, members {FAR:?} apart, {}:", bench.legend());
     let header = "row | limit, calls/s | calls/s | mökv's ratio | CPU a call, µs | leader changed";
     bench.report.table(&title, header, &lines);
+}
+
+fn show_large(bench: &mut Bench<'_>, rows: &[&Row]) {
+    let mut lines = Vec::new();
+    for row in rows.iter().filter(|row| matches!(row.traffic, Traffic::Large { .. })) {
+        for kib in LARGE_KIB {
+            let p50 = |kind| cell(bench.medians(row.name, &format!("{kind}_{kib}_ms")));
+            lines.push(vec![row.name.to_owned(), kib.to_string(), p50("put"), p50("get")]);
+        }
+    }
+
+    let title = format!("Large values over {FAR:?}, {}:", bench.legend());
+    bench.report.table(&title, "row | KiB | put, ms | get, ms", &lines);
 }
 
 /// Lists the stores that ended any round of `row` with another leader.

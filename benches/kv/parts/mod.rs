@@ -12,6 +12,7 @@ mod limit;
 mod migrate;
 mod million;
 mod observed;
+mod overload;
 mod pipeline;
 mod plot;
 mod rates;
@@ -70,12 +71,13 @@ const PARTS: &[Part] = &[
     archive::PART,
     sole::SLOW_DISK,
     cloud::PART,
+    overload::PART,
     sole::SCALE,
     migrate::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 11] = [
+const OPTIONAL: [&str; 12] = [
     "restart",
     "secure-shards",
     "cores",
@@ -85,6 +87,7 @@ const OPTIONAL: [&str; 11] = [
     "archive",
     "slow-disk",
     "cloud",
+    "overload",
     "scale",
     "migrate",
 ];

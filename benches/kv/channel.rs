@@ -1,0 +1,67 @@
+//! Makes unary calls as a gRPC library does: with flow control, a deadline, and a reset once that has passed.
+
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use h2::client::{Builder, SendRequest};
+use tokio::net::TcpSocket;
+
+use crate::Result;
+
+/// The window for responses. Go's library grows its own up to this size.
+const WINDOW_BYTES: u32 = 16 << 20;
+
+/// One connection. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Channel(SendRequest<Bytes>);
+
+impl Channel {
+    /// Connects from `source`, which names the client to the server.
+    pub(crate) async fn open(source: Ipv4Addr, addr: &str) -> Result<Channel> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((source, 0).into())?;
+        let socket = socket.connect(addr.parse()?).await?;
+        socket.set_nodelay(true)?;
+
+        let mut builder = Builder::new();
+        builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+        let (requests, connection) =
+            builder.max_local_error_reset_streams(None).handshake(socket).await?;
+        tokio::spawn(connection);
+        Ok(Channel(requests))
+    }
+
+    /// Sends a framed message, and returns the latency of its successful answer.
+    pub(crate) async fn call(
+        &self,
+        path: &str,
+        body: &Bytes,
+        deadline: Duration,
+    ) -> Result<Duration> {
+        let began = Instant::now();
+        let request = http::Request::post(format!("http://server{path}"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .header("grpc-timeout", format!("{}m", deadline.as_millis()))
+            .body(())?;
+        tokio::time::timeout(deadline, self.exchange(request, body.clone())).await??;
+        Ok(began.elapsed())
+    }
+
+    async fn exchange(&self, request: http::Request<()>, body: Bytes) -> Result<()> {
+        let (response, mut stream) = self.0.clone().ready().await?.send_request(request, false)?;
+        stream.send_data(body, true)?;
+
+        let (head, mut body) = response.await?.into_parts();
+        while let Some(data) = body.data().await {
+            body.flow_control().release_capacity(data?.len())?;
+        }
+
+        let trailers = body.trailers().await?.unwrap_or(head.headers);
+        match trailers.get("grpc-status") {
+            Some(status) if status == "0" => Ok(()),
+            _ => Err(format!("the call failed: {trailers:?}").into()),
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Offers a cluster more puts than its links or its disks carry, and counts those that it answers in time.
+//!
+//! A closed loop first measures the capacity of each store. Puts then arrive at a multiple of that rate, at all members.
+//! Each has a deadline, and is sent once more if it fails. Another client makes small puts and renews a lease.
+
+use std::cell::Cell;
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mokv::proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use prost::Message;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::cloud::{Cluster, Situation, ZONES};
+use super::{Bench, Part};
+use crate::channel::Channel;
+use crate::load::{self, quantile_ms};
+use crate::report::cell;
+use crate::{Result, grpc, keys, store};
+
+pub(super) const PART: Part =
+    Part { name: "overload", rows: || ROWS.map(|(name, _)| name.into()).into(), run };
+
+/// The time of a byte at 2 MB/s. The cluster then reaches its limit long before this machine does.
+const SLOW_BYTE: Duration = Duration::from_nanos(500);
+const ROWS: [(&str, Situation); 2] = [
+    ("overload-links", Situation { link_byte: SLOW_BYTE, ..ZONES }),
+    ("overload-disks", Situation { disk_byte: SLOW_BYTE, ..ZONES }),
+];
+const FACTORS: [f64; 3] = [0.5, 2.0, 10.0];
+const FIGURES: [&str; 6] =
+    ["capacity", "percent", "quiet_failed", "before_ms", "quiet_ms", "after_ms"];
+
+const VALUE_BYTES: usize = 16_000;
+const DEADLINE: Duration = Duration::from_secs(2);
+/// The time until queues and retries have built up.
+const RAMP: Duration = Duration::from_secs(4);
+/// The length of a measurement, as a multiple of `--seconds`.
+const LENGTH: u32 = 4;
+/// The calls in flight at each member while the capacity is measured.
+const CLOSED_CALLS: usize = 8;
+const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+const LEASE: i64 = 7;
+
+/// The client that overloads the cluster.
+struct Writer {
+    channels: Vec<Channel>,
+    body: Bytes,
+    answered: Cell<u32>,
+}
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let mut lines = Vec::new();
+    for (row, situation) in ROWS.iter().filter(|(row, _)| names.iter().any(|name| name == row)) {
+        for name in bench.turns(&bench.measured()) {
+            measure(bench, name, row, situation)
+                .map_err(|error| format!("{row} on {name}: {error}"))?;
+        }
+        for name in FACTORS.map(|factor| format!("{row}: {factor}")) {
+            let cells = FIGURES.map(|figure| cell(bench.medians(&name, figure)));
+            lines.push([name].into_iter().chain(cells).collect());
+        }
+    }
+
+    let title =
+        format!("Puts at a multiple of the capacity, beside a quiet client, {}:", bench.legend());
+    let header = "row | capacity, puts/s | answered in time, % of it | quiet calls that failed | \
+        quiet put before, ms | during, ms | 2 s after, ms";
+    bench.report.table(&title, header, &lines);
+    Ok(())
+}
+
+/// Measures one round of a row on a new cluster.
+fn measure(
+    bench: &mut Bench<'_>,
+    name: &'static str,
+    row: &str,
+    situation: &Situation,
+) -> Result<()> {
+    let mut cluster = Cluster::start(bench, name)?;
+    let (members, duration) = (cluster.store.members.clone(), bench.duration * LENGTH);
+    let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
+    store::call(&cluster.store.leader, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
+
+    cluster.arrange(situation)?;
+    let capacity = load::block_on(duration, capacity(&members, duration))?;
+    for factor in FACTORS {
+        // The last load may have left a backlog.
+        cluster.arrange(&Situation::default())?;
+        cluster.store.resume()?;
+        cluster.arrange(situation)?;
+
+        let figures = load::block_on(duration, offer(&members, capacity, factor, duration))?;
+        let figures = Vec::from_iter(FIGURES.into_iter().zip(figures));
+        bench.report.record(&format!("{row}: {factor}"), name, &figures);
+    }
+    Ok(())
+}
+
+/// Returns the puts a second of a closed loop.
+async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
+    let writer = Writer::connect(members).await?;
+    let mut loops = JoinSet::<()>::new();
+    for number in 0..CLOSED_CALLS * members.len() {
+        let writer = Rc::clone(&writer);
+        loops.spawn_local(async move { while writer.put(number).await {} });
+    }
+
+    sleep(DEADLINE / 2).await;
+    writer.answered.set(0);
+    sleep(duration).await;
+    match writer.answered.get() {
+        0 => Err("no put was answered".into()),
+        answered => Ok(f64::from(answered) / duration.as_secs_f64()),
+    }
+}
+
+/// Returns the [`FIGURES`] of one load.
+async fn offer(
+    members: &[String],
+    capacity: f64,
+    factor: f64,
+    duration: Duration,
+) -> Result<[f64; 6]> {
+    let writer = Writer::connect(members).await?;
+    let quiet = connect(QUIET_HOST, members).await?;
+    let (_, before_ms) = quiet_calls(&quiet, DEADLINE / 4).await;
+
+    let load = tokio::task::spawn_local(Rc::clone(&writer).arrive(capacity * factor));
+    let (failed_early, _) = quiet_calls(&quiet, RAMP).await;
+    writer.answered.set(0);
+    let began = Instant::now();
+    let (failed, quiet_ms) = quiet_calls(&quiet, duration).await;
+    let percent =
+        100.0 * f64::from(writer.answered.get()) / began.elapsed().as_secs_f64() / capacity;
+
+    load.abort();
+    sleep(DEADLINE).await;
+    let (_, after_ms) = quiet_calls(&quiet, DEADLINE / 4).await;
+    Ok([capacity, percent, (failed_early + failed) as f64, before_ms, quiet_ms, after_ms])
+}
+
+/// Puts and renews at each member in turn. Returns the number of failures, and the median time of a put. A failed put
+/// counts as the deadline.
+async fn quiet_calls(channels: &[Channel], duration: Duration) -> (usize, f64) {
+    let put = grpc::framed(&store::request(&["quiet", "v"]));
+    let renewal = grpc::framed(&LeaseKeepAliveRequest { id: LEASE }.encode_to_vec());
+    let end = Instant::now() + duration;
+
+    let (mut failures, mut times) = (0, Vec::new());
+    for channel in channels.iter().cycle().take_while(|_| Instant::now() < end) {
+        let (put, renewal, ()) = tokio::join!(
+            channel.call(keys::PUT, &put, DEADLINE),
+            channel.call("/etcdserverpb.Lease/LeaseKeepAlive", &renewal, DEADLINE),
+            sleep(Duration::from_millis(50)),
+        );
+        failures += usize::from(put.is_err()) + usize::from(renewal.is_err());
+        times.push(put.unwrap_or(DEADLINE));
+    }
+    (failures, quantile_ms(&mut times, 0.5))
+}
+
+async fn connect(source: Ipv4Addr, members: &[String]) -> Result<Vec<Channel>> {
+    let mut channels = Vec::new();
+    for member in members {
+        channels.push(Channel::open(source, member).await?);
+    }
+    Ok(channels)
+}
+
+impl Writer {
+    async fn connect(members: &[String]) -> Result<Rc<Writer>> {
+        let channels = connect(Ipv4Addr::LOCALHOST, members).await?;
+        let body = grpc::framed(&store::request(&["job", &"v".repeat(VALUE_BYTES)]));
+        Ok(Rc::new(Writer { channels, body, answered: Cell::new(0) }))
+    }
+
+    /// Makes one put, and returns whether it was answered in time.
+    async fn put(&self, number: usize) -> bool {
+        let channel = &self.channels[number % self.channels.len()];
+        let is_answered = channel.call(keys::PUT, &self.body, DEADLINE).await.is_ok();
+        self.answered.update(|count| count + u32::from(is_answered));
+        is_answered
+    }
+
+    /// Begins puts at a fixed rate. Dropping the future cancels the open ones.
+    async fn arrive(self: Rc<Self>, per_second: f64) {
+        let began = Instant::now();
+        let mut puts = JoinSet::new();
+        for number in 0.. {
+            sleep_until(began + Duration::from_secs_f64(number as f64 / per_second)).await;
+            let writer = Rc::clone(&self);
+            puts.spawn_local(
+                async move { writer.put(number).await || writer.put(number + 1).await },
+            );
+            while puts.try_join_next().is_some() {}
+        }
+    }
+}
