@@ -16,6 +16,7 @@ mod calm;
 mod core;
 mod failover;
 mod hung;
+mod outage;
 mod service;
 mod serving;
 mod upgrade;
@@ -59,6 +60,7 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     whole::agrees(world)?;
     serving::ready_voters_serve(world)?;
     whole::agrees(world)?;
+    outage::ends_well(world)?;
     hung::leader_gives_way(world)?;
     read_all(world)?;
     service::sessions_are_served(world)?;

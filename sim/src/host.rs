@@ -19,14 +19,15 @@ use super::disk::{Answer, Holding, SimDisk};
 use super::plan::{Founding, MIN_VOTERS, Plan};
 use super::server::Server;
 use super::workload::RequestId;
-use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
-use mokv::replica::startup::{Home, Intent, Launch, PeerSettings, Refusal, Startup};
+use mokv::replica::startup::{
+    Home, Intent, Launch, MemberSettings, PeerSettings, Refusal, Rejoin, Retention, Startup,
+};
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, RecoveryError};
-use mokv::types::{ClusterId, Format, NodeId, Profile, Seat, SnapshotMeta};
+use mokv::types::{Format, NodeId, Profile, Seat, SnapshotMeta, Timing};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
 const HEAL_TIMEOUT_MS: u64 = 10_000;
@@ -48,6 +49,14 @@ pub(super) struct Host {
     pub(super) list: Vec<Seat>,
     /// The machines that its settings name as seeds, unless they name all.
     pub(super) seeded: Option<Vec<usize>>,
+    /// Their addresses at its start.
+    pub(super) join_addrs: Vec<String>,
+    /// Its setting `restore-expect`.
+    pub(super) restore_expect: usize,
+    /// Its settings `heartbeat-interval` and `election-timeout`.
+    pub(super) timing: Timing,
+    /// What its process passes to the start that replaces it.
+    pub(super) rejoin: Option<Rejoin>,
     /// Its setting `non-voter`.
     pub(super) is_non_voter: bool,
     /// Its setting `leader-priority`.
@@ -58,6 +67,8 @@ pub(super) struct Host {
     pub(super) cluster_name: &'static str,
     /// True if lists and reservations spell its address differently than it does.
     pub(super) has_second_spelling: bool,
+    /// The machine whose name it has, without its data.
+    pub(super) named_after: Option<usize>,
     /// The number of machines that have had its place, under other names.
     predecessors: u32,
     /// The latest format that the release of its process knows.
@@ -178,11 +189,16 @@ impl Host {
             may_bootstrap: plan.is_founder(number),
             listed: plan.servers,
             seeded: None,
+            join_addrs: Vec::new(),
+            restore_expect: 0,
+            timing: Timing::default(),
+            rejoin: None,
             is_non_voter: plan.non_voter_hosts().contains(&number),
             leader_priority: if plan.has_priorities { number as u64 % 3 } else { 0 },
             generation: Profile::GENERATION,
             cluster_name: if plan.seed % 11 == 3 { "sim" } else { "" },
             has_second_spelling: plan.seed % 11 > 8,
+            named_after: None,
             predecessors: 0,
             latest_format: Format::LATEST,
             pinned_format: None,
@@ -220,7 +236,7 @@ impl Host {
 
     /// Returns its name, which survives the loss of its disk.
     pub(super) fn name(&self) -> String {
-        let number = self.copy_of.unwrap_or(self.number) + 1;
+        let number = self.copy_of.or(self.named_after).unwrap_or(self.number) + 1;
         match self.predecessors {
             0 => format!("n{number}"),
             count => format!("n{number}.{count}"),
@@ -302,45 +318,89 @@ impl Host {
     }
 
     /// Starts a process.
-    pub(super) fn start(&mut self, plan: &Plan, has_others: bool, damage: Option<String>) {
+    pub(super) fn start(&mut self, plan: &Plan, damage: Option<String>) {
         assert!(self.is_down(), "one process at a time");
         self.life += 1;
         let has_damage = damage.is_some();
-        let startup = Startup::new(self.intent(plan, has_others, damage), self.prng.next_u64());
+        let intent = Intent { damage, rejoin: self.rejoin.take(), ..self.intent(plan) };
+        let startup = Startup::new(intent, self.prng.next_u64());
         let asking =
             Asking { startup, has_damage, has_asked: false, committed: 0, is_dispensable: false };
         self.process = Process::Asking(Box::new(asking));
     }
 
-    /// Returns the settings of a start. A managed server has etcd's flags, with which only this release
-    /// keeps a member in `member`.
-    pub(super) fn intent(&self, plan: &Plan, has_others: bool, damage: Option<String>) -> Intent {
-        let is_in_member = plan.is_managed() && self.latest_format == Format::LATEST;
+    /// Returns the intent of a start.
+    pub(super) fn intent(&self, plan: &Plan) -> Intent {
+        Intent {
+            addr: self.own_addr(),
+            segment_bytes: plan.segment_bytes,
+            ..self.settings(plan).intent()
+        }
+    }
+
+    /// Returns its settings. A managed server has etcd's flags, with which only this release keeps a member in `member`.
+    fn settings(&self, plan: &Plan) -> MemberSettings {
+        let (bootstrap, bootstrap_expect) = match plan.founding {
+            _ if self.is_non_voter => (false, 0),
+            Founding::Together => (false, plan.servers),
+            Founding::Majority if self.may_bootstrap && self.listed > 1 => (false, self.listed),
+            Founding::One | Founding::Majority => (self.may_bootstrap, 0),
+        };
+
+        MemberSettings {
+            data_dir: "DATA".to_owned(),
+            node_name: self.name(),
+            cluster_name: self.cluster_name.to_owned(),
+            advertise_rpc_addr: format!("{}:8400", self.name()),
+            start_join_addrs: self.join_addrs.clone(),
+            has_data_in_member: plan.is_managed() && self.latest_format == Format::LATEST,
+            bootstrap,
+            bootstrap_expect,
+            restore_expect: self.restore_expect,
+            is_managed: plan.is_managed(),
+            force_new_cluster: self.is_forced,
+            flag_names: replica::FlagNames::default(),
+            non_voter: self.is_non_voter,
+            leader_priority: self.leader_priority as usize,
+            heal_timeout_ms: HEAL_TIMEOUT_MS,
+            corrupt_check_ms: plan.check_interval_ms,
+            finish_upgrade_after_ms: plan.finish_after_ms,
+            quota_bytes: self.quota_bytes.unwrap_or(0),
+            history_bytes: None,
+            retention: Retention {
+                ms: plan.history_ms,
+                revisions: None,
+                min_bytes: plan.snapshot_log_bytes as usize / 8,
+                spare_bytes: if plan.is_managed() { usize::MAX } else { 0 },
+            },
+            listed: self.list.clone(),
+            peers: self.peer_settings(),
+            client_urls: vec![format!("http://{}:8400", self.name())],
+            tunnels_gossip: false,
+            membership: replica::MembershipPolicy {
+                dead_after_ms: plan.dead_after_ms,
+                min_voters: MIN_VOTERS,
+                confirms_moves: self.confirms_moves(plan),
+                confirms_joins: plan.is_managed(),
+            },
+            timing: self.timing,
+            max_memory_bytes: self.max_memory_bytes.unwrap_or(plan.max_memory_bytes),
+            executors: plan.executors,
+        }
+    }
+
+    fn peer_settings(&self) -> PeerSettings {
         let addr = match self.peer_flags {
             PeerFlags::Current => self.peer_addr(),
             PeerFlags::Outdated => format!("{}.old:8401", self.name()),
             PeerFlags::Missing => "127.0.0.1:8401".to_owned(),
         };
-        Intent {
-            dir: "DATA".to_owned(),
-            home: if is_in_member { Home::Member } else { Home::Top },
-            name: self.name(),
-            cluster_name: self.cluster_name.to_owned(),
-            rpc_addr: format!("{}:8400", self.name()),
-            peers: PeerSettings {
-                urls: vec![format!("http://{addr}")],
-                addr,
-                is_implied: self.peer_flags == PeerFlags::Missing,
-                socket_files: Vec::new(),
-                listeners: vec![([0; 4], 8401).into()],
-            },
-            addr: self.own_addr(),
-            has_others: has_others || plan.expected() > 1,
-            is_forced: self.is_forced,
-            confirms_moves: self.confirms_moves(plan),
-            heal_timeout_ms: HEAL_TIMEOUT_MS,
-            damage,
-            segment_bytes: plan.segment_bytes,
+        PeerSettings {
+            urls: vec![format!("http://{addr}")],
+            addr,
+            is_implied: self.peer_flags == PeerFlags::Missing,
+            socket_files: Vec::new(),
+            listeners: vec![([0; 4], 8401).into()],
         }
     }
 
@@ -403,88 +463,29 @@ impl Host {
         if self.sees_own_address { self.addr() } else { ([127, 0, 1, 1], 8401).into() }
     }
 
-    /// Returns the entry in gossip of a process that starts now.
-    fn member(&self, launch: &Launch, now_us: u64) -> gossip::Identity {
-        let (name, identity) = (self.name(), launch.storage.identity());
-        gossip::Identity {
-            id: identity.node,
-            cluster: identity.cluster,
-            addr: self.own_addr(),
-            peer_addr: launch.advertised.addr.clone(),
-            rpc_addr: format!("{name}:8400"),
-            incarnation: self.clock.wall_ms(now_us),
-            name,
-        }
-    }
-
-    fn profile(&self, launch: &Launch, plan: &Plan) -> Profile {
-        Profile {
-            peer_urls: launch.advertised.urls.clone(),
-            client_urls: vec![format!("http://{}:8400", self.name())],
-            is_managed: plan.is_managed(),
-            generation: self.generation,
-            is_non_voter: self.is_non_voter,
-            leader_priority: self.leader_priority,
-            ..Profile::default()
-        }
-    }
-
+    /// Returns the configuration that a server derives, with small sizes and the release of this machine.
     fn config(&mut self, launch: &Launch, plan: &Plan, now_us: u64) -> replica::Config {
-        let identity = launch.storage.identity();
-        let bootstrap = match plan.founding {
-            _ if self.is_non_voter => replica::Bootstrap::Never,
-            Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
-            Founding::Majority if self.may_bootstrap => replica::Bootstrap::Majority(self.listed),
-            Founding::One | Founding::Majority => replica::Bootstrap::Never,
-            Founding::Together => replica::Bootstrap::Together(plan.servers),
-        };
-        let member = self.member(launch, now_us);
+        let (addr, unix_ms) = (self.own_addr(), self.clock.wall_ms(now_us));
+        let derived = self.settings(plan).config(launch, addr, unix_ms, || self.prng.next_u64());
         replica::Config {
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
                 max_inflight_appends: plan.appends,
-                ..raft::Config::lan(identity.node, self.prng.next_u64())
+                ..derived.raft
             },
-            gossip: gossip::Config::lan(member, self.prng.next_u64()),
-            bootstrap,
-            cluster_name: self.cluster_name.to_owned(),
-            flag_names: replica::FlagNames::default(),
-            listed: self.list.clone(),
-            profile: self.profile(launch, plan),
-            presence: launch.advertised.presence,
-            is_former_member: launch.is_former_member,
-            is_force_spent: self.is_forced,
-            is_healing: launch.is_healing,
-            restored: launch.restored.clone(),
-            check_interval_ms: plan.check_interval_ms,
-            fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
+            profile: Profile { generation: self.generation, ..derived.profile },
             snapshots: replica::SnapshotPolicy {
                 min_log_bytes: plan.snapshot_log_bytes,
                 short_log_bytes: plan.snapshot_log_bytes * 8,
                 retained_bytes: plan.retained_log_bytes,
                 max_chunk_bytes: plan.chunk_bytes,
             },
-            membership: replica::MembershipPolicy {
-                dead_after_ms: plan.dead_after_ms,
-                min_voters: MIN_VOTERS,
-                confirms_moves: self.confirms_moves(plan),
-                confirms_joins: plan.is_managed(),
-            },
-            max_memory_bytes: self.max_memory_bytes.unwrap_or(plan.max_memory_bytes),
-            quota_bytes: self.quota_bytes,
-            was_quota_enforced: launch.was_quota_enforced,
-            is_in_member_dir: launch.home == Home::Member,
-            history_bytes: plan.snapshot_log_bytes as usize / 8,
-            history_ms: plan.history_ms,
-            history_revisions: None,
-            spare_history_bytes: if plan.is_managed() { usize::MAX } else { 0 },
-            apply_work: 1 << self.prng.below(8),
+            apply_work: 1 << (derived.hash_seed >> 61),
             trim_steps: 1 + self.prng.below(8) as usize,
             latest_format: self.latest_format,
-            finish_after_ms: plan.finish_after_ms,
             hash_seed: 1,
-            publishes_changes: plan.executors > 1,
             traces: true,
+            ..derived
         }
         .scaled_to_memory()
     }

@@ -220,6 +220,8 @@ pub(super) struct Server {
     why: Exit,
     /// True if it has learned of a removal that it had not asked for.
     is_dismissed: bool,
+    /// The term and the target of its last transfer by priority.
+    pub(super) preferred: Option<(mokv::types::Term, NodeId)>,
     /// True until it has deleted the archives that stand for its data.
     pub(super) is_healing: bool,
     /// Its data is a restored copy, which belongs to no cluster.
@@ -260,6 +262,7 @@ impl Server {
             is_stopping: false,
             why: Exit::Drained,
             is_dismissed: false,
+            preferred: None,
             is_healing: false,
             is_restored: false,
             is_fenced: false,
@@ -521,7 +524,10 @@ impl Server {
             }
             Event::SnapshotInstalled(meta) => turn.watch.installs(self.id, meta),
             Event::Integrity(event) => self.check_finding(*event, turn),
-            Event::Removed => self.is_dismissed = true,
+            Event::Preferred { successor } => {
+                self.preferred = Some((self.service.replica().raft().leadership().0, *successor));
+            }
+            Event::Removed | Event::TimedOut => self.is_dismissed = true,
             _ => {}
         }
         turn.say(|| event_line(event), self.id);

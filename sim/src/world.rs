@@ -207,6 +207,8 @@ pub(super) struct World {
     pub(super) rollout: Rollout,
     /// True while the operator replaces the cluster. The nemesis then destroys no data, and adds no server.
     pub(super) is_fragile: bool,
+    /// Nobody starts a removed server again.
+    pub(super) lacks_operator: bool,
 }
 
 impl World {
@@ -229,6 +231,7 @@ impl World {
             links: BTreeMap::new(),
             kept_down: BTreeSet::new(),
             is_fragile: false,
+            lacks_operator: false,
             rollout: plan.finish_after_ms.map_or(Rollout::Open, |_| Rollout::MayFinish),
             plan,
         };

@@ -13,8 +13,8 @@
 //! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
 //!   grants none for the time that the disks add to an election.
 //! - A candidate counts late votes, until it wins the pre-vote for the next term.
-//! - Of two simultaneous pre-votes, the one with the shorter log or the greater id ends at once. If no election
-//!   follows, it goes on the next time.
+//! - Of two simultaneous pre-votes, the one with the shorter log, the worse `rank` or the greater id ends at once. If
+//!   no election follows, it goes on the next time. Nobody waits for a better candidate.
 //!
 //! A learner campaigns only if it blocks an election. A voter may hold a promotion that a later leader
 //! has overwritten in the learner's log. That voter needs the learner's vote, and its log is too old to get it.
@@ -50,6 +50,17 @@ pub(super) struct Campaign {
     votes: Ballot,
     /// The pre-votes for the next term, once the votes are overdue.
     next: Option<Ballot>,
+}
+
+/// The pre-votes that a server has granted since it has last had a leader or a new term.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rivals {
+    /// One was for a better candidate.
+    has_better: bool,
+    /// It has given its own pre-vote up for one.
+    pub(super) has_yielded: bool,
+    /// The less preferred ones that it has asked in return.
+    challenged: BTreeSet<NodeId>,
 }
 
 impl Ballot {
@@ -96,7 +107,7 @@ impl Raft {
         );
         self.role = Role::Follower;
         self.leader = Some(leader);
-        self.has_yielded = false;
+        self.rivals = Rivals::default();
         self.blocks_election = false;
         if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
             self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
@@ -115,7 +126,7 @@ impl Raft {
         if term > self.term() {
             self.hard_state = HardState { term, vote: None };
             (self.hurry_until_ms, self.voted_at_ms) = (0, None);
-            self.has_yielded = false;
+            self.rivals = Rivals::default();
         }
     }
 
@@ -148,9 +159,12 @@ impl Raft {
 
     /// Starts a pre-vote after the election deadline, if this server may campaign.
     pub(super) fn tick_election(&mut self) {
-        if self.now_ms < self.election_deadline_ms.max(self.abstains_until_ms) {
-            return;
+        if self.now_ms >= self.election_deadline_ms.max(self.abstains_until_ms) {
+            self.begin_election();
         }
+    }
+
+    fn begin_election(&mut self) {
         if !matches!(self.role, Role::Candidate(_)) {
             self.step_down();
         }
@@ -235,7 +249,7 @@ impl Raft {
             && self.durability.has(self.hard_state)
             && last.is_up_to_date_with(self.log.last());
         if granted {
-            self.give_way(from, last);
+            self.settle_rivalry(from, last);
         }
         self.blocks_election |= last.term < self.log.last().term
             && self.log.configuration().learners.contains(&self.config.id);
@@ -305,23 +319,59 @@ impl Raft {
         }
     }
 
-    /// Leaves the election to a server whose pre-vote this one grants, so that the votes do not split.
-    fn give_way(&mut self, to: NodeId, last: Position) {
-        // That server may never get its replies. So outside a hurry this one yields only once, and its deadline stays.
+    /// Returns whether a rival, whose log ends at `last`, should lead rather than this server.
+    fn is_better(&self, rival: NodeId, last: Position) -> bool {
+        if last != self.log.last() {
+            return last.is_up_to_date_with(self.log.last());
+        }
+        self.preference_over(rival).then(rival.cmp(&self.config.id)).is_lt()
+    }
+
+    /// Returns the pre-votes that this server collects.
+    fn pre_ballot(&mut self) -> Option<&mut Ballot> {
+        match &mut self.role {
+            Role::PreCandidate(ballot) => Some(ballot),
+            Role::Candidate(campaign) => campaign.next.as_mut(),
+            Role::Follower | Role::Leader(_) => None,
+        }
+    }
+
+    /// Leaves the election to the better of this server and a rival whose pre-vote it grants, so that the votes do
+    /// not split.
+    fn settle_rivalry(&mut self, rival: NodeId, last: Position) {
         let is_hurried = self.now_ms < self.hurry_until_ms;
-        let is_better = last != self.log.last() || to < self.config.id;
-        let is_asking = matches!(
-            self.role,
-            Role::PreCandidate(_) | Role::Candidate(Campaign { next: Some(_), .. })
-        );
-        if is_asking && is_better && !self.has_yielded {
-            self.has_yielded = !is_hurried;
-            self.end_pre_vote();
+        if self.is_better(rival, last) {
+            self.rivals.has_better = true;
+
+            // The rival may never get its replies. So outside a hurry this server yields only once, and its deadline stays.
+            if self.pre_ballot().is_some() && !self.rivals.has_yielded {
+                self.rivals.has_yielded = !is_hurried;
+                self.end_pre_vote();
+            }
+        } else if self.preference_over(rival).is_gt() && self.may_campaign() {
+            self.challenge(rival);
         }
+
         if is_hurried {
+            // The winner's vote may queue behind writes of its log.
             self.reset_election_deadline();
-            self.election_deadline_ms += self.config.timing.voting_ms();
+            self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
         }
+    }
+
+    /// Asks a less preferred rival for its pre-vote. That request precedes this server's grant, so the rival yields
+    /// before it can win. It is sent once, because only the rival may be able to win.
+    fn challenge(&mut self, rival: NodeId) {
+        if !self.rivals.challenged.insert(rival) {
+            return;
+        }
+
+        if let Some(ballot) = self.pre_ballot() {
+            ballot.refused.remove(&rival);
+        } else if !self.rivals.has_better {
+            return self.begin_election();
+        }
+        self.send(rival, Message::PreVote { term: self.term().next(), last: self.log.last() });
     }
 
     /// Becomes a follower without a known leader, in `term` or in the current one if it is newer.

@@ -41,7 +41,7 @@
 //! - `follower`: received appends, heartbeats and commits.
 //! - `membership`: joint consensus and learners (§6, thesis §4.2.1).
 //! - `read_index`: linearizable reads without log entries (thesis §6.4); `spacing` limits their rounds.
-//! - `transfer`: leadership transfer (thesis §3.10).
+//! - `transfer`: leadership transfer (thesis §3.10); `rank` chooses the successor.
 //! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7); `chunks` paces it.
 //! - `check`: refusal of messages that no correct member sends.
 //! - `log`, `fetched`, `durability`, `quorum`: the log, entries read from the disk, its durable part, and majorities.
@@ -70,6 +70,7 @@ mod membership;
 mod message;
 mod progress;
 mod quorum;
+mod rank;
 mod read_index;
 mod ready;
 mod replication;
@@ -93,6 +94,7 @@ pub use config::{
 pub use membership::ChangeError;
 pub use message::{Message, Position};
 pub use progress::ProgressState;
+pub use rank::{Fitness, Rank};
 pub use read_index::ReadError;
 pub use ready::{
     ApplyLimit, LogRead, ReadLost, ReadState, Ready, ReadyNumber, SnapshotRead, SnapshotWrite,
@@ -104,7 +106,7 @@ pub use status::{Outline, PeerStatus, RoleName, Status};
 pub use transfer::TransferError;
 
 use durability::Durability;
-use election::{Ballot, Campaign};
+use election::{Ballot, Campaign, Rivals};
 use log::Log;
 use progress::Progress;
 use read_index::{ForwardedReads, ReadRounds};
@@ -146,8 +148,8 @@ pub struct Raft {
     abstains_until_ms: u64,
     /// This learner has refused a pre-vote for its newer log, and campaigns at its next election deadline.
     blocks_election: bool,
-    /// It has given a pre-vote up for another server, and no new term or leader has followed.
-    has_yielded: bool,
+    rivals: Rivals,
+    ranks: BTreeMap<NodeId, Rank>,
     log: Log,
     durability: Durability,
     /// The snapshot being received.
@@ -216,7 +218,8 @@ impl Raft {
             election_deadline_ms: now_ms,
             abstains_until_ms: 0,
             blocks_election: false,
-            has_yielded: false,
+            rivals: Rivals::default(),
+            ranks: BTreeMap::new(),
             durability: Durability::recovered(recovered.hard_state, log.last_index()),
             log,
             incoming: None,

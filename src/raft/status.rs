@@ -196,7 +196,7 @@ impl Raft {
         }
     }
 
-    fn earlier_commit(&self) -> Option<Index> {
+    pub(super) fn earlier_commit(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.commits.0.front().map(|(_, commit)| *commit)
     }

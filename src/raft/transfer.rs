@@ -4,12 +4,11 @@
 //! tells the target to campaign at once. The vote requests are marked, so voters ignore stickiness
 //! (see `election`). If no new leader is elected in time, the old one continues.
 
-use std::collections::BTreeSet;
-
 use thiserror::Error;
 
 use super::message::Message;
 use super::progress::Progress;
+use super::rank::Fitness;
 use super::{Raft, Role};
 use crate::types::NodeId;
 
@@ -55,7 +54,7 @@ impl Transfer {
 }
 
 impl Raft {
-    /// Transfers leadership to `to` or to the most up-to-date voter, never to one of `leaving`.
+    /// Transfers leadership to `to`, or else to the best successor that has at least the fitness `least`.
     /// Returns the target. Proposals are refused until the transfer completes or times out.
     ///
     /// # Errors
@@ -63,7 +62,7 @@ impl Raft {
     pub fn transfer_leadership(
         &mut self,
         to: Option<NodeId>,
-        leaving: &BTreeSet<NodeId>,
+        least: Fitness,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
         self.advance_clock(now_ms);
@@ -75,9 +74,13 @@ impl Raft {
         }
         let to = match to {
             Some(to) if !self.may_take_over(to) => return Err(TransferError::NotAVoter(to)),
-            Some(to) if leaving.contains(&to) => return Err(TransferError::Leaving(to)),
+            Some(to) if self.rank_of(to).fitness == Fitness::Leaving => {
+                return Err(TransferError::Leaving(to));
+            }
             Some(to) => to,
-            None => self.best_successor(leaving).ok_or(TransferError::NoTarget)?,
+            None => self
+                .best_successor(|id| self.rank_of(id).fitness >= least)
+                .ok_or(TransferError::NoTarget)?,
         };
         let deadline_ms = self.now_ms + self.config.timing.settle_ms();
         if let Role::Leader(leader) = &mut self.role {
@@ -109,7 +112,7 @@ impl Raft {
 
     /// Steps down at once and tells a successor to campaign, so that no election timeout is needed.
     pub(super) fn hand_over_and_step_down(&mut self) {
-        if let Some(successor) = self.best_successor(&BTreeSet::new()) {
+        if let Some(successor) = self.best_successor(|_| true) {
             // A voter that has entries which were held back from the successor would refuse its vote.
             self.replicate_to(|peer, _, _, _| peer == successor);
             self.send(successor, Message::TimeoutNow { term: self.term() });
@@ -123,20 +126,7 @@ impl Raft {
         }
     }
 
-    /// Returns the voter with the longest log that is not in `leaving` and was in contact within
-    /// the election timeout.
-    fn best_successor(&self, leaving: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let Role::Leader(leader) = &self.role else { return None };
-        let is_alive = |progress: &Progress| {
-            self.now_ms - progress.contact_ms() < self.config.timing.election_ms()
-        };
-        let candidates = leader.progress.iter().filter(|(peer, progress)| {
-            self.may_take_over(**peer) && is_alive(progress) && !leaving.contains(peer)
-        });
-        candidates.max_by_key(|(_, progress)| progress.match_index()).map(|(&peer, _)| peer)
-    }
-
-    fn may_take_over(&self, peer: NodeId) -> bool {
+    pub(super) fn may_take_over(&self, peer: NodeId) -> bool {
         peer != self.config.id && self.log.configuration().voters.contains(&peer)
     }
 }

@@ -135,6 +135,8 @@ pub enum Ending {
     Removed {
         /// No server may start in its directory again.
         is_final: bool,
+        /// It was only silent for too long. Its process starts again, and joins this cluster.
+        rejoin: Option<Rejoin>,
     },
     /// Another cluster has replaced its own. The text is for the operator.
     Superseded(String),
@@ -143,6 +145,15 @@ pub enum Ending {
     /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again as a new server,
     /// of this cluster if there is one.
     Blank(Option<ClusterId>),
+}
+
+/// What a server passes to its next start, after its removal for silence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejoin {
+    /// The cluster that has removed it.
+    pub cluster: ClusterId,
+    /// The addresses of living members. Its own seeds may be outdated, or none.
+    pub seeds: Vec<String>,
 }
 
 /// The cluster that a server has founded or found.
@@ -225,6 +236,15 @@ pub enum Event {
     Configured(Configuration),
     /// This server was removed from its cluster without a pending request to leave.
     Removed,
+    /// This server was removed for its silence, and joins again.
+    TimedOut,
+    /// A member without a vote has the lowest memory limit, which bounds the history of all.
+    SmallNonVoter {
+        /// Its name.
+        name: String,
+        /// Its memory limit.
+        max_memory_bytes: usize,
+    },
     /// A peer's message was refused.
     BadMessage {
         /// The sender.

@@ -58,6 +58,10 @@ pub enum Caveat {
     ForeignAddress,
     /// It would bootstrap alone after the loss of its disk, although its cluster has other members.
     LeftoverBootstrap,
+    /// It has the setting `non-voter`, and too few voters would remain without it.
+    KeepsVote,
+    /// It lacks that setting, and has the seat of a non-voter.
+    AwaitsPromotion,
 }
 
 impl Caveat {
@@ -78,6 +82,14 @@ impl Caveat {
             Caveat::ForeignAddress => format!(
                 "it advertises an address that its machine does not have; if it has moved, give its new address \
                  ({address}), and list all members with their present addresses as its seeds ({seeds})"
+            ),
+            Caveat::KeepsVote => String::from(
+                "non-voter is set, but it keeps its vote, because fewer than min-voters voters would remain; add \
+                 voters, or lower min-voters on all members",
+            ),
+            Caveat::AwaitsPromotion => String::from(
+                "non-voter is not set, but it gets no vote by itself, because it was added as a learner or a \
+                 non-voter; run `etcdctl member promote`",
             ),
             Caveat::LeftoverBootstrap => format!(
                 "bootstrap is still set, and the cluster has other members. If this server loses its disk while they \

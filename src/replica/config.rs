@@ -59,6 +59,10 @@ pub struct Config {
     pub cluster_name: String,
     /// The flags that advice names.
     pub flag_names: FlagNames,
+    /// The seeds in the settings. The driver resolves them.
+    pub seeds: Vec<String>,
+    /// The cluster that has removed the earlier server of this process for its silence.
+    pub rejoins: Option<ClusterId>,
     /// The other listed servers, as reservations without an id.
     pub listed: Vec<Seat>,
     /// The URLs of this server, and whether a tool manages it.

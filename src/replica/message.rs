@@ -40,6 +40,7 @@
 //!   30     a `google.protobuf.UInt64Value`    Finish, to members that know format 4
 //!   31                                        AskUsage, to members that know format 4
 //!   32     a `mokv.v1.TopResponse`            Usage
+//!   33                                        TimedOut, to servers of generation 2
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -174,6 +175,8 @@ pub enum PeerMessage {
     Removed,
     /// The same after `MemberRemove`.
     Expelled,
+    /// The same after the dead-server timeout. The receiver should join again as a new server.
+    TimedOut,
     /// The settings of the sender.
     Profile(Profile),
     /// A follower forwards a tool's request, or the leader refuses it.
@@ -193,7 +196,7 @@ pub enum PeerMessage {
     Transfer {
         /// The term of the leader. A later one ignores the request.
         term: Term,
-        /// The next leader, or `None` for the most up-to-date voter.
+        /// The next leader, or `None` for the best successor.
         to: Option<NodeId>,
     },
     /// The leader refuses new values for these reasons.
@@ -300,6 +303,7 @@ const POLL_REPLY: u8 = 29;
 const FINISH: u8 = 30;
 const ASK_USAGE: u8 = 31;
 const USAGE: u8 = 32;
+const TIMED_OUT: u8 = 33;
 
 /// The other results of a checked command without puts, with their codes.
 const RESULTS: [(u8, Result<Effect, StoreError>); 10] = [
@@ -360,6 +364,7 @@ impl PeerMessage {
             PeerMessage::Condition(condition) => encode_protobuf(CONDITION, condition, out),
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Expelled => out.put_u8(EXPELLED),
+            PeerMessage::TimedOut => out.put_u8(TIMED_OUT),
             PeerMessage::Profile(profile) => encode_protobuf(PROFILE, profile, out),
             PeerMessage::Change(change) => encode_protobuf(CHANGE, change, out),
             PeerMessage::Stay => out.put_u8(STAY),
@@ -435,6 +440,7 @@ impl PeerMessage {
             CONDITION => PeerMessage::Condition(Message::decode(&mut bytes)?),
             REMOVED => PeerMessage::Removed,
             EXPELLED => PeerMessage::Expelled,
+            TIMED_OUT => PeerMessage::TimedOut,
             PROFILE => decode_profile(&mut bytes)?,
             CHANGE => PeerMessage::Change(Message::decode(&mut bytes)?),
             STAY => PeerMessage::Stay,

@@ -22,6 +22,7 @@ use super::config::{Config, MAX_MEMBERS};
 use super::message::Condition;
 use super::output::Output;
 use super::report::Report;
+use crate::raft::Fitness;
 use crate::types::{Configuration, Format, LogRoom, NodeId, Profile, addresses};
 use reports::Questions;
 use udp::UdpWarning;
@@ -282,11 +283,6 @@ impl Peers {
         self.is_connected(id) && (sends_no_profile || has_said_so)
     }
 
-    /// Returns the peers that have announced their shutdown.
-    pub(crate) fn draining(&self) -> impl Iterator<Item = NodeId> {
-        self.ids(|peer| peer.profile.as_ref().is_some_and(|it| it.is_draining))
-    }
-
     /// Returns whether a connected peer has said that new values must wait.
     pub(crate) fn holds_values(&self, id: NodeId) -> bool {
         self.profile_of(id).is_some_and(|profile| profile.holds_values) && self.is_connected(id)
@@ -305,9 +301,17 @@ impl Peers {
         told.and_then(|peer| peer.room).map_or(LogRoom::Enough, |(room, _)| room)
     }
 
-    /// Returns the peers that have reported a full disk, or their shutdown.
-    pub(crate) fn unfit_to_lead(&self) -> impl Iterator<Item = NodeId> {
-        self.ids(|peer| peer.room.is_some()).chain(self.draining())
+    /// Returns the ability of a peer to lead, by its reports.
+    pub(crate) fn fitness_of(&self, id: NodeId) -> Fitness {
+        if self.profile_of(id).is_some_and(|profile| profile.is_draining) {
+            Fitness::Stopping
+        } else if self.room_of(id) < LogRoom::Enough || !self.is_connected(id) {
+            Fitness::Poor
+        } else if self.condition_of(id).is_some_and(|condition| condition.slow_disk_ms > 0) {
+            Fitness::Slow
+        } else {
+            Fitness::Fit
+        }
     }
 
     /// Drops the reports of full disks that were not repeated.

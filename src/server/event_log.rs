@@ -24,6 +24,8 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             info!(members, joint = configuration.is_joint(), "the members changed");
         }
         Event::Removed => record_removal(),
+        Event::TimedOut => record_timeout(),
+        Event::SmallNonVoter { name, max_memory_bytes } => record_small(name, *max_memory_bytes),
         Event::BadMessage { from, cause } => {
             warn!(%from, cause, "refused a peer's message")
         }
@@ -99,6 +101,20 @@ fn record_waiting_learner(name: &str, voter: &str) {
         name,
         voter,
         "a learner has caught up, and gets its vote once this voter returns, is replaced or is removed"
+    );
+}
+
+fn record_small(name: &str, max_memory_bytes: usize) {
+    warn!(
+        name,
+        max_memory_bytes, "the memory limit of this non-voter shortens the history of all members"
+    );
+}
+
+fn record_timeout() {
+    warn!(
+        "this server was removed from its cluster after dead-server-timeout-ms; it sets its data \
+         aside, and joins again as a new member"
     );
 }
 

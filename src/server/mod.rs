@@ -37,6 +37,7 @@ mod spool;
 
 use std::sync::Arc;
 
+pub use crate::replica::startup::Retention;
 pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, Waiting};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
@@ -51,14 +52,14 @@ pub use host::machine::memory_limit_bytes;
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
-pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError};
+pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
 // `cli::manual` generates the tables of docs/errors.md from these.
 pub use {
     crate::service::Code,
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
-use crate::replica::startup::{self, Ending, Home};
+use crate::replica::startup::{self, Home};
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
@@ -141,24 +142,29 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
         executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
-    shared.ending.get().map(|ending| record_ending(&mut files, home, node, ending)).transpose()?;
+    record_ending(&mut files, home, node, &shared)?;
     drop(lock);
     tracing::info!("stopped");
     result
 }
 
+/// Sets the data of a removed server aside, and starts it again if it rejoins.
 fn record_ending(
     files: &mut StdFiles,
     home: Home,
     node: NodeId,
-    ending: &Ending,
+    shared: &Shared,
 ) -> Result<(), String> {
+    let Some(ending) = shared.ending.get() else { return Ok(()) };
     if let Some(archive) =
         startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?
     {
         tracing::info!(archive = %files.path(&archive).display(), "set this server's data aside");
     }
-    Ok(())
+
+    let Some(rejoin) = shared.rejoin() else { return Ok(()) };
+    data_dir::restart_to_rejoin(rejoin);
+    Err("cannot restart; start this server again, and it joins its cluster".to_owned())
 }
 
 /// Logs the warnings among the checks, and returns their failures.

@@ -28,7 +28,7 @@ use serde::Serialize;
 
 pub use data_format::known_formats;
 
-use super::data_dir::{intent, lock_to_read};
+use super::data_dir::lock_to_read;
 use super::names;
 use super::plan::Start;
 use super::settings::Settings;
@@ -95,7 +95,7 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     if let Some(decision) = &decision {
         let mut decided = check_decision(settings, decision);
         if decision.state.awaits_import() {
-            decided.extend(import::check(settings, &intent(settings)));
+            decided.extend(import::check(settings, &settings.member().intent()));
         }
         for check in decided {
             match checks.iter_mut().find(|it| it.name == check.name && it.outcome == Outcome::Ok) {

@@ -8,12 +8,13 @@ use std::thread::available_parallelism;
 use tracing::Level;
 
 use super::jwt::JwtConfig;
-use super::network::Network;
-use crate::replica::{FlagNames, MAX_MEMBERS};
+use super::network::{Network, listable};
+use crate::replica::startup::{MemberSettings, Retention};
+use crate::replica::{FlagNames, MAX_MEMBERS, MembershipPolicy};
 use crate::rpc::client;
 use crate::runtime::Io;
 use crate::store::TxnLimits;
-use crate::types::host_and_port;
+use crate::types::{Seat, Timing, host_and_port};
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
@@ -38,19 +39,6 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line.
     Json,
-}
-
-/// The history that a cluster keeps without a request to compact it. Only etcd's flags change it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retention {
-    /// The time for which history is kept, in milliseconds.
-    pub ms: u64,
-    /// The number of last revisions that are kept, in place of a time.
-    pub revisions: Option<u64>,
-    /// The history that is kept at any age.
-    pub min_bytes: usize,
-    /// The history that may exceed a quarter of the memory limit, while the keys leave room.
-    pub spare_bytes: usize,
 }
 
 /// The settings of one server.
@@ -243,6 +231,50 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Returns the settings of the replica, on this machine.
+    pub(super) fn member(&self) -> MemberSettings {
+        let seat = |(name, urls): &(String, Vec<String>)| Seat {
+            name: name.clone(),
+            peer_urls: listable(urls),
+            ..Seat::default()
+        };
+        MemberSettings {
+            data_dir: self.data_dir.display().to_string(),
+            node_name: self.node_name.clone(),
+            cluster_name: self.cluster_name.clone(),
+            advertise_rpc_addr: self.advertise_rpc_addr.clone(),
+            start_join_addrs: self.start_join_addrs.clone(),
+            has_data_in_member: self.has_data_in_member,
+            bootstrap: self.bootstrap,
+            bootstrap_expect: self.bootstrap_expect,
+            restore_expect: self.restore_expect,
+            is_managed: self.is_managed,
+            force_new_cluster: self.force_new_cluster,
+            flag_names: self.flag_names,
+            non_voter: self.non_voter,
+            leader_priority: self.leader_priority,
+            heal_timeout_ms: self.heal_timeout_ms,
+            corrupt_check_ms: self.corrupt_check_ms,
+            finish_upgrade_after_ms: self.finish_upgrade_after_ms,
+            quota_bytes: self.quota_bytes,
+            history_bytes: self.history_bytes,
+            retention: self.retention,
+            listed: self.listed.iter().map(seat).collect(),
+            peers: self.network.peer_settings(self.bind_addr.clone()),
+            client_urls: listable(&self.network.client_urls),
+            tunnels_gossip: self.network.tunnels_gossip,
+            membership: MembershipPolicy {
+                dead_after_ms: self.dead_server_timeout_ms,
+                min_voters: self.min_voters,
+                confirms_moves: self.confirm_moves,
+                confirms_joins: self.confirm_joins,
+            },
+            timing: Timing::new(self.heartbeat_interval_ms, self.election_timeout_ms),
+            max_memory_bytes: super::host::machine::memory_limit_bytes(self.max_memory_bytes),
+            executors: self.executor_count(),
+        }
+    }
+
     /// Returns the names by which a browser may reach the client port in plaintext, some with a port.
     pub(super) fn browser_hosts(&self) -> Vec<String> {
         let own = [&self.node_name, &self.bind_addr, &self.advertise_rpc_addr];

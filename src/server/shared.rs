@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::replica::startup::Ending;
+use crate::replica::startup::{Ending, Rejoin};
 use crate::service::Probe;
 
 /// The interval at which an executor polls this state while the server starts or stops.
@@ -35,6 +35,8 @@ pub(super) struct Shared {
     pub(super) corrupt: AtomicBool,
     /// Set once this server was removed from its cluster. It is recorded after the drain.
     pub(super) ending: OnceLock<Ending>,
+    /// A signal has asked the process to end.
+    pub(super) is_signalled: AtomicBool,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
     phases: [CancellationToken; 3],
     /// The last time when the replica's executor ran. `None` before it serves.
@@ -55,6 +57,16 @@ impl Shared {
     /// Returns whether the server is in `phase` or a later one.
     pub(super) fn has_reached(&self, phase: Phase) -> bool {
         self.phases[phase as usize].is_cancelled()
+    }
+
+    /// Returns the cluster that this process joins again after its drain.
+    pub(super) fn rejoin(&self) -> Option<&Rejoin> {
+        match self.ending.get()? {
+            Ending::Removed { rejoin, .. } if !self.is_signalled.load(Ordering::Relaxed) => {
+                rejoin.as_ref()
+            }
+            _ => None,
+        }
     }
 
     /// Notes that the replica's executor runs.

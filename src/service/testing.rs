@@ -45,6 +45,8 @@ impl Solo {
             bootstrap: Bootstrap::Alone,
             cluster_name: String::new(),
             flag_names: replica::FlagNames::default(),
+            seeds: Vec::new(),
+            rejoins: None,
             listed: Vec::new(),
             profile: Profile {
                 peer_urls: vec!["http://127.0.0.1:8401".to_owned()],

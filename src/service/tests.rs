@@ -235,6 +235,42 @@ fn large_updates_wait_for_memory() {
 }
 
 #[test]
+fn writes_in_flight_that_take_the_memory_are_overload_and_no_full_store() {
+    let mut solo = Solo::new(Limits::default(), 16 << 20).ready();
+    solo.fill(110, 100_000);
+    solo.is_disk_hung = true;
+    for slot in 0..30 {
+        solo.input(
+            slot,
+            Input::open(Head { timeout_ms: Some(1_000), ..HEAD }, Request::Put(put(0, 100_000))),
+        );
+        assert!(solo.run(1).is_empty());
+    }
+
+    let ended = solo.run(900);
+    assert!(!ended.is_empty());
+    for (_, output) in ended {
+        assert!(
+            matches!(output, Output::End(Err(Error::Overloaded(Overload::Memory)))),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn a_cancelled_write_that_waits_for_the_window_is_not_applied_and_small_ones_pass() {
+    let mut solo = ready(Limits { pending_write_bytes: 10_000, ..Limits::default() });
+    for (slot, bytes) in [20_000, 20_000, 20_000, 1].into_iter().enumerate() {
+        solo.input(slot, Input::open(HEAD, Request::Put(put(slot, bytes))));
+    }
+    solo.input(1, Input::Cancel);
+
+    let ended = (0..3).flat_map(|_| solo.run(1)).map(|(call, _)| call.slot);
+    assert_eq!(Vec::from_iter(ended), [1, 0, 3, 2]);
+    assert!(solo.service.replica().get(b"k00001").is_none() && solo.service.is_at_rest());
+}
+
+#[test]
 fn a_full_store_raises_an_alarm_that_clears_after_a_delete() {
     let mut solo = Solo::new(Limits::default(), 16 << 20).ready();
     let signs = |solo: &mut Solo| {

@@ -35,7 +35,7 @@ pub struct Roster {
     /// The reservations, and the members that have a seat.
     #[prost(message, repeated, tag = "1")]
     pub seats: Vec<Seat>,
-    /// The nodes that `MemberRemove` has removed, oldest first.
+    /// The nodes that `MemberRemove` has removed, and the marks of [`Roster::time_out`], oldest first.
     #[prost(fixed64, repeated, tag = "2")]
     pub expelled: Vec<u64>,
     /// The peer addresses of those that were running, until `MemberAdd` names them.
@@ -142,6 +142,12 @@ pub struct Profile {
     /// New values must wait for a snapshot. Releases up to 0.7.0 ignore this field, and the following ones.
     #[prost(bool, tag = "10")]
     pub holds_values: bool,
+    /// Its setting `election-timeout`.
+    #[prost(uint64, optional, tag = "11")]
+    pub election_timeout_ms: Option<u64>,
+    /// It has started again by itself after its removal for silence, so it must replace no member.
+    #[prost(bool, tag = "12")]
+    pub is_rejoining: bool,
 }
 
 /// A tool's request to change a member. It may be repeated.
@@ -269,6 +275,18 @@ impl Roster {
         self.barred.drain(..self.barred.len().saturating_sub(MAX_EXPELLED));
     }
 
+    /// Notes the removal of a node for its silence. The mark is its inverted id, which earlier releases keep in their
+    /// snapshots and take for no server.
+    pub fn time_out(&mut self, node: NodeId) {
+        self.expel(NodeId(!node.0), &[]);
+    }
+
+    /// Returns whether a node was removed for its silence.
+    #[must_use]
+    pub fn has_timed_out(&self, node: NodeId) -> bool {
+        self.expelled.contains(&!node.0)
+    }
+
     /// Notes that this cluster was forced from `predecessor`. Keeps only the newest ones.
     pub fn succeed(&mut self, predecessor: Predecessor) {
         self.predecessors.push(predecessor);
@@ -326,7 +344,9 @@ impl Seat {
 
 impl Profile {
     /// The [`generation`](Profile::generation) of this release.
-    pub const GENERATION: u32 = 1;
+    pub const GENERATION: u32 = 2;
+    /// The first generation that joins again after its removal for silence.
+    pub const REJOINING_GENERATION: u32 = 2;
 
     /// Returns whether a roster can hold the URLs.
     #[must_use]

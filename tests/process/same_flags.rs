@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
 
 #[tokio::test]
@@ -73,16 +73,13 @@ async fn a_server_that_was_removed_while_it_was_dead_comes_back_as_a_new_one() {
     cluster.wait_for_voters(&cluster.running()).await;
 
     cluster.start_node(dead);
-    let mut process = cluster.take_process(dead);
-    let status = poll::until_exit(&mut process, STOP_LIMIT).await;
-    assert!(status.success(), "{status}: {}", process.output());
-    let archive = cluster.nodes[dead].data_dir.join(format!("left-{old_id}"));
-    assert!(archive.join("identity").exists(), "its data is set aside");
-
-    cluster.start_node(dead);
     cluster.wait_until_ready().await;
     cluster.wait_for_voters(&[0, 1, 2]).await;
     assert_ne!(cluster.status(dead).await.expect("it answers").node_id, old_id);
+
+    let archive = cluster.nodes[dead].data_dir.join(format!("left-{old_id}"));
+    assert!(archive.join("identity").exists(), "its data is set aside");
+    assert!(cluster.nodes[dead].output().contains(&format!("left-{old_id} has ")));
 }
 
 #[tokio::test]

@@ -144,6 +144,31 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
     };
     let codes = ["YQ==", "Yg==", "Yw=="].map(|key| put(key)["code"].as_u64());
     assert_eq!(codes, [None, None, Some(8)]);
+
+    assert_eq!(put("ZA==")["code"], 8);
+    poll::until("one line names the client and the cause", READY_LIMIT, async || {
+        let log = server.process.output();
+        let lines = Vec::from_iter(log.lines().filter(|line| line.contains("refused a call")));
+        match lines[..] {
+            [line] if line.contains("127.0.0.1:") && line.contains("memory_full") => Ok(()),
+            _ => Err(log.clone()),
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_silent_client_is_pinged_and_closed_by_the_keepalive_settings() {
+    const PING: [u8; 5] = [0, 0, 8, 6, 0];
+    let server = Server::start("--grpc-keepalive-interval 1s --grpc-keepalive-timeout 1s").await;
+    let mut socket = TcpStream::connect(("127.0.0.1", server.port)).expect("it listens");
+    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("it reads");
+
+    // By default, the ping alone takes 30 s.
+    let mut received = Vec::new();
+    socket.set_read_timeout(Some(Duration::from_secs(28))).expect("a timeout");
+    socket.read_to_end(&mut received).expect("the server closes");
+    assert!(received.windows(PING.len()).any(|head| head == PING));
 }
 
 #[tokio::test]

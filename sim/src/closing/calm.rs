@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::core;
 use crate::history::{Call, Key, Return};
+use crate::host::Host;
 use crate::server::Input;
 use crate::violation::{Property, Violation};
 use crate::world::World;
@@ -41,10 +42,15 @@ pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
     world.run_for(CUT_US)?;
     let now = leadership(world);
     world.network.heal();
+
     // A transfer by priority may be due, and may be under way.
-    let has_superior =
-        world.hosts.iter().any(|host| host.leader_priority > world.hosts[leader].leader_priority);
-    if now == Some((leader, term)) || has_superior {
+    let target = world.hosts[leader].server().and_then(|server| server.preferred);
+    let is_preferred = |host: &Host| {
+        host.identity.is_some_and(|id| target == Some((term, id)))
+            && host.leader_priority > world.hosts[leader].leader_priority
+            && now.is_none_or(|(at, _)| at == host.number)
+    };
+    if now == Some((leader, term)) || world.hosts.iter().any(is_preferred) {
         return Ok(());
     }
     let detail = format!("host {leader} led in term {term} and was deposed: {now:?} leads");

@@ -56,7 +56,7 @@ pub(super) fn leader_gives_way(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Returns whether the servers of these hosts are a majority.
-fn decide(world: &World, hosts: &[usize]) -> bool {
+pub(super) fn decide(world: &World, hosts: &[usize]) -> bool {
     let ids: BTreeSet<NodeId> = hosts.iter().filter_map(|at| world.hosts[*at].identity).collect();
     world.watch.configurations_in_play().iter().all(|it| core::decides(it, &ids))
 }

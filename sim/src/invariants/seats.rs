@@ -56,7 +56,9 @@ impl Seats {
         if !next.learners.is_disjoint(&last.voters) {
             counts.add(Seen::Demotion);
         }
-        if next.roster.expelled != last.roster.expelled {
+        if next.roster.expelled != last.roster.expelled
+            && last.members.keys().any(|id| next.roster.expelled.contains(&id.0))
+        {
             counts.add(Seen::ExpelledMember);
         } else if last.members.is_empty() && next.roster.reservations().next().is_some() {
             counts.add(Seen::AbsentFounder);

@@ -44,6 +44,7 @@ situations! {
     AbsentFounder "clusters founded without a listed server",
     TakenSeat "reservations taken",
     PromotedSeat "learners promoted by a tool",
+    Rejoin "members that rejoined after a timeout",
     ExpelledMember "members removed by a tool",
     EmptiedMember "members emptied by deleting `member`",
     CrashInDirectory "crashes between file operations",

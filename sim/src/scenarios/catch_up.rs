@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
-use mokv::proto::api::SetRequest;
+use mokv::proto::api::{DeleteRequest, SetRequest};
 use mokv::replica::Recovery;
 use mokv::service::Request;
 use mokv::types::LogRoom;
@@ -186,6 +186,34 @@ fn a_follower_defers_entries_for_a_snapshot_that_needs_their_space() {
     let cluster = settled(2);
     let follower = cluster.followers()[0];
     outrun_snapshots(cluster, follower);
+}
+
+#[test]
+fn puts_wait_before_the_log_only_if_a_majority_lacks_room() {
+    for cramped in [1, 2] {
+        let mut cluster = settled(3);
+        let leader = cluster.leader();
+        cluster.load(leader, KEYS, KEYS, |_| {});
+        for at in cluster.followers().into_iter().take(cramped) {
+            cluster.resize(at, TIGHT_BYTES);
+            cluster.world.hosts[at].disk.set_snapshot_delay(4 * SLOW_WRITE_US);
+        }
+
+        let mut has_held = false;
+        for number in 0..2 * KEYS {
+            let key = format!("large/{}", number % KEYS);
+            let set = SetRequest { key, value: vec![0; VALUE_BYTES as usize].into() };
+            let put = cluster.world.open(leader, Rpc::new(0, Request::Set(set)));
+            cluster.run_for(5);
+            has_held |= cluster.replica(leader).holds_values();
+
+            let began_us = cluster.world.now_us;
+            cluster.call(leader, Request::Delete(DeleteRequest { key: "absent".into() }));
+            assert!(cluster.world.now_us - began_us < 2 * SLOW_WRITE_US, "behind put {number}");
+            cluster.finish(put).unwrap();
+        }
+        assert_eq!(has_held, cramped == 2);
+    }
 }
 
 #[test]

@@ -177,3 +177,36 @@ fn a_restored_non_voter_says_why_it_waits_and_serves_once_it_is_forced() {
     cluster.force(4);
     assert_eq!([0, 1, 2, 3, 4].map(|at| cluster.served(at)), [SAVED; 5]);
 }
+
+#[test]
+fn a_small_non_voter_bounds_the_history_and_refuses_no_put() {
+    const LIMIT_BYTES: usize = 4 << 20;
+    let mut cluster = Cluster::planned(1, |plan| {
+        plan.non_voters = 1;
+        plan.history_ms = 600_000;
+    });
+    cluster.world.hosts[1].max_memory_bytes = Some(LIMIT_BYTES);
+    cluster.served(1);
+    cluster.run_for(6_000);
+
+    cluster.world.workload.set_value_bytes(20_000);
+    (0..600).for_each(|_| _ = cluster.write(0, 0));
+    assert!(cluster.replica(1).store().history_bytes() < LIMIT_BYTES / 2);
+}
+
+#[test]
+fn restore_expect_makes_a_restored_server_wait_for_a_majority() {
+    let mut cluster = Cluster::settled(1);
+    let backup = cluster.save_and_spoil();
+    let restore = cluster.world.order_restore(backup, &[]);
+    cluster.world.wipe(0);
+    assert!(cluster.world.restore(0, &restore));
+
+    cluster.world.hosts[0].restore_expect = 3;
+    cluster.start(0);
+    cluster.run_for(20_000);
+    assert_eq!(
+        cluster.replica(0).waiting(),
+        Some(&Waiting::RestoredMinority { found: 1, needed: 2 })
+    );
+}

@@ -19,6 +19,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::BadGossip { .. }
         | Event::NoCluster { .. }
         | Event::Removed
+        | Event::TimedOut
+        | Event::SmallNonVoter { .. }
         | Event::SnapshotTaken { .. }
         | Event::SnapshotAbandoned(_)
         | Event::SnapshotInstalled(_)
@@ -85,6 +87,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Finish(_)
         | PeerMessage::Removed
         | PeerMessage::Expelled
+        | PeerMessage::TimedOut
         | PeerMessage::Profile(_)
         | PeerMessage::Change(_)
         | PeerMessage::LogRoom(_) => format!("{message:?}"),

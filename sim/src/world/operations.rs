@@ -108,7 +108,7 @@ impl World {
     /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
     pub(crate) fn restore(&mut self, at: usize, restore: &Restore) -> bool {
         let (backup, seed) = (restore.saved(0, Vec::new()).open(), self.prng.next_u64());
-        let intent = self.hosts[at].intent(&self.plan, self.hosts.len() > 1, None);
+        let intent = self.hosts[at].intent(&self.plan);
         self.hosts[at].restore = Some(restore.genesis);
         let result = self.in_dir(at, |dir| startup::restore(dir, &intent, backup, seed));
         self.say(|| format!("n{} is restored: {result:?}", at + 1));

@@ -30,13 +30,18 @@ impl World {
     pub(super) fn restart(&mut self, at: usize, damage: Option<String>) {
         self.kill(at);
         self.tally.starts += 1;
-        let has_others = self.hosts.len() > 1 && self.hosts[at].seeded != Some(Vec::new());
+        let seeded = self.hosts[at].seeded.as_ref();
+        let is_seed = |host: &&Host| {
+            host.number != at && seeded.is_none_or(|seeds| seeds.contains(&host.number))
+        };
+        self.hosts[at].join_addrs =
+            self.hosts.iter().filter(is_seed).map(Host::peer_addr).collect();
         let listed = self.hosts.iter().take(self.hosts[at].listed).filter(|it| it.number != at);
         self.hosts[at].list = listed.filter(|_| self.plan.is_managed()).map(Host::seat).collect();
         if self.hosts[at].is_forced {
             self.watch.forced.extend(self.hosts[at].holding().map(|it| it.cluster));
         }
-        self.hosts[at].start(&self.plan, has_others, damage);
+        self.hosts[at].start(&self.plan, damage);
         self.advance(at, self.hosts[at].life);
     }
 
@@ -312,6 +317,13 @@ impl World {
         }
         match ending {
             Ending::Founded(_) | Ending::Blank(_) if is_recorded => self.restart(at, None),
+            Ending::Removed { rejoin: Some(rejoin), .. } if is_recorded => {
+                self.watch.counts.add(Seen::Rejoin);
+                self.hosts[at].rejoin = Some(rejoin.clone());
+                self.restart(at, None);
+            }
+            // The process exits with 0, so the packaged unit leaves it stopped.
+            Ending::Removed { .. } if is_recorded && self.lacks_operator => {}
             _ => self.start_later(at),
         }
     }

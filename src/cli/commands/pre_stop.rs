@@ -184,6 +184,14 @@ impl Hook {
             self.log("the members that stay have no healthy majority; waiting for them");
             return false;
         }
+
+        // A member that stops without leaving would be worse, so this wait ends in time.
+        let patience = ALL_HEALTHY_LIMIT.min((self.deadline - self.began) / 2);
+        if down > 0 && self.began.elapsed() < patience {
+            self.log("a member that stays is not healthy; waiting for it");
+            return false;
+        }
+
         let endpoint = &self.endpoint;
         match self.client.leave(endpoint, true).await {
             Ok(()) => {

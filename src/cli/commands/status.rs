@@ -145,6 +145,9 @@ fn tell_remarks(status: &Status) {
     if status.role == RESTORED {
         tell(&format!("mokv: {name} takes no write yet: {}", escape(status.unready.as_bytes())));
     }
+    if status.unready.is_empty() && !status.unready_caveat.is_empty() {
+        tell(&format!("mokv: on {name}, {}", escape(status.unready_caveat.as_bytes())));
+    }
     if !status.foreign_servers.is_empty() && !status.has_lasting_foreign_server {
         tell(&format!("mokv: {}", escape(second_cluster(status).as_bytes())));
     }

@@ -2,8 +2,6 @@
 //!
 //! Each seed gives one history. `RAFT_SEEDS=from..to make scenarios TESTS=raft::` selects other seeds.
 
-use std::collections::BTreeSet;
-
 use super::cluster::{Cluster, batch, configuration, default_config};
 use crate::prng::Prng;
 use crate::raft::{ApplyLimit, Config, Raft, RoleName};
@@ -120,7 +118,7 @@ impl History {
             6 => self.cluster.break_link(leader, id),
             7 => {
                 self.cluster.with(leader, |raft, now_ms| {
-                    raft.transfer_leadership(None, &BTreeSet::new(), now_ms)
+                    raft.transfer_leadership(None, crate::raft::Fitness::Poor, now_ms)
                 });
             }
             8 => self.cluster.damage_next_snapshot(id),

@@ -3,7 +3,7 @@
 //! The trace shows each message, write, applied entry and role change when it occurs; `a → b` is a
 //! message in flight. Messages are delivered and time passes only by command.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -220,7 +220,7 @@ impl Script {
             }
             Command::Transfer { id, to } => {
                 self.ask(*id, |raft, now_ms| {
-                    raft.transfer_leadership(to.map(NodeId), &BTreeSet::new(), now_ms)
+                    raft.transfer_leadership(to.map(NodeId), crate::raft::Fitness::Poor, now_ms)
                 });
             }
             Command::HoldDisk(id) => cluster.hold_disk(NodeId(*id)),

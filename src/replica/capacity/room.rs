@@ -18,10 +18,8 @@
 //! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
 //! the reserve, so that a full cluster can always be emptied.
 
-use std::collections::BTreeSet;
-
 use super::{Capacity, RELY_MS, TELL_INTERVAL_MS};
-use crate::raft::Raft;
+use crate::raft::{Fitness, Raft};
 use crate::replica::action::Event;
 use crate::replica::context::{Context, Leadership};
 use crate::replica::message::PeerMessage;
@@ -109,15 +107,8 @@ impl Capacity {
             }
     }
 
-    /// Reports a full disk to the leader. A full leader transfers leadership to a voter that has room,
-    /// and is not `leaving`.
-    pub(crate) fn report_room<R>(
-        &mut self,
-        room: LogRoom,
-        leaving: impl Iterator<Item = NodeId>,
-        cx: &mut Context<'_, R>,
-        now_ms: u64,
-    ) {
+    /// Reports a full disk to the leader. A full leader transfers leadership to a voter that has room.
+    pub(crate) fn report_room<R>(&mut self, room: LogRoom, cx: &mut Context<'_, R>, now_ms: u64) {
         // A new leader must get the reports before it chooses a successor.
         let is_untold = !cx.leadership.is_local()
             && self.tell_room_at_ms <= cx.leadership.since_ms + TELL_INTERVAL_MS;
@@ -135,9 +126,8 @@ impl Capacity {
                 cx.output.send(leader, PeerMessage::LogRoom(room));
             }
             Some(_) if cx.leadership.is_local() && room < wanted => {
-                let excluded = BTreeSet::from_iter(cx.peers.unfit_to_lead().chain(leaving));
                 // Refused during another transfer, or if no other voter has room.
-                let _ = cx.raft.transfer_leadership(None, &excluded, now_ms);
+                let _ = cx.raft.transfer_leadership(None, Fitness::Slow, now_ms);
             }
             Some(_) | None => {}
         }

@@ -10,7 +10,7 @@
 //! - No server joins with the name of a living member, with a removed id, or at a barred URL.
 //! - A server with a reservation takes it when it joins.
 //! - A server with a member's name and a new id has lost its disk. It replaces the old member in
-//!   one joint change, once it has caught up and the old member is not alive.
+//!   one joint change, once it has caught up and the old member is not alive. A server that rejoins by itself replaces none.
 //! - A server with damaged data becomes a learner at its request, while no other member heals.
 //! - A voter is removed only if a majority is healthy before and after, and `min-voters` remain.
 //!   Force and `MemberRemove` ignore `min-voters`. A request to leave may promote a learner to keep that number.
@@ -205,6 +205,11 @@ pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
 fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
     let (known, profile) = (view.formats.get(&id).copied(), view.profiles.get(&id));
     let managed_urls = profile.filter(|it| it.is_managed).map_or(&[][..], |it| &it.peer_urls);
+    let is_rejoining = profile.is_some_and(|it| it.is_rejoining);
+    if is_rejoining && view.namesakes(&member.name, id).next().is_some() {
+        return Err(Refusal::NameTaken(member.name.clone()));
+    }
+
     let target = with_learner(view, id, member, known, managed_urls)?;
     let roster = &view.configuration.roster;
     let needs_urls = !roster.barred.is_empty() || roster.reservations().next().is_some();
@@ -420,8 +425,18 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
     let mut target = view.configuration.clone();
     target.remove(id);
     let reason = match cause {
+        Cause::Leaves { .. } if !is_learner && let Some(absent) = missing_voter(view, &target) => {
+            target.learners.remove(&absent);
+            target.voters.insert(absent);
+            format!("{name} leaves, and {} votes when it returns", view.name(absent))
+        }
         Cause::Leaves { .. } => format!("{name} leaves"),
-        Cause::Dead => format!("{name} has been dead for {} ms", view.silent_ms(id)),
+        Cause::Dead => {
+            if view.format >= Format::SEATED {
+                target.roster.time_out(id);
+            }
+            format!("{name} has been dead for {} ms", view.silent_ms(id))
+        }
         Cause::Returned => format!("{name} has returned with its data"),
         Cause::Expelled => {
             // A supervisor may restart a running member after its tool has emptied its directory.
@@ -431,6 +446,19 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
         }
     };
     Ok(Change { target, reason })
+}
+
+/// Returns a dead learner that should vote in `target`, because that has too few voters, and an even number. One more
+/// then needs no larger quorum, and can help to elect a leader as soon as it returns.
+fn missing_voter(view: &View<'_>, target: &Configuration) -> Option<NodeId> {
+    let voters = target.voters.len();
+    if voters % 2 == 1 || voters >= view.policy.min_voters || view.policy.dead_after_ms == 0 {
+        return None;
+    } else if view.aspirants().any(|id| view.may_be_alive(id)) {
+        // The living one is promoted as usual.
+        return None;
+    }
+    view.aspirants().find(|id| view.namesakes(view.name(*id), *id).next().is_none())
 }
 
 /// Removes a voter, and promotes a learner in the same change. Returns `None` if no learner could take its vote.

@@ -7,7 +7,10 @@
 //! accepts a transfer that has crossed the announcement: a refusal would block writes until that times out.
 //! If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
 //!
-//! The leader notifies the removed servers that gossip finds. A displaced server gossips only with its seeds,
+//! The leader notifies the removed servers that gossip finds. One that was removed for its silence starts again as a
+//! new server, unless another member has its name before it is admitted. Any other stops.
+//!
+//! A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
 //!
 //! ```text
@@ -18,18 +21,18 @@
 //!
 //! No member dials the new address on that question, so a copy stays outside its original's cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::admission::{Cause, LeaveError, Request, admit};
 use super::scope::{Effect, Scope};
 use super::view::{LeaveRequest, follows};
 use crate::gossip::{Gossip, State};
-use crate::raft::{Raft, TransferError};
-use crate::replica::action::{Action, Ending, Event};
+use crate::raft::{Fitness, Raft, Rank, TransferError};
+use crate::replica::action::{Action, Ending, Event, Rejoin};
 use crate::replica::advice::Caveat;
 use crate::replica::config::MAX_MEMBERS;
 use crate::replica::message::PeerMessage;
-use crate::types::{Format, NodeId, ServerInfo, StateRequest};
+use crate::types::{Format, NodeId, Profile, ServerInfo, StateRequest};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
 /// lost its connections.
@@ -64,6 +67,29 @@ enum Departure {
     Stopping,
     /// It stops, because it was removed.
     Removed,
+}
+
+/// The way in which a server was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    /// It has left, an operator has removed it, or another member has its name.
+    Deliberate,
+    /// By `MemberRemove`.
+    Expelled,
+    /// For its silence alone.
+    TimedOut,
+}
+
+impl Removal {
+    fn of<R>(id: NodeId, cx: &Scope<'_, R>) -> Removal {
+        if cx.applied.roster.expelled.contains(&id.0) {
+            Removal::Expelled
+        } else if cx.applied.roster.has_timed_out(id) && !has_namesake(id, cx) {
+            Removal::TimedOut
+        } else {
+            Removal::Deliberate
+        }
+    }
 }
 
 impl Departures {
@@ -101,7 +127,7 @@ impl Departures {
     /// Continues the stop or the removal of this server.
     pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
         if cx.applied.has_removed(cx.id()) {
-            self.removed(cx.applied.roster.expelled.contains(&cx.id().0), cx);
+            self.removed(Removal::of(cx.id(), cx), cx);
         } else if self.own == Departure::Stopping {
             if cx.leadership.leader.is_none() {
                 cx.effects.push(Effect::FailRequests);
@@ -113,17 +139,36 @@ impl Departures {
 
 /// Transfers of leadership.
 impl Departures {
-    /// Transfers leadership to `to`, or else to the most up-to-date voter that is not stopping. Returns the target.
+    /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns the target.
     pub(crate) fn transfer<R>(
         &self,
         to: Option<NodeId>,
         cx: &mut Scope<'_, R>,
     ) -> Result<NodeId, TransferError> {
-        let mut excluded = BTreeSet::from_iter(self.leaving.keys().copied());
-        if to.is_none() {
-            excluded.extend(cx.peers.draining());
-        }
-        cx.raft.transfer_leadership(to, &excluded, cx.now_ms)
+        self.rank_voters(cx);
+        cx.raft.transfer_leadership(to, Fitness::Poor, cx.now_ms)
+    }
+
+    /// Tells Raft what the voters have said about themselves.
+    pub(super) fn rank_voters<R>(&self, cx: &mut Scope<'_, R>) {
+        let voters = &cx.raft.configuration().voters;
+        let profile_of = |id| cx.peers.profile_or_own(id, cx.config);
+        let election_ms = |id| profile_of(id)?.election_timeout_ms;
+
+        // Earlier releases break ties by id. With two orders, each of three rivals could yield to another.
+        let all_rank =
+            voters.iter().all(|id| !cx.peers.is_connected(*id) || election_ms(*id).is_some());
+        let rank = |id: NodeId| Rank {
+            fitness: if self.leaving.contains_key(&id) {
+                Fitness::Leaving
+            } else {
+                cx.peers.fitness_of(id)
+            },
+            priority: profile_of(id).map_or(0, |profile| profile.leader_priority),
+            election_ms: if all_rank { election_ms(id) } else { None },
+        };
+        let ranks = voters.iter().map(|id| (*id, rank(*id))).collect();
+        cx.raft.set_ranks(ranks);
     }
 
     /// Asks the leader, which may be this server, for a transfer. Returns that leader.
@@ -248,7 +293,9 @@ impl Departures {
         self.notify_at_ms = cx.now_ms + NOTIFY_REMOVED_INTERVAL_MS;
 
         let living = cx.gossip.members().filter(|server| server.state == State::Alive);
-        let removed = living.map(|server| server.id).filter(|id| cx.applied.has_removed(*id));
+        let removed = living
+            .map(|server| server.id)
+            .filter(|id| cx.applied.has_removed(*id) || is_replaced(*id, cx));
         for id in Vec::from_iter(removed) {
             send_removal_notice(id, cx);
         }
@@ -260,7 +307,7 @@ impl Departures {
     pub(super) fn removal_received<R>(
         &mut self,
         from: NodeId,
-        is_expelled: bool,
+        removal: Removal,
         cx: &mut Scope<'_, R>,
     ) {
         let is_believed = match cx.leadership.leader {
@@ -268,25 +315,37 @@ impl Departures {
             None => cx.peers.has_link(from),
         };
         if is_believed {
-            self.removed(is_expelled, cx);
+            self.removed(removal, cx);
         }
     }
 
     /// Stops this server after its removal. The removal is reported unless this process asked for
     /// it; a crash forgets the request.
-    fn removed<R>(&mut self, is_expelled: bool, cx: &mut Scope<'_, R>) {
+    fn removed<R>(&mut self, removal: Removal, cx: &mut Scope<'_, R>) {
         if self.has_left() {
             return;
         }
+        let is_wanted = self.leaving.contains_key(&cx.id());
+        let rejoins = removal == Removal::TimedOut && !is_wanted && !self.is_stopping();
         self.own = Departure::Removed;
 
-        let is_final = is_expelled && cx.config.profile.is_managed;
-        if !is_final && !self.leaving.contains_key(&cx.id()) {
+        let mut rejoin = None;
+        let is_final = removal == Removal::Expelled && cx.config.profile.is_managed;
+        if rejoins && let Some(cluster) = cx.cluster {
+            let peers = cx
+                .gossip
+                .members()
+                .filter(|peer| peer.state.is_live() && cx.peers.has_link(peer.id));
+            let seeds = peers.take(MAX_MEMBERS).map(|peer| peer.peer_addr.clone()).collect();
+            rejoin = Some(Rejoin { cluster, seeds });
+            cx.output.event(Event::TimedOut);
+        } else if !is_final && !is_wanted {
             cx.output.event(Event::Removed);
         }
+
         cx.gossip.leave(cx.now_ms);
         cx.effects.push(Effect::FailRequests);
-        cx.output.push(Action::End(Ending::Removed { is_final }));
+        cx.output.push(Action::End(Ending::Removed { is_final, rejoin }));
     }
 }
 
@@ -343,10 +402,36 @@ fn is_gone(id: NodeId, raft: &Raft) -> bool {
     !status.has_pending_change && !status.configuration.contains(id)
 }
 
+/// Returns whether another member has the name of a server.
+fn has_namesake<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
+    let mut members = cx.raft.configuration().members.iter();
+    let server = cx.gossip.member(id);
+    server.is_some_and(|server| {
+        members.any(|(other, member)| *other != id && member.name == server.name)
+    })
+}
+
+/// Returns whether a server has started again by itself, and another has taken its name meanwhile.
+fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
+    cx.peers.profile_of(id).is_some_and(|profile| profile.is_rejoining)
+        && !cx.raft.configuration().contains(id)
+        && cx.applied == cx.raft.configuration()
+        && has_namesake(id, cx)
+}
+
 fn send_removal_notice<R>(to: NodeId, cx: &mut Scope<'_, R>) {
-    let is_expelled =
-        cx.applied.roster.expelled.contains(&to.0) && cx.peers.knows(to, Format::SEATED);
-    cx.output.send(to, if is_expelled { PeerMessage::Expelled } else { PeerMessage::Removed });
+    let notice = match (Removal::of(to, cx), cx.peers.profile_of(to)) {
+        (Removal::Expelled, _) if cx.peers.knows(to, Format::SEATED) => PeerMessage::Expelled,
+        (Removal::TimedOut, Some(profile))
+            if profile.generation >= Profile::REJOINING_GENERATION =>
+        {
+            PeerMessage::TimedOut
+        }
+        // Its release is not known yet. The notice is repeated.
+        (Removal::TimedOut, None) => return,
+        _ => PeerMessage::Removed,
+    };
+    cx.output.send(to, notice);
 }
 
 fn send_to_peers<R>(message: &PeerMessage, cx: &mut Scope<'_, R>) {

@@ -198,7 +198,8 @@ impl Lifecycle {
 
     /// Handles the reply of the server at `from`.
     pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &mut Scope<'_, R>) {
-        let is_own = self.cluster().is_some_and(|cluster| continues(cluster, &reply));
+        let is_own =
+            self.cluster().or(cx.config.rejoins).is_some_and(|cluster| continues(cluster, &reply));
         let is_bound = self.cluster().is_some() && !is_blank(cx.raft);
         let may_join = is_own
             || is_bound

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   empty, former member ──┐                                  ┌──> stopping     stays a member
-//!                          ├──> searching ──> member ─────────┼──> removed      quarantines its data
+//!                          ├──> searching ──> member ─────────┼──> removed      quarantines its data; rejoins after a timeout
 //!   restored ──────────────┘        ^       learner <─> voter └──> superseded   keeps its data, fenced
 //!                                   |          |
 //!                                   +──────────+  without any data, once its cluster is lost
@@ -65,7 +65,7 @@ use crate::types::{
     Acceptor, ChangeKind, ChangeRefusal, ClusterId, Configuration, Entry, ForeignDial, HardState,
     MemberChange, NodeId, Predecessor, StateReply, StateRequest, Successor,
 };
-use departure::Departures;
+use departure::{Departures, Removal};
 use lifecycle::Lifecycle;
 use links::Links;
 use neighbours::Neighbours;
@@ -86,6 +86,8 @@ pub(crate) struct Membership {
     pub(super) neighbours: Neighbours,
     priorities: Priorities,
     obstacles: Obstacles,
+    /// The obstacle to the role in this server's settings.
+    own_obstacle: Obstacles,
     /// The log has yet to say why `bootstrap` should go, once the cluster has grown.
     owes_bootstrap_warning: bool,
 }
@@ -107,6 +109,7 @@ impl Membership {
             neighbours: Neighbours::default(),
             priorities: Priorities::default(),
             obstacles: Obstacles::default(),
+            own_obstacle: Obstacles::default(),
             // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
             owes_bootstrap_warning: config.bootstrap == Bootstrap::Alone
                 && !config.membership.confirms_joins,
@@ -129,11 +132,14 @@ impl Membership {
         cx.peers.end_introductions(cx.now_ms);
         self.links.refresh(cx);
         self.departures.expire(cx.now_ms);
+        self.departures.rank_voters(cx);
         self.priorities.observe(cx);
         self.change_members(cx);
         self.departures.notify_removed(cx);
         cx.peers.addresses.refresh(cx.output, cx.now_ms);
 
+        let caveat = role_caveat(cx.applied, cx.config).filter(|_| cx.is_current);
+        self.own_obstacle.update(Vec::from_iter(caveat.map(Event::Caveat)), cx.output, cx.now_ms);
         if cx.raft.configuration().members.len() > 1
             && std::mem::take(&mut self.owes_bootstrap_warning)
         {
@@ -160,7 +166,8 @@ impl Membership {
         let is_free = cx.is_leader() && !status.has_pending_change;
         let view = if is_free { cx.view(&status, self.departures.leaving()) } else { None };
         let Some(view) = view else { return };
-        let obstacles = view.obstacles();
+        let mut obstacles = view.obstacles();
+        obstacles.extend(cx.peers.small_non_voter(view.configuration, cx.config.max_memory_bytes));
         let compared = view.compared_addrs();
 
         if let Some(change) = view.next_change() {
@@ -209,8 +216,9 @@ impl Membership {
         match message {
             PeerMessage::Leave { is_forced } => departures.leave_received(from, is_forced, cx),
             PeerMessage::Stay => departures.stay(from, cx),
-            PeerMessage::Removed => departures.removal_received(from, false, cx),
-            PeerMessage::Expelled => departures.removal_received(from, true, cx),
+            PeerMessage::Removed => departures.removal_received(from, Removal::Deliberate, cx),
+            PeerMessage::Expelled => departures.removal_received(from, Removal::Expelled, cx),
+            PeerMessage::TimedOut => departures.removal_received(from, Removal::TimedOut, cx),
             PeerMessage::Change(change) => self.seating.received(from, change, departures, cx),
             // If a forwarded request is refused, it times out at the follower.
             PeerMessage::Remove { term, id, is_forced } if leads(term) => {
@@ -323,5 +331,16 @@ impl Membership {
             }
             _ => None,
         }
+    }
+}
+
+/// Returns the reason why a member does not have the role that its settings ask for, unless that ends by itself.
+pub(super) fn role_caveat(configuration: &Configuration, config: &Config) -> Option<Caveat> {
+    let Configuration { voters, roster, .. } = configuration;
+    if config.profile.is_non_voter {
+        let is_needed = voters.len() <= config.membership.min_voters;
+        (voters.contains(&config.raft.id) && is_needed).then_some(Caveat::KeepsVote)
+    } else {
+        roster.holds(config.raft.id).then_some(Caveat::AwaitsPromotion)
     }
 }

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
-//! restarts or crashes stays a member. The leader notifies a removed server, which sets its data aside and
-//! stops. Started again, it joins as a new one.
+//! restarts or crashes stays a member. The leader notifies a removed server, which sets its data aside, and can
+//! return only as a new one.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ impl View<'_> {
         let leaves = leaving.map(|(id, request)| {
             Request::Remove(*id, Cause::Leaves { is_forced: request.is_forced })
         });
-        let dead = members.keys().filter(|id| self.is_long_dead(**id));
+        let dead = members.keys().filter(|id| self.is_long_dead(**id) && !self.is_standby(**id));
         let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
 
         // With one voter less, an even number needs a smaller quorum, and so survives a further loss.
@@ -70,11 +70,33 @@ impl View<'_> {
             && self.configuration.voters.iter().any(is_successor)
     }
 
-    /// Returns the addresses that must be resolved to tell which reservations the new servers take.
+    /// Returns the addresses that must be resolved to tell which reservations the new servers take, and which dead
+    /// non-voters are seeds.
     pub(crate) fn compared_addrs(&self) -> BTreeSet<String> {
+        let Configuration { members, roster, .. } = self.configuration;
+        let dead = members.iter().filter(|(id, _)| roster.holds(**id) && self.is_long_dead(**id));
+        let unmatched =
+            dead.map(|(_, member)| &member.peer_addr).filter(|addr| !self.seeds.contains(addr));
+
         self.non_members()
             .flat_map(|server| self.unmatched_addrs(server.id, &server.peer_addr))
+            .chain(unmatched.flat_map(|addr| self.seeds.iter().chain([addr]).cloned()))
             .collect()
+    }
+
+    /// Returns whether a member is a non-voter among this leader's seeds, or may be once their names are resolved.
+    /// It stays however long it is silent: if it is forced, it can fence only a cluster that still lists it.
+    fn is_standby(&self, id: NodeId) -> bool {
+        let Configuration { members, roster, .. } = self.configuration;
+        let (addr, book) = (&members[&id].peer_addr, self.addresses);
+        let is_its = |seed: &String| {
+            book.are_same(seed, addr) || book.is_pending(seed) || book.is_pending(addr)
+        };
+        let has_heir = members
+            .iter()
+            .any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
+
+        roster.holds(id) && self.seeds.iter().any(is_its) && !has_heir
     }
 
     /// Returns an event for each server that cannot join, vote or change its name, or that delays a move.
@@ -296,6 +318,7 @@ mod tests {
                 now_ms: NOW_MS,
                 led_since_ms: 0,
                 addresses: &self.addresses,
+                seeds: &[],
                 local: NodeId(1),
                 cluster: CLUSTER,
                 policy: self.policy,

@@ -1,4 +1,4 @@
-//! Moves leadership to the voter with the highest `leader-priority`. Elections ignore that setting.
+//! Moves leadership to the voter with the highest `leader-priority`. In elections, that setting only breaks ties.
 //!
 //! ```text
 //!   preferred voter ── Profile: wants leadership ──> leader: waits while it stays caught up, and then transfers
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use super::scope::Scope;
 use super::view::View;
+use crate::raft::Fitness;
 use crate::replica::message::PeerMessage;
 use crate::types::{Format, NodeId, Term};
 
@@ -62,8 +63,7 @@ impl Priorities {
                 .is_some_and(|profile| profile.wants_leadership && !profile.is_non_voter)
                 && priority(id) > priority(&view.local)
                 && view.caught_up(*id)
-                && !view.leaving.contains_key(id)
-                && cx.peers.unfit_to_lead().all(|unfit| unfit != *id)
+                && cx.raft.rank_of(*id).fitness >= Fitness::Slow
         };
 
         // A new link may come from a new process, and another leader may have seen a fault.
@@ -80,11 +80,12 @@ impl Priorities {
         if self.pinned.is_some_and(is_pinned) {
             return None;
         }
-        let proven = self
-            .healthy_ms
-            .iter()
-            .filter(|(id, since_ms)| cx.now_ms >= *since_ms + self.probation_ms(**id));
-        let successor = proven.map(|(id, _)| *id).max_by_key(priority)?;
+        let is_proven = |id| {
+            self.healthy_ms
+                .get(&id)
+                .is_some_and(|since_ms| cx.now_ms >= since_ms + self.probation_ms(id))
+        };
+        let successor = cx.raft.best_successor(is_proven)?;
 
         // The transfer may fail.
         self.healthy_ms.remove(&successor);

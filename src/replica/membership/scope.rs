@@ -84,6 +84,7 @@ impl<R> Scope<'_, R> {
             timing: *self.raft.timing(),
             led_since_ms: self.leadership.since_ms,
             addresses: &self.peers.addresses,
+            seeds: &self.config.seeds,
             local: self.id(),
             cluster: self.cluster?,
             policy: self.config.membership,

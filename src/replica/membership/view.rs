@@ -38,6 +38,8 @@ pub(crate) struct View<'a> {
     /// The time at which the present leader was elected.
     pub(crate) led_since_ms: u64,
     pub(crate) addresses: &'a AddressBook,
+    /// The seeds in this server's settings.
+    pub(crate) seeds: &'a [String],
     /// This server.
     pub(crate) local: NodeId,
     pub(crate) cluster: ClusterId,

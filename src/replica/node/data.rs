@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::raft::{ApplyLimit, SnapshotRead};
+use crate::raft::{ApplyLimit, Fitness, SnapshotRead};
 use crate::replica::action::{Action, DiskQueue, Event};
 use crate::replica::capacity::{Pressure, Usage};
 use crate::replica::disk::Piece;
@@ -138,9 +138,7 @@ impl<R> Replica<R> {
             return;
         }
 
-        let leaving = self.membership.departures.leaving().keys().copied();
-        let excluded = self.peers.unfit_to_lead().chain(leaving).collect();
-        if let Ok(to) = self.raft.transfer_leadership(None, &excluded, now_ms) {
+        if let Ok(to) = self.raft.transfer_leadership(None, Fitness::Slow, now_ms) {
             self.event(Event::DiskOverloaded { successor: to });
         }
     }
@@ -293,12 +291,7 @@ impl<R> Replica<R> {
             self.persistence.drop_retained_log(&mut self.raft);
         }
         self.persistence.make_room_for_snapshot(&mut self.raft);
-        self.capacity.report_room(
-            room,
-            self.membership.departures.leaving().keys().copied(),
-            context!(self),
-            now_ms,
-        );
+        self.capacity.report_room(room, context!(self), now_ms);
         self.check_quota();
         let spared_bytes = self.capacity.note_spared(self.applier.store(), &self.peers);
         if std::mem::replace(&mut self.config.profile.spared_bytes, spared_bytes) != spared_bytes {

@@ -118,6 +118,7 @@ impl<R> Replica<R> {
             | PeerMessage::Stay
             | PeerMessage::Removed
             | PeerMessage::Expelled
+            | PeerMessage::TimedOut
             | PeerMessage::Change(_) => {
                 self.with_membership(now_ms, |membership, cx| membership.message(from, message, cx))
             }

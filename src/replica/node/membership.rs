@@ -6,13 +6,13 @@ use super::Replica;
 use crate::raft::TransferError;
 use crate::replica::advice::Caveat;
 use crate::replica::failure::Failure;
-use crate::replica::membership::Membership;
 use crate::replica::membership::admission::LeaveError;
 use crate::replica::membership::departure::is_alive;
 use crate::replica::membership::neighbours::Neighbour;
 use crate::replica::membership::scope::{Effect, Scope};
 use crate::replica::membership::seating::seats;
 use crate::replica::membership::succession::predecessor_for;
+use crate::replica::membership::{Membership, role_caveat};
 use crate::replica::waiting::Waiting;
 use crate::types::{
     ChangeRefusal, ClusterId, ForeignDial, MemberChange, NodeId, Predecessor, Seat,
@@ -79,10 +79,13 @@ impl<R> Replica<R> {
         self.membership.lifecycle.waiting()
     }
 
-    /// Returns what the usual advice for a missing majority leaves out for this server.
+    /// Returns what the usual advice for a missing majority leaves out for this server, or why a ready one lacks its role.
     #[must_use]
     pub fn caveat(&self) -> Option<Caveat> {
-        self.membership.caveat(self.unready()?, &self.config, &self.peers)
+        match self.unready() {
+            Some(reason) => self.membership.caveat(reason, &self.config, &self.peers),
+            None => role_caveat(&self.applier.applied().configuration, &self.config),
+        }
     }
 
     /// Returns the text of that caveat, or else of the reason why this server waits.
@@ -126,7 +129,7 @@ impl<R> Replica<R> {
 
 /// Transfers, stops and removals.
 impl<R> Replica<R> {
-    /// Transfers leadership to `to`, or else to the most up-to-date voter that is not stopping. Returns the target.
+    /// Transfers leadership to `to`, or else to the best successor that is not stopping. Returns the target.
     ///
     /// # Errors
     /// When this server does not lead, or there is no valid target.

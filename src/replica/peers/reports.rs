@@ -12,6 +12,7 @@
 
 use super::Peers;
 use crate::raft::Raft;
+use crate::replica::action::Event;
 use crate::replica::message::{Condition, PeerMessage};
 use crate::replica::output::Output;
 use crate::replica::report::{MemberProgress, Report};
@@ -74,13 +75,32 @@ impl Peers {
         }
     }
 
-    /// Returns the memory limits that the other voters have reported.
+    /// Returns the memory limits that the other members have reported.
     pub(crate) fn memory_limits(
         &self,
         configuration: &Configuration,
     ) -> impl Iterator<Item = usize> {
-        let voters = self.records.iter().filter(|(id, _)| configuration.is_voter(**id));
-        voters.filter_map(|(_, peer)| peer.max_memory_bytes)
+        configuration.members.keys().filter_map(|id| self.records.get(id)?.max_memory_bytes)
+    }
+
+    /// Returns a warning if a non-voter has the lowest of them, and less than 3/4 of this server's `own_bytes`.
+    pub(crate) fn small_non_voter(
+        &self,
+        configuration: &Configuration,
+        own_bytes: usize,
+    ) -> Option<Event> {
+        let lowest_bytes = self.memory_limits(configuration).min()?;
+        let (_, member) = configuration.members.iter().find(|(id, _)| {
+            configuration.roster.holds(**id)
+                && self
+                    .records
+                    .get(id)
+                    .is_some_and(|peer| peer.max_memory_bytes == Some(lowest_bytes))
+        })?;
+
+        let warning =
+            || Event::SmallNonVoter { name: member.name.clone(), max_memory_bytes: lowest_bytes };
+        (lowest_bytes < own_bytes / 4 * 3).then(warning)
     }
 
     /// Returns whether all members that can answer have done so since the question at `asked_ms`.

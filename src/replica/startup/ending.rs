@@ -24,7 +24,7 @@ pub fn end(
     segment_bytes: u64,
 ) -> io::Result<Option<String>> {
     match ending.clone() {
-        Ending::Removed { is_final } => {
+        Ending::Removed { is_final, .. } => {
             if is_final {
                 files.set(layout::EXPELLED)?;
             }

@@ -24,6 +24,8 @@ pub struct Launch {
     pub seeds: Vec<String>,
     /// It has no cluster, and founds none.
     pub is_former_member: bool,
+    /// The cluster that has just removed it for its silence.
+    pub rejoins: Option<ClusterId>,
     /// An archive stands for its data until it has caught up.
     pub is_healing: bool,
     /// An earlier process has enforced a quota.

@@ -16,6 +16,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `layout`, `state`, `legacy` | name the files, and read their state, also as release 0.3.0 leaves it |
+//! | `settings` | derives the intent and the configuration of the replica |
 //! | `table`, `refusal` | choose the next step |
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
@@ -37,13 +38,14 @@ mod rebuilt;
 mod refusal;
 mod restore;
 mod sequence;
+mod settings;
 mod stage;
 mod state;
 mod switch;
 mod table;
 mod watching;
 
-pub use super::action::{Ending, Founded};
+pub use super::action::{Ending, Founded, Rejoin};
 pub use super::config::Restored;
 pub use address::{Advertised, Listing, Lookup, PeerSettings};
 pub use decision::{Decision, import_bytes};
@@ -55,6 +57,7 @@ pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use restore::restore;
 pub use sequence::Startup;
+pub use settings::{MemberSettings, Retention};
 pub use stage::{guard, snapshot_bytes};
-pub use state::{Directory, awaited_archives, find_home};
+pub use state::{Directory, awaited_archives, find_home, quarantined};
 pub use table::{Intent, Step, next};

@@ -513,10 +513,12 @@ impl Startup {
         let is_forced = self.intent.is_forced && !state.is_forced;
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
+        self.seeds.extend(self.intent.rejoin.iter().flat_map(|rejoin| rejoin.seeds.clone()));
         Ok(Launch {
             home: state.home,
             advertised,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
+            rejoins: self.intent.rejoin.as_ref().map(|rejoin| rejoin.cluster),
             is_healing: !state.awaited.is_empty(),
             was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
             seeds: std::mem::take(&mut self.seeds),

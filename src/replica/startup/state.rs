@@ -314,6 +314,22 @@ pub fn awaited_archives(
     Ok(files.names(home.dir())?.iter().filter_map(is_awaited).collect())
 }
 
+/// Returns the paths and sizes of the archives that only the operator deletes.
+///
+/// # Errors
+/// When a folder or a file cannot be read.
+pub fn quarantined(files: &impl Files, home: Home) -> io::Result<Vec<(String, u64)>> {
+    let is_left = |name: &&String| matches!(Archive::parse(name), Some(Archive::Left(_)));
+    let measure = |name: &String| {
+        let path = home.path(name);
+        let sizes =
+            files.names(&path)?.into_iter().map(|file| files.len_bytes(&join(&path, &file)));
+        let bytes = sizes.sum::<io::Result<u64>>()?;
+        Ok((path, bytes))
+    };
+    files.names(home.dir())?.iter().filter(is_left).map(measure).collect()
+}
+
 fn unfinished_archive(files: &impl Files) -> io::Result<Option<(Home, String)>> {
     for home in [Home::Top, Home::Member] {
         for name in files.names(home.dir())?.iter().filter(|it| Archive::parse(it).is_some()) {

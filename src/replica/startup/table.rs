@@ -9,6 +9,7 @@ use super::layout::{self, Home};
 use super::legacy::RestoreAge;
 use super::refusal::Refusal;
 use super::state::{DirState, Directory, Staged};
+use crate::replica::action::Rejoin;
 use crate::replica::config::Restored;
 use crate::replica::membership::newcomer::is_local;
 use crate::types::{Member, NodeId, ServerInfo};
@@ -40,6 +41,8 @@ pub struct Intent {
     pub heal_timeout_ms: u64,
     /// The damage that it has found while it ran.
     pub damage: Option<String>,
+    /// It has just been removed for its silence.
+    pub rejoin: Option<Rejoin>,
     /// The size of a segment of the log.
     pub segment_bytes: u64,
 }

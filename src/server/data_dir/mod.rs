@@ -9,39 +9,26 @@ mod restart;
 pub(super) mod source;
 mod start;
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 pub(super) use announcer::Announcer;
 pub(super) use files::StdFiles;
 pub use files::{LOCK_FILE, home_of};
 pub(super) use lock::{Lock, LockError, lock, lock_to_read};
-pub(super) use restart::{Damage, restart};
+pub(super) use restart::{Damage, inherited_rejoin, restart, restart_to_rejoin};
 pub(super) use start::{Stopped, start};
 
 use super::error::{ServeError, cannot_open};
 use super::settings::Settings;
-use crate::replica::startup::{self, DATABASE, Directory, Home, Intent, OUTDATED_DATABASE};
-use crate::storage::SEGMENT_BYTES;
+use crate::replica::startup::{self, DATABASE, Directory, Home, OUTDATED_DATABASE};
 
-/// Returns what the settings ask of a start.
-pub(super) fn intent(settings: &Settings) -> Intent {
-    let has_seeds = settings.start_join_addrs.iter().any(|seed| *seed != settings.bind_addr);
-    Intent {
-        dir: settings.data_dir.display().to_string(),
-        home: if settings.has_data_in_member { Home::Member } else { Home::Top },
-        name: settings.node_name.clone(),
-        cluster_name: settings.cluster_name.clone(),
-        rpc_addr: settings.advertise_rpc_addr.clone(),
-        peers: settings.network.peer_settings(settings.bind_addr.clone()),
-        addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-        has_others: has_seeds || settings.bootstrap_expect.max(settings.restore_expect) > 1,
-        is_forced: settings.force_new_cluster,
-        confirms_moves: settings.confirm_moves,
-        heal_timeout_ms: settings.heal_timeout_ms,
-        damage: None,
-        segment_bytes: SEGMENT_BYTES,
-    }
+/// Names the copies that earlier servers have set aside, with their sizes, if there are any.
+pub(super) fn describe_quarantine(files: &StdFiles, home: Home) -> Option<String> {
+    let describe = |(path, bytes): (String, u64)| {
+        format!("{} has {} MiB", files.path(&path).display(), bytes.div_ceil(1 << 20))
+    };
+    let copies = Vec::from_iter(startup::quarantined(files, home).ok()?.into_iter().map(describe));
+    (!copies.is_empty()).then(|| format!("{}; delete what you no longer need", copies.join(", ")))
 }
 
 /// Returns whether `dir` has a file that a server would recover, or may have one that cannot be read.

@@ -1,17 +1,21 @@
-//! Starts a server again in its own process: to heal, or because its cluster has changed.
+//! Starts a server again in its own process: to heal, to rejoin, or because its cluster has changed.
 //!
 //! So every change of a member has one path, through the start. It needs no supervisor, and keeps no
-//! damaged memory. A finding of damage is passed on in the environment.
+//! damaged memory. The reason is passed on in the environment.
 
 use std::env;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
 
+use crate::replica::startup::Rejoin;
 use crate::server::{fail_stop, logging};
+use crate::types::ClusterId;
 
 /// The variable with the process id, the kind and the text of the damage.
 const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
+/// The variable with the process id, the cluster to join again, and a line for each seed.
+const REJOIN_ENV: &str = "_MOKV_REJOIN";
 
 /// Damage that a server has found after its recovery.
 #[derive(Debug)]
@@ -24,8 +28,8 @@ pub(in crate::server) struct Damage {
 impl Damage {
     /// Returns the damage for which this process has started again.
     pub(in crate::server) fn inherited() -> Option<Damage> {
-        let value = env::var(DAMAGE_ENV).ok()?;
-        let (kind, text) = value.strip_prefix(&format!("{} ", process::id()))?.split_once(' ')?;
+        let value = inherited(DAMAGE_ENV)?;
+        let (kind, text) = value.split_once(' ')?;
         Some(Damage { is_on_disk: kind.parse().ok()?, text: text.to_owned() })
     }
 
@@ -39,9 +43,31 @@ impl Damage {
     }
 }
 
+/// Returns the cluster that this process has started again to join.
+pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
+    let value = inherited(REJOIN_ENV)?;
+    let mut lines = value.lines();
+    let cluster = ClusterId(lines.next()?.parse().ok()?);
+    Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect() })
+}
+
+/// Returns a variable that this process has set before it started again.
+fn inherited(name: &str) -> Option<String> {
+    env::var(name).ok()?.strip_prefix(&format!("{} ", process::id())).map(str::to_owned)
+}
+
 /// Replaces this program by a new start of it. To the peers and the disk, that is a crash. Returns only if
 /// that fails.
 pub(in crate::server) fn restart(damage: Option<&Damage>) {
+    exec(damage.map(|damage| (DAMAGE_ENV, format!("{} {}", damage.is_on_disk, damage.text))));
+}
+
+/// Does the same for a server that was removed for its silence.
+pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds }: &Rejoin) {
+    exec(Some((REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n")))));
+}
+
+fn exec(variable: Option<(&str, String)>) {
     logging::flush();
     crate::runtime::unpin();
     let mut args = env::args_os();
@@ -49,12 +75,12 @@ pub(in crate::server) fn restart(damage: Option<&Damage>) {
     // An upgrade may have replaced the file.
     let paths = env::current_exe().into_iter().chain([PathBuf::from("/proc/self/exe")]);
     let program = paths.into_iter().find(|path| path.exists());
-    let finding = |it: &Damage| format!("{} {} {}", process::id(), it.is_on_disk, it.text);
     let error = Command::new(program.unwrap_or_else(|| name.clone().into()))
         .arg0(name)
         .args(args)
         .env_remove(DAMAGE_ENV)
-        .envs(damage.map(|damage| (DAMAGE_ENV, finding(damage))))
+        .env_remove(REJOIN_ENV)
+        .envs(variable.map(|(name, text)| (name, format!("{} {text}", process::id()))))
         .exec();
     tracing::error!(%error, "cannot restart");
 }

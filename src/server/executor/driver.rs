@@ -344,10 +344,12 @@ impl Driver {
     /// Drains a removed server. Any other ends at once, and starts again unless it is superseded.
     fn end(&self, ending: Ending) {
         let shared = &self.common.shared;
-        if let Ending::Removed { .. } = ending {
-            // Start scripts wait for these words of etcd.
-            let error = "the member has been permanently removed from the cluster";
-            tracing::warn!(error, "this server was removed from its cluster");
+        if let Ending::Removed { rejoin, .. } = &ending {
+            if rejoin.is_none() {
+                // Start scripts wait for these words of etcd.
+                let error = "the member has been permanently removed from the cluster";
+                tracing::warn!(error, "this server was removed from its cluster");
+            }
             shared.ending.get_or_init(|| ending);
             return shared.enter(Phase::Draining);
         }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -15,6 +16,7 @@ pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
         let mut signals = signals.forever();
         signals.next();
         tracing::info!("stopping: handing leadership over and draining");
+        shared.is_signalled.store(true, Ordering::Relaxed);
         shared.enter(Phase::Draining);
         if let Some(signal) = signals.next() {
             tracing::warn!("second signal: stopping at once");

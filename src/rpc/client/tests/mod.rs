@@ -16,6 +16,7 @@ mod renewals;
 mod rules;
 mod streams;
 mod tls;
+mod windows;
 
 use std::future::Future;
 use std::net::SocketAddr;

@@ -1,0 +1,80 @@
+//! Takes a zone or the standbys away for longer than the dead-server timeout. The cluster must return to its former
+//! size without an operator.
+
+use super::{hung, whole};
+use crate::violation::{Property, Violation};
+use crate::world::World;
+use mokv::types::Format;
+
+/// The check runs for one seed in this many.
+const ONE_IN: u64 = 2;
+/// The time in which gossip finds the dead, and the leader removes them, in µs.
+const REMOVAL_US: u64 = 15_000_000;
+
+pub(super) fn ends_well(world: &mut World) -> Result<(), Violation> {
+    let Some(leader) = world.leader().and_then(|at| world.hosts[at].server()) else {
+        return Ok(());
+    };
+    let format = leader.service.replica().store().format();
+    if world.plan.dead_after_ms == 0 || format < Format::SEATED || world.prng.below(ONE_IN) > 0 {
+        return Ok(());
+    }
+
+    let (away, staying) = choose(world);
+    let is_standby = |at: &&usize| {
+        let host = &world.hosts[**at];
+        let is_seed_of = |other: &usize| world.hosts[*other].join_addrs.contains(&host.peer_addr());
+        is_held(world, **at) && staying.iter().all(is_seed_of)
+    };
+    let standbys =
+        Vec::from_iter(away.iter().filter(is_standby).map(|at| (*at, world.hosts[*at].identity)));
+
+    let is_partition = world.prng.below(2) == 0;
+    world.say(|| format!("=== {away:?} are away for long; cut off: {is_partition}"));
+    world.lacks_operator = true;
+    for &at in &away {
+        for &other in &staying {
+            world.network.block((at, other));
+            world.network.block((other, at));
+        }
+        if !is_partition {
+            world.kept_down.insert(at);
+            world.lose_power(at);
+        }
+    }
+    world.run_for(1_000 * world.plan.dead_after_ms + REMOVAL_US)?;
+
+    // This requires that each machine runs, and votes unless it is a non-voter.
+    whole::heal(world);
+    whole::agrees(world)?;
+    world.lacks_operator = false;
+
+    match standbys.into_iter().find(|(at, id)| world.hosts[*at].identity != *id) {
+        Some((at, _)) => {
+            let detail = format!("the standby n{} was removed during its outage", at + 1);
+            Err(Violation { property: Property::Membership, detail })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the machines that go away, and those that stay, which are a majority.
+fn choose(world: &mut World) -> (Vec<usize>, Vec<usize>) {
+    let running = world.hosts.iter().filter(|host| host.server().is_some());
+    let mut staying = Vec::from_iter(running.map(|host| host.number));
+    if staying.iter().any(|at| is_held(world, *at)) && world.prng.below(2) == 0 {
+        return staying.into_iter().partition(|at| is_held(world, *at));
+    }
+
+    world.prng.shuffle(&mut staying);
+    let needed = (1..staying.len()).find(|count| hung::decide(world, &staying[..*count]));
+    (staying.split_off(needed.unwrap_or(staying.len())), staying)
+}
+
+/// Returns whether a machine has the seat of a non-voter.
+fn is_held(world: &World, at: usize) -> bool {
+    let server = world.hosts[at].server();
+    server.is_some_and(|server| {
+        server.service.replica().raft().configuration().roster.holds(server.id)
+    })
+}

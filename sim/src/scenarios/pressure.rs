@@ -1,0 +1,103 @@
+//! Scenarios with more writes than the cluster can take, and with stalls of all disks.
+
+use std::collections::VecDeque;
+
+use super::cluster::Cluster;
+use crate::rpc::Rpc;
+use crate::speeds::Speeds;
+use crate::workload::RequestId;
+use mokv::proto::api::SetRequest;
+use mokv::service::{Error, Overload, Request};
+
+const DEADLINE_MS: u64 = 2_000;
+const VALUE_BYTES: usize = 8_000;
+/// Links of this speed carry [`CAPACITY`] such values a second.
+const MBITS: u64 = 650;
+const CAPACITY: u64 = 100;
+
+fn thin() -> Cluster {
+    let cluster = Cluster::planned(3, |plan| {
+        plan.speeds = Speeds { hosts: u64::MAX, mbits: MBITS, ..Speeds::default() };
+        plan.append_bytes = 256 << 10;
+        plan.appends = 256;
+    });
+    cluster.settle()
+}
+
+fn put(cluster: &mut Cluster, at: usize, client: u8, timeout_ms: Option<u64>) -> RequestId {
+    let set = SetRequest { key: "large".into(), value: vec![0; VALUE_BYTES].into() };
+    let mut rpc = Rpc::new(client, Request::Set(set));
+    rpc.head.timeout_ms = timeout_ms;
+    cluster.world.open(at, rpc)
+}
+
+#[test]
+fn an_overloaded_cluster_answers_at_its_capacity_and_refuses_the_rest() {
+    const STEPS: usize = 800;
+    let mut cluster = thin();
+    let before = cluster.write(0, 0);
+
+    // Every 10 ms each member gets a put, and one in 50 comes from another client.
+    let (mut open, mut answered) = (VecDeque::new(), 0);
+    for step in 0..STEPS + DEADLINE_MS as usize / 10 {
+        let client = u8::from(step % 50 == 0);
+        for at in (0..3).filter(|_| step < STEPS) {
+            let due_us = cluster.world.now_us + 1_000 * DEADLINE_MS;
+            open.push_back((due_us, client, put(&mut cluster, at, client, Some(DEADLINE_MS))));
+        }
+        cluster.run_for(10);
+
+        while let Some((_, client, call)) = open.pop_front_if(|it| it.0 <= cluster.world.now_us) {
+            match cluster.finish(call) {
+                Ok(()) => answered += 1,
+                Err(error) => {
+                    assert_eq!((client, error), (0, Error::Overloaded(Overload::Backlog)))
+                }
+            }
+        }
+    }
+
+    assert_eq!(cluster.write(0, 0).0 - before.0 - 1, answered, "a refused put was applied");
+    assert!(answered >= CAPACITY * STEPS as u64 / 100, "{answered} were answered");
+}
+
+#[test]
+fn a_bulk_load_is_served_whole_and_does_not_delay_another_client() {
+    let mut cluster = thin();
+    for at in [cluster.leader(), cluster.followers()[0]] {
+        let bulk = Vec::from_iter((0..4 * CAPACITY).map(|_| put(&mut cluster, at, 0, Some(8_000))));
+        cluster.run_for(1_000);
+
+        let other = put(&mut cluster, at, 1, None);
+        cluster.run_for(700);
+        assert!(cluster.world.has_ended(other));
+        bulk.into_iter().chain([other]).for_each(|call| cluster.finish(call).unwrap());
+    }
+}
+
+#[test]
+fn a_stall_of_all_disks_stops_no_read_in_whatever_order_it_begins_and_ends() {
+    for (first, has_writes) in [(0, true), (1, true), (0, false)] {
+        let mut cluster = Cluster::planned(3, |plan| plan.retained_log_bytes = 1 << 20).settle();
+        cluster.write(0, 0);
+        cluster.run_for(1_000);
+        let leader = cluster.leader();
+        let term = cluster.replica(leader).status().term;
+
+        // One disk stalls first, and resumes last.
+        let (first, began_us) = ((leader + first) % 3, cluster.world.now_us);
+        cluster.world.hosts[first].hung_until_us = began_us + 8_300_000;
+        cluster.write(leader, 0);
+        cluster.run_for(100);
+        for at in (0..3).filter(|at| *at != first) {
+            cluster.world.hosts[at].hung_until_us = began_us + 8_000_000;
+        }
+
+        while cluster.world.now_us < began_us + 10_000_000 {
+            has_writes.then(|| cluster.set(leader, 1));
+            (0..3).for_each(|at| assert!(cluster.read(at, 0).is_some()));
+            cluster.run_for(200);
+        }
+        assert_eq!(cluster.replica(leader).status().term, term);
+    }
+}

@@ -1,0 +1,77 @@
+//! Scenarios for the choice of the next leader.
+
+use super::cluster::Cluster;
+use crate::speeds::Speeds;
+use crate::world::Phase;
+use mokv::types::{LogRoom, Timing};
+
+/// Waits until machine 0 has handed over, and returns its successor.
+fn successor(cluster: &mut Cluster) -> usize {
+    cluster.run_until("another leads", |cluster| cluster.world.leader().is_some_and(|at| at != 0));
+    cluster.leader()
+}
+
+#[test]
+fn the_preferred_voter_follows_a_leader_that_stops_or_crashes() {
+    for (preferred, is_killed) in [(1, false), (2, false), (1, true), (2, true)] {
+        let mut cluster = Cluster::new(3);
+        cluster.world.hosts[preferred].leader_priority = 1;
+        let mut cluster = cluster.settle();
+        cluster.run_for(1_000);
+
+        cluster.world.kept_down.insert(0);
+        if is_killed {
+            cluster.world.kill(0)
+        } else {
+            cluster.world.stop(0)
+        }
+        assert_eq!(successor(&mut cluster), preferred);
+    }
+}
+
+#[test]
+fn a_transfer_passes_over_a_full_voter_even_if_it_is_preferred() {
+    let mut cluster = Cluster::planned(3, |plan| plan.segment_bytes = 64 << 10);
+    cluster.world.hosts[1].leader_priority = 1;
+    let mut cluster = cluster.settle();
+    cluster.world.hosts[1].disk.set_full(true);
+    cluster.world.workload.set_value_bytes(4_000);
+    while cluster.replica(1).storage().log_room() == LogRoom::Enough {
+        cluster.write(0, 0);
+    }
+    cluster.run_for(1_000);
+
+    let chosen = cluster.tell(0, |replica, now_ms| replica.transfer_leadership(None, now_ms));
+    assert_eq!(chosen, Ok(cluster.id(2)));
+}
+
+#[test]
+fn a_far_site_with_a_longer_timeout_wins_only_if_it_must_and_delays_no_failover() {
+    for (size, must_win) in [(3, false), (5, false), (3, true)] {
+        for seed in 0..8 {
+            let near = size / 2 + 1;
+            let mut cluster = Cluster::planned(size, |plan| {
+                plan.seed = seed;
+                plan.speeds =
+                    Speeds { hosts: u64::MAX << near, round_trip_us: 60_000, ..Speeds::default() };
+            });
+            for host in &mut cluster.world.hosts {
+                host.timing = Timing::new(100, if host.number < near { 1_000 } else { 3_000 });
+            }
+            let mut cluster = cluster.settle();
+            cluster.run_for(5_000);
+            if must_win {
+                cluster.world.network.block((0, 1));
+                cluster.write(0, 0);
+            }
+
+            cluster.world.sessions.phase = Phase::Closed;
+            cluster.stop(0);
+            cluster.world.network.unblock((0, 1));
+            let began_us = cluster.world.now_us;
+            assert_eq!(successor(&mut cluster) >= near, must_win, "{size} members, seed {seed}");
+            let took_us = cluster.world.now_us - began_us;
+            assert!(took_us < 900_000, "{size} members, seed {seed}: {took_us} µs");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Ranks the voters as leaders, for every transfer and for ties in elections. No promise of safety depends on it.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeMap;
+
+use super::progress::Progress;
+use super::{Raft, Role};
+use crate::types::NodeId;
+
+/// A successor counts as caught up only if it has answered within this many heartbeats.
+const RECENT_HEARTBEATS: u64 = 3;
+
+/// What the driver knows about one voter.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Rank {
+    /// Its ability to lead.
+    pub fitness: Fitness,
+    /// Its priority. A higher one is preferred.
+    pub priority: u64,
+    /// Its configured election timeout. A shorter one is preferred. With `None`, it breaks ties by id alone.
+    pub election_ms: Option<u64>,
+}
+
+/// The ability of a voter to lead, worst first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// It is about to be removed.
+    Leaving,
+    /// It shuts down.
+    Stopping,
+    /// Its disk is full, or its link is down.
+    Poor,
+    /// Its disk is slow.
+    Slow,
+    /// Nothing speaks against it.
+    #[default]
+    Fit,
+}
+
+impl Raft {
+    /// Replaces the ranks of the voters, including this server's.
+    pub fn set_ranks(&mut self, ranks: BTreeMap<NodeId, Rank>) {
+        self.ranks = ranks;
+    }
+
+    /// Returns the rank of a voter.
+    #[must_use]
+    pub fn rank_of(&self, id: NodeId) -> Rank {
+        self.ranks.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns the best of the other voters that are in contact and eligible: able to lead, then caught up, then by
+    /// priority, by election timeout, and by the length of its log.
+    #[must_use]
+    pub fn best_successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let timing = &self.config.timing;
+        let silent_ms = |progress: &Progress| self.now_ms - progress.contact_ms();
+
+        let candidates = leader.progress.iter().filter(|(peer, progress)| {
+            self.may_take_over(**peer)
+                && silent_ms(progress) < timing.election_ms()
+                && is_eligible(**peer)
+        });
+        let best = candidates.max_by_key(|(peer, progress)| {
+            let Rank { fitness, priority, election_ms } = self.rank_of(**peer);
+            let has_caught_up = Some(progress.match_index()) >= self.earlier_commit()
+                && silent_ms(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
+            let preference = has_caught_up.then_some((priority, election_ms.map(Reverse)));
+            (fitness, preference, progress.match_index())
+        });
+        best.map(|(peer, _)| *peer)
+    }
+
+    /// Compares this server's settings with a rival's. `Greater` prefers this server. Both must come to the same
+    /// result, so their fitness does not count.
+    pub(super) fn preference_over(&self, rival: NodeId) -> Ordering {
+        let [own, other] = [self.config.id, rival].map(|id| {
+            let rank = self.rank_of(id);
+            Some((rank.priority, Reverse(rank.election_ms?)))
+        });
+        own.zip(other).map_or(Ordering::Equal, |(own, other)| own.cmp(&other))
+    }
+}

@@ -1,0 +1,33 @@
+//! Tests the flow control of large requests, with the limits of a small server.
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+
+use super::client::Client;
+use super::with_limits;
+use crate::service::Limits;
+
+const VALUE_BYTES: usize = 300 << 10;
+
+#[test]
+fn a_warm_connection_may_send_a_large_request_whole_and_a_burst_still_waits_in_its_client() {
+    with_limits(Limits::new(96 << 20, 1), |addr| async move {
+        let client = Client::connect(addr).await;
+        let value = Bytes::from(vec![7; VALUE_BYTES]);
+        assert_eq!(client.set("key", value.clone()).await.grpc_status(), 0);
+
+        let mut call = client.open("/api.KV/Set", &[]).await;
+        call.body.reserve_capacity(VALUE_BYTES);
+        std::future::poll_fn(|cx| call.body.poll_capacity(cx)).await;
+        assert_eq!(call.body.capacity(), VALUE_BYTES);
+        drop(call);
+
+        let burst = JoinSet::from_iter((0..1000).map(|_| {
+            let (client, value) = (client.clone(), value.slice(..20 << 10));
+            async move { client.set("key", value).await }
+        }));
+        for answer in burst.join_all().await {
+            assert_eq!(answer.grpc_status(), 0, "{answer:?}");
+        }
+    });
+}
