@@ -356,6 +356,11 @@ impl Raft {
             // The winner's vote may queue behind writes of its log.
             self.reset_election_deadline();
             self.election_deadline_ms += self.config.timing.voting_ms() * 3 / 2;
+
+            // A preferred rival may be at another site, at a distance that is not yet measured.
+            if self.preference_over(rival).is_lt() {
+                self.election_deadline_ms += 2 * self.config.timing.heartbeat_ms();
+            }
         }
     }
 
