@@ -179,6 +179,19 @@ impl Progress {
         pipeline.oldest_ms().is_some_and(|sent_ms| now_ms >= sent_ms + limit_ms)
     }
 
+    /// Returns whether the follower is not catching up: all committed entries are sent, or await its turn.
+    pub(super) fn is_current(&self, log: &Log) -> bool {
+        matches!(self.state, State::Replicate(_))
+            && (self.is_held() || log.commit() < self.next_index)
+    }
+
+    /// Returns the age of the oldest unacknowledged append, if that is committed and the follower is current.
+    pub(super) fn lag_ms(&self, log: &Log, now_ms: u64) -> Option<u64> {
+        let State::Replicate(pipeline) = &self.state else { return None };
+        let is_passed = self.match_index < log.commit() && self.is_current(log);
+        if is_passed { Some(now_ms - pipeline.oldest_ms()?) } else { None }
+    }
+
     /// Returns whether the follower needs data that only the leader's disk has.
     pub(super) fn needs_disk(&self, log: &Log) -> bool {
         match &self.state {

@@ -184,7 +184,9 @@ impl<R> Requests<R> {
         self.writes.notice_commit(delivered, now_ms);
         self.propose_renewals(false, format, cx, now_ms);
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
+        let pauses = cx.raft.has_straggler() && self.writes.pauses_for_straggler(now_ms);
         while cx.raft.accepts_proposals()
+            && !pauses
             && cx.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES
             && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_upkeep))
             && let Some(batch) = self.writes.next_to_propose(now_ms)

@@ -101,7 +101,6 @@ fn a_follower_without_memory_falls_behind_and_catches_up() {
         replica.input(mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES), 0)
     });
     cluster.world.hosts[short].disk.set_slow(200);
-    cluster.world.workload.set_value_bytes(VALUE_BYTES / 20);
     let mut most_behind = 0;
     for _ in 0..100 {
         cluster.write(leader, 0);

@@ -58,14 +58,8 @@ impl<R> Replica<R> {
         }
 
         // A follower that is behind needs its room for the entries that it lacks.
-        let status = self.raft.status();
-        let is_current = |id| {
-            status
-                .progress
-                .get(&id)
-                .is_some_and(|peer| Some(peer.match_index) >= status.earlier_commit)
-        };
-        let takes_values = |id| self.peers.is_connected(id) && !holds(id) && is_current(id);
+        let takes_values =
+            |id| self.peers.is_connected(id) && !holds(id) && self.raft.is_current(id);
         !self.raft.is_majority(|id| id == self.id || takes_values(id))
     }
 

@@ -44,6 +44,8 @@ const MAX_PROPOSED: usize = 4;
 /// The number of batches in flight from which the open batch waits a moment for further writes. Each batch costs
 /// every member messages and a disk write, and a disk takes one at a time anyway.
 const ENOUGH_IN_FLIGHT: usize = 2;
+/// A pause for a straggler. It is longer than a window takes to drain.
+const STRAGGLER_PAUSE_MS: u64 = 250;
 
 /// The requester of consecutive commands in a batch.
 #[derive(Debug)]
@@ -355,6 +357,13 @@ impl<R> Writes<R> {
             || is_closed
             || self.renewal_spacing.admit(in_flight, ENOUGH_IN_FLIGHT, now_ms);
         self.renewals.pop_front_if(|_| is_due)
+    }
+
+    /// Returns whether this leader leaves its links to a straggler for the moment. It does so for half of the time,
+    /// and only under a load that fills its window.
+    pub(super) fn pauses_for_straggler(&self, now_ms: u64) -> bool {
+        (now_ms / STRAGGLER_PAUSE_MS).is_multiple_of(2)
+            && 2 * self.len_bytes() >= self.share_bytes()
     }
 
     /// Takes the next other batch to propose, unless too much is in flight.
