@@ -72,13 +72,17 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::TooOld { name, known, required } => record_too_old(name, *known, *required),
         Event::UnfinishedUpgrade { after_ms } => record_unfinished_upgrade(*after_ms),
         Event::FinishingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),
-        Event::Namesake { name, at } => warn!(
-            name, %at,
-            "another server has this server's name; unless this one replaces it, give each its own {}",
-            flags.name
-        ),
+        Event::Namesake { name, at } => record_namesake(name, at, flags),
         Event::NameTaken { name, id } => record_taken_name(name, *id, flags),
     }
+}
+
+fn record_namesake(name: &str, at: impl std::fmt::Display, flags: &FlagNames) {
+    warn!(
+        name, %at,
+        "another server has this server's name; unless this one replaces it, give each its own {}",
+        flags.name
+    );
 }
 
 fn record_taken_name(name: &str, id: NodeId, flags: &FlagNames) {

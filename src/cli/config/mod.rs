@@ -151,6 +151,22 @@ mod tests {
         crate::server::JwtConfig { method, private_key, ttl_s: 600, ..Default::default() }
     }
 
+    fn example_ports() -> Ports {
+        Ports {
+            rpc: 9400,
+            metrics: 9000,
+            listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
+            cert_file: "/c".into(),
+            key_file: "/k".into(),
+            trusted_ca_file: "/a".into(),
+            gossip_key_file: "/g".into(),
+            client_cert_auth: true,
+            peer_name: "kv.internal".to_owned(),
+            admin_names: vec!["ops".to_owned(), "ci".to_owned()],
+            allow_plaintext: true,
+        }
+    }
+
     /// Returns what [`EXAMPLES`] mean.
     fn examples() -> Options {
         let server = Settings {
@@ -206,20 +222,7 @@ mod tests {
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,
         };
-        let ports = Ports {
-            rpc: 9400,
-            metrics: 9000,
-            listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
-            cert_file: "/c".into(),
-            key_file: "/k".into(),
-            trusted_ca_file: "/a".into(),
-            gossip_key_file: "/g".into(),
-            client_cert_auth: true,
-            peer_name: "kv.internal".to_owned(),
-            admin_names: vec!["ops".to_owned(), "ci".to_owned()],
-            allow_plaintext: true,
-        };
-        let mut expected = Options { server, ports };
+        let mut expected = Options { server, ports: example_ports() };
         expected.derive_network().expect("valid");
         expected
     }

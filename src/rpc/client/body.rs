@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::codec::Decoder;
 use super::exchange::{Abort, RequestBody};
+use super::port::Port;
 use crate::service::{Budget, Error, Limits, Method, Mode, Overload, Permit, TxnLimits};
 
 /// The memory of a decoded message beside its bytes.
@@ -51,6 +52,20 @@ pub(super) struct RequestBudgets {
     /// The work of decompressing and translating in this turn. Two kilobytes of gzip can hold the
     /// largest message.
     pub(super) work_bytes: usize,
+}
+
+impl RequestBudgets {
+    pub(super) fn new<B>(port: &Port<B>, client: IpAddr) -> RequestBudgets {
+        RequestBudgets {
+            client,
+            request_bytes: port.request_bytes.clone(),
+            buffer_bytes: port.buffer_bytes.clone(),
+            small_request_bytes: port.limits.small_request_bytes,
+            txn: port.limits.txn,
+            received_bytes: 0,
+            work_bytes: 0,
+        }
+    }
 }
 
 impl<S: RequestBody> Body<S> {

@@ -23,7 +23,7 @@ const MAX_CHANGES: u32 = 400;
 
 /// The sums over the incomplete requests of a connection.
 #[derive(Default)]
-struct Backlog {
+struct BacklogSums {
     narrow_bytes: usize,
     /// The bytes that were received, and not returned to the client's window.
     withheld_bytes: Cell<usize>,
@@ -39,14 +39,14 @@ struct Backlog {
 
 /// One stream's part of the backlog. Dropping it removes that.
 pub(super) struct StreamBacklog {
-    sums: Rc<Backlog>,
+    sums: Rc<BacklogSums>,
     withheld_bytes: usize,
     is_uploading: bool,
 }
 
 /// The windows of one connection.
 pub(in crate::rpc::client) struct Windows {
-    backlog: Rc<Backlog>,
+    backlog: Rc<BacklogSums>,
     /// See [`Limits::connection_window_bytes`].
     connection_bytes: usize,
     /// The stream window in the last SETTINGS.
@@ -89,7 +89,7 @@ impl Windows {
     pub(in crate::rpc::client) fn new(limits: &Limits, budget: &Budget, client: IpAddr) -> Windows {
         let narrow_bytes = limits.stream_window_bytes as usize;
         Windows {
-            backlog: Rc::new(Backlog { narrow_bytes, ..Backlog::default() }),
+            backlog: Rc::new(BacklogSums { narrow_bytes, ..BacklogSums::default() }),
             connection_bytes: limits.connection_window_bytes as usize,
             stream_bytes: narrow_bytes,
             budget: budget.clone(),
@@ -158,7 +158,7 @@ impl Windows {
 
     /// Returns the stream window for a connection that has its reservation.
     fn wanted_bytes(&self) -> usize {
-        let Backlog { narrow_bytes, waiting, uploading, .. } = &*self.backlog;
+        let BacklogSums { narrow_bytes, waiting, uploading, .. } = &*self.backlog;
         if self.idle_ticks > 1 {
             return *narrow_bytes;
         } else if self.budget.has_room(self.client, self.connection_bytes) {
