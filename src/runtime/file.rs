@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
 use super::ring::Request;
-use super::{unblock, uring};
+use super::{private, unblock, uring};
 
 /// The alignment of the address, offset and length of every transfer.
 const ALIGN_BYTES: usize = 4096;
@@ -35,8 +35,8 @@ impl File {
     pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<File> {
         let path = path.to_owned();
         let open = move || {
-            let mut options = fs::File::options();
-            options.read(true).write(true).mode(0o600).custom_flags(flags.bits().cast_signed());
+            let mut options = private::file();
+            options.read(true).write(true).custom_flags(flags.bits().cast_signed());
             let file = options.open(&path)?;
             retry(|| file.lock_shared())?;
             if !enable_direct_io(&file) {

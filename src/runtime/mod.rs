@@ -14,6 +14,7 @@
 mod epoll;
 mod file;
 mod net;
+pub mod private;
 mod readiness;
 mod ring;
 mod task;

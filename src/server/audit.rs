@@ -20,6 +20,7 @@ use rustix::io::Errno;
 use signal_hook::consts::SIGHUP;
 
 use super::spool::{self, Spool};
+use crate::runtime::private;
 
 /// The time for which lines gather, so that a write takes many.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
@@ -207,8 +208,7 @@ fn open(path: &Path, spool: &Spool) -> io::Result<File> {
     }
     // Without that flag, a pipe would not open until it has a reader.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let file =
-        File::options().append(true).create(true).mode(0o600).custom_flags(flags).open(path)?;
+    let file = private::file().append(true).create(true).custom_flags(flags).open(path)?;
     // The server may lack the right to read the file.
     let _ = mend(&file, path, spool);
     Ok(file)

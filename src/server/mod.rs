@@ -44,7 +44,7 @@ pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{
     NamedFile, PeerRule, TlsConfig, certificates, crypto_provider, pem, server_verifier,
 };
-pub use crate::runtime::{Address, Io};
+pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::{MAX_KEY_BYTES, host_and_port};
 pub use error::ServeError;

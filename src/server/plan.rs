@@ -66,6 +66,7 @@ pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>,
     let home = find_home(&files, settings.member().intent().home).map_err(cannot_open)?;
     let home = files.path(home.dir());
     let lock = data_dir::lock(&settings.data_dir, &home)?;
+    files.exclude_others();
     let settled = StdDisk::new(&home).settle(|| shared.has_reached(Phase::Draining));
     Ok(settled.map_err(cannot_open)?.then_some(lock))
 }

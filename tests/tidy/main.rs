@@ -116,6 +116,12 @@ const BANS: &[Ban] = &[
         why: "a pure module neither reads its surroundings nor waits",
     },
     Ban {
+        names: &["File::create", "create_dir", "create_dir_all", "DirBuilder"],
+        within: &["src/server", "src/cli/archive"],
+        except: &[],
+        why: "other users must not read the data; use `runtime::private`",
+    },
+    Ban {
         names: &["tamper_with_store"],
         within: &["src"],
         except: &["src/replica/node/status.rs"],

@@ -1,9 +1,9 @@
 //! Keeps the objects of an archive as files that only their owner can read.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tempfile::NamedTempFile;
 use crate::backup::archive::{Bucket, MARKER};
 use crate::cli::file::{Paced, directory_of};
 use crate::cli::input::moment::now_ms;
+use crate::server::private;
 
 /// The start of the name of a file that is being written.
 const PART_PREFIX: &str = ".mokv-part-";
@@ -44,7 +45,7 @@ impl Directory {
 
     /// Creates the directory if it is missing, and removes abandoned parts.
     pub(super) fn prepare(&self) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.root)?;
+        private::dir().recursive(true).create(&self.root)?;
         // A directory may be writable and not readable.
         File::open(directory_of(&self.root)).map_or(Ok(()), |dir| dir.sync_all())?;
         for entry in fs::read_dir(&self.root)?.flatten() {
@@ -76,7 +77,7 @@ impl Directory {
         out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_data()?;
         for (end, _) in name.match_indices('/') {
             let folder = self.root.join(&name[..end]);
-            match DirBuilder::new().mode(0o700).create(&folder) {
+            match private::dir().create(&folder) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 created => created.and_then(|()| sync_parent(&folder))?,
             }

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -121,7 +121,7 @@ impl Draft {
         };
         let extension = Path::new(key).extension().filter(is_plain).unwrap_or_default();
         let path = directory.path().join("value").with_extension(extension);
-        File::options().write(true).create_new(true).mode(0o600).open(&path)?.write_all(text)?;
+        crate::server::private::create_file(&path)?.write_all(text)?;
         Ok(Draft { directory, path })
     }
 

@@ -123,6 +123,16 @@ pub(super) fn is_of_storage(name: &str) -> bool {
     FileName::parse(name).is_some()
 }
 
+/// Returns whether a server writes a file or a folder with this name into its home.
+#[must_use]
+pub fn is_own(name: &str) -> bool {
+    let marks = [FORMER_MEMBER, RESTORED, FOUNDED, FORCED, SUPERSEDED, IMPORTED, QUOTA_ENFORCED];
+    is_of_storage(name)
+        || Archive::parse(name).is_some()
+        || marks.contains(&name)
+        || [FORCED_BACKUP, STAGED].contains(&name)
+}
+
 /// Returns whether a server would recover a file with this name.
 pub(super) fn is_data(name: &str) -> bool {
     use FileName::{HardState, Identity, Segment, Snapshot};

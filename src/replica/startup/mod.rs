@@ -52,7 +52,7 @@ pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
 pub use launch::{Launch, Note};
-pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE};
+pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE, is_own};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use restore::restore;

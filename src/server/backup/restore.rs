@@ -5,12 +5,12 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::PathBuf;
 
 use crate::backup::{self, Progress, Target};
-use crate::replica::startup::{self, Files, Home, find_home};
+use crate::replica::startup::{self, Files, GUARD, Home, find_home};
 use crate::server::data_dir::{self, LOCK_FILE, StdFiles, source};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::machine::random_u64;
 use crate::server::settings::Settings;
-use crate::storage::{FileName, Identity};
+use crate::storage::Identity;
 
 /// Restores a backup in an empty data directory. The servers that are restored from one backup form one
 /// cluster, which others can join.
@@ -27,6 +27,9 @@ pub fn restore(
     let (dir, mut files) = (&std::path::absolute(&settings.data_dir)?, StdFiles::new(settings));
     let backup = source::select(backup, target, progress)?;
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+    // The path of the guard includes the data directory and its parents.
+    let guard = dir.join(GUARD);
+    let missing: Vec<_> = guard.ancestors().take_while(|path| !path.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
     let (path, before) = (files.path(home.dir()), files.list(home.dir()).unwrap_or_default());
@@ -40,11 +43,11 @@ pub fn restore(
     let (identity, _) = restored?;
     // Root gives the files to the owner of the directory around them, who is the server's user.
     if let Some(owner) = owner.filter(|it| rustix::process::geteuid().is_root() && it.uid() != 0) {
-        let is_new = |name: &String| {
-            !before.contains(name) || name == LOCK_FILE || FileName::parse(name).is_some()
-        };
+        let is_new =
+            |name: &String| !before.contains(name) || name == LOCK_FILE || startup::is_own(name);
         let names = files.list(home.dir())?.into_iter().filter(is_new);
-        let mut paths = names.map(|it| path.join(it)).chain(new_dirs.iter().map(PathBuf::from));
+        let around = missing.iter().filter(|path| path.exists()).map(PathBuf::from);
+        let mut paths = names.map(|it| path.join(it)).chain(around);
         paths.try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))?;
     }
     Ok(identity)

@@ -9,7 +9,9 @@ use std::time::SystemTime;
 use super::{etcd, source};
 use crate::replica::startup::{
     Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, GUARD, GUARD_TEXT, Home, find_home,
+    is_own,
 };
+use crate::runtime::private;
 use crate::server::disk::{StdDisk, failed, free_bytes, read_range, write_behind};
 use crate::server::progress;
 use crate::server::settings::Settings;
@@ -54,6 +56,18 @@ impl StdFiles {
         Ok(())
     }
 
+    /// Takes the access of other users from the member's files, as after a copy. The data directory
+    /// itself may hold files of other programs, and keeps its mode.
+    pub(in crate::server) fn exclude_others(&self) {
+        for home in [Home::Top, Home::Member] {
+            let names = self.list(home.dir()).unwrap_or_default();
+            for name in names.iter().filter(|name| is_own(name) || *name == LOCK_FILE) {
+                // Only the owner of a file may do this. A server that uses it through its group must start.
+                let _ = private::exclude_others(&self.path(home.dir()).join(name));
+            }
+        }
+    }
+
     /// Copies the guard into `--wal-dir`, if both exist. etcd then looks for a log nowhere else.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
         // The etcd that this member was migrated from is the way back.
@@ -62,7 +76,8 @@ impl StdFiles {
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
         let written = match fs::read(&path) {
             Ok(text) if text == GUARD_TEXT.as_bytes() => Ok(()),
-            _ => fs::create_dir_all(dir).and_then(|()| fs::write(&path, GUARD_TEXT)),
+            _ => private::ensure_dir(dir)
+                .and_then(|()| private::create_file(&path)?.write_all(GUARD_TEXT.as_bytes())),
         };
         written.and_then(|()| sync(&path)).and_then(|()| sync(dir)).map_err(failed("write", &path))
     }
@@ -106,8 +121,8 @@ impl Files for StdFiles {
         | FileOp::Storage(name, _)) = op;
         let path = self.path(name);
         let done = match op {
-            FileOp::MakeDir(_) => fs::create_dir(&path),
-            FileOp::Put(_, bytes) => File::create(&path)
+            FileOp::MakeDir(_) => private::dir().create(&path),
+            FileOp::Put(_, bytes) => private::create_file(&path)
                 .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all())),
             FileOp::Rename { to, .. } => fs::rename(&path, self.path(to)),
             FileOp::Remove(_) if path.is_dir() => fs::remove_dir_all(&path),
@@ -167,7 +182,7 @@ fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
     };
     match op {
         DiskOp::Create { file, len_bytes } => {
-            let (mut file, zeros) = (File::create(path(file))?, vec![0; 1 << 20]);
+            let (mut file, zeros) = (private::create_file(&path(file))?, vec![0; 1 << 20]);
             let piece = |at: u64| &zeros[..zeros.len().min((len_bytes - at) as usize)];
             (0..*len_bytes).step_by(zeros.len()).try_for_each(|at| file.write_all(piece(at)))
         }

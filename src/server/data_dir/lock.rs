@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::files::{LOCK_FILE, home_of};
+use crate::runtime::private;
 use crate::server::retry::retry;
 
 /// The longest wait for the lock. A preflight check holds it for a moment, and the kernel releases
@@ -45,9 +46,10 @@ impl Lock {
         }
         let path = home.join(LOCK_FILE);
         let lock = || -> io::Result<File> {
-            fs::create_dir_all(home)?;
+            private::ensure_dir(dir)?;
+            private::dir().recursive(true).create(home)?;
             // Without truncation: the file may contain the process id of another server.
-            let file = File::options().append(true).create(true).open(&path)?;
+            let file = private::file().append(true).create(true).open(&path)?;
             retry(PATIENCE, || file.try_lock())?;
             fs::write(&path, format!("{}\n", std::process::id()))?;
             Ok(file)

@@ -18,7 +18,7 @@ const NAME: &str = "disk io";
 /// Works in a temporary directory on the filesystem of `data_dir`.
 pub(super) fn check(data_dir: &Path, io: Io) -> Check {
     let dir = closest_existing(data_dir).join(format!(".mokv-doctor-{}", process::id()));
-    let result = fs::create_dir(&dir).and_then(|()| {
+    let result = runtime::private::dir().create(&dir).and_then(|()| {
         let result = runtime::block_on(io, exercise(&dir)).flatten();
         fs::remove_dir_all(&dir).and(result)
     });

@@ -9,7 +9,6 @@ mod screen;
 mod supervisor;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -72,7 +71,7 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
         let dir = data_dir.display();
         CliError::Failed(format!("{dir} cannot be written: {error}; choose another --data-dir"))
     };
-    fs::create_dir_all(&data_dir).map_err(unwritable)?;
+    crate::server::private::ensure_dir(&data_dir).map_err(unwritable)?;
     if args.tls {
         let tls = certificates::local(&data_dir.join("tls")).map_err(unwritable)?;
         plans.iter_mut().for_each(|plan| plan.ports.set_files(tls.clone()));
