@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tonic::transport::ClientTlsConfig;
 
+use crate::connection::{TlsSource, Verifier};
 use crate::failure::{Error, Intent, Missing};
 use crate::list::{List, Messages};
 use crate::login::{Credentials, Login};
@@ -75,8 +77,26 @@ impl Client {
         options: Options,
         verifier: Arc<dyn rustls::client::danger::ServerCertVerifier>,
     ) -> Result<Client, Error> {
+        let Some(tls) = options.tls.clone() else { return Client::new(endpoints, options) };
+        Client::with_tls_source(endpoints, options, move || {
+            (tls.clone(), Some(Arc::clone(&verifier)))
+        })
+    }
+
+    /// Creates a client as [`Client::new`] does, which asks `source` for the TLS of each new connection.
+    /// It thus follows renewed certificates. `source` replaces [`Options::tls`], and may add a
+    /// [verifier](Client::with_verifier). It must return quickly, and must not use the client.
+    ///
+    /// # Errors
+    /// As for [`Client::new`].
+    pub fn with_tls_source(
+        endpoints: Vec<String>,
+        options: Options,
+        source: impl Fn() -> (ClientTlsConfig, Option<Verifier>) + Send + Sync + 'static,
+    ) -> Result<Client, Error> {
+        let options = Options { tls: Some(ClientTlsConfig::new()), ..options };
         let mut pool = Pool::new(endpoints, options)?;
-        pool.verifier = Some(verifier);
+        pool.tls = Some(TlsSource(Box::new(source)));
         Ok(Client {
             pool: Arc::new(pool),
             login: None,

@@ -7,13 +7,14 @@
 //! forbids that: it counts as closed, and the pool makes a new one.
 
 use std::error::Error as StdError;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use tokio::sync::OnceCell;
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tower::{BoxError, ServiceExt};
 
 use crate::failure::{Error, innermost};
@@ -24,6 +25,17 @@ use crate::proto::v1::admin_client::AdminClient;
 
 /// Checks the certificates of servers.
 pub(crate) type Verifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
+
+/// Returns the TLS of each new connection, in place of [`Options::tls`].
+pub(crate) struct TlsSource(
+    pub(crate) Box<dyn Fn() -> (ClientTlsConfig, Option<Verifier>) + Send + Sync>,
+);
+
+impl fmt::Debug for TlsSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TlsSource")
+    }
+}
 
 /// A connection, which opens at its first use. Clones share it.
 #[derive(Clone, Debug)]
@@ -44,9 +56,9 @@ impl Connection {
     pub(crate) fn new(
         addr: &str,
         options: &Options,
-        verifier: Option<&Verifier>,
+        source: Option<&TlsSource>,
     ) -> Result<Connection, Error> {
-        let endpoint = endpoint(addr, options, verifier).map_err(|error| Error::Invalid {
+        let endpoint = endpoint(addr, options, source).map_err(|error| Error::Invalid {
             message: format!("endpoint {addr:?}: {}", innermost(&error)),
         })?;
         let mut tcp = HttpConnector::new();
@@ -92,7 +104,13 @@ impl Connection {
                 Err(_) => Err(None),
             }
         };
-        self.state.cluster.get_or_try_init(ask).await.err().flatten().map_or(Ok(()), Err)
+        let Err(Some(status)) = self.state.cluster.get_or_try_init(ask).await else {
+            return Ok(());
+        };
+
+        // The channel would dial again with the same certificates.
+        self.state.is_closed.store(true, Ordering::Release);
+        Err(status)
     }
 
     /// Returns the cluster id, if it is known.
@@ -100,7 +118,7 @@ impl Connection {
         self.state.cluster.get().map(String::as_str)
     }
 
-    /// Returns whether a call found the connection closed. No later call is sent on it.
+    /// Returns whether a call found the connection closed, or could not open it. The pool then replaces it.
     pub(crate) fn is_closed(&self) -> bool {
         self.state.is_closed.load(Ordering::Acquire)
     }
@@ -114,15 +132,16 @@ impl Connection {
 fn endpoint(
     addr: &str,
     options: &Options,
-    verifier: Option<&Verifier>,
+    source: Option<&TlsSource>,
 ) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = match &options.tls {
         Some(tls) => {
             let endpoint = Endpoint::from_shared(format!("https://{addr}"))?;
-            let tls = tls.clone().timeout(options.connect_timeout);
+            let (tls, verifier) = source.map_or_else(|| (tls.clone(), None), |source| source.0());
+            let tls = tls.timeout(options.connect_timeout);
             // Unless the caller gave a name, tonic uses the host, and fails on the brackets of IPv6.
             let host = endpoint.uri().host().unwrap_or_default().replace(['[', ']'], "");
-            let secure = |tls| match verifier {
+            let secure = |tls| match &verifier {
                 Some(verifier) => {
                     endpoint.clone().tls_config_with_verifier(tls, Arc::clone(verifier))
                 }

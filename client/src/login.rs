@@ -44,18 +44,27 @@ pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Re
 #[derive(Clone)]
 pub struct Credentials {
     user: String,
-    password: String,
+    password: Arc<dyn Fn() -> String + Send + Sync + RefUnwindSafe>,
 }
 
 impl Credentials {
     /// Creates the credentials for [`Client::with_credentials`](crate::Client::with_credentials).
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Credentials {
-        Credentials { user: user.into(), password: password.into() }
+        let password = password.into();
+        Credentials::with_password_source(user, move || password.clone())
+    }
+
+    /// Creates credentials that ask `source` for the password at each login, and so follow its changes.
+    pub fn with_password_source(
+        user: impl Into<String>,
+        source: impl Fn() -> String + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Credentials {
+        Credentials { user: user.into(), password: Arc::new(source) }
     }
 
     /// Calls `Authenticate`.
     pub(crate) async fn exchange(&self, this: Try) -> Result<Session, Status> {
-        let Credentials { user: name, password } = self.clone();
+        let (name, password) = (self.user.clone(), (self.password)());
         let request = this.request(AuthenticateRequest { name, password });
         match AuthClient::new(this.channel).authenticate(request).await {
             Ok(response) => {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, TlsSource};
 use crate::failure::{Error, Intent};
 use crate::options::Options;
 use crate::pipeline::Pipelines;
@@ -24,8 +24,7 @@ pub(crate) const MEMBERS_FRESH_FOR: Duration = Duration::from_secs(5);
 pub(crate) struct Pool {
     seeds: Vec<String>,
     options: Options,
-    /// Replaces the CAs of `options.tls`.
-    pub(crate) verifier: Option<crate::connection::Verifier>,
+    pub(crate) tls: Option<TlsSource>,
     state: Mutex<State>,
 }
 
@@ -68,7 +67,7 @@ impl Pool {
                 "an endpoint with https:// needs a CA certificate: set Options::tls, or --cacert";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        Ok(Pool { seeds, options, verifier: None, state: Mutex::default() })
+        Ok(Pool { seeds, options, tls: None, state: Mutex::default() })
     }
 
     /// Returns the options of the client.
@@ -132,7 +131,7 @@ impl Pool {
         if let Some(connection) = state.connections.get(&*addr).filter(|it| !it.is_closed()) {
             return Ok(connection.clone());
         }
-        let connection = Connection::new(&addr, &self.options, self.verifier.as_ref())?;
+        let connection = Connection::new(&addr, &self.options, self.tls.as_ref())?;
         state.connections.insert(addr.into_owned(), connection.clone());
         Ok(connection)
     }

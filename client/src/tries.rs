@@ -336,8 +336,7 @@ impl Client {
             let client = self.clone();
             async move {
                 let connection =
-                    Connection::new(&addr, client.pool.options(), client.pool.verifier.as_ref())
-                        .ok()?;
+                    Connection::new(&addr, client.pool.options(), client.pool.tls.as_ref()).ok()?;
                 client.cluster_at(&addr, connection).await.map(|cluster| (addr, cluster))
             }
         };

@@ -78,7 +78,6 @@ pub(crate) fn retention(text: &str) -> Result<u64, String> {
 /// Archives until a signal arrives.
 pub(crate) fn run(args: &RunArgs) -> Result<(), CliError> {
     let metrics = Arc::new(Metrics::new());
-    let files = args.client.files();
     args.client.run(async |client| {
         FileSpool::new(0).map_err(|error| CliError::Failed(error.to_string()))?;
         let archive = Archive::prepare(&args.url)?;
@@ -88,7 +87,6 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), CliError> {
             args,
             archive,
             client,
-            files,
             metrics,
             signals,
             failing,
@@ -105,8 +103,6 @@ struct Driver<'a> {
     args: &'a RunArgs,
     archive: Archive,
     client: Client,
-    /// The certificates and the password that `client` has, which may be replaced on disk.
-    files: Option<Vec<Vec<u8>>>,
     metrics: Arc<Metrics>,
     signals: Signals,
     /// The tasks whose last attempt failed, and when that was last reported.
@@ -279,7 +275,6 @@ impl Driver<'_> {
                 work.archiver.closed(self.now(), matches!(end, Closed::Compacted));
                 if let Closed::Failed(error) = end {
                     self.source_failed(Task::Watch, error)?;
-                    self.renew_client();
                 }
             }
         }
@@ -363,17 +358,6 @@ impl Driver<'_> {
         if self.oversized.is_none_or(|warned| warned.elapsed() >= OVERSIZED_INTERVAL) {
             self.oversized = Some(Instant::now());
             tell(&format!("mokv: warning: {}", key.warning()));
-        }
-    }
-
-    fn renew_client(&mut self) {
-        let files = self.args.client.files();
-        if files.is_some()
-            && files != self.files
-            && let Ok(client) = self.args.client.renewed()
-        {
-            (self.client, self.files) = (client, files);
-            tell("mokv: using the new certificates or password");
         }
     }
 

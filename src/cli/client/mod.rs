@@ -1,28 +1,30 @@
 //! The options that all commands of a client share, and their runtime.
 
 mod etcd;
+mod files;
 mod http;
 mod user;
 
 use std::ffi::OsString;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_client::{Client, ClientTlsConfig, Credentials, DetailedStatus, Identity, Options};
+use mokv_client::{Client, Credentials, DetailedStatus, Options};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::cli::config;
 use crate::cli::exit::{CliError, Exit, tell};
-use crate::cli::file::about;
 use crate::cli::input::environment::{
     self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Unknown, Value,
 };
 use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
-use crate::server::{LOST_MAJORITY_REMEDY, pem};
+use crate::server::LOST_MAJORITY_REMEDY;
+pub(crate) use files::TlsFiles;
 use user::UserArgs;
 
 /// The heading of these flags in the help.
@@ -65,7 +67,7 @@ pub(crate) struct ClientArgs {
 pub(crate) struct Connector {
     endpoints: Vec<String>,
     options: Options,
-    cacert: Option<PathBuf>,
+    tls: Option<Arc<TlsFiles>>,
     credentials: Option<Credentials>,
 }
 
@@ -76,7 +78,7 @@ impl Connector {
         options.try_timeout = options.timeout;
         options.connect_timeout = options.timeout;
         options.keepalive_timeout = options.timeout;
-        client(vec![endpoint.to_owned()], options, self.cacert.as_deref(), self.credentials.clone())
+        client(vec![endpoint.to_owned()], options, self.tls.clone(), self.credentials.clone())
     }
 
     /// Runs `work` on this thread, with a client that has connections of its own.
@@ -84,10 +86,8 @@ impl Connector {
         self,
         work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
-        let Connector { endpoints, options, cacert, credentials } = self;
-        on_this_thread(async {
-            work(client(endpoints, options, cacert.as_deref(), credentials)?).await
-        })
+        let Connector { endpoints, options, tls, credentials } = self;
+        on_this_thread(async { work(client(endpoints, options, tls, credentials)?).await })
     }
 }
 
@@ -206,40 +206,13 @@ impl ClientArgs {
         F: FnOnce(Client, Connector) -> Fut,
         Fut: Future<Output = Result<(), CliError>>,
     {
-        let (options, credentials) = (self.options()?, self.credentials()?);
-        let connector = Connector {
-            endpoints: self.endpoints(),
-            options,
-            cacert: self.cacert.clone(),
-            credentials,
-        };
+        let connector = self.connector()?;
         connector.clone().run(async |client| {
             self.explained(work(client.clone(), connector).await, &client).await
         })
     }
 
-    /// Returns the contents of the files with certificates and the password, or `None` if they cannot be
-    /// read a second time.
-    pub(crate) fn files(&self) -> Option<Vec<Vec<u8>>> {
-        let paths = [&self.cacert, &self.cert, &self.key_file].map(Option::as_deref);
-        let paths = paths.into_iter().chain([self.user.password_file().ok()?]).flatten();
-        let read = |path: &Path| {
-            let path = values::expand_home(path.to_owned()).ok().filter(|it| it.is_file())?;
-            std::fs::read(path).ok()
-        };
-        paths.map(read).collect()
-    }
-
-    /// Returns a further client within [`ClientArgs::run`], with the present [`files`](ClientArgs::files).
-    pub(crate) fn renewed(&self) -> Result<Client, CliError> {
-        client(self.endpoints(), self.options()?, self.cacert.as_deref(), self.credentials()?)
-    }
-
-    fn credentials(&self) -> Result<Option<Credentials>, CliError> {
-        self.user.credentials(&self.endpoints().join(","))
-    }
-
-    fn options(&self) -> Result<Options, CliError> {
+    fn connector(&self) -> Result<Connector, CliError> {
         // Other unknown variables may belong to the user's scripts.
         for Unknown { name, similar } in environment::unknown(config::env_names()) {
             if let Some(similar) = similar {
@@ -249,16 +222,19 @@ impl ClientArgs {
         if self.endpoints().is_empty() {
             return Err(CliError::Usage("--endpoints is empty; give HOST:PORT".to_owned()));
         }
-        let mut tls = self.cacert.as_ref().map(|_| ClientTlsConfig::new());
-        if let Some(key) = &self.key_file {
-            let lone = || CliError::Usage("--key needs its certificate; give --cert".to_owned());
-            let identity = identity(self.cert.as_deref().ok_or_else(lone)?, key)?;
-            tls = tls.map(|tls| tls.identity(identity));
-        }
-        if let Some(name) = &self.tls_server_name {
-            tls = tls.map(|tls| tls.domain_name(name));
-        }
-        Ok(Options { timeout: self.timeout, tls, ..Options::default() })
+
+        let lone = || CliError::Usage("--key needs its certificate; give --cert".to_owned());
+        let pair = match self.key_file.as_deref() {
+            Some(key) => Some([self.cert.as_deref().ok_or_else(lone)?, key]),
+            None => None,
+        };
+        let load = |cacert| TlsFiles::load(cacert, pair, self.tls_server_name.clone());
+        Ok(Connector {
+            endpoints: self.endpoints(),
+            options: Options { timeout: self.timeout, ..Options::default() },
+            tls: self.cacert.as_deref().map(load).transpose()?,
+            credentials: self.user.credentials(&self.endpoints().join(","))?,
+        })
     }
 
     /// Runs `work` with a client for each endpoint. A client calls no other member.
@@ -267,14 +243,14 @@ impl ClientArgs {
         F: FnOnce(Vec<(String, Client)>) -> Fut,
         Fut: Future<Output = Result<(), CliError>>,
     {
-        let options = Options { discover: false, ..self.options()? };
-        let credentials = self.credentials()?;
+        let Connector { options, tls, credentials, .. } = self.connector()?;
+        let options = Options { discover: false, ..options };
         on_this_thread(async {
             let client_at = |endpoint: &String| {
                 let client = client(
                     vec![endpoint.clone()],
                     options.clone(),
-                    self.cacert.as_deref(),
+                    tls.clone(),
                     credentials.clone(),
                 )?;
                 Ok((endpoint.clone(), client))
@@ -358,19 +334,15 @@ pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a DetailedS
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
 }
 
-/// Returns a client that trusts the file `cacert` as a member would.
+/// Returns a client that follows the changes of its files.
 pub(crate) fn client(
     endpoints: Vec<String>,
     options: Options,
-    cacert: Option<&Path>,
+    tls: Option<Arc<TlsFiles>>,
     credentials: Option<Credentials>,
 ) -> Result<Client, CliError> {
-    let client = match cacert {
-        Some(cacert) => {
-            let verifier =
-                crate::server::server_verifier(&read(cacert)?).map_err(|it| about(cacert, &it))?;
-            Client::with_verifier(endpoints, options, verifier)
-        }
+    let client = match tls {
+        Some(tls) => Client::with_tls_source(endpoints, options, move || tls.current()),
         None => Client::new(endpoints, options),
     };
     let client = client.map_err(|it| CliError::Usage(it.to_string()))?;
@@ -386,20 +358,6 @@ pub(crate) async fn check_credentials(client: &Client) -> Result<(), CliError> {
         Err(error) if error.is_unauthenticated() => Err(error.into()),
         Ok(()) | Err(_) => Ok(()),
     }
-}
-
-fn identity(cert_file: &Path, key_file: &Path) -> Result<Identity, CliError> {
-    let (cert, key) = (read(cert_file)?, read(key_file)?);
-    let parsed = pem::private_key(&key).map_err(|problem| about(key_file, &problem))?;
-    pem::check_pair(&cert, parsed).map_err(|problem| about(cert_file, &problem))?;
-    // tonic loads the key with the provider of the process. An earlier call may have installed it.
-    let _ = crate::server::crypto_provider().install_default();
-    Ok(Identity::from_pem(cert, key))
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, CliError> {
-    let path = values::expand_home(path.to_owned()).map_err(CliError::Usage)?;
-    pem::read(&path).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
 }
 
 fn on_this_thread<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {

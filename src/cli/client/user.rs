@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use mokv_client::Credentials;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
+use super::files::Renewable;
 use crate::cli::exit::CliError;
 use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, Value};
-use crate::cli::input::values;
 
 /// The longest line that a terminal of Linux delivers.
 const MAX_LINE_BYTES: usize = 4096;
@@ -62,19 +62,10 @@ impl UserArgs {
         let Some((name, password)) = chosen else { return Ok(None) };
         let password = match password {
             Password::Given(password) => Ok(password.to_owned()),
-            Password::File(path) => read_file(path),
+            Password::File(path) => return from_file(name, path).map(Some),
             Password::Prompt => ask(name, endpoints),
         };
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
-    }
-
-    /// Returns the file from which the password is read again, or else `Err` if that needs a prompt.
-    pub(super) fn password_file(&self) -> Result<Option<&Path>, ()> {
-        match self.choose(is_variable).map_err(drop)? {
-            Some((_, Password::File(path))) => Ok(Some(path)),
-            Some((_, Password::Prompt)) => Err(()),
-            Some((_, Password::Given(_))) | None => Ok(None),
-        }
     }
 
     /// Sets the user and the password, unless any is given. Returns whether it did.
@@ -150,11 +141,12 @@ fn is_variable(name: &str, value: &OsStr) -> bool {
     std::env::var_os(name).is_some_and(|it| it == value)
 }
 
-fn read_file(path: &Path) -> Result<String, String> {
-    let path = values::expand_home(path.to_owned())?;
-    let text = crate::text::read(&path).map_err(|error| error.to_string());
-    let password = text.and_then(|text| line_of(&text).map_err(str::to_owned));
-    password.map_err(|problem| format!("{}: {problem}", path.display()))
+fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
+    let password = Renewable::load(&[path], crate::text::read, |files| {
+        let (path, text) = &files[0];
+        line_of(text).map_err(|problem| CliError::Usage(format!("{}: {problem}", path.display())))
+    })?;
+    Ok(Credentials::with_password_source(name, move || password.current()))
 }
 
 /// Returns the password in `text`. Line ends after it are not part of it, but spaces are.

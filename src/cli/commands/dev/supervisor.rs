@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::NodePlan;
-use crate::cli::client::client;
+use crate::cli::client::{TlsFiles, client};
 use crate::cli::config;
 use crate::cli::input::environment::PARENT_PID_ENV;
 use crate::cli::input::marks::VERBATIM_ENV;
@@ -134,9 +134,10 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
 /// Polls the health of the server until it is ready, then sends [`News::Ready`].
 async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event>) {
     let cacert = plan.ports.has_tls().then_some(&*plan.ports.trusted_ca_file);
-    let (rpc_addr, tls) = (&plan.settings.advertise_rpc_addr, cacert.map(|_| Default::default()));
-    let options = Options { timeout: HEALTH_TIMEOUT, tls, ..Options::default() };
-    let client = client(vec![rpc_addr.clone()], options, cacert, None).expect("the plan is valid");
+    let tls = cacert.map(|file| TlsFiles::load(file, None, None).expect("the plan is valid"));
+    let rpc_addr = &plan.settings.advertise_rpc_addr;
+    let options = Options { timeout: HEALTH_TIMEOUT, ..Options::default() };
+    let client = client(vec![rpc_addr.clone()], options, tls, None).expect("the plan is valid");
     // Any error means "not yet": the process may still be opening its port.
     while !matches!(client.health(rpc_addr, "").await, Ok(true)) {
         sleep(HEALTH_PAUSE).await;

@@ -1,0 +1,136 @@
+//! Reads a command's certificates and password again for each connection or login.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use mokv_client::{ClientTlsConfig, Identity};
+use rustls::client::danger::ServerCertVerifier;
+
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::about;
+use crate::cli::input::values;
+use crate::server::{crypto_provider, pem, server_verifier};
+
+/// A file and its contents.
+pub(super) type Loaded = (PathBuf, Vec<u8>);
+
+/// A value that follows the files from which it was parsed.
+pub(super) struct Renewable<T> {
+    read: fn(&Path) -> io::Result<Vec<u8>>,
+    parse: fn(&[Loaded]) -> Result<T, CliError>,
+    last_valid: Mutex<(Vec<Loaded>, T)>,
+}
+
+impl<T: Clone> Renewable<T> {
+    pub(super) fn load(
+        paths: &[&Path],
+        read: fn(&Path) -> io::Result<Vec<u8>>,
+        parse: fn(&[Loaded]) -> Result<T, CliError>,
+    ) -> Result<Renewable<T>, CliError> {
+        let mut files = Vec::new();
+        for path in paths {
+            let path = values::expand_home(path.into()).map_err(CliError::Usage)?;
+            let unreadable = |error| CliError::Usage(format!("{}: {error}", path.display()));
+            let contents = read(&path).map_err(unreadable)?;
+            files.push((path, contents));
+        }
+
+        let value = parse(&files)?;
+        Ok(Renewable { read, parse, last_valid: Mutex::new((files, value)) })
+    }
+
+    /// Returns the value of the present files, or the last valid one: a pair may be half replaced.
+    pub(super) fn current(&self) -> T {
+        let mut last_valid = self.last_valid.lock().expect("no parser panics");
+        let mut files = last_valid.0.clone();
+        for (path, contents) in &mut files {
+            // A pipe cannot be read a second time.
+            if path.is_file()
+                && let Ok(present) = (self.read)(path)
+            {
+                *contents = present;
+            }
+        }
+
+        if files != last_valid.0
+            && let Ok(value) = (self.parse)(&files)
+        {
+            *last_valid = (files, value);
+            tell("mokv: using the new certificates or password");
+        }
+        last_valid.1.clone()
+    }
+}
+
+/// The TLS of a command. It trusts its CA file as a member would.
+pub(crate) struct TlsFiles {
+    verifier: Renewable<Arc<dyn ServerCertVerifier>>,
+    identity: Option<Renewable<Identity>>,
+    server_name: Option<String>,
+}
+
+impl TlsFiles {
+    /// Reads the CA, and the `pair` of a certificate and its key.
+    pub(crate) fn load(
+        cacert: &Path,
+        pair: Option<[&Path; 2]>,
+        server_name: Option<String>,
+    ) -> Result<Arc<TlsFiles>, CliError> {
+        let identity = pair.map(|pair| Renewable::load(&pair, pem::read, identity)).transpose()?;
+        let verifier = Renewable::load(&[cacert], pem::read, |files| {
+            let (path, trusted) = &files[0];
+            server_verifier(trusted).map_err(|problem| about(path, problem))
+        })?;
+        Ok(Arc::new(TlsFiles { verifier, identity, server_name }))
+    }
+
+    /// Returns the TLS for a new connection.
+    pub(super) fn current(&self) -> (ClientTlsConfig, Option<Arc<dyn ServerCertVerifier>>) {
+        let mut tls = ClientTlsConfig::new();
+        if let Some(identity) = &self.identity {
+            tls = tls.identity(identity.current());
+        }
+        if let Some(name) = &self.server_name {
+            tls = tls.domain_name(name);
+        }
+        (tls, Some(self.verifier.current()))
+    }
+}
+
+fn identity(files: &[Loaded]) -> Result<Identity, CliError> {
+    let ((cert_file, cert), (key_file, key)) = (&files[0], &files[1]);
+    let parsed = pem::private_key(key).map_err(|problem| about(key_file, problem))?;
+    pem::check_pair(cert, parsed).map_err(|problem| about(cert_file, problem))?;
+
+    // tonic loads the key with the provider of the process. An earlier call may have installed it.
+    let _ = crypto_provider().install_default();
+    Ok(Identity::from_pem(cert, key))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::server::certificates::Authority;
+
+    #[test]
+    fn the_last_valid_pair_serves_until_both_files_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let [cert, key] = ["crt", "key"].map(|name| dir.path().join(name));
+        let authority = Authority::new("ca").unwrap();
+        let [old, new] = ["old", "new"].map(|name| authority.sign(name, &[]).unwrap());
+        fs::write(&cert, &old.0).unwrap();
+        fs::write(&key, &old.1).unwrap();
+        let shown = |files: &[Loaded]| identity(files).map(|_| files[0].1.clone());
+        let pair = Renewable::load(&[&cert, &key], pem::read, shown).unwrap();
+
+        fs::write(&cert, &new.0).unwrap();
+        assert_eq!(pair.current(), old.0.as_bytes());
+        fs::remove_file(&key).unwrap();
+        assert_eq!(pair.current(), old.0.as_bytes());
+        fs::write(&key, &new.1).unwrap();
+        assert_eq!(pair.current(), new.0.as_bytes());
+    }
+}
