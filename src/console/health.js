@@ -80,6 +80,8 @@ export function findings(overview) {
   // Without a leader, no member serves.
   const unready = members.flatMap((it) => (it.report?.unready && overview.leader_id ? [`${names([it])}: ${visible(it.report.unready)}.`] : []));
   if (unready.length) all.push({ tone: "warn", title: "A member does not serve.", text: unready.join(" "), topic: "serving" });
+  const certificates = members.flatMap((member) => (member.report?.certificate_warnings ?? []).map((text) => `${names([member])}: ${visible(text)}.`));
+  if (certificates.length) all.push({ tone: "warn", title: "A certificate needs renewal.", text: certificates.join(" "), topic: "certificate" });
   const took = (/** @type {string} */ ms) => latency(1000 * Number(ms));
   const disks = members.flatMap((it) => (it.report?.slow_disk_ms ? [`${took(it.report.slow_disk_ms)} on ${names([it])}`] : []));
   if (disks.length) all.push({ tone: "warn", title: "Slow disk.", text: `A durable write took ${list.format(disks)}.`, topic: "slow-disk" });

@@ -11,7 +11,7 @@ use super::file_read::FileRead;
 use super::report::{DiskUse, Traffic};
 use super::seeds::Seeds;
 use crate::storage::DiskOp;
-use crate::types::{ClusterId, ForeignDial, Format, NodeId, Successor};
+use crate::types::{CertificateWarnings, ClusterId, ForeignDial, Format, NodeId, Successor};
 
 /// One event of the network, the disk or the process.
 #[derive(Debug)]
@@ -59,6 +59,8 @@ pub enum Input {
     Traffic(Traffic),
     /// The Unix time, in ms.
     WallClock(u64),
+    /// The present faults of this server's certificates.
+    Certificates(CertificateWarnings),
     /// The process stops. The replica takes no more requests.
     Stop,
 }

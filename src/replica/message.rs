@@ -56,8 +56,8 @@ use super::status::{Alarms, Role};
 use crate::raft;
 use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{
-    CommandError, HashVerdict, Index, LogRoom, MAX_TXN_BYTES, MemberChange, NodeId, Profile,
-    Revision, StoreHash, Term, decode_response, encode_response,
+    CertificateWarnings, CommandError, HashVerdict, Index, LogRoom, MAX_TXN_BYTES, MemberChange,
+    NodeId, Profile, Revision, StoreHash, Term, decode_response, encode_response,
 };
 
 /// The place of a batch in the log.
@@ -132,6 +132,9 @@ pub struct Condition {
     /// The least time by which the member has found the receiver's clock ahead of its own.
     #[prost(uint64, tag = "10")]
     pub receiver_ahead_ms: u64,
+    /// The faults of the member's certificates. Release 0.7.0 and earlier ones do not set this.
+    #[prost(message, optional, tag = "15")]
+    pub certificate_warnings: Option<CertificateWarnings>,
 }
 
 /// A message on a peer link.

@@ -23,7 +23,9 @@ use super::message::Condition;
 use super::output::Output;
 use super::report::Report;
 use crate::raft::Fitness;
-use crate::types::{Configuration, Format, LogRoom, NodeId, Profile, addresses};
+use crate::types::{
+    CertificateWarnings, Configuration, Format, LogRoom, NodeId, Profile, addresses,
+};
 use reports::Questions;
 use udp::UdpWarning;
 use usage::Usage;
@@ -79,6 +81,8 @@ pub(crate) struct Peers {
     has_full_logs: bool,
     /// The Unix time at which this server's monotonic clock was 0.
     epoch_ms: Option<u64>,
+    /// The warnings that this server reports. `None` without TLS.
+    pub(crate) own_certificates: Option<CertificateWarnings>,
     questions: Questions,
     usage: Usage,
     pub(crate) addresses: AddressBook,
@@ -93,6 +97,7 @@ impl Peers {
             records,
             has_full_logs: false,
             epoch_ms: None,
+            own_certificates: None,
             questions,
             usage,
             addresses: AddressBook::default(),

@@ -34,6 +34,7 @@ mod retry;
 mod settings;
 mod shared;
 mod spool;
+mod tls;
 
 use std::sync::Arc;
 
@@ -108,7 +109,8 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     }
     let start = plan::Start::decide(&settings).map_err(cannot_open)?;
     report(&preflight::check_decision(&settings, &start.decision))?;
-    let plan = match plan::prepare(&settings, start, own, listeners.peers, tls.peers, &shared) {
+    let peer_tls = tls.peers.clone();
+    let plan = match plan::prepare(&settings, start, own, listeners.peers, peer_tls, &shared) {
         Err(error) if error.is::<data_dir::Stopped>() => return Ok(()),
         Err(error) if plan::is_left_to_etcd(&error) => {
             lock.remove();
@@ -128,12 +130,13 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
         call_log: call_log::CallLog::new(&settings),
         listeners: listeners.clients,
         port: PortConfig {
-            tls: tls.clients,
+            tls: tls.clients.clone(),
             hosts: settings.browser_hosts(),
             has_console: settings.console,
             jwt,
             totals: Totals::default(),
         },
+        tls,
         limits,
         may_heal: settings.heal_timeout_ms > 0,
         flag_names: settings.flag_names,

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use socket2::Type;
 
+use super::tls::Sides;
 use crate::replica::startup::PeerSettings;
 use crate::rpc::Scheme;
 use crate::rpc::client::{ALPN, Services};
-use crate::rpc::tls::{Tls, TlsConfig, certificates, keep_current};
+use crate::rpc::tls::{Tls, TlsConfig, certificates};
 use crate::runtime::{Address, bound};
-use crate::types::{MAX_URLS, are_urls};
+use crate::types::{MAX_URLS, are_urls, host_and_port};
 
 /// What a server listens on, and how others are told to reach it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,13 +51,6 @@ pub(super) struct Listeners {
     pub(super) clients: Vec<(Address, Services)>,
     pub(super) peers: Vec<(Address, Scheme)>,
     pub(super) metrics: Option<SocketAddr>,
-}
-
-/// The TLS of each side. `None` is plaintext.
-#[derive(Clone)]
-pub(super) struct Sides {
-    pub(super) clients: Option<Arc<Tls>>,
-    pub(super) peers: Option<Arc<Tls>>,
 }
 
 impl Network {
@@ -113,11 +107,22 @@ impl Network {
             Tls::load(config, protocols).map(Arc::new).map(Some)
         };
         let (clients, peers) = (load(&self.client_tls, ALPN)?, load(&self.peer_tls, &[])?);
-        let all: Vec<_> = clients.iter().chain(&peers).cloned().collect();
-        if !all.is_empty() {
-            keep_current(all).map_err(|error| format!("cannot start a thread: {error}"))?;
+        let sides = Sides { clients, peers, hosts: self.verified_hosts() };
+        sides.watch().map_err(|error| format!("cannot start a thread: {error}"))?;
+        Ok(sides)
+    }
+
+    /// Returns the advertised hosts that clients compare with the certificate.
+    pub(super) fn verified_hosts(&self) -> Vec<String> {
+        if self.client_tls.as_ref().is_none_or(|tls| tls.self_signed_years.is_some()) {
+            return Vec::new();
         }
-        Ok(Sides { clients, peers })
+        let host_of = |url: &String| {
+            let (host, _) = host_and_port(url.strip_prefix("https://")?)?;
+            let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+            (!is_unspecified).then(|| host.to_owned())
+        };
+        self.client_urls.iter().filter_map(host_of).collect()
     }
 }
 

@@ -23,6 +23,7 @@ mod network;
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::Serialize;
 
@@ -32,6 +33,7 @@ use super::data_dir::lock_to_read;
 use super::names;
 use super::plan::Start;
 use super::settings::Settings;
+use super::tls::Sides;
 use crate::replica::startup::Decision;
 use crate::rpc::tls::{Tls, TlsConfig};
 use crate::runtime::Io;
@@ -88,6 +90,7 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     let mut checks = run(settings);
     checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
     checks.extend(warnings);
+    check_certificates(settings).for_each(|check| refine(&mut checks, check));
     // The log of a running server changes while it is read.
     let start =
         lock_to_read(&settings.data_dir).ok().and_then(|_lock| Start::decide(settings).ok());
@@ -98,14 +101,33 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
             decided.extend(import::check(settings, &settings.member().intent()));
         }
         for check in decided {
-            match checks.iter_mut().find(|it| it.name == check.name && it.outcome == Outcome::Ok) {
-                Some(general) => *general = check,
-                None => checks.push(check),
-            }
+            refine(&mut checks, check);
         }
     }
     checks.extend(life_cycle::check_data(settings, decision.map(|it| it.state)));
     checks
+}
+
+/// Adds a check, in place of a passed one with its name.
+fn refine(checks: &mut Vec<Check>, check: Check) {
+    match checks.iter_mut().find(|it| it.name == check.name && it.outcome == Outcome::Ok) {
+        Some(general) => *general = check,
+        None => checks.push(check),
+    }
+}
+
+/// Returns the warnings that a running server would give about its certificates.
+fn check_certificates(
+    Settings { network, advertise_rpc_addr, .. }: &Settings,
+) -> impl Iterator<Item = Check> {
+    let side = |config: &Option<TlsConfig>| load(config.as_ref())?.ok().map(Arc::new);
+    let sides = Sides {
+        clients: side(&network.client_tls),
+        peers: side(&network.peer_tls),
+        hosts: network.verified_hosts(),
+    };
+    let texts = sides.warnings().unwrap_or_default().texts(advertise_rpc_addr);
+    texts.into_iter().map(|text| Check { outcome: Outcome::Warn, ..Check::ok("tls", text) })
 }
 
 /// Checks the address that a start has chosen, and the certificate for it.

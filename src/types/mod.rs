@@ -5,6 +5,7 @@
 //! [`SnapshotMeta`] that `raft` reads after a restart.
 
 mod auth;
+mod certificate;
 mod claim;
 mod command;
 mod configuration;
@@ -20,6 +21,7 @@ mod succession;
 mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
+pub use certificate::CertificateWarnings;
 pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
     BatchId, Command, CommandError, Commands, EncodedTxn, LeaseCommand, MAX_KEY_BYTES,

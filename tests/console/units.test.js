@@ -154,6 +154,7 @@ test("each finding has a remedy, whose section of the runbook exists", () => {
     return findings({ node_id: "0", members }).some((it) => it.text.includes("--force-new-cluster"));
   };
   assert.deepEqual([1, 2].map(advises), [true, false]);
+  assert.deepEqual(titles("vvv", {}, { certificate_warnings: ["the CA expires"] }), ["A certificate needs renewal."]);
   const all = titles("vvV", { recovering: true }, { alarms: ["memory", "disk", "corrupt"], slow_disk_ms: "200", slow_link_ms: "300" });
   assert.deepEqual([all.length, all[0], all.at(-1)], [7, "Alarm: the stores differ.", "Slow link."]);
   for (const section of page.match(/Mokv\w+/g) ?? assert.fail("no sections")) assert.ok(runbook.includes(`## ${section}\n`), section);

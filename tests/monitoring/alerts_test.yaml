@@ -296,3 +296,19 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvArchiveTimelineOutlived", alertstate="firing", severity="warning", job="a", timeline="1"}', value: 1}
       - {eval_time: 25m, expr: 'ALERTS{alertname="MokvArchiveTimelineOutlived", alertstate="firing"}', exp_samples: []}
+
+  - name: a certificate is named until it is replaced, and a short-lived one only if its renewal is late
+    interval: 1m
+    input_series:
+      - {series: 'mokv_tls_expiry_timestamp_seconds{instance="late", certificate="member"}', values: '900x5 9000x5'}
+      - {series: 'mokv_tls_expires_soon{instance="late", certificate="member"}', values: '1x5 0x5'}
+      - {series: 'mokv_tls_expiry_timestamp_seconds{instance="short", certificate="member"}', values: '600+60x11'}
+      - {series: 'mokv_tls_expires_soon{instance="short", certificate="member"}', values: '0x11'}
+      - {series: 'mokv_tls_lacks_host{instance="wrong"}', values: '1x5 0x5'}
+    promql_expr_test:
+      - eval_time: 4m
+        expr: 'ALERTS{alertname=~"MokvCertificate.*", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvCertificateExpiring", alertstate="firing", severity="warning", instance="late", certificate="member"}', value: 1}
+          - {labels: 'ALERTS{alertname="MokvCertificateLacksHost", alertstate="firing", severity="warning", instance="wrong"}', value: 1}
+      - {eval_time: 8m, expr: 'ALERTS{alertname=~"MokvCertificate.*"}', exp_samples: []}

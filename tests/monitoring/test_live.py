@@ -43,7 +43,7 @@ class Live(unittest.TestCase):
             cls.cluster.wait_until_ready()
             cls.load()
             cls.wait_until_published()
-            cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver()]
+            cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver(), cls.scrape_with_tls()]
         except BaseException:
             cls.cluster.stop()
             raise
@@ -90,6 +90,20 @@ class Live(unittest.TestCase):
                 return scrape(f"http://{address}/metrics")
             finally:
                 archiver.kill()
+
+    @classmethod
+    def scrape_with_tls(cls):
+        free = free_ports(50)
+        base = next(port for port in free if port + 1 in free and port + 2 in free)
+        command = [cls.cluster.binary, "dev", "--tls", "--nodes=1", f"--data-dir={cls.cluster.directory}/tls"]
+        command += [f"--base-port={base}", f"--metrics-base-port={base + 2}"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
+            try:
+                # It proposes commands once the member is ready.
+                next(line for line in server.stdout if "greeting" in line)
+                return scrape(f"http://127.0.0.1:{base + 2}/metrics")
+            finally:
+                server.terminate()
 
     def test_promtool_finds_no_fault_with_a_scrape(self):
         for text in self.all_scrapes:

@@ -252,6 +252,32 @@ groups:
             Do: remove the cause; more CPU or a faster disk most often.
           runbook: docs/runbook.md#mokvleaderflapping
 
+      - alert: MokvCertificateExpiring
+        expr: mokv_tls_expiry_timestamp_seconds and mokv_tls_expires_soon == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: the {{ $labels.certificate }} certificate of mökv {{ $labels.instance }} expires at {{ $value | humanizeTimestamp }}
+          description: >-
+            Means: from then on, clients and members can open no connection to this member.
+            Look at: `mokv status`, and the member's log if the file was already replaced.
+            Do: renew the certificate, and replace its file. The member needs no restart.
+          runbook: docs/runbook.md#mokvcertificateexpiring
+
+      - alert: MokvCertificateLacksHost
+        expr: mokv_tls_lacks_host == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: the certificate of mökv {{ $labels.instance }} lacks its host
+          description: >-
+            Means: clients that dial the member's advertised address refuse its certificate.
+            Look at: the member's log, which names the host.
+            Do: issue a certificate with that host, and replace the file.
+          runbook: docs/runbook.md#mokvcertificatelackshost
+
       - alert: MokvAuditLinesDropped
         expr: increase(mokv_audit_lines_dropped_total[15m]) > 0
         labels:

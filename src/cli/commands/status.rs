@@ -32,12 +32,13 @@ Output:
          can_go_back and clock_skew_ms; revision and keys are null during a recovery;
          slow_disk_ms and slow_link_ms are null unless the member is slow; store_format and
          can_go_back are null if unknown; clock_skew_ms is how far another member's clock is
-         ahead (negative if behind), and null below one second
+         ahead (negative if behind), and null below one second; certificate_warnings is a list,
+         and absent if it is empty
 
 WAY BACK is open while a member can be downgraded to 0.3.0; `mokv upgrade finish` closes it.
 A rollback to 0.4.0 or later is always possible.
 
-Slow disks or links, clock skew and waiting restored members are only warnings on stderr. The lag of each non-voter is there too.
+Slow disks or links, clock skew, expiring certificates and waiting restored members are only warnings on stderr. The lag of each non-voter is there too.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
@@ -81,6 +82,8 @@ struct StatusFields<'a> {
     store_format: Option<u32>,
     can_go_back: Option<bool>,
     clock_skew_ms: Option<i64>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    certificate_warnings: &'a [String],
 }
 
 /// The address of a member and its response.
@@ -150,6 +153,9 @@ fn tell_remarks(status: &Status) {
     }
     if !status.foreign_servers.is_empty() && !status.has_lasting_foreign_server {
         tell(&format!("mokv: {}", escape(second_cluster(status).as_bytes())));
+    }
+    for warning in &status.certificate_warnings {
+        tell(&format!("mokv: warning: {name}: {}", escape(warning.as_bytes())));
     }
     if *slow_disk_ms > 0 {
         tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
@@ -462,6 +468,7 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
                 store_format: store_format(s),
                 can_go_back: can_go_back(s),
+                certificate_warnings: &s.certificate_warnings,
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
         }

@@ -66,6 +66,7 @@ impl<R> Replica<R> {
             Input::DiskUse(disk) => self.persistence.set_disk_use(disk),
             Input::Traffic(traffic) => self.pace.set_traffic(traffic),
             Input::WallClock(unix_ms) => self.peers.set_wall_clock(unix_ms, now_ms),
+            Input::Certificates(warnings) => self.peers.own_certificates = Some(warnings),
             Input::Stop => self.stop(now_ms),
         }
     }

@@ -395,6 +395,7 @@ impl<R> Replica<R> {
             data_bytes: disk.data_bytes,
             disk_bytes: disk.disk_bytes,
             free_disk_bytes: disk.free_bytes,
+            certificate_warnings: self.peers.own_certificates,
             ..Condition::default()
         }
     }

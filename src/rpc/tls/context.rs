@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use std::{fmt, thread};
 
 use rustls::client::Resumption;
@@ -21,6 +20,7 @@ use rustls::{
 };
 
 use super::config::{NamedFile, PeerRule, TlsConfig};
+use super::expiry::Lifetimes;
 use super::key_ring::KeyRing;
 use super::pem;
 use super::provider::crypto_provider;
@@ -31,8 +31,6 @@ use crate::types::host_and_port;
 
 /// The interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between warnings about a certificate that expires soon.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The most names that are resolved to check the address of one peer.
 const MAX_RESOLVED_NAMES: usize = 32;
 /// The longest revocation list.
@@ -57,10 +55,7 @@ struct Material {
     accept: Arc<ServerConfig>,
     dial: Arc<ClientConfig>,
     key_ring: Option<Arc<KeyRing>>,
-    /// The lifetime of the certificate, in Unix seconds.
-    valid: Range<u64>,
-    /// The lifetime of the trusted CA at the end of `chain`.
-    ca_valid: Option<Range<u64>>,
+    lifetimes: Lifetimes,
 }
 
 impl Tls {
@@ -96,6 +91,16 @@ impl Tls {
         (is_checked && !own.is_valid_for(host) && !may_resolve).then(|| {
             config.cert.fault(format!("peers would refuse it; add {host} to its subjectAltName"))
         })
+    }
+
+    /// Returns the lifetimes of the certificates in use.
+    pub(crate) fn lifetimes(&self) -> Lifetimes {
+        self.current().lifetimes.clone()
+    }
+
+    /// Returns whether the certificate in use is valid for a DNS name or an IP address.
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+        Certificate::parse(&self.current().chain[0]).is_ok_and(|own| own.is_valid_for(host))
     }
 
     /// Returns the rule for the certificates of members.
@@ -207,19 +212,18 @@ impl fmt::Debug for Tls {
 }
 
 /// Reads the files of all `sides` again every few seconds, on a thread that runs as long as the
-/// process. New connections use what they contain.
+/// process. New connections use what they contain. `inspect` runs at once, and after each round.
 ///
 /// # Errors
 /// When the thread cannot be started.
-pub fn keep_current(sides: Vec<Arc<Tls>>) -> io::Result<()> {
+pub fn keep_current(
+    sides: Vec<Arc<Tls>>,
+    mut inspect: impl FnMut() + Send + 'static,
+) -> io::Result<()> {
     let reload = move || {
-        let (mut last_problem, mut warned) = (None, None);
+        let mut last_problem = None;
         loop {
-            if warned.is_none_or(|at: Instant| at.elapsed() >= EXPIRY_INTERVAL)
-                && warn_of_expiry(&sides)
-            {
-                warned = Some(Instant::now());
-            }
+            inspect();
             thread::sleep(RELOAD_INTERVAL);
             let results: Vec<_> = sides.iter().map(|side| side.reload()).collect();
             if results.contains(&Ok(true)) {
@@ -234,31 +238,6 @@ pub fn keep_current(sides: Vec<Arc<Tls>>) -> io::Result<()> {
         }
     };
     thread::Builder::new().name("mokv-tls".to_owned()).spawn(reload).map(drop)
-}
-
-/// Warns if a certificate of this server, or its CA, expires soon. Returns whether one does.
-fn warn_of_expiry(sides: &[Arc<Tls>]) -> bool {
-    let minutes_left = |lifetime: fn(&Material) -> Option<Range<u64>>| {
-        let lifetimes = sides.iter().filter_map(|side| lifetime(&side.current()));
-        let left = lifetimes.filter_map(|it| expires_soon(it, SystemTime::now())).min();
-        left.map(|left| left.as_secs() / 60)
-    };
-    let (own, ca) =
-        (minutes_left(|it| Some(it.valid.clone())), minutes_left(|it| it.ca_valid.clone()));
-    if let Some(minutes) = own {
-        tracing::warn!(minutes, "the certificate expires soon; replace its file");
-    }
-    if let Some(minutes) = ca {
-        tracing::warn!(minutes, "the CA expires soon; add a renewed one to the trusted file");
-    }
-    own.or(ca).is_some()
-}
-
-/// Returns the rest of a lifetime, if that is less than a tenth of it.
-fn expires_soon(valid: Range<u64>, now: SystemTime) -> Option<Duration> {
-    let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let left = valid.end.saturating_sub(now);
-    (left < (valid.end - valid.start) / 10).then_some(Duration::from_secs(left))
 }
 
 impl Material {
@@ -305,21 +284,11 @@ impl Material {
                  the certificate, or set tls-peer-name"
             )));
         }
-        let (accept, dial, valid) = (Arc::new(accept), Arc::new(dial), own.lifetime());
+        let (accept, dial) = (Arc::new(accept), Arc::new(dial));
         let key_ring = key_ring.map(Arc::new);
-        let last = chain.last().and_then(|it| Certificate::parse(it).ok());
-        let ca_valid = last.and_then(|it| verifier.lifetime_of_issuer(&it));
-        let material = Material {
-            files,
-            chain,
-            dial_chain,
-            verifier,
-            accept,
-            dial,
-            key_ring,
-            valid,
-            ca_valid,
-        };
+        let lifetimes = Lifetimes::of([&chain, &dial_chain], &verifier);
+        let material =
+            Material { files, chain, dial_chain, verifier, accept, dial, key_ring, lifetimes };
         // Members that know each other by one name also share their CAs.
         if matches!(config.peer_rule, PeerRule::Name(_)) {
             material.verify_own(config).map_err(|refusal| refused_by_peers(config, refusal))?;
@@ -416,18 +385,5 @@ mod tests {
             tls.set_members([format!("{host}:2380"), "c.other.test:2380".to_owned()]);
             assert_eq!(tls.names_of(&shown), [host]);
         }
-    }
-
-    #[test]
-    fn a_certificate_expires_soon_in_the_last_tenth_of_its_lifetime() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let config = certificates::local(dir.path()).expect("the directory is writable");
-        let current = Tls::load(config, &[]).expect("sound files").current();
-        let Range { start, end } = current.valid;
-        let last_tenth = end - (end - start) / 10;
-        let soon = |at| expires_soon(start..end, UNIX_EPOCH + Duration::from_secs(at));
-        assert_eq!(soon(last_tenth), None);
-        assert_eq!(soon(end - 60), Some(Duration::from_secs(60)));
-        assert_eq!(soon(end + 60), Some(Duration::ZERO));
     }
 }

@@ -10,6 +10,7 @@
 //!   leaf           what Go accepts in the first certificate, and `webpki` does not
 //!   provider       lets this end present such a certificate
 //!   x509           reads names, dates and revocations
+//!   expiry         decides when a certificate is due for renewal
 //!   pem            reads files as people save them, and explains refusals
 //!   key_ring       the keys of gossip packets
 //!   certificates   makes certificates and keys
@@ -25,6 +26,7 @@ pub mod certificates;
 mod config;
 mod context;
 mod encoding;
+mod expiry;
 mod format;
 mod key_ring;
 mod leaf;
@@ -38,6 +40,7 @@ mod x509;
 
 pub use config::{NamedFile, PeerRule, TlsConfig};
 pub use context::{Tls, keep_current};
+pub(crate) use expiry::{Lifetimes, expires_soon};
 pub(super) use key_ring::KeyRing;
 pub use provider::crypto_provider;
 pub use verifier::server_verifier;

@@ -112,11 +112,14 @@ impl Verifier {
     }
 
     /// Returns the lifetime of the trusted CA that `certificate` names. A renewed CA has the latest.
+    /// If only the other ends have trusted CAs, the one that ends last counts.
     pub(super) fn lifetime_of_issuer(&self, certificate: &Certificate<'_>) -> Option<Range<u64>> {
         let trusted = self.trusted.iter().flat_map(|it| &it.certificates);
-        let issuers = (trusted.filter_map(|it| Certificate::parse(it).ok()))
-            .filter(|it| it.fields.subject() == certificate.fields.issuer());
-        issuers.map(|it| it.lifetime()).max_by_key(|it| it.end)
+        let rank = |ca: &Certificate<'_>| {
+            (ca.fields.subject() == certificate.fields.issuer(), ca.lifetime().end)
+        };
+        let issuer = trusted.filter_map(|der| Certificate::parse(der).ok()).max_by_key(rank)?;
+        Some(issuer.lifetime())
     }
 
     /// Checks the revocations and the allowed names.

@@ -9,6 +9,7 @@ use crate::server::auth::Hashers;
 use crate::server::call_log::CallLog;
 use crate::server::metrics::Metrics;
 use crate::server::shared::Shared;
+use crate::server::tls::Sides;
 use crate::service::Limits;
 
 /// The context of every executor.
@@ -19,6 +20,7 @@ pub(in crate::server) struct Common {
     pub(in crate::server) call_log: CallLog,
     pub(in crate::server) listeners: Vec<(Address, Services)>,
     pub(in crate::server) port: PortConfig,
+    pub(in crate::server) tls: Sides,
     pub(in crate::server) limits: Limits,
     /// A server with damaged data asks to copy it from the others.
     pub(in crate::server) may_heal: bool,

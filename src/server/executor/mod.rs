@@ -138,6 +138,7 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
     let common = &driver.common;
     let monitor = Monitor::new(common.peers_are_open.then_some(common.flag_names.peer_ca));
     monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
+    publish_certificates(&driver);
     runtime::spawn(Rc::clone(&driver).run()).detach();
     runtime::spawn(Rc::clone(&driver).guard_files()).detach();
     common.shared.enter(Phase::Running);
@@ -159,6 +160,7 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
                 contact.poll(replica.is_serving(), &taken, is_majority, publisher.now_ms());
             finding.into_iter().for_each(contact::Finding::log);
         }
+        publish_certificates(&publisher);
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());
         publisher.service.borrow_mut().tell(Input::Traffic(traffic), publisher.now_ms());
     };
@@ -188,6 +190,15 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
     }
     driver.transport().shutdown().await;
     Ok(())
+}
+
+/// Passes the state of the certificates to the metrics, and to the replica for its reports.
+fn publish_certificates(driver: &Driver) {
+    let Common { tls, metrics, .. } = &driver.common;
+    if let Some(warnings) = tls.warnings() {
+        metrics.observe_certificates(&tls.lifetimes(), warnings);
+        driver.service.borrow_mut().tell(Input::Certificates(warnings), driver.now_ms());
+    }
 }
 
 /// Hands leadership over after a signal or the removal of this server.

@@ -34,6 +34,8 @@ pub(super) use rpc::RpcTally;
 pub(super) use table::Metrics;
 
 use crate::replica::Failure;
+use crate::rpc::tls::Lifetimes;
+use crate::types::CertificateWarnings;
 use table::EtcdMetrics;
 
 /// The interval at which the executors' counts and the replica's status are published.
@@ -53,6 +55,22 @@ impl Metrics {
             metrics.mokv_raft_reads_failed_total.with_label_values(&[reason]);
         }
         metrics
+    }
+
+    pub(super) fn observe_certificates(
+        &self,
+        lifetimes: &Lifetimes,
+        warnings: CertificateWarnings,
+    ) {
+        for (label, lifetimes, near_end) in [
+            (["member"], &lifetimes.own, warnings.expiry),
+            (["ca"], &lifetimes.authorities, warnings.ca_expiry),
+        ] {
+            let Some(end) = lifetimes.iter().map(|valid| valid.end).min() else { continue };
+            self.mokv_tls_expiry_timestamp_seconds.with_label_values(&label).set(end.cast_signed());
+            self.mokv_tls_expires_soon.with_label_values(&label).set(near_end.is_some().into());
+        }
+        self.mokv_tls_lacks_host.with_label_values(&[""; 0]).set(warnings.lacks_host.into());
     }
 
     pub(super) fn has_etcd_series(&self) -> bool {

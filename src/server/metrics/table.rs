@@ -83,6 +83,12 @@ metrics! {
     mokv_peer_round_trip_seconds: GaugeVec[],
     /// The least time by which a member's clock is ahead of this server's; negative if it is behind
     mokv_peer_clock_skew_seconds: GaugeVec["peer", "node_id"],
+    /// The Unix time at which the member's certificate in use, or its CA, expires
+    mokv_tls_expiry_timestamp_seconds: IntGaugeVec["certificate"],
+    /// 1 if less than a tenth of its lifetime, and less than 90 days, is left
+    mokv_tls_expires_soon: IntGaugeVec["certificate"],
+    /// 1 if the certificate is valid for no host that the member advertises to clients
+    mokv_tls_lacks_host: IntGaugeVec[],
     /// The members of other clusters that answer at the address of a seed or a member
     mokv_foreign_servers: IntGaugeVec[],
     /// 1 if this part of the server, the disk or a link, was slow in the last 30 seconds

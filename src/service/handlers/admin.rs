@@ -60,7 +60,17 @@ pub(crate) fn status(
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
         oldest_release: cx.replica.oldest_release().to_owned(),
+        certificate_warnings: certificate_warnings(status.id, cx),
     }))
+}
+
+/// Returns the warnings about the certificates of a member.
+pub(crate) fn certificate_warnings(id: NodeId, cx: &Context<'_>) -> Vec<String> {
+    let Some(warnings) = cx.replica.condition_of(id).certificate_warnings else {
+        return Vec::new();
+    };
+    let server = cx.replica.servers().into_iter().find(|server| server.id == id);
+    warnings.texts(server.as_ref().map_or("its address", |server| &server.rpc_addr))
 }
 
 /// Returns the names of the alarms that are raised.

@@ -1,8 +1,8 @@
 //! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
 
-use super::admin::alarm_names;
+use super::admin::{alarm_names, certificate_warnings};
 use crate::proto::mokv::v1;
-use crate::replica::{Condition, MemberProgress, Report, Role, ServerView, Unready};
+use crate::replica::{MemberProgress, Report, Role, ServerView, Unready};
 use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::types::{Lease, NodeId};
 
@@ -81,13 +81,14 @@ impl Collecting {
                 match_index: it.match_index.0,
                 silent_ms: it.silent_ms,
             }),
-            report: report.map(|it| member_report(it, cx.replica.condition_of(server.id))),
+            report: report.map(|it| member_report(it, server.id, cx)),
             name: server.name,
         }
     }
 }
 
-fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
+fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberReport {
+    let condition = cx.replica.condition_of(id);
     let unready = condition.unready.and_then(|number| Unready::from_repr(number as usize));
     let buckets = report.traffic.buckets.iter();
     v1::MemberReport {
@@ -109,6 +110,7 @@ fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
         free_disk_bytes: condition.free_disk_bytes,
         unready: unready.as_ref().map(Unready::to_string).unwrap_or_default(),
         unready_reason: unready.map_or("", Into::into).to_owned(),
+        certificate_warnings: certificate_warnings(id, cx),
     }
 }
 

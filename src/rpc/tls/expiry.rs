@@ -1,0 +1,57 @@
+//! Decides when a certificate is due for renewal.
+
+use std::ops::Range;
+
+use rustls::pki_types::CertificateDer;
+
+use super::verifier::Verifier;
+use super::x509::Certificate;
+
+/// The longest warning. A tenth of a CA's lifetime would keep an alert raised for a year.
+const MAX_NOTICE_S: u64 = 90 * 24 * 60 * 60;
+
+/// The lifetimes of the certificates on which a server's connections depend, in Unix seconds.
+#[derive(Clone, Default)]
+pub(crate) struct Lifetimes {
+    pub(crate) own: Vec<Range<u64>>,
+    /// Intermediates and trusted CAs.
+    pub(crate) authorities: Vec<Range<u64>>,
+}
+
+impl Lifetimes {
+    pub(super) fn of(chains: [&[CertificateDer<'_>]; 2], verifier: &Verifier) -> Lifetimes {
+        let mut all = Lifetimes::default();
+        for chain in chains {
+            let chain = Vec::from_iter(chain.iter().filter_map(|der| Certificate::parse(der).ok()));
+            all.own.extend(chain.first().map(Certificate::lifetime));
+
+            // The trusted file may have a renewed copy of a root in the chain.
+            let intermediates =
+                chain.iter().skip(1).filter(|ca| ca.fields.subject() != ca.fields.issuer());
+            all.authorities.extend(intermediates.map(Certificate::lifetime));
+            all.authorities.extend(chain.last().and_then(|last| verifier.lifetime_of_issuer(last)));
+        }
+        all
+    }
+}
+
+/// Returns whether less than a tenth of a lifetime is left. A short-lived certificate that is renewed
+/// in time never gets there.
+pub(crate) fn expires_soon(valid: &Range<u64>, unix_s: u64) -> bool {
+    valid.end.saturating_sub(unix_s) < ((valid.end - valid.start) / 10).clamp(1, MAX_NOTICE_S)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_expires_soon_in_its_last_tenth_and_at_most_90_days_ahead() {
+        let of_an_hour = [2400, 3240, 3241, 4000].map(|now| expires_soon(&(0..3600), now));
+        assert_eq!(of_an_hour, [false, false, true, true]);
+
+        let day = 86_400;
+        let of_a_decade = [3559, 3561].map(|days| expires_soon(&(0..3650 * day), days * day));
+        assert_eq!(of_a_decade, [false, true]);
+    }
+}

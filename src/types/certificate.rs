@@ -1,0 +1,40 @@
+//! The faults of a member's certificates that do not keep it from running.
+
+use chrono::DateTime;
+use prost::Message;
+
+/// The reasons why new connections to a member fail, or soon will. Members send them to each other.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct CertificateWarnings {
+    /// The end of the member's certificate in Unix seconds, if that is near or past.
+    #[prost(uint64, optional, tag = "1")]
+    pub expiry: Option<u64>,
+    /// The same for its CA.
+    #[prost(uint64, optional, tag = "2")]
+    pub ca_expiry: Option<u64>,
+    /// The certificate is valid for no host that the member advertises to clients.
+    #[prost(bool, tag = "3")]
+    pub lacks_host: bool,
+}
+
+impl CertificateWarnings {
+    /// Returns each warning with its remedy, for a member that clients dial at `addr`.
+    #[must_use]
+    pub fn texts(self, addr: &str) -> Vec<String> {
+        let expiring = |subject: &str, end: u64| {
+            let end = DateTime::from_timestamp(end.try_into().ok()?, 0)?;
+            Some(format!("the {subject} expires at {end}; renew it"))
+        };
+        let lacking = || {
+            format!(
+                "the certificate lacks the host of {addr}, so clients that dial it fail; issue one with that host"
+            )
+        };
+        let texts = [
+            self.expiry.and_then(|end| expiring("certificate", end)),
+            self.ca_expiry.and_then(|end| expiring("CA", end)),
+            self.lacks_host.then(lacking),
+        ];
+        texts.into_iter().flatten().collect()
+    }
+}
