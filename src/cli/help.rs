@@ -4,11 +4,12 @@ use clap::Command;
 use clap::error::{ContextKind, ContextValue};
 
 /// The headings of the help, each with its commands.
-const GROUPS: [(&str, &str); 7] = [
+const GROUPS: [(&str, &str); 8] = [
     ("Key", "get set delete list edit incr ttl watch txn"),
     ("Coordination", "lease lock elect"),
     ("Backup", "undo export import snapshot archive"),
     ("Server", "dev serve etcd doctor config seccomp-profile"),
+    ("Security", "tls"),
     ("Diagnostic", "status servers top du check bench"),
     ("Cluster", "leave remove transfer-leadership upgrade migrate resume pre-stop"),
     ("Other", "completion version"),

@@ -18,6 +18,7 @@
 //!   mokv migrate            checks and freezes etcd         migrate/
 //!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
+//!   mokv tls                makes certificates              tls.rs
 //!   mokv check              checks each endpoint            check.rs
 //!   mokv bench              measures a cluster              bench/
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
@@ -56,7 +57,8 @@ pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_fl
 
 use commands::{
     bench, check, dev, doctor, du, edit, etcd, export, incr, kv, lease, list, lock, members,
-    migrate, pre_stop, resume, seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
+    migrate, pre_stop, resume, seccomp, serve, snapshot, status, tls, top, txn, undo, upgrade,
+    watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -149,6 +151,9 @@ enum Command {
     Migrate(migrate::MigrateCommand),
     /// Unfence a member that a forced recovery has stopped
     Resume(resume::ResumeArgs),
+    /// Create and renew certificates
+    #[command(subcommand)]
+    Tls(tls::TlsCommand),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
     /// Measure the throughput and latency of a cluster of mökv or etcd
@@ -258,6 +263,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Archive(command)) => commands::archive::run(&command),
         Some(Command::Migrate(command)) => migrate::run(&command),
         Some(Command::Resume(args)) => resume::run(&args),
+        Some(Command::Tls(command)) => tls::run(&command),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Bench(args)) => bench::run(&args),
         Some(Command::Servers(args)) => members::servers(args),

@@ -23,6 +23,7 @@ pub(super) mod seccomp;
 pub(super) mod serve;
 pub(super) mod snapshot;
 pub(super) mod status;
+pub(super) mod tls;
 pub(super) mod top;
 pub(super) mod txn;
 pub(super) mod undo;

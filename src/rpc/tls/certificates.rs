@@ -1,91 +1,45 @@
-//! Makes certificates and keys: for `mokv dev --tls`, for etcd's `--auto-tls`, and for tests.
+//! Makes certificates and keys: for `mokv tls` and `mokv dev --tls`, for etcd's `--auto-tls`, and for tests.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, Error, IsCa, KeyPair,
-    KeyUsagePurpose,
-};
-use ring::rand::{SecureRandom, SystemRandom};
-use x509_parser::time::ASN1Time;
+use rcgen::KeyPair;
 
+use super::authority::parameters;
+pub use super::authority::{Authority, CA_DAYS, CERTIFICATE_DAYS, Holder};
 use super::config::{NamedFile, PeerRule, TlsConfig};
+use super::folders::CA_KEY;
+pub use super::folders::{CaFolder, MEMBER_FILES, gossip_key, holder_in};
 use super::pem;
+use crate::runtime::private;
 
 /// The DNS name by which members know each other, unless a setting has another.
 pub const PEER_NAME: &str = "peer.mokv";
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
-
-/// An authority with a new key, which exists only in memory.
-pub struct Authority(CertifiedIssuer<'static, KeyPair>);
-
-impl Authority {
-    /// Creates an authority.
-    ///
-    /// # Errors
-    /// When the system has no randomness.
-    pub fn new(common_name: &str) -> Result<Authority, Error> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, common_name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        CertifiedIssuer::self_signed(params, KeyPair::generate()?).map(Authority)
-    }
-
-    /// Returns the certificate of the authority, in PEM.
-    #[must_use]
-    pub fn pem(&self) -> String {
-        self.0.pem()
-    }
-
-    /// Returns a new certificate and its key, in PEM. `names` are DNS names and IP addresses.
-    ///
-    /// # Errors
-    /// When a name is invalid.
-    pub fn sign(&self, common_name: &str, names: &[&str]) -> Result<(String, String), Error> {
-        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let mut params = CertificateParams::new(names)?;
-        params.distinguished_name.push(DnType::CommonName, common_name);
-        let key = KeyPair::generate()?;
-        Ok((params.signed_by(&key, &self.0)?.pem(), key.serialize_pem()))
-    }
-}
-
-/// Returns a new key for gossip, as a line of its file.
-///
-/// # Panics
-/// When the system has no randomness.
-#[must_use]
-pub fn gossip_key() -> String {
-    let mut key = [0; 32];
-    SystemRandom::new().fill(&mut key).expect("the system has randomness");
-    BASE64.encode(key) + "\n"
-}
-
-/// Returns the TLS for peers on this machine, whose files are in `dir`. Writes them if there are none.
+/// Returns the TLS for peers on this machine, whose files and CA are in `dir`. Writes them if one is
+/// missing, and renews a certificate that expires soon.
 ///
 /// # Errors
 /// When a file cannot be written.
 pub fn local(dir: &Path) -> io::Result<TlsConfig> {
-    let files = ["tls.crt", "tls.key", "ca.crt", "gossip.key"]
-        .map(|name| NamedFile { flag: name.to_owned(), path: dir.join(name) });
+    let files = MEMBER_FILES.map(|name| NamedFile { flag: name.to_owned(), path: dir.join(name) });
+    let ca = CaFolder(dir);
     if !files.iter().all(|file| file.path.exists()) {
-        // OpenSSL takes a certificate with the name of its authority for self-signed.
-        let authority = Authority::new("mokv dev CA").map_err(io::Error::other)?;
-        let names = ["localhost", "127.0.0.1", "::1", PEER_NAME];
-        let (cert, key) = authority.sign("mokv dev", &names).map_err(io::Error::other)?;
-        fs::create_dir_all(dir)?;
-        for (file, text) in files.iter().zip([cert, key, authority.pem(), gossip_key()]) {
-            write_secret(&file.path, &text)?;
+        for name in MEMBER_FILES.into_iter().chain([CA_KEY]) {
+            // The files only work together. The next step reports one that stays.
+            let _ = fs::remove_file(dir.join(name));
         }
+        let hosts = ["localhost", "127.0.0.1", "::1", PEER_NAME].map(str::to_owned).to_vec();
+        let holder = Holder { common_name: "mokv dev".to_owned(), hosts, is_member: true };
+        ca.create(CA_DAYS).map_err(io::Error::other)?;
+        ca.issue(dir, &holder, CERTIFICATE_DAYS).map_err(io::Error::other)?;
+    } else if let Ok((holder, true)) = holder_in(dir)
+        && dir.join(CA_KEY).exists()
+    {
+        ca.reissue(dir, &holder, CERTIFICATE_DAYS).map_err(io::Error::other)?;
     }
+
     let [cert, key, trusted_ca, gossip_keys] = files;
     let peer_rule = PeerRule::Name(PEER_NAME.to_owned());
     Ok(TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() })
@@ -139,11 +93,7 @@ fn exists(pair: &[PathBuf; 2]) -> bool {
 }
 
 fn generate(pair: &[PathBuf; 2], hosts: &[String], years: u16) -> io::Result<()> {
-    let mut params = CertificateParams::new(hosts).map_err(io::Error::other)?;
-    let now = ASN1Time::now().to_datetime();
-    // The clock of a client may be behind.
-    (params.not_before, params.not_after) = (now - HOUR, now + HOUR * 24 * 365 * u32::from(years));
-    params.distinguished_name.push(DnType::CommonName, "mokv");
+    let params = parameters("mokv", hosts, 365 * u32::from(years)).map_err(io::Error::other)?;
     let key = KeyPair::generate().map_err(io::Error::other)?;
     let cert = params.self_signed(&key).map_err(io::Error::other)?;
     write_pair(pair, &cert.pem(), &key.serialize_pem())
@@ -154,7 +104,7 @@ fn copy_pair([cert, key]: &[PathBuf; 2], to: &[PathBuf; 2]) -> io::Result<()> {
 }
 
 fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io::Result<()> {
-    fs::create_dir_all(cert_file.parent().unwrap_or(cert_file))?;
+    private::ensure_dir(cert_file.parent().unwrap_or(cert_file))?;
     // The certificate appears last and whole, so a crash leaves no broken pair.
     let part = cert_file.with_extension("part");
     write_secret(key_file, key)?;
@@ -163,8 +113,7 @@ fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io
 }
 
 fn write_secret(path: &Path, text: &str) -> io::Result<()> {
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let mut file = private::create_file(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }
@@ -172,6 +121,20 @@ fn write_secret(path: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_local_certificate_is_renewed_by_its_ca_once_it_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let trusted = || fs::read(local(dir.path()).unwrap().trusted_ca.path).unwrap();
+        let first = trusted();
+        let (holder, _) = holder_in(dir.path()).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let expired = Authority::new("ca").unwrap().certify(&holder, &key, 0).unwrap();
+        fs::write(dir.path().join("tls.crt"), expired.pem()).unwrap();
+
+        assert_eq!(trusted(), first);
+        assert_eq!(holder_in(dir.path()), Ok((holder, false)));
+    }
 
     #[test]
     fn a_self_signed_certificate_is_kept_and_scripts_find_it_at_both_paths() {

@@ -13,7 +13,9 @@
 //!   expiry         decides when a certificate is due for renewal
 //!   pem            reads files as people save them, and explains refusals
 //!   key_ring       the keys of gossip packets
-//!   certificates   makes certificates and keys
+//!   authority      signs certificates
+//!   folders        keeps a CA and its certificates in files, for `mokv tls`
+//!   certificates   makes those that a server needs without an operator
 //! ```
 //!
 //! Without a CA there is encryption only: no certificate is requested or verified. With one, the other
@@ -22,11 +24,13 @@
 //! This module knows no protocol. Missing on purpose: resumed sessions, which would not check the
 //! certificate again.
 
+mod authority;
 pub mod certificates;
 mod config;
 mod context;
 mod encoding;
 mod expiry;
+mod folders;
 mod format;
 mod key_ring;
 mod leaf;

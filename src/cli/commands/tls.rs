@@ -1,0 +1,220 @@
+//! Makes a CA, and the certificates of members and clients: `mokv tls`.
+
+use std::net::Ipv6Addr;
+use std::path::PathBuf;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use rustls::pki_types::{DnsName, ServerName};
+
+use crate::cli::config::Ports;
+use crate::cli::exit::CliError;
+use crate::cli::file::about;
+use crate::cli::input::values;
+use crate::cli::output::print;
+use crate::server::certificates::{
+    CA_DAYS, CERTIFICATE_DAYS, CaFolder, Holder, MEMBER_FILES, PEER_NAME, holder_in,
+};
+
+/// The longest common name of RFC 5280.
+const MAX_NAME_CHARS: usize = 64;
+const MAX_DAYS: i64 = 36_500;
+const SETTINGS_FILE: &str = "settings.yaml";
+
+const CA_HELP: &str = "\
+Writes ca.crt, ca.key and gossip.key. Anyone with ca.key can make a member, so keep it off the servers. \
+After --renew, copy ca.crt to all members and clients; their certificates stay valid.";
+
+const MEMBER_HELP: &str = "\
+Writes the folder DIR/NAME with tls.crt, tls.key, ca.crt, gossip.key, and settings.yaml, which has lines \
+for the member's config file. --renew replaces only tls.crt and ca.crt.";
+
+const CLIENT_HELP: &str = "\
+Writes the folder DIR/NAME with tls.crt, tls.key and ca.crt, for --cert, --key and --cacert.";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum TlsCommand {
+    /// Create a certificate authority (CA) and the gossip key
+    #[command(after_help = CA_HELP)]
+    Ca(Issuing),
+    /// Create the certificate, keys and settings of a member
+    #[command(after_help = MEMBER_HELP)]
+    Member(MemberArgs),
+    /// Create the certificate and key of a client
+    #[command(after_help = CLIENT_HELP)]
+    Client {
+        /// The common name: a user, or a name in tls-admin-names
+        #[arg(value_parser = name)]
+        name: String,
+        #[command(flatten)]
+        issuing: Issuing,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Issuing {
+    /// The folder of the CA
+    #[arg(long, default_value = "tls")]
+    #[arg(value_parser = PathBufValueParser::new().try_map(values::expand_home))]
+    dir: PathBuf,
+    /// Issue the certificate again, with its names and its key
+    #[arg(long)]
+    renew: bool,
+    /// The lifetime [default: 365, and 3650 for a CA]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_DAYS))]
+    days: Option<u32>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct MemberArgs {
+    /// The name of the member
+    #[arg(value_parser = name)]
+    name: String,
+    /// Each DNS name and IP address that clients dial; peers dial the first. With --renew, they replace the old ones
+    #[arg(value_name = "HOST", value_parser = host, value_delimiter = ',')]
+    #[arg(required_unless_present = "renew")]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    issuing: Issuing,
+    /// The path of the folder on the member's machine, for its settings
+    #[arg(long, value_name = "PATH", default_value = "/etc/mokv/tls", conflicts_with = "renew")]
+    install_dir: PathBuf,
+    /// The members' tls-peer-name; two clusters with one CA need two names
+    #[arg(long, value_name = "NAME", default_value = PEER_NAME, conflicts_with = "renew")]
+    #[arg(value_parser = |text: &str| DnsName::try_from(text).map(|_| text.to_owned()))]
+    peer_name: String,
+}
+
+pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
+    match command {
+        TlsCommand::Ca(issuing) => {
+            let (ca, days) = (CaFolder(&issuing.dir), issuing.days.unwrap_or(CA_DAYS));
+            let written = if issuing.renew { ca.renew(days) } else { ca.create(days) };
+            written.map_err(CliError::Failed)?;
+            issuing.report(&format!("the CA in {}", issuing.dir.display()), days)
+        }
+        TlsCommand::Member(args) => member(args),
+        TlsCommand::Client { name, issuing } => {
+            let holder = issuing.holder(name, false)?;
+            issuing.issue(name, &holder, None)
+        }
+    }
+}
+
+fn member(args: &MemberArgs) -> Result<(), CliError> {
+    let mut holder = args.issuing.holder(&args.name, true)?;
+    if !args.hosts.is_empty() {
+        // The peer name comes last, where a renewal finds it.
+        let peer_name = holder.hosts.pop().unwrap_or_else(|| args.peer_name.clone());
+        holder.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
+    }
+    args.issuing.issue(&args.name, &holder, (!args.issuing.renew).then(|| settings(args)))
+}
+
+impl Issuing {
+    /// Returns the holder of the certificate to renew, or a new one without hosts.
+    fn holder(&self, name: &str, is_member: bool) -> Result<Holder, CliError> {
+        if !self.renew {
+            return Ok(Holder { common_name: name.to_owned(), hosts: Vec::new(), is_member });
+        }
+        let folder = self.dir.join(name);
+        if let Ok(false) = folder.try_exists() {
+            return Err(about(
+                &folder,
+                "there is nothing to renew; omit --renew, or give the CA's --dir",
+            ));
+        }
+
+        let (holder, _) = holder_in(&folder).map_err(CliError::Failed)?;
+        if holder.is_member != is_member {
+            let kind = if holder.is_member { "member" } else { "client" };
+            return Err(about(&folder, format!("it belongs to a {kind}; use `mokv tls {kind}`")));
+        }
+        Ok(holder)
+    }
+
+    fn issue(&self, name: &str, holder: &Holder, settings: Option<String>) -> Result<(), CliError> {
+        let (folder, days) = (self.dir.join(name), self.days.unwrap_or(CERTIFICATE_DAYS));
+        let write = if self.renew { CaFolder::reissue } else { CaFolder::issue };
+        write(&CaFolder(&self.dir), &folder, holder, days).map_err(CliError::Failed)?;
+        if let Some(settings) = settings {
+            let path = folder.join(SETTINGS_FILE);
+            std::fs::write(&path, settings).map_err(|error| about(&path, error))?;
+        }
+
+        let names = if holder.is_member { &holder.hosts.join(", ") } else { &holder.common_name };
+        self.report(&format!("the certificate in {} for {names}", folder.display()), days)
+    }
+
+    fn report(&self, subject: &str, days: u32) -> Result<(), CliError> {
+        let verb = if self.renew { "renewed" } else { "created" };
+        let end = chrono::Utc::now().date_naive() + chrono::Days::new(days.into());
+        print(format!("{verb} {subject}; it expires on {end}\n").as_bytes())
+    }
+}
+
+/// Returns the lines for the member's config file.
+fn settings(args: &MemberArgs) -> String {
+    let mut lines = serde_norway::Mapping::new();
+    let mut set = |key: &str, value: &str| lines.insert(key.into(), value.into());
+    set("node-name", &args.name);
+    if let Some(host) = args.hosts.iter().find(|host| !host.starts_with('*')) {
+        let host = if host.contains(':') { &format!("[{host}]") } else { host };
+        set("bind-addr", &format!("{host}:8401"));
+    }
+    for ((key, _), file) in Ports::default().files().into_iter().zip(MEMBER_FILES) {
+        set(key, &args.install_dir.join(file).to_string_lossy());
+    }
+    if args.peer_name != PEER_NAME {
+        set("tls-peer-name", &args.peer_name);
+    }
+    set("tls-admin-names", "root");
+    serde_norway::to_string(&lines).expect("YAML can hold any text")
+}
+
+/// Parses a common name, which also names a folder.
+fn name(text: &str) -> Result<String, String> {
+    let is_folder =
+        !text.starts_with('.') && !text.contains('/') && !text.contains(char::is_control);
+    if is_folder && (1..=MAX_NAME_CHARS).contains(&text.chars().count()) {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "it also names a folder; give 1 to {MAX_NAME_CHARS} characters without a slash or a leading dot"
+    ))
+}
+
+fn host(text: &str) -> Result<String, &'static str> {
+    if let Ok(ip) = text.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
+        return Ok(ip.to_string());
+    }
+    let text = text.trim().trim_end_matches('.');
+    let is_valid = match text.strip_prefix("*.") {
+        Some(domain) => DnsName::try_from(domain).is_ok(),
+        None => ServerName::try_from(text).is_ok(),
+    };
+    is_valid
+        .then(|| text.to_ascii_lowercase())
+        .ok_or("give an IP address or a DNS name in ASCII, without a scheme or a port")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_an_address_or_a_dns_name() {
+        for (text, parsed) in [("[::1]", "::1"), ("KV.example.", "kv.example"), ("*.a.b", "*.a.b")]
+        {
+            assert_eq!(host(text).as_deref(), Ok(parsed));
+        }
+        for text in ["", "10.0.0.1:8400", "10.0.0.256", "https://a", "DNS:a", "mökv", "[::1]:1"] {
+            assert!(host(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_name_stays_in_the_folder_of_the_ca() {
+        assert!(["", ".", "..", "../a", "/a", "a\n"].iter().all(|text| name(text).is_err()));
+        assert!(["system:ann", "Zoë", "007"].iter().all(|text| name(text).is_ok()));
+    }
+}

@@ -1,0 +1,135 @@
+//! Signs certificates, with the extensions that strict clients such as Python 3.13 require.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SerialNumber,
+};
+use ring::rand::{SecureRandom, SystemRandom};
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
+
+use super::x509::{Certificate, KeyUsage};
+
+/// The usual lifetime of the certificate of a member or a client.
+pub const CERTIFICATE_DAYS: u32 = 365;
+/// The usual lifetime of a CA.
+pub const CA_DAYS: u32 = 3650;
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+/// A certificate authority with its key.
+pub struct Authority {
+    pub(super) issuer: Issuer<'static, KeyPair>,
+    /// The certificates that its members and clients trust, in PEM.
+    pub(super) trusted: String,
+}
+
+/// The member or client that a certificate names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// The name of the member, or the client's user.
+    pub common_name: String,
+    /// DNS names and IP addresses.
+    pub hosts: Vec<String>,
+    /// The certificate is also valid for the end that accepts connections.
+    pub is_member: bool,
+}
+
+impl Authority {
+    /// Creates an authority with a new key, which exists only in memory.
+    ///
+    /// # Errors
+    /// When the system has no randomness.
+    pub fn new(common_name: &str) -> Result<Authority, Error> {
+        Authority::with_key(common_name, KeyPair::generate()?, CA_DAYS)
+    }
+
+    pub(super) fn with_key(common_name: &str, key: KeyPair, days: u32) -> Result<Authority, Error> {
+        let mut params = parameters(common_name, &[], days)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let trusted = params.self_signed(&key)?.pem();
+        Ok(Authority { issuer: Issuer::new(params, key), trusted })
+    }
+
+    /// Returns the certificate of the authority, in PEM.
+    #[must_use]
+    pub fn pem(&self) -> String {
+        self.trusted.clone()
+    }
+
+    /// Returns a new certificate for both ends, and its key, in PEM. `names` are DNS names and IP addresses.
+    ///
+    /// # Errors
+    /// When a name is invalid.
+    pub fn sign(&self, common_name: &str, names: &[&str]) -> Result<(String, String), Error> {
+        let hosts = names.iter().map(|name| (*name).to_owned()).collect();
+        let holder = Holder { common_name: common_name.to_owned(), hosts, is_member: true };
+        let key = KeyPair::generate()?;
+        Ok((self.certify(&holder, &key, CERTIFICATE_DAYS)?.pem(), key.serialize_pem()))
+    }
+
+    pub(super) fn certify(
+        &self,
+        holder: &Holder,
+        key: &KeyPair,
+        days: u32,
+    ) -> Result<rcgen::Certificate, Error> {
+        let mut params = parameters(&holder.common_name, &holder.hosts, days)?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if holder.is_member {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        params.signed_by(key, &self.issuer)
+    }
+}
+
+impl Holder {
+    pub(super) fn of(certificate: &Certificate<'_>) -> Holder {
+        let host = |name: &GeneralName<'_>| match *name {
+            GeneralName::DNSName(name) => Some(name.to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                let ip = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                Some(ip.ok()?.to_string())
+            }
+            _ => None,
+        };
+        Holder {
+            common_name: certificate.common_name().unwrap_or_default(),
+            hosts: certificate.alternative_names().iter().filter_map(host).collect(),
+            is_member: certificate.allows(KeyUsage::Server),
+        }
+    }
+}
+
+/// Returns the names, dates and serial number of a new certificate.
+pub(super) fn parameters(
+    common_name: &str,
+    hosts: &[String],
+    days: u32,
+) -> Result<CertificateParams, Error> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name.push(DnType::CommonName, common_name);
+
+    // The clock of the other end may be behind.
+    let now = ASN1Time::now().to_datetime();
+    params.not_before = now - HOUR;
+    params.not_after = now + HOUR * 24 * days;
+
+    // rcgen would derive it from the key, which a renewal keeps.
+    params.serial_number = Some(SerialNumber::from_slice(&random::<16>()));
+    Ok(params)
+}
+
+pub(super) fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).expect("the system has randomness");
+    bytes
+}

@@ -1,0 +1,219 @@
+//! Keeps a CA, and the certificates that it issues, in folders.
+//!
+//! ```text
+//!   of the CA     ca.crt  ca.key            gossip.key
+//!   of a member   ca.crt  tls.crt  tls.key  gossip.key
+//!   of a client   ca.crt  tls.crt  tls.key
+//! ```
+//!
+//! No key is ever replaced. A renewal keeps the key, so a running program never finds half a pair.
+
+use std::fmt::Display;
+use std::fs::{File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use rcgen::{Issuer, KeyPair};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use tempfile::NamedTempFile;
+
+use super::authority::{Authority, Holder, random};
+use super::config::{NamedFile, TlsConfig};
+use super::expiry::expires_soon;
+use super::key_ring::KeyRing;
+use super::pem;
+use super::verifier::Verifier;
+use super::x509::{Certificate, KeyUsage};
+use crate::runtime::private;
+
+pub(super) const CA_KEY: &str = "ca.key";
+const CA_CERT: &str = "ca.crt";
+const CERT: &str = "tls.crt";
+const KEY: &str = "tls.key";
+const GOSSIP_KEY: &str = "gossip.key";
+/// A member's certificate, its key, the trusted CAs and the gossip keys.
+pub const MEMBER_FILES: [&str; 4] = [CERT, KEY, CA_CERT, GOSSIP_KEY];
+
+/// The start of a CA's name. A random end tells two CAs in one trusted file apart.
+const CA_NAME: &str = "mokv CA ";
+
+/// The folder of a CA. Each error names its file, and what to do.
+pub struct CaFolder<'a>(pub &'a Path);
+
+impl CaFolder<'_> {
+    /// Writes a new CA, and a gossip key unless there is one.
+    pub fn create(&self, days: u32) -> Result<(), String> {
+        check_absent(self.0, [CA_KEY, CA_CERT])?;
+        let name = format!("{CA_NAME}{:08x}", u32::from_le_bytes(random()));
+        let authority = KeyPair::generate().and_then(|key| Authority::with_key(&name, key, days));
+        let authority = authority.map_err(about(self.0))?;
+
+        write(self.0, CA_KEY, authority.issuer.key().serialize_pem())?;
+        write(self.0, CA_CERT, authority.trusted)?;
+        if !self.0.join(GOSSIP_KEY).exists() {
+            write(self.0, GOSSIP_KEY, gossip_key())?;
+        }
+        Ok(())
+    }
+
+    /// Gives the CA new dates. The certificates that it has issued stay valid.
+    pub fn renew(&self, days: u32) -> Result<(), String> {
+        let path = self.0.join(CA_CERT);
+        let (key, trusted) = self.read()?;
+        let name = Certificate::parse(&trusted[0]).ok().and_then(|own| own.common_name());
+        let name = name.filter(|name| name.starts_with(CA_NAME));
+        let name =
+            name.ok_or("another program made this CA; renew it there").map_err(about(&path))?;
+
+        let renewed = Authority::with_key(&name, key, days).map_err(about(&path))?;
+        write(self.0, CA_CERT, renewed.trusted + &encode(&trusted[1..]))
+    }
+
+    /// Writes a new key into `folder`, with its certificate and the other files that `holder` needs.
+    pub fn issue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
+        check_absent(folder, [KEY, CERT])?;
+        let key = KeyPair::generate().map_err(about(folder))?;
+        let (cert, trusted) = self.certify(holder, &key, days)?;
+
+        if holder.is_member && !folder.join(GOSSIP_KEY).exists() {
+            let path = self.0.join(GOSSIP_KEY);
+            let advised =
+                |error| format!("{error}; copy the tls-gossip-key-file of the cluster there");
+            let keys = pem::read(&path).map_err(advised).map_err(about(&path))?;
+            KeyRing::parse(&keys).map_err(about(&path))?;
+            write(folder, GOSSIP_KEY, keys)?;
+        }
+        write(folder, KEY, key.serialize_pem())?;
+        write(folder, CA_CERT, trusted)?;
+        write(folder, CERT, cert)
+    }
+
+    /// Writes a new certificate for the key in `folder`, and the present CAs.
+    pub fn reissue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
+        let (cert, trusted) = self.certify(holder, &read_key(&folder.join(KEY))?, days)?;
+        write(folder, CA_CERT, trusted)?;
+        write(folder, CERT, cert)
+    }
+
+    /// Returns a certificate and the trusted CAs, in PEM.
+    fn certify(
+        &self,
+        holder: &Holder,
+        key: &KeyPair,
+        days: u32,
+    ) -> Result<(String, String), String> {
+        let path = self.0.join(CA_CERT);
+        let (own_key, trusted) = self.read()?;
+        let issuer = Issuer::from_ca_cert_der(&trusted[0], own_key).map_err(about(&path))?;
+        let authority = Authority { issuer, trusted: encode(&trusted) };
+        let cert = authority.certify(holder, key, days).map_err(about(&path))?;
+
+        // The CA may have expired, or have constraints.
+        let trusted_ca = NamedFile { flag: "the CA".to_owned(), path: path.clone() };
+        let config = TlsConfig { trusted_ca, ..TlsConfig::default() };
+        Verifier::new(&config, authority.trusted.as_bytes(), &[])?
+            .verify_chain(cert.der(), &[], KeyUsage::Client, UnixTime::now())
+            .map_err(|error| {
+                format!("members would refuse what it signs: {}", pem::explain(&error))
+            })
+            .map_err(about(&path))?;
+        Ok((cert.pem(), authority.trusted))
+    }
+
+    /// Returns the CA's key, and the trusted certificates, beginning with that of the key.
+    fn read(&self) -> Result<(KeyPair, Vec<CertificateDer<'static>>), String> {
+        let (key_path, path) = (self.0.join(CA_KEY), self.0.join(CA_CERT));
+        if let Ok(false) = key_path.try_exists() {
+            return Err(about(&key_path)(
+                "it is missing; run `mokv tls ca`, or give the CA's --dir",
+            ));
+        }
+        let key = read_key(&key_path)?;
+        let mut trusted = read_certificates(&path)?;
+
+        let has_key = |ca: Certificate<'_>| {
+            *ca.fields.public_key().subject_public_key.data == *key.public_key_raw()
+        };
+        let own = trusted.iter().position(|der| Certificate::parse(der).is_ok_and(has_key));
+        let own = own.ok_or("it does not belong to ca.key; copy both from one CA");
+        trusted.swap(0, own.map_err(about(&path))?);
+        Ok((key, trusted))
+    }
+}
+
+/// Returns the holder of the certificate in `folder`, and whether it expires soon.
+///
+/// # Errors
+/// When the folder has no certificate.
+pub fn holder_in(folder: &Path) -> Result<(Holder, bool), String> {
+    let path = folder.join(CERT);
+    let chain = read_certificates(&path)?;
+    let own = Certificate::parse(&chain[0]).map_err(|error| pem::explain(&error.into()));
+    let own = own.map_err(about(&path))?;
+    Ok((Holder::of(&own), expires_soon(&own.lifetime(), UnixTime::now().as_secs())))
+}
+
+/// Returns a new key for gossip, as a line of its file.
+///
+/// # Panics
+/// When the system has no randomness.
+#[must_use]
+pub fn gossip_key() -> String {
+    BASE64.encode(random::<32>()) + "\n"
+}
+
+fn check_absent(folder: &Path, names: [&str; 2]) -> Result<(), String> {
+    match names.iter().map(|name| folder.join(name)).find(|path| path.exists()) {
+        Some(path) => Err(format!(
+            "{} exists; give --renew to issue its certificate again, or move the folder aside for a new key",
+            path.display()
+        )),
+        None => Ok(()),
+    }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    pem::certificates(&pem::read(path).map_err(about(path))?).map_err(about(path))
+}
+
+fn read_key(path: &Path) -> Result<KeyPair, String> {
+    let key = pem::private_key(&pem::read(path).map_err(about(path))?).map_err(about(path))?;
+    let advice = "the key is not in PKCS #8; convert it with `openssl pkey -in OLD -out NEW`";
+    KeyPair::try_from(&key).map_err(|_| about(path)(advice))
+}
+
+/// Returns certificates in PEM. A copy of their file could also contain the CA's key.
+fn encode(certificates: &[CertificateDer<'_>]) -> String {
+    let block = |der: &CertificateDer<'_>| {
+        let lines = Vec::from_iter(der.chunks(48).map(|chunk| BASE64.encode(chunk))).join("\n");
+        format!("-----BEGIN CERTIFICATE-----\n{lines}\n-----END CERTIFICATE-----\n")
+    };
+    certificates.iter().map(block).collect()
+}
+
+/// Writes a whole file durably. A certificate is public, so a server can read one that root has renewed.
+fn write(folder: &Path, name: &str, contents: impl AsRef<[u8]>) -> Result<(), String> {
+    let path = folder.join(name);
+    let write = || -> io::Result<()> {
+        private::ensure_dir(folder)?;
+        let mut part = NamedTempFile::new_in(folder)?;
+        part.write_all(contents.as_ref())?;
+        part.as_file().sync_all()?;
+        if [CERT, CA_CERT].contains(&name) {
+            // Some filesystems have no modes.
+            let _ = part.as_file().set_permissions(Permissions::from_mode(0o644));
+            part.persist(&path)?;
+        } else {
+            part.persist_noclobber(&path)?;
+        }
+        File::open(folder)?.sync_all()
+    };
+    write().map_err(about(&path))
+}
+
+fn about<E: Display>(path: &Path) -> impl Fn(E) -> String {
+    move |problem| format!("{}: {problem}", path.display())
+}
