@@ -26,7 +26,10 @@ pub(crate) enum Reason {
 /// Each reason with its code and its texts. etcd and released servers send these, so they never change.
 #[rustfmt::skip]
 const REASONS: &[(Reason, &str, &[&str])] = &[
-    (Reason::AuthFailed,       "AUTH_FAILED",        &["etcdserver: authentication failed, invalid user ID or password"]),
+    (Reason::AuthFailed,       "AUTH_FAILED",        &[
+        "etcdserver: authentication failed, invalid user ID or password",
+        "auth: authentication failed, password was given for no password user",
+    ]),
     (Reason::AuthNotEnabled,   "AUTH_NOT_ENABLED",   &["etcdserver: authentication is not enabled"]),
     (Reason::Compacted,        "COMPACTED",          &["etcdserver: mvcc: required revision has been compacted"]),
     (Reason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token"]),

@@ -9,7 +9,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Coordination", "lease lock elect"),
     ("Backup", "undo export import snapshot archive"),
     ("Server", "dev serve etcd doctor config seccomp-profile"),
-    ("Security", "tls"),
+    ("Security", "tls user role auth"),
     ("Diagnostic", "status servers top du check bench"),
     ("Cluster", "leave remove transfer-leadership upgrade migrate resume pre-stop"),
     ("Other", "completion version"),

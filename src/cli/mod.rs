@@ -19,6 +19,7 @@
 //!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv tls                makes certificates              tls.rs
+//!   mokv user|role|auth     manages access control          access/
 //!   mokv check              checks each endpoint            check.rs
 //!   mokv bench              measures a cluster              bench/
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
@@ -51,14 +52,16 @@ use std::ffi::OsString;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+#[cfg(feature = "fuzz")]
+pub use commands::access::check as check_auth_file;
 pub use exit::Exit;
 #[cfg(feature = "fuzz")]
 pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};
 
 use commands::{
-    bench, check, dev, doctor, du, edit, etcd, export, incr, kv, lease, list, lock, members,
-    migrate, pre_stop, resume, seccomp, serve, snapshot, status, tls, top, txn, undo, upgrade,
-    watch,
+    access, bench, check, dev, doctor, du, edit, etcd, export, incr, kv, lease, list, lock,
+    members, migrate, pre_stop, resume, seccomp, serve, snapshot, status, tls, top, txn, undo,
+    upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -154,6 +157,15 @@ enum Command {
     /// Create and renew certificates
     #[command(subcommand)]
     Tls(tls::TlsCommand),
+    /// Manage users
+    #[command(subcommand)]
+    User(access::UserCommand),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(access::RoleCommand),
+    /// Turn access control on or off, or apply a file of users and roles
+    #[command(subcommand)]
+    Auth(access::AuthCommand),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
     /// Measure the throughput and latency of a cluster of mökv or etcd
@@ -264,6 +276,9 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Migrate(command)) => migrate::run(&command),
         Some(Command::Resume(args)) => resume::run(&args),
         Some(Command::Tls(command)) => tls::run(&command),
+        Some(Command::User(command)) => access::user(command),
+        Some(Command::Role(command)) => access::role(command),
+        Some(Command::Auth(command)) => access::auth(&command),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Bench(args)) => bench::run(&args),
         Some(Command::Servers(args)) => members::servers(args),

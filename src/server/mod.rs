@@ -47,6 +47,7 @@ pub use crate::rpc::tls::{
 };
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
+pub use crate::store::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT};
 pub use crate::types::{MAX_KEY_BYTES, host_and_port};
 pub use error::ServeError;
 pub use host::machine::memory_limit_bytes;

@@ -65,7 +65,10 @@ use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
-pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Readable, Rights, Use, check_change};
+pub use auth::{
+    Auth, AuthError, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, Readable, Rights, Use,
+    check_change,
+};
 pub use changes::Changes;
 pub use check::{Deleted, TxnLimits, check_range, check_txn, is_known_in};
 pub use decide::MAX_TXN_VISITS;

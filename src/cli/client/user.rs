@@ -1,20 +1,14 @@
 //! Finds the user and the password of a client: in flags, in variables, in a file, or at a prompt.
 
 use std::ffi::{OsStr, OsString};
-use std::fmt;
-use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
 use mokv_client::Credentials;
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
 use super::files::Renewable;
 use crate::cli::exit::CliError;
 use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, Value};
-
-/// The longest line that a terminal of Linux delivers.
-const MAX_LINE_BYTES: usize = 4096;
+use crate::cli::input::password::{self, Secret, line_of};
 
 // The user as which a command makes its calls.
 #[derive(Clone, Debug, clap::Args)]
@@ -29,22 +23,6 @@ pub(super) struct UserArgs {
     /// A file with the user's password on one line
     #[arg(long, value_name = "FILE", env = PASSWORD_FILE_ENV)]
     password_file: Option<PathBuf>,
-}
-
-/// Text that `Debug` omits.
-#[derive(Clone, PartialEq, Eq)]
-struct Secret(String);
-
-impl From<String> for Secret {
-    fn from(text: String) -> Secret {
-        Secret(text)
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret")
-    }
 }
 
 /// The origin of a password.
@@ -149,49 +127,14 @@ fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
     Ok(Credentials::with_password_source(name, move || password.current()))
 }
 
-/// Returns the password in `text`. Line ends after it are not part of it, but spaces are.
-fn line_of(text: &[u8]) -> Result<String, &'static str> {
-    let text = str::from_utf8(text).map_err(|_| "the password is not UTF-8")?;
-    match text.trim_end_matches(['\r', '\n']) {
-        "" => Err("the password is empty"),
-        line if line.contains('\n') => Err("there are several lines; keep only the password"),
-        line => Ok(line.to_owned()),
-    }
-}
-
-/// Asks for the password at the terminal of this process. Standard input may carry data.
 fn ask(name: &str, endpoints: &str) -> Result<String, String> {
-    let terminal = File::options().read(true).write(true).open("/dev/tty").map_err(|_| {
+    let prompt = format!("Password of {} at {}: ", name.escape_debug(), endpoints.escape_debug());
+    password::ask(&prompt)?.ok_or_else(|| {
         format!(
             "the user {name:?} needs a password, and there is no terminal to ask at; give \
              --password-file or {PASSWORD_ENV}"
         )
-    })?;
-    // In `mokv export | mokv import`, two commands ask. A lock on /dev/tty would span all terminals.
-    let turn = io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
-    let _unordered = turn.as_ref().map(File::lock);
-    let prompt = format!("Password of {} at {}: ", name.escape_debug(), endpoints.escape_debug());
-    let line = read_unseen(&terminal, &prompt).map_err(|error| format!("/dev/tty: {error}"))?;
-    if !line.ends_with(b"\n") {
-        return Err("no password was entered".to_owned());
-    }
-    line_of(&line).map_err(str::to_owned)
-}
-
-/// Reads a line without echo. Ctrl-C and Ctrl-D end it without a line feed.
-fn read_unseen(mut terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
-    let before = tcgetattr(terminal)?;
-    let mut unseen = before.clone();
-    // A signal would end the process, and leave the echo off.
-    unseen.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);
-    unseen.local_modes.insert(LocalModes::ICANON);
-    unseen.special_codes[SpecialCodeIndex::VEOL] = before.special_codes[SpecialCodeIndex::VINTR];
-    tcsetattr(terminal, OptionalActions::Now, &unseen)?;
-    let mut line = [0; MAX_LINE_BYTES];
-    let read = terminal.write_all(prompt.as_bytes()).and_then(|()| terminal.read(&mut line));
-    tcsetattr(terminal, OptionalActions::Now, &before)?;
-    terminal.write_all(b"\n")?;
-    Ok(line[..read?].to_vec())
+    })
 }
 
 #[cfg(test)]
@@ -237,16 +180,6 @@ mod tests {
             ([":p", "", ""], "the name of the user is empty"),
         ] {
             assert!(choice(values).starts_with(expected), "{values:?}: {}", choice(values));
-        }
-    }
-
-    #[test]
-    fn a_password_is_one_line_with_its_spaces() {
-        for text in [" p w ", " p w \n", " p w \r\n", " p w \r\n\r\n"] {
-            assert_eq!(line_of(text.as_bytes()).as_deref(), Ok(" p w "));
-        }
-        for text in [&b""[..], b"\n", b"ann\npassword\n", b"\xff"] {
-            assert!(line_of(text).is_err());
         }
     }
 

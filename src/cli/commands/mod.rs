@@ -1,5 +1,6 @@
 //! The commands of the program. `cli/mod.rs` says which file has which.
 
+pub(super) mod access;
 pub(super) mod archive;
 pub(super) mod bench;
 pub(super) mod check;

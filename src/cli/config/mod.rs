@@ -17,7 +17,7 @@ mod resolve;
 mod sources;
 mod table;
 mod token;
-mod yaml;
+pub(super) mod yaml;
 
 pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};

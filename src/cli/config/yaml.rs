@@ -146,7 +146,13 @@ fn parse(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
     let [first, second] = [(); 2].map(|()| serde_norway::Deserializer::from_slice(yaml));
     let mut documents = Vec::new();
     for (structure, spellings) in first.zip(second) {
-        let mut root = Node::deserialize(structure).map_err(|error| error.to_string())?;
+        let mut root = Node::deserialize(structure).map_err(|error| match error.location() {
+            // The parser omits the place of the first character.
+            Some(place) if place.index() == 0 && !error.to_string().contains(" at ") => {
+                format!("line 1: {error}")
+            }
+            _ => error.to_string(),
+        })?;
         if let Node::Mapping(_) = root {
             Spelling(&mut root).deserialize(spellings).map_err(|error| error.to_string())?;
         }

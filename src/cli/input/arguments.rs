@@ -9,7 +9,7 @@ use super::marks::{self, VERBATIM_ENV};
 use super::values::holds_data;
 
 /// The flags with a password. It may have any character, and no message shows it.
-const SECRET_FLAGS: [&str; 2] = ["--password", "--user"];
+const SECRET_FLAGS: [&str; 3] = ["--password", "--new-user-password", "--user"];
 
 /// The definition of the command line.
 pub(crate) struct Syntax {
@@ -40,6 +40,10 @@ pub(crate) fn check_marks(
             if flag == word {
                 words.next();
             }
+            continue;
+        }
+        // `user add` takes NAME:PASSWORD.
+        if word.contains(':') && all.windows(2).any(|pair| pair == ["user", "add"]) {
             continue;
         }
         // Only real quotes keep these in an argument, so no editor has changed it.

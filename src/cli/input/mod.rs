@@ -4,6 +4,7 @@ pub(super) mod arguments;
 pub(super) mod environment;
 pub(super) mod marks;
 pub(super) mod moment;
+pub(super) mod password;
 mod question;
 pub(super) mod values;
 pub(super) mod words;

@@ -32,13 +32,13 @@ use crate::types::{AuthPart, NameHash, Role, User, UserId};
 /// The name of the user that must exist while access control is on, and of the role with all rights.
 pub const ROOT: &str = "root";
 /// The longest name of a user or a role, in bytes.
-const MAX_NAME_BYTES: usize = 512;
+pub const MAX_NAME_BYTES: usize = 512;
 /// The most memory of one user or role. A frame of a snapshot holds it.
 const MAX_RECORD_BYTES: usize = 1 << 20;
 /// The most memory of all users and roles. A snapshot copies them without a pause.
 pub const MAX_AUTH_BYTES: usize = 32 << 20;
 /// The most roles of a user. A check of a key may visit each.
-const MAX_USER_ROLES: usize = 1024;
+pub const MAX_USER_ROLES: usize = 1024;
 /// The memory of a user or a role, beside its strings.
 const RECORD_BYTES: usize = 256;
 /// The memory of a permission, or of a user's role, beside its strings.

@@ -1,0 +1,238 @@
+//! Makes the users and roles of a cluster match a file: `mokv auth apply`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use mokv_client::{Client, Credentials, Error};
+use ring::rand::{SystemRandom, generate};
+use serde_json::json;
+
+use super::change::{self, Change};
+use super::permission::Permission;
+use super::place::Mistake;
+use super::plan::{self, Present};
+use super::policy::{self, Policy};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::directory_of;
+use crate::cli::input::password::{self, Secret};
+use crate::cli::input::values;
+use crate::cli::output::{Printer, print};
+use crate::server::ROOT;
+
+const HELP: &str = "\
+Example:
+  enabled: true
+  roles:
+    app:
+      - {access: readwrite, prefix: app/}
+  users:
+    root: {password-file: root.password}
+    alice: {password-file: alice.password, roles: [app]}
+
+Checks the whole file first, grants before it revokes, and removes no user or role. An interrupted run can \
+be repeated. Without an administrator's --user or certificate, it logs in as one from the file. \
+docs/security.md lists all fields.
+
+Output:
+  plain  a line for each change, or `nothing to change` (the default)
+  json   a line {\"change\"} for each change";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ApplyArgs {
+    /// The users and roles, in YAML
+    file: PathBuf,
+    /// Print the changes, and make none
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
+    let is_json = args.client.streams_json()?;
+    let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", args.file.display()));
+    let text = crate::text::read(&args.file).map_err(|error| invalid(error.to_string()))?;
+    let located = |mistake: Mistake| invalid(mistake.describe(&text));
+    let read = |name: &str| {
+        password::from_file(&directory_of(&args.file).join(values::expand_home(name.into())?))
+    };
+    let policy = &policy::parse(&text, &read).map_err(located)?;
+
+    args.client.run(|given| async move {
+        let mut logins = Logins { policy, current: given };
+        let present = read_cluster(logins.administrator().await?, policy).await?;
+        let changes = plan::plan(policy, &present).map_err(located)?;
+        if policy.enabled == Some(false) && present.is_enabled {
+            tell("mokv: access control stays on; only `mokv auth disable` turns it off");
+        }
+
+        if changes.is_empty() {
+            return if is_json { Ok(()) } else { print(b"nothing to change\n") };
+        }
+        if args.dry_run {
+            changes.iter().try_for_each(|change| report(change, is_json))?;
+            tell("mokv: this was a dry run; nothing was changed");
+            return Ok(());
+        }
+        execute_all(changes, &mut logins, &present, is_json).await
+    })
+}
+
+async fn execute_all(
+    changes: Vec<Change>,
+    logins: &mut Logins<'_>,
+    present: &Present,
+    is_json: bool,
+) -> Result<(), CliError> {
+    let last_permit = changes
+        .iter()
+        .rposition(|change| matches!(change, Change::Permit { .. } | Change::Revoke { .. }));
+    let mut printed = Ok(());
+    let mut make = async |change: Change, logins: &mut Logins<'_>| {
+        let made = async { execute(change.clone(), logins.administrator().await?, present).await };
+        made.await.inspect_err(|_| {
+            tell(&format!(
+                "mokv: stopped at `{change}`; earlier changes stay, and the command can be repeated"
+            ))
+        })?;
+
+        // A closed pipe must not end the run halfway.
+        if printed.is_ok() {
+            printed = report(&change, is_json);
+        }
+        Ok::<(), CliError>(())
+    };
+
+    for (number, change) in changes.into_iter().enumerate() {
+        make(change, logins).await?;
+
+        // If two ranges begin at one key, etcd may add a permission instead of replacing it. Only
+        // ranges that then have too much access are revoked and granted again.
+        if Some(number) == last_permit {
+            let policy = logins.policy;
+            let roles = read_roles(logins.administrator().await?, policy).await?;
+            let (_, revocations) = plan::for_roles(policy, &roles);
+            for change in revocations {
+                make(change, logins).await?;
+            }
+        }
+    }
+    printed
+}
+
+/// Makes a change, and avoids users with `no_password`, which silently ignore a later password.
+async fn execute(change: Change, client: &Client, present: &Present) -> Result<(), CliError> {
+    match change {
+        Change::AddUser { user, password: None } => {
+            let random =
+                generate::<[u8; 32]>(&SystemRandom::new()).expect("the system has randomness");
+            let password = Some(Secret(BASE64.encode(random.expose())));
+            Change::AddUser { user, password }.execute(client).await
+        }
+        // While access control is off, no login can reveal such a user, and no call depends on it.
+        Change::SetPassword { user, password } if !present.is_enabled => {
+            Change::DeleteUser { user: user.clone() }.execute(client).await?;
+            Change::AddUser { user: user.clone(), password: Some(password) }
+                .execute(client)
+                .await?;
+            for role in present.users[&user].clone() {
+                Change::GrantRole { user: user.clone(), role }.execute(client).await?;
+            }
+            Ok(())
+        }
+        change => change.execute(client).await,
+    }
+}
+
+fn report(change: &Change, is_json: bool) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    match is_json {
+        true => printer.json(&json!({ "change": change.to_string() }))?,
+        false => printer.line(format_args!("{change}"))?,
+    }
+    printer.finish()
+}
+
+async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, Error> {
+    let (is_enabled, _) = change::status(client).await?;
+    let roles = read_roles(client, policy).await?;
+    let mut present = Present { is_enabled, roles, ..Present::default() };
+    for name in change::users(client).await? {
+        let Some(user) = policy.users.get(&name) else { continue };
+        if is_enabled
+            && let Some(password) = &user.password
+            && change::can_log_in(client, &name, password).await?
+        {
+            present.verified.insert(name.clone());
+        }
+        let roles = change::roles_of(client, &name).await?;
+        present.users.insert(name, roles.into_iter().collect());
+    }
+    Ok(present)
+}
+
+async fn read_roles(
+    client: &Client,
+    policy: &Policy,
+) -> Result<BTreeMap<String, Vec<Permission>>, Error> {
+    let mut roles = BTreeMap::new();
+    for name in change::roles(client).await? {
+        let permissions = match policy.roles.contains_key(&name) {
+            true => change::permissions_of(client, &name).await?,
+            false => Vec::new(),
+        };
+        roles.insert(name, permissions);
+    }
+    Ok(roles)
+}
+
+/// The ways to log in. A run can change the password or the roles of the one in use.
+struct Logins<'a> {
+    policy: &'a Policy,
+    current: Client,
+}
+
+impl Logins<'_> {
+    /// Returns a client that has the role root now: the last one, or else one of the policy.
+    async fn administrator(&mut self) -> Result<&Client, CliError> {
+        let Some(refusal) = refusal_of(&self.current).await? else { return Ok(&self.current) };
+
+        let mut admins =
+            Vec::from_iter(self.policy.users.iter().filter(|(_, user)| user.roles.contains(ROOT)));
+        admins.sort_by_key(|(name, _)| *name != ROOT);
+        for (name, user) in &admins {
+            for password in user.password.iter().chain(user.previous_password.iter().flatten()) {
+                self.current = self.current.with_credentials(Credentials::new(*name, &password.0));
+                if refusal_of(&self.current).await?.is_none() {
+                    return Ok(&self.current);
+                }
+            }
+        }
+
+        for (_, user) in admins {
+            if let Some(Err(problem)) = &user.previous_password {
+                tell(&format!("mokv: {problem}"));
+            }
+        }
+        tell(
+            "mokv: the file has no administrator's present password; to change one, name the old \
+             one in previous-password-file",
+        );
+        Err(refusal.into())
+    }
+}
+
+/// Returns the error with which the cluster refuses a client as its administrator.
+async fn refusal_of(client: &Client) -> Result<Option<Error>, Error> {
+    match change::roles(client).await {
+        Ok(_) => Ok(None),
+        Err(error) if error.is_unauthenticated() || error.is_permission_denied() => Ok(Some(error)),
+        // etcd answers so if the common name of a certificate is no user.
+        Err(error @ Error::Invalid { .. }) => Ok(Some(error)),
+        Err(error) => Err(error),
+    }
+}

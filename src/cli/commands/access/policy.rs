@@ -1,0 +1,241 @@
+//! Reads and checks the file of `mokv auth apply`. docs/security.md has its format.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::ValueEnum;
+
+use super::permission::{Access, Extent, Permission, Range};
+use super::place::{Mistake, Place};
+use crate::cli::config::yaml::{self, Node, Scalar, Type};
+use crate::cli::input::password::Secret;
+use crate::server::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT};
+
+/// The users and roles that a cluster should have.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Policy {
+    pub(super) enabled: Option<bool>,
+    pub(super) roles: BTreeMap<String, BTreeMap<Range, Access>>,
+    pub(super) users: BTreeMap<String, User>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct User {
+    pub(super) password: Option<Secret>,
+    /// Serves only to log in. Its file may be unreadable, so an error counts only if no login succeeds.
+    pub(super) previous_password: Option<Result<Secret, String>>,
+    pub(super) roles: BTreeSet<String>,
+}
+
+/// Returns the password in the file with this name.
+type ReadPassword<'a> = &'a dyn Fn(&str) -> Result<Secret, String>;
+
+pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mistake> {
+    let place = Place::default();
+    let mut documents = yaml::documents(text).map_err(|problem| place.mistake(problem))?;
+    let top = documents.pop().ok_or_else(|| place.mistake("it is empty; give users or roles"))?;
+    if !documents.is_empty() {
+        return Err(place.mistake("it has several documents; remove the `---` between them"));
+    }
+    let top = Value { node: &Node::Mapping(top), place };
+    let [enabled, roles, users] = top.fields(["enabled", "roles", "users"])?;
+
+    let mut policy = Policy { enabled: enabled.map(Value::flag).transpose()?, ..Policy::default() };
+    for (name, value) in roles.map(Value::entries).transpose()?.unwrap_or_default() {
+        if name == ROOT {
+            return Err(value
+                .place
+                .mistake("this role is built in, and may do everything; remove it here"));
+        }
+        let role = policy.roles.entry(name.to_owned()).or_default();
+        for item in value.items() {
+            let Permission { access, range } = permission(item)?;
+            role.entry(range).and_modify(|held| *held = held.union(access)).or_insert(access);
+        }
+    }
+    for (name, value) in users.map(Value::entries).transpose()?.unwrap_or_default() {
+        policy.users.insert(name.to_owned(), user(name, value, read)?);
+    }
+    Ok(policy)
+}
+
+/// Checks the text of a file, and reads no password.
+///
+/// # Errors
+/// Returns the first mistake, with its place.
+#[cfg(any(test, feature = "fuzz"))]
+pub fn check(text: &[u8]) -> Result<(), String> {
+    let parsed = parse(text, &|name| Ok(Secret(name.to_owned())));
+    parsed.map(drop).map_err(|mistake| mistake.describe(text))
+}
+
+fn permission(value: Value<'_>) -> Result<Permission, Mistake> {
+    let place = value.place.clone();
+    let [access, prefix, key, from_key, end] =
+        value.fields(["access", "prefix", "key", "from-key", "range-end"])?;
+
+    let choice = "give `access` as read, write or readwrite";
+    let access = access.ok_or_else(|| place.mistake(choice))?;
+    let access =
+        Access::from_str(access.text()?, true).map_err(|_| access.place.mistake(choice))?;
+
+    let (first, extent) = match (prefix, key, from_key, end) {
+        (Some(prefix), None, None, None) => (prefix, Extent::Prefix),
+        (None, Some(key), None, None) => (key, Extent::One),
+        (None, Some(key), None, Some(end)) => (key, Extent::Before(end.text()?)),
+        (None, None, Some(key), None) => (key, Extent::FromKey),
+        _ => return Err(place.mistake("give one of prefix, key, from-key, or key with range-end")),
+    };
+    let range =
+        Range::new(first.text()?, extent).map_err(|problem| first.place.mistake(problem))?;
+    Ok(Permission { access, range })
+}
+
+fn user(name: &str, value: Value<'_>, read: ReadPassword<'_>) -> Result<User, Mistake> {
+    let [file, previous, roles] =
+        value.fields(["password-file", "previous-password-file", "roles"])?;
+    let mut user = User::default();
+    if let Some(file) = file {
+        user.password = Some(read(file.text()?).map_err(|problem| file.place.mistake(problem))?);
+    }
+    if let Some(file) = previous {
+        user.previous_password = Some(read(file.text()?));
+    }
+
+    if name == ROOT {
+        user.roles.insert(ROOT.to_owned());
+    }
+    for role in roles.into_iter().flat_map(Value::items) {
+        user.roles.insert(role.text()?.to_owned());
+        if user.roles.len() > MAX_USER_ROLES {
+            return Err(role.place.mistake(format!("a user has at most {MAX_USER_ROLES} roles")));
+        }
+    }
+    Ok(user)
+}
+
+/// A part of the file.
+struct Value<'a> {
+    node: &'a Node,
+    place: Place,
+}
+
+impl<'a> Value<'a> {
+    /// Returns a scalar as it is written. A missing one is no empty text: as a prefix, that is all keys.
+    fn text(&self) -> Result<&'a str, Mistake> {
+        let is_special_space = |last: char| last.is_whitespace() && !last.is_ascii();
+        match self.node {
+            Node::Scalar(scalar) if scalar.written.ends_with(is_special_space) => Err(self
+                .place
+                .mistake("it ends with a non-breaking or other special space; delete that")),
+            Node::Scalar(scalar) if scalar.kind != Type::Null => Ok(&scalar.written),
+            other => Err(self.place.mistake(format!("expected a text, found {other}"))),
+        }
+    }
+
+    fn flag(self) -> Result<bool, Mistake> {
+        match &*self.text()?.to_ascii_lowercase() {
+            "true" | "yes" | "on" => Ok(true),
+            "false" | "no" | "off" => Ok(false),
+            _ => Err(self.place.mistake("give true or false")),
+        }
+    }
+
+    /// Returns the items of a list. A single one needs no brackets.
+    fn items(self) -> Vec<Value<'a>> {
+        match self.node {
+            Node::Scalar(Scalar { kind: Type::Null, .. }) => Vec::new(),
+            Node::List(nodes) => (1..)
+                .zip(nodes)
+                .map(|(number, node)| Value { node, place: self.place.at(number) })
+                .collect(),
+            _ => vec![self],
+        }
+    }
+
+    fn entries(self) -> Result<BTreeMap<&'a str, Value<'a>>, Mistake> {
+        let mapping = match self.node {
+            Node::Mapping(mapping) => mapping,
+            Node::Scalar(Scalar { kind: Type::Null, .. }) => return Ok(BTreeMap::new()),
+            other => {
+                return Err(self
+                    .place
+                    .mistake(format!("expected `name: value` lines, found {other}")));
+            }
+        };
+
+        let mut entries = BTreeMap::new();
+        for (key, node) in mapping {
+            let name = Value { node: key, place: self.place.clone() }.text()?;
+            let place = self.place.at(name);
+            if !(1..=MAX_NAME_BYTES).contains(&name.len()) {
+                return Err(place.mistake(format!("a name has 1 to {MAX_NAME_BYTES} bytes")));
+            }
+            if let Some(first) = entries.insert(name, Value { node, place }) {
+                return Err(first.place.mistake("it is repeated below; keep one"));
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns the values of these keys, and refuses any other.
+    fn fields<const N: usize>(self, names: [&str; N]) -> Result<[Option<Value<'a>>; N], Mistake> {
+        let mut entries = self.entries()?;
+        let fields = names.map(|name| entries.remove(name));
+        match entries.into_values().next() {
+            Some(other) => {
+                Err(other.place.mistake(format!("unknown field; use {}", names.join(", "))))
+            }
+            None => Ok(fields),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<Policy, String> {
+        let parsed = parse(text.as_bytes(), &|name| Ok(Secret(name.to_owned())));
+        parsed.map_err(|mistake| mistake.describe(text.as_bytes()))
+    }
+
+    #[test]
+    fn a_file_reads_alike_in_each_style_and_numbers_keep_their_spelling() {
+        let json = r#"{"enabled":true,"roles":{"007":[{"access":"readwrite","prefix":"1.10"}]},"users":{"no":{"roles":["007"]}}}"#;
+        let block = "---\nenabled: Yes # now\nroles:\n  007:\n  - access: READ\n    prefix: 1.10\n  - {access: write, prefix: '1.10'}\nusers:\n  no:\n    roles: 007\n";
+        for text in [block, &block.replace('\n', " \r\n"), block.trim_end()] {
+            assert_eq!(read(text).unwrap(), read(json).unwrap());
+        }
+    }
+
+    #[test]
+    fn a_mistake_names_its_line_and_its_keys() {
+        for (text, expected) in [
+            ("```yaml\nusers:", "line 1: found character"),
+            ("# nothing", "it is empty"),
+            ("users:\n---\nroles:", "it has several documents"),
+            ("roles:\nuser:\n  a:", "line 2: user: unknown field"),
+            ("users:\n  a:\n    password: hidden", "line 3: users.a.password: unknown field"),
+            ("users:\n  a: hidden", "line 2: users.a: expected `name: value`"),
+            ("users:\n  a:\n  a:", "line 2: users.a: it is repeated"),
+            ("roles:\n  root:", "line 2: roles.root: this role is built in"),
+            (
+                "roles:\n a:\n - access: read\n   prefix:",
+                "line 4: roles.a.1.prefix: expected a text",
+            ),
+            (
+                "roles:\n a:\n - {access: read, key: k}\n - {key: k}",
+                "line 4: roles.a.2: give `access`",
+            ),
+            ("roles:\n a: {access: read, key: k, prefix: true}", "line 2: roles.a: give one of"),
+            (
+                "roles:\n a: {access: read, key: k, range-end: a}",
+                "line 2: roles.a.key: the range is",
+            ),
+            ("roles:\n a: {access: read, key: “k”}", "line 2: \"“k”\" has a curly quote"),
+        ] {
+            let error = check(text.as_bytes()).expect_err(text);
+            assert!(error.starts_with(expected) && !error.contains("hidden"), "{error}");
+        }
+    }
+}

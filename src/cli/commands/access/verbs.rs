@@ -1,0 +1,390 @@
+//! The commands for single users and roles, with etcdctl's verbs, arguments and confirmations.
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+
+use clap::ArgAction;
+use mokv_client::{Client, Error};
+use serde_json::json;
+
+use super::apply::{self, ApplyArgs};
+use super::change::{self, Change};
+use super::permission::{Access, Extent, Permission, Range};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::CliError;
+use crate::cli::input::password::{self, Secret};
+use crate::cli::input::values;
+use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::server::ROOT;
+
+const PASSWORD_HELP: &str = "\
+Without a given password, asks twice at the terminal, or reads a line from standard input if that is no \
+terminal. --password and --password-file are those of the caller.";
+
+const NAMES_HELP: &str = "\
+Output:
+  plain  a name a line (the default)
+  table  the same, with a header
+  json   a list of names";
+
+const PERMISSIONS_HELP: &str = "\
+Output of permissions:
+  table  the role, the access and the keys (the default)
+  plain  the same, tab-separated, without header
+  json   a list of {\"role\", \"access\", \"key\", \"key_encoding\", \"range_end\", \"range_end_encoding\"}";
+
+const STATUS_HELP: &str = "\
+Output:
+  plain  etcdctl's lines (the default)
+  json   {\"enabled\", \"revision\"}; the revision counts the changes of users and roles";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum UserCommand {
+    /// Add a user
+    #[command(after_help = PASSWORD_HELP)]
+    Add {
+        /// The new user. With one of the flags for its password, NAME may have a colon
+        #[arg(value_name = "NAME[:PASSWORD]")]
+        name: Secret,
+        /// The user only has a certificate, and can never get a password
+        #[arg(long, conflicts_with_all = ["new_user_password", "new_password_file"])]
+        no_password: bool,
+        #[command(flatten)]
+        new: NewPassword,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Remove a user
+    Delete(Named),
+    /// Print the roles of a user
+    #[command(after_help = format!("{NAMES_HELP}\n\n{PERMISSIONS_HELP}"))]
+    Get {
+        /// Print the permissions of these roles
+        #[arg(long)]
+        detail: bool,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Print the names of all users
+    #[command(after_help = NAMES_HELP)]
+    List(ClientArgs),
+    /// Change the password of a user, and revoke its tokens
+    #[command(after_help = PASSWORD_HELP)]
+    Passwd {
+        #[command(flatten)]
+        new: NewPassword,
+        #[command(flatten)]
+        named: Named,
+    },
+    /// Give a role to a user
+    GrantRole(UserRole),
+    /// Take a role from a user
+    RevokeRole(UserRole),
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum RoleCommand {
+    /// Add a role
+    Add(Named),
+    /// Remove a role, also from its users
+    Delete(Named),
+    /// Print the permissions of a role
+    #[command(after_help = PERMISSIONS_HELP)]
+    Get(Named),
+    /// Print the names of all roles
+    #[command(after_help = NAMES_HELP)]
+    List(ClientArgs),
+    /// Let a role read or write keys
+    GrantPermission {
+        /// The name of the role
+        role: String,
+        /// read, write or readwrite
+        #[arg(ignore_case = true, hide_possible_values = true)]
+        access: Access,
+        #[command(flatten)]
+        keys: RangeArgs,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Take a permission from a role; name its keys as they were granted
+    RevokePermission {
+        /// The name of the role
+        role: String,
+        #[command(flatten)]
+        keys: RangeArgs,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum AuthCommand {
+    /// Make the users and roles that a file names match it
+    Apply(ApplyArgs),
+    /// Turn access control on; the user root must exist, and gets the role root
+    Enable(ClientArgs),
+    /// Turn access control off; users and roles stay
+    Disable(ClientArgs),
+    /// Print whether access control is on
+    #[command(after_help = STATUS_HELP)]
+    Status(ClientArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Named {
+    /// Its name
+    name: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UserRole {
+    /// The name of the user
+    name: String,
+    /// The name of the role; root may do everything
+    role: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NewPassword {
+    /// A file with the new password on one line
+    #[arg(long, value_name = "FILE", conflicts_with = "new_user_password")]
+    new_password_file: Option<PathBuf>,
+    /// The new password. Others on this machine can see flags
+    #[arg(long, value_name = "PASSWORD", allow_hyphen_values = true)]
+    new_user_password: Option<Secret>,
+    /// With false, read standard input even at a terminal
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value_t = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    interactive: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RangeArgs {
+    /// The key, or the first of a range
+    key: String,
+    /// All keys from KEY to just before END
+    #[arg(group = "extent")]
+    end: Option<String>,
+    /// All keys that begin with KEY
+    #[arg(long, group = "extent")]
+    #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    prefix: Option<bool>,
+    /// All keys from KEY on
+    #[arg(long, group = "extent")]
+    #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    from_key: Option<bool>,
+}
+
+impl NewPassword {
+    fn read(self, user: &str) -> Result<Secret, String> {
+        if let Some(Secret(given)) = self.new_user_password {
+            return password::check_new(given);
+        }
+        if let Some(path) = self.new_password_file {
+            return password::from_file(&values::expand_home(path)?);
+        }
+        if !self.interactive || !io::stdin().is_terminal() {
+            return password::from_stdin();
+        }
+
+        let first = password::ask(&format!("New password of {}: ", user.escape_debug()))?;
+        if first != password::ask("Repeat it: ")? {
+            return Err("the passwords differ; nothing was changed".to_owned());
+        }
+        password::check_new(
+            first.ok_or("there is no terminal to ask at; give --new-password-file")?,
+        )
+    }
+}
+
+impl RangeArgs {
+    fn range(&self) -> Result<Range, CliError> {
+        let extent = match self.end.as_deref() {
+            _ if self.prefix == Some(true) => Extent::Prefix,
+            _ if self.from_key == Some(true) => Extent::FromKey,
+            None | Some("") => Extent::One,
+            Some(end) => Extent::Before(end),
+        };
+        Range::new(&self.key, extent).map_err(CliError::Usage)
+    }
+}
+
+pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
+    match command {
+        UserCommand::Add { name: Secret(name), no_password, new, client } => {
+            let has_flag = new.new_password_file.is_some() || new.new_user_password.is_some();
+            let (user, password) = match name.split_once(':') {
+                _ if no_password => (&*name, None),
+                Some((user, given)) if !has_flag => {
+                    (user, Some(password::check_new(given.to_owned())))
+                }
+                _ => (&*name, Some(new.read(&name))),
+            };
+            let password = password.transpose().map_err(CliError::Usage)?;
+            make(&client, Change::AddUser { user: user.to_owned(), password })
+        }
+        UserCommand::Delete(Named { name, client }) => {
+            make(&client, Change::DeleteUser { user: name })
+        }
+        UserCommand::Get { detail, named: Named { name, client } } => {
+            let roles = async |client: &Client| change::roles_of(client, &name).await;
+            if detail {
+                print_permissions(&client, roles)
+            } else {
+                print_names(&client, "ROLE", roles)
+            }
+        }
+        UserCommand::List(client) => print_names(&client, "USER", change::users),
+        UserCommand::Passwd { new, named: Named { name, client } } => {
+            let password = new.read(&name).map_err(CliError::Usage)?;
+            make(&client, Change::SetPassword { user: name, password })
+        }
+        UserCommand::GrantRole(UserRole { name, role, client }) => {
+            make(&client, Change::GrantRole { user: name, role })
+        }
+        UserCommand::RevokeRole(UserRole { name, role, client }) => {
+            make(&client, Change::RevokeRole { user: name, role })
+        }
+    }
+}
+
+pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
+    match command {
+        RoleCommand::Add(Named { name, client }) => make(&client, Change::AddRole { role: name }),
+        RoleCommand::Delete(Named { name, client }) => {
+            make(&client, Change::DeleteRole { role: name })
+        }
+        RoleCommand::Get(Named { name, client }) => {
+            print_permissions(&client, async |_| Ok(vec![name]))
+        }
+        RoleCommand::List(client) => print_names(&client, "ROLE", change::roles),
+        RoleCommand::GrantPermission { role, access, keys, client } => {
+            let permission = Permission { access, range: keys.range()? };
+            make(&client, Change::Permit { role, permission })
+        }
+        RoleCommand::RevokePermission { role, keys, client } => {
+            make(&client, Change::Revoke { role, range: keys.range()? })
+        }
+    }
+}
+
+pub(crate) fn auth(command: &AuthCommand) -> Result<(), CliError> {
+    match command {
+        AuthCommand::Apply(args) => apply::run(args),
+        AuthCommand::Enable(args) => make(args, Change::Enable),
+        AuthCommand::Disable(args) => make(args, Change::Disable),
+        AuthCommand::Status(args) => args.run(|client| async move {
+            let (enabled, revision) = change::status(&client).await?;
+            let mut printer = Printer::stdout();
+            if args.streams_json()? {
+                printer.json(&json!({ "enabled": enabled, "revision": revision }))?;
+            } else {
+                printer.line(format_args!("Authentication Status: {enabled}"))?;
+                if let Some(revision) = revision {
+                    printer.line(format_args!("AuthRevision: {revision}"))?;
+                }
+            }
+            printer.finish()
+        }),
+    }
+}
+
+/// Makes a change, and confirms it.
+fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
+    args.run(|client| async move {
+        if let Change::Enable = change {
+            prepare_root(&client).await?;
+        }
+        change.clone().execute(&client).await?;
+
+        let mut printer = Printer::stdout();
+        match args.output {
+            Some(Format::Json) => printer.json(&json!({ "change": change.to_string() }))?,
+            _ => printer.line(format_args!("{}", escape(confirmation(&change).as_bytes())))?,
+        }
+        printer.finish()
+    })
+}
+
+/// Gives the user root its role, as `etcdctl auth enable` does.
+async fn prepare_root(client: &Client) -> Result<(), CliError> {
+    if !change::users(client).await?.iter().any(|user| user == ROOT) {
+        let problem = "access control needs the user root; run `mokv user add root`";
+        return Err(CliError::Failed(problem.to_owned()));
+    }
+    Change::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }.execute(client).await
+}
+
+fn confirmation(change: &Change) -> String {
+    match change {
+        Change::Enable => "Authentication Enabled".to_owned(),
+        Change::Disable => "Authentication Disabled".to_owned(),
+        Change::AddUser { user, .. } => format!("User {user} created"),
+        Change::DeleteUser { user } => format!("User {user} deleted"),
+        Change::SetPassword { .. } => "Password updated".to_owned(),
+        Change::GrantRole { user, role } => format!("Role {role} is granted to user {user}"),
+        Change::RevokeRole { user, role } => format!("Role {role} is revoked from user {user}"),
+        Change::AddRole { role } => format!("Role {role} created"),
+        Change::DeleteRole { role } => format!("Role {role} deleted"),
+        Change::Permit { role, .. } | Change::Revoke { role, .. } => format!("Role {role} updated"),
+    }
+}
+
+fn print_names(
+    args: &ClientArgs,
+    heading: &str,
+    read: impl AsyncFnOnce(&Client) -> Result<Vec<String>, Error>,
+) -> Result<(), CliError> {
+    args.run(|client| async move {
+        let names = read(&client).await?;
+        let rows = names.iter().map(|name| [escape(name.as_bytes()).into_owned()]);
+        let mut printer = Printer::stdout();
+        printer.rows(args.output.unwrap_or(Format::Plain), &[heading], rows, &names)?;
+        printer.finish()
+    })
+}
+
+fn print_permissions(
+    args: &ClientArgs,
+    read_roles: impl AsyncFnOnce(&Client) -> Result<Vec<String>, Error>,
+) -> Result<(), CliError> {
+    args.run(|client| async move {
+        let (mut rows, mut objects) = (Vec::new(), Vec::new());
+        for role in read_roles(&client).await? {
+            // The role root has all keys, and need not exist.
+            let permissions = if role == ROOT {
+                let range = Range::new("", Extent::Prefix).expect("it is a valid range");
+                vec![Permission { access: Access::Readwrite, range }]
+            } else {
+                change::permissions_of(&client, &role).await?
+            };
+
+            for Permission { access, range } in permissions {
+                rows.push([
+                    escape(role.as_bytes()).into_owned(),
+                    access.to_string(),
+                    range.to_string(),
+                ]);
+                let (key, key_encoding) = json_value(&range.key);
+                let (end, end_encoding) = json_value(&range.end);
+                objects.push(json!({
+                    "role": role,
+                    "access": access.to_string(),
+                    "key": key,
+                    "key_encoding": key_encoding,
+                    "range_end": end,
+                    "range_end_encoding": end_encoding,
+                }));
+            }
+        }
+
+        let mut printer = Printer::stdout();
+        let format = args.output.unwrap_or(Format::Table);
+        printer.rows(format, &["ROLE", "ACCESS", "KEYS"], rows.into_iter(), &objects)?;
+        printer.finish()
+    })
+}

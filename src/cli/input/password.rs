@@ -1,0 +1,109 @@
+//! Reads passwords from files, standard input and the terminal.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::path::Path;
+
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+
+/// The longest password that bcrypt takes.
+const MAX_PASSWORD_BYTES: usize = 72;
+/// The longest line that a terminal of Linux delivers.
+const MAX_LINE_BYTES: usize = 4096;
+
+/// Text that `Debug` omits.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Secret(pub(crate) String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Secret {
+        Secret(text)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// Returns the password in `text`. Line ends after it are not part of it, but spaces are.
+pub(crate) fn line_of(text: &[u8]) -> Result<String, &'static str> {
+    let text = str::from_utf8(text).map_err(|_| "the password is not UTF-8")?;
+    match text.trim_end_matches(['\r', '\n']) {
+        "" => Err("the password is empty"),
+        line if line.contains('\n') => Err("there are several lines; keep only the password"),
+        line => Ok(line.to_owned()),
+    }
+}
+
+/// Checks that a user can be given this password.
+pub(crate) fn check_new(password: String) -> Result<Secret, String> {
+    match password.len() {
+        1..=MAX_PASSWORD_BYTES => Ok(Secret(password)),
+        bytes => Err(format!("the password has {bytes} bytes; give 1 to {MAX_PASSWORD_BYTES}")),
+    }
+}
+
+/// Reads a new password from a file.
+pub(crate) fn from_file(path: &Path) -> Result<Secret, String> {
+    let text = crate::text::read(path).map_err(|error| error.to_string());
+    let password = text.and_then(|text| check_new(line_of(&text)?));
+    password.map_err(|problem| format!("{}: {problem}", path.display()))
+}
+
+/// Reads a new password from the first line of standard input.
+pub(crate) fn from_stdin() -> Result<Secret, String> {
+    let mut input = BufReader::new(crate::text::decoded(io::stdin()).take(MAX_LINE_BYTES as u64));
+    let mut line = Vec::new();
+    let read = input.read_until(b'\n', &mut line).map_err(|error| error.to_string());
+    read.and_then(|_| check_new(line_of(&line)?)).map_err(|problem| format!("stdin: {problem}"))
+}
+
+/// Asks at the terminal of this process, if it has one. Standard input may carry data.
+pub(crate) fn ask(prompt: &str) -> Result<Option<String>, String> {
+    let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
+        return Ok(None);
+    };
+    // In `mokv export | mokv import`, two commands ask. A lock on /dev/tty would span all terminals.
+    let turn = io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
+    let _unordered = turn.as_ref().map(File::lock);
+
+    let line = read_unseen(&terminal, prompt).map_err(|error| format!("/dev/tty: {error}"))?;
+    if !line.ends_with(b"\n") {
+        return Err("no password was entered".to_owned());
+    }
+    Ok(Some(line_of(&line)?))
+}
+
+/// Reads a line without echo. Ctrl-C and Ctrl-D end it without a line feed.
+fn read_unseen(mut terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
+    let before = tcgetattr(terminal)?;
+    let mut unseen = before.clone();
+    // A signal would end the process, and leave the echo off.
+    unseen.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);
+    unseen.local_modes.insert(LocalModes::ICANON);
+    unseen.special_codes[SpecialCodeIndex::VEOL] = before.special_codes[SpecialCodeIndex::VINTR];
+    tcsetattr(terminal, OptionalActions::Now, &unseen)?;
+    let mut line = [0; MAX_LINE_BYTES];
+    let read = terminal.write_all(prompt.as_bytes()).and_then(|()| terminal.read(&mut line));
+    tcsetattr(terminal, OptionalActions::Now, &before)?;
+    terminal.write_all(b"\n")?;
+    Ok(line[..read?].to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_is_one_line_with_its_spaces() {
+        for text in [" p w ", " p w \n", " p w \r\n", " p w \r\n\r\n"] {
+            assert_eq!(line_of(text.as_bytes()).as_deref(), Ok(" p w "));
+        }
+        for text in [&b""[..], b"\n", b"ann\npassword\n", b"\xff"] {
+            assert!(line_of(text).is_err());
+        }
+    }
+}
