@@ -186,9 +186,7 @@ impl Failure {
         };
         let transient = refused || local || details.retry || is_transient(status.code());
         let message = if has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
-            format!(
-                "{addr} does not answer in HTTP/2; if it requires TLS, set Options::tls, or --cacert"
-            )
+            format!("{addr} does not answer in HTTP/2; if it requires TLS, give its CA (--cacert)")
         } else if local {
             format!("{addr}: {}", root_cause(status))
         } else if let Some(message) = reason.and_then(|it| it.to_message(addr)) {
@@ -219,7 +217,7 @@ impl Failure {
             // The connection may close before the server's alert is read.
             failure.message += match has_tls {
                 true => "; the server may need another client certificate, see its log",
-                false => "; if the server requires TLS, set Options::tls, or --cacert",
+                false => "; if the server requires TLS, give its CA (--cacert)",
             };
         }
         failure

@@ -7,13 +7,13 @@ use rustls::{AlertDescription as Alert, CertificateError, Error, InvalidMessage}
 use tonic::ConnectError;
 
 const NO_TLS: &str =
-    "the server does not answer in TLS; if it serves plaintext, omit Options::tls, or --cacert";
+    "the server does not answer in TLS; if it serves plaintext, omit the CA (--cacert)";
 
 /// The alerts with which a server refuses the client's certificate.
 const ALERTS: &[(&[Alert], &str)] = &[
     (
         &[Alert::CertificateRequired],
-        "the server requires a client certificate; give one in Options::tls, or --cert and --key",
+        "the server requires a client certificate; give one (--cert and --key)",
     ),
     (
         &[Alert::UnknownCA, Alert::DecryptError],
@@ -49,11 +49,11 @@ fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
     use CertificateError::*;
     Some(match flaw {
         UnknownIssuer | BadSignature => {
-            "the server's certificate is from another CA; give that CA in Options::tls, or --cacert"
+            "the server's certificate is from another CA; give that CA (--cacert)"
         }
         NotValidForName | NotValidForNameContext { .. } => {
             "the server's certificate lacks this host; add it as a subjectAltName, or give a name \
-             that it has in Options::tls, or --tls-server-name"
+             that it has (--tls-server-name)"
         }
         Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
             "the server's certificate is not valid now; renew it, or correct the clock"

@@ -24,6 +24,7 @@ pub struct Options {
     pub discover: bool,
     /// The CA that the client trusts, and its own certificate if the members require one. The
     /// certificate of a member must be valid for the host of its address. `None` for plaintext.
+    /// Errors name its parts by the flags of `mokv`, such as `--cacert`.
     pub tls: Option<ClientTlsConfig>,
 }
 

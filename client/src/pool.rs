@@ -63,8 +63,7 @@ impl Pool {
         }
         let is_https = |endpoint: &String| endpoint.trim().starts_with("https://");
         if options.tls.is_none() && endpoints.iter().any(is_https) {
-            let message =
-                "an endpoint with https:// needs a CA certificate: set Options::tls, or --cacert";
+            let message = "an endpoint with https:// needs a CA certificate; give one (--cacert)";
             return Err(Error::Invalid { message: message.to_owned() });
         }
         Ok(Pool { seeds, options, tls: None, state: Mutex::default() })

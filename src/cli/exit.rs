@@ -49,6 +49,9 @@ pub(crate) enum CliError {
     /// The call failed or got no response.
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] ClientError),
+    /// A command for administrators was denied.
+    #[error("{0}; give a --user with the role root, which `mokv user grant-role NAME root` grants")]
+    NeedsRoot(ClientError),
     /// The cluster has no member with this name.
     #[error("the cluster has no member named {0:?}; `mokv servers` lists the members")]
     NoMember(String),
@@ -80,11 +83,20 @@ impl CliError {
         CliError::Stream { stream: "stdout", source }
     }
 
+    /// Gives a denial the advice for a command that no permission for keys allows.
+    pub(crate) fn needing_root(self) -> CliError {
+        match self {
+            CliError::Client(error) if is_denied_to_user(&error) => CliError::NeedsRoot(error),
+            other => other,
+        }
+    }
+
     /// Returns whether the reader closed the pipe, as `head` does. That is not a failure.
     fn is_closed_pipe(&self) -> bool {
         match self {
             CliError::Stream { source, .. } => source.kind() == io::ErrorKind::BrokenPipe,
             CliError::Client(_)
+            | CliError::NeedsRoot(_)
             | CliError::NoMember(_)
             | CliError::NoLease(_)
             | CliError::Unreachable(_)
@@ -128,7 +140,7 @@ fn hint(error: &ClientError) -> &'static str {
     match error {
         _ if error.is_unauthenticated() => "; give a valid --user and its password",
         _ if is_denied_to_user(error) => {
-            "; give a --user whose role allows this, or grant it with `etcdctl role grant-permission`"
+            "; give a --user whose role allows this: keys need `mokv role grant-permission`, and other calls the role root"
         }
         ClientError::Unavailable { .. } | ClientError::DeadlineExceeded { .. } => {
             "; `mokv status` shows who answers"
@@ -148,7 +160,7 @@ fn is_denied_to_user(error: &ClientError) -> bool {
 impl From<&CliError> for Exit {
     fn from(error: &CliError) -> Exit {
         match error {
-            CliError::Client(error) => Exit::from(error),
+            CliError::Client(error) | CliError::NeedsRoot(error) => Exit::from(error),
             CliError::Unreachable(_) => Exit::Unavailable,
             CliError::NoMember(_) | CliError::NoLease(_) => Exit::NotFound,
             CliError::Usage(_) => Exit::Usage,

@@ -1,7 +1,9 @@
 //! Helps to find a command: groups them in `mokv --help`, and knows the verbs of other programs.
 
+use std::ffi::OsString;
+
 use clap::Command;
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// The headings of the help, each with its commands.
 const GROUPS: [(&str, &str); 8] = [
@@ -23,6 +25,35 @@ const SYNONYMS: [(&str, &[&str]); 5] = [
     ("set", &["setex", "setnx"]),
     ("list", &["keys", "scan"]),
     ("incr", &["incrby", "decr", "decrby"]),
+];
+
+const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
+
+/// Words of etcdctl, the commands that they follow (empty for any), and the tip. The first match counts.
+#[rustfmt::skip]
+const ETCDCTL: &[(&str, &str, &str)] = &[
+    ("member", "", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one; a new one joins when it starts"),
+    ("endpoint alarm", "", "`mokv status` shows the health and the alarms of all members"),
+    ("move-leader", "", "use `mokv transfer-leadership`"),
+    ("compact compaction", "", "the leader compacts by itself; `etcdctl compaction` also works with mökv"),
+    ("defrag", "", "members defragment by themselves"),
+    ("downgrade", "", "docs/upgrade.md has the steps"),
+    ("make-mirror", "", "`mokv export` and `mokv import` copy keys; `etcdctl make-mirror` also works with mökv"),
+    ("--keys-only", "get", "use `mokv list PREFIX --keys-only`"),
+    ("--limit", "get", "use `mokv list PREFIX --limit N`"),
+    ("--count-only", "get list ls", "use `mokv list PREFIX --keys-only | wc -l`"),
+    ("--print-value-only", "get", "`mokv get KEY` prints only the value"),
+    ("--consistency", "get", "reads are linearizable, unless you give --stale"),
+    ("--rev", "get", "use --revision"),
+    ("--from-key --order --sort-by --stream", "get list ls del delete", USE_ETCDCTL),
+    ("--min-mod-rev --max-mod-rev --min-create-rev --max-create-rev", "get", USE_ETCDCTL),
+    ("--prev-kv --ignore-lease --ignore-value --range", "put set del delete", USE_ETCDCTL),
+    ("-i --interactive --progress-notify", "watch txn", USE_ETCDCTL),
+    ("--cluster", "status", "`mokv status` always asks all members"),
+    ("-w --write-out --hex", "", "use -o plain, -o table or -o json"),
+    ("--command-timeout --dial-timeout", "", "use --timeout"),
+    ("--insecure-skip-tls-verify --insecure-transport", "", "give --cacert for TLS, and --tls-server-name if the certificate lacks the host"),
+    ("--keepalive-time --keepalive-timeout --discovery-srv --debug", "", USE_ETCDCTL),
 ];
 
 /// Replaces the list of commands by [`GROUPS`]. clap has headings only for flags.
@@ -57,6 +88,41 @@ pub(super) fn with_synonym(mut error: clap::Error, verb: &str) -> clap::Error {
     error
 }
 
+/// Replaces the guess by spelling with a tip, if `error` is about a word of etcdctl.
+pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let is_unknown =
+        matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
+    let unknown = error.get(ContextKind::InvalidArg).or(error.get(ContextKind::InvalidSubcommand));
+    let Some(unknown) = unknown.filter(|_| is_unknown).map(ToString::to_string) else {
+        return error;
+    };
+
+    let words = Vec::from_iter(words.iter().skip(1).filter_map(|word| word.to_str()));
+    let verb = words.first().copied().unwrap_or_default();
+    let has = |list: &str, word: &str| list.split(' ').any(|listed| listed == word);
+    let tip_for = |word: &str| {
+        let fits = |verbs: &str| verbs.is_empty() || has(verbs, verb);
+        ETCDCTL.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
+    };
+
+    // Before a word that is no command, a client's flag counts as an unknown flag of the server.
+    let row = match &*unknown {
+        "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if verb.starts_with('-') => {
+            words.iter().find_map(|word| tip_for(word.split('=').next()?))
+        }
+        word => tip_for(word),
+    };
+    if let Some((.., tip)) = row {
+        for guess in
+            [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand, ContextKind::Usage]
+        {
+            error.remove(guess);
+        }
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*tip).into()]));
+    }
+    error
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
@@ -77,6 +143,20 @@ mod tests {
             }
         }
         assert!(answer("mokv help lease").contains("Commands:\n  grant "));
+    }
+
+    #[test]
+    fn a_word_of_etcdctl_gets_a_tip_instead_of_a_guess() {
+        for (words, verbs, tip) in super::ETCDCTL {
+            for word in words.split(' ') {
+                for verb in verbs.split(' ') {
+                    let text = answer(&format!("mokv {verb} {word}").replace("  ", " "));
+                    assert!(text.contains(tip) && !text.contains("similar"), "{verb}: {text}");
+                }
+            }
+        }
+        assert!(answer("mokv --endpoints=a:1 member list").contains("mokv servers"));
+        assert!(answer("mokv get k --write-out=json").contains("-o json"));
     }
 
     #[test]

@@ -202,6 +202,26 @@ enum Command {
     },
 }
 
+impl Command {
+    fn needs_root(&self) -> bool {
+        matches!(
+            self,
+            Self::Snapshot(_)
+                | Self::Archive(_)
+                | Self::Migrate(_)
+                | Self::Top(_)
+                | Self::User(_)
+                | Self::Role(_)
+                | Self::Auth(_)
+                | Self::Leave(_)
+                | Self::Remove(_)
+                | Self::PreStop(_)
+                | Self::TransferLeadership(_)
+                | Self::Upgrade(_)
+        )
+    }
+}
+
 /// Runs the program with the arguments of this process.
 pub fn main() -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
@@ -214,6 +234,9 @@ pub fn main() -> Exit {
         return Exit::report(etcd::run(flags));
     }
     match parse(syntax, words) {
+        Ok(cli) if cli.command.as_ref().is_some_and(Command::needs_root) => {
+            Exit::report(run(cli).map_err(exit::CliError::needing_root))
+        }
         Ok(cli) => Exit::report(run(cli)),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
@@ -231,7 +254,8 @@ fn parse(mut syntax: Syntax, words: Vec<OsString>) -> Result<Cli, clap::Error> {
         syntax.program.try_get_matches_from(doctor::with_word_etcd(&words).ok_or(error)?)
     });
     let verb = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
-    Cli::from_arg_matches(&matches.map_err(|error| help::with_synonym(error, verb))?)
+    let matches = matches.map_err(|error| help::with_synonym(error, verb));
+    Cli::from_arg_matches(&matches.map_err(|error| help::with_tip_for_etcdctl(error, &words))?)
 }
 
 fn syntax() -> Syntax {

@@ -106,23 +106,39 @@ enum Encoding {
 pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     let path = &args.file;
     let failed = |error| about(path, error);
-    if path == Path::new("-") || path == Path::new("/dev/stdout") {
-        return write_lines(args, io::stdout().lock(), CliError::stdout);
+    if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        return Err(about(
+            path,
+            "it names a directory; give a file, and select keys with --prefix",
+        ));
     }
-    match file::regular_target(path).map_err(failed)? {
-        Some(target) => file::replace(&target, |part| write_lines(args, part.as_file(), failed)),
-        None => write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed),
+
+    let (keys, leased) = if path == Path::new("-") || path == Path::new("/dev/stdout") {
+        write_lines(args, io::stdout().lock(), CliError::stdout)?
+    } else if let Some(target) = file::regular_target(path).map_err(failed)? {
+        file::replace(&target, |part| write_lines(args, part.as_file(), failed))?
+    } else {
+        write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed)?
+    };
+
+    tell(&format!("mokv: exported {keys} keys"));
+    if leased > 0 {
+        tell(&format!("mokv: {leased} of them have a lease, and will not expire after an import"));
     }
+    Ok(())
 }
 
+/// Returns the number of keys, and of those with a lease.
 fn write_lines(
     args: &ExportArgs,
     out: impl Write,
     failed: impl Fn(io::Error) -> CliError,
-) -> Result<(), CliError> {
+) -> Result<(u64, usize), CliError> {
     let is_on_screen = args.file == Path::new("-") && io::stdout().is_terminal();
     let bar = if is_on_screen { ProgressBar::hidden() } else { progress(Some(0)) };
     let mut out = BufWriter::new(out);
+    let mut counts = (0, 0);
+    let counted = &mut counts;
     args.client.run(|client| async move {
         let request = RangeRequest::new(Keys::prefix(&args.prefix));
         let (mut pages, mut leased) =
@@ -147,14 +163,10 @@ fn write_lines(
         }
         out.flush().map_err(failed)?;
         bar.finish_and_clear();
-        tell(&format!("mokv: exported {} keys", bar.position()));
-        if leased > 0 {
-            tell(&format!(
-                "mokv: {leased} of them have a lease, and will not expire after an import"
-            ));
-        }
+        *counted = (bar.position(), leased);
         Ok(())
-    })
+    })?;
+    Ok(counts)
 }
 
 pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {

@@ -85,8 +85,7 @@ impl Flags {
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             if name == "ROOT_PASSWORD" {
                 // The start script of some images enables access control with it.
-                self.unused
-                    .push(format!("{variable} (access control needs `etcdctl auth enable`)"));
+                self.unused.push(format!("{variable} (access control needs `mokv auth enable`)"));
                 continue;
             }
             // Images state their version in ETCD_VERSION.
