@@ -1,6 +1,7 @@
 //! Runs one command of `mokv` to its end.
 
 use std::ffi::OsStr;
+use std::path::Path;
 use std::process::Stdio;
 
 use tokio::io::AsyncWriteExt;
@@ -46,6 +47,11 @@ pub(crate) fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>
 /// Runs `line` with these endpoints.
 pub(crate) async fn at(endpoints: &str, line: &str) -> Ran {
     run(command(line).args(["--endpoints", endpoints]), b"").await
+}
+
+/// Runs `line` in a directory.
+pub(crate) async fn within(dir: &Path, line: &str) -> Ran {
+    run(command(line).current_dir(dir), b"").await
 }
 
 pub(crate) async fn run(command: &mut Command, input: &[u8]) -> Ran {

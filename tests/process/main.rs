@@ -45,6 +45,9 @@
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
 //! | `auth`         | each method needs its right; users and tokens reach every member        |
+//! | `users`        | `mokv user`, `role` and `auth`, and the advice after a refusal          |
+//! | `certificates` | `mokv tls`; commands follow renewals; members report bad certificates   |
+//! | `file_modes`   | other users of the machine cannot read a member's files                 |
 //! | `on_call`      | `mokv top` and `du`, slow calls in the log, and the audit log           |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
@@ -58,6 +61,7 @@ mod back_end;
 mod backup;
 mod bad_input;
 mod bad_start;
+mod certificates;
 mod chaos;
 mod check;
 mod cli;
@@ -76,6 +80,7 @@ mod etcd_settings;
 mod everyday;
 mod executors;
 mod failover;
+mod file_modes;
 mod flood;
 mod forged;
 mod frozen;
@@ -110,6 +115,7 @@ mod tls;
 mod tools;
 mod typed_input;
 mod undo;
+mod users;
 #[path = "../support/version_1.rs"]
 mod version_1;
 mod wire;
