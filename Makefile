@@ -116,6 +116,7 @@ interop: tool-checks clients ## The checks and suites that need other programs, 
 FULL := interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate undo-kubernetes mixin-alerts patroni traefik curl examples tutorial proxies console archive
+FULL += $(if $(filter 0,$(shell id -u)),production)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.1
 interop-full release-check: export SUITES = .|e2e
@@ -333,8 +334,9 @@ traefik: ## Check that Traefik follows a changed key, also while a member is dow
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 examples: ## Run the programs in examples/ by the commands of the README
 tutorial: ## Run the commands of docs/tutorial.md, and compare their output
+production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
 control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
-	import-histories mixin-alerts patroni traefik curl examples tutorial: server
+	import-histories mixin-alerts patroni traefik curl examples tutorial production: server
 	$(call step,$@)
 	tests/programs/run $(TOOLS) $(SERVER) $@
 
