@@ -141,7 +141,9 @@ impl Pod {
     fn request(&self) -> Result<Answer, ureq::Error> {
         let token = std::fs::read_to_string(self.credentials.join("token"))?;
         let authority = std::fs::read(self.credentials.join("ca.crt"))?;
-        let config = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT));
+        // The API is inside the cluster, but pods may get the variables of a proxy for the internet.
+        let config =
+            ureq::Agent::config_builder().proxy(None).timeout_global(Some(REQUEST_TIMEOUT));
         let agent = https::trusting(config, &authority)
             .ok_or(ureq::Error::Tls("ca.crt has no certificate in PEM"))?;
 
@@ -218,6 +220,17 @@ mod tests {
         let found = api("200 OK", body, dir.path()).stateful_set().expect("an answer");
         let Answer::Found(set) = found else { panic!("{found:?}") };
         assert!(set.spec.replicas == 3 && set.is_rolling_out());
+    }
+
+    /// Runs the test above in a process that has the variables of a proxy, which never answers.
+    #[test]
+    fn the_request_goes_to_no_proxy() {
+        let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("http://{}", proxy.local_addr().expect("it is bound"));
+        let mut test = std::process::Command::new(std::env::current_exe().expect("a path"));
+        test.arg("reads_the_stateful_set_with_the_pods_token").env_clear().env("HTTPS_PROXY", url);
+        let ran = test.output().expect("it starts");
+        assert!(String::from_utf8_lossy(&ran.stdout).contains("ok. 1 passed"), "{ran:?}");
     }
 
     #[test]
