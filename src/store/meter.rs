@@ -47,7 +47,8 @@ impl Meter {
 
     /// Compares two byte strings, and charges for their common prefix.
     pub(super) fn compare(&self, one: &[u8], other: &[u8]) -> Ordering {
-        let pairs = one.chunks_exact(COMPARED_BYTES).zip(other.chunks_exact(COMPARED_BYTES));
+        let pairs =
+            one.as_chunks::<COMPARED_BYTES>().0.iter().zip(other.as_chunks::<COMPARED_BYTES>().0);
         let equal = pairs.take_while(|(one, other)| one == other).count();
         self.charge(equal);
         one[equal * COMPARED_BYTES..].cmp(&other[equal * COMPARED_BYTES..])

@@ -215,7 +215,8 @@ fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
     }
     let mut end = HEADER_BYTES * (1 + count);
     let table = node.get(HEADER_BYTES..end)?;
-    let element = |(number, mut fields): (usize, &[u8])| {
+    let element = |(number, fields): (usize, &[u8; HEADER_BYTES])| {
+        let mut fields = &fields[..];
         let flags = if kind == LEAF { fields.get_u32_le() } else { 0 };
         if HEADER_BYTES * (1 + number) + fields.get_u32_le() as usize != end {
             return None;
@@ -234,7 +235,7 @@ fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
         };
         Some((key, target))
     };
-    table.chunks_exact(HEADER_BYTES).enumerate().map(element).collect()
+    table.as_chunks().0.iter().enumerate().map(element).collect()
 }
 
 fn read_meta(
