@@ -44,6 +44,17 @@ async fn a_stopping_leader_hands_over_and_exits_with_zero() {
 }
 
 #[tokio::test]
+async fn a_server_without_a_terminal_ignores_sighup() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let mut process = cluster.take_process(0);
+    process.signal(Signal::HUP);
+    client.set("key", "value").await.expect("it serves");
+    process.signal(Signal::TERM);
+    assert_eq!(poll::until_exit(&mut process, STOP_LIMIT).await.code(), Some(0));
+}
+
+#[tokio::test]
 async fn a_transfer_of_leadership_is_answered_when_the_member_leads() {
     let cluster = Cluster::start(3).await;
     for (number, node) in cluster.nodes.iter().enumerate() {

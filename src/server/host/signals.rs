@@ -1,16 +1,21 @@
 //! Handles signals to the process: the first one stops it gracefully, the second one at once.
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::server::shared::{Phase, Shared};
 
 /// Watches for SIGTERM and SIGINT on a separate thread. The second signal calls `exit`.
 pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
+    // Without a terminal, SIGHUP asks for a reload. systemd would take an end by it for a clean one.
+    if !io::stdin().is_terminal() && !io::stderr().is_terminal() {
+        signal_hook::flag::register(SIGHUP, Arc::default())?;
+    }
+
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let watch = move || {
         let mut signals = signals.forever();
