@@ -6,8 +6,12 @@ use std::path::Path;
 
 use crate::cli::exit::CliError;
 
+/// The forms of a location, for messages.
+pub(super) const FORMS: &str = "s3://BUCKET/PATH, az://CONTAINER/PATH or a directory";
 /// The words with which the addresses of storage begin.
-const SCHEMES: [&str; 10] = ["s3", "s3a", "s3n", "gs", "gcs", "az", "arn", "http", "https", "file"];
+const SCHEMES: [&str; 13] = [
+    "s3", "s3a", "s3n", "gs", "gcs", "az", "azure", "abfs", "abfss", "arn", "http", "https", "file",
+];
 
 /// Checks the path of an archive before it is created. An existing directory may have any name.
 pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
@@ -22,8 +26,7 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     };
     // A URL may have a key, so the error does not show it.
     Err(CliError::Usage(format!(
-        "the location {mistake}; write s3://BUCKET/PATH or a directory, or create the directory first \
-         if this is its name"
+        "the location {mistake}; write {FORMS}, or create the directory first if this is its name"
     )))
 }
 
@@ -48,6 +51,7 @@ fn is_like_url(text: &str) -> bool {
         || first.starts_with('=')
         || first.ends_with([':', ';'])
         || first.ends_with(".amazonaws.com")
+        || first.ends_with(".core.windows.net")
         || first.split_once(':').is_some_and(has_port)
 }
 
@@ -59,7 +63,8 @@ mod tests {
     fn a_new_location_is_a_plain_path() {
         let mistakes = r#"S3:/b/hush s3//b s3;//b s3:://b s3:b s3.//b s3:\\b 3s:/b "s3://b" '/mnt/a' =s3://b
             =/mnt/a URL=s3://b /s3://b https//host/b minio:9000/b user@host:/a b.s3.amazonaws.com/a
-            arn:aws:s3:::b ${URL} $URL $(URL) /mnt/$NAME/a a-${N} %URL% {{.Values.url}} <bucket>/a"#;
+            arn:aws:s3:::b ${URL} $URL $(URL) /mnt/$NAME/a a-${N} %URL% {{.Values.url}} <bucket>/a
+            az//c az:c azure:c a.blob.core.windows.net/c"#;
         for location in mistakes.split_whitespace() {
             let error = check_new(Path::new(location)).expect_err(location).to_string();
             assert!(error.contains("write s3://") && !error.contains("hush"), "{error}");

@@ -1,14 +1,18 @@
 //! Writes and reads archives. `crate::backup::archive` has their rules.
 //!
 //! `run` drives an archiver, with `source` for the cluster. `reader` opens a location for the other
-//! commands. `directory` and `s3` are the buckets.
+//! commands. `directory` and `remote` are the buckets; the latter sends through `agent`.
 
+mod agent;
+mod azure;
 mod clock;
 mod directory;
 mod location;
 pub(super) mod messages;
 mod metrics;
+mod proxy;
 mod reader;
+mod remote;
 pub(super) mod run;
 mod s3;
 mod source;

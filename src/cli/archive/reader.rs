@@ -9,8 +9,10 @@ use std::sync::Arc;
 use mokv_client::mvccpb;
 
 use super::directory::Directory;
+use super::location::FORMS;
+use super::remote::{Provider, Remote};
 use super::spool::temporary_file;
-use super::{messages, s3};
+use super::{azure, messages, s3};
 use crate::backup::archive::{
     Bucket, Catalog, Host, KeyValue, MARKER, Moment, Point, Reader, Refusal, Timeline,
     marked_format, marker,
@@ -20,6 +22,8 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::input::{moment, values};
 use crate::cli::output::{escape, progress};
 use crate::server::memory_limit_bytes;
+
+static PROVIDERS: [Provider; 2] = [s3::S3, azure::AZURE];
 
 /// A directory or a bucket with an archive.
 pub(crate) struct Archive {
@@ -67,26 +71,29 @@ impl Archive {
     }
 
     fn at(location: &Path, creates: bool) -> Result<Archive, CliError> {
-        let usage =
-            |why: &str| CliError::Usage(format!("{why}; write s3://BUCKET/PATH or a directory"));
+        let usage = |why: &str| CliError::Usage(format!("{why}; write {FORMS}"));
+        let provider = |scheme: &str| PROVIDERS.iter().find(|provider| provider.scheme == scheme);
+        let text = location.to_string_lossy();
         let root = match split_scheme(location) {
             None if location.as_os_str().is_empty() => return Err(usage("the location is empty")),
-            None if location.to_string_lossy().starts_with("s3:") => {
+            None if text.split_once(':').and_then(|(scheme, _)| provider(scheme)).is_some() => {
                 return Err(usage("the URL lacks a slash"));
             }
             None => location.to_owned(),
             Some((scheme, path)) if scheme == "file" => PathBuf::from(path),
-            Some((scheme, rest)) if scheme == "s3" => {
+            Some((scheme, rest)) if let Some(provider) = provider(&scheme) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 let is_valid = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
                 // The URL may have a key, so these errors do not show it.
                 if rest.contains(['@', '?']) {
-                    return Err(usage("keys and options belong in the AWS_* variables"));
+                    let why =
+                        format!("keys and options belong in the {}* variables", provider.variables);
+                    return Err(usage(&why));
                 } else if bucket.is_empty() || !bucket.chars().all(is_valid) {
-                    return Err(usage("the name of the bucket is invalid"));
+                    return Err(usage(&format!("the name of the {} is invalid", provider.noun)));
                 }
-                let name = format!("s3://{}", escape(rest.as_bytes()));
-                let bucket = s3::S3::new(bucket, prefix, creates);
+                let name = format!("{scheme}://{}", escape(rest.as_bytes()));
+                let bucket = Remote::new(provider, bucket, prefix, creates);
                 let bucket = bucket.map_err(|why| CliError::Usage(format!("{name}: {why}")))?;
                 let archive = Archive { name, bucket: Arc::new(bucket) };
                 let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);
@@ -96,7 +103,8 @@ impl Archive {
                 return Ok(archive);
             }
             Some((scheme, _)) => {
-                let hint = "the address of an S3 server belongs in AWS_ENDPOINT_URL";
+                let hint =
+                    "a server's address belongs in AWS_ENDPOINT_URL or AZURE_STORAGE_ENDPOINT";
                 return Err(usage(&format!("{scheme}:// is not supported, and {hint}")));
             }
         };

@@ -45,7 +45,7 @@ const MIN_RETENTION: Duration = Duration::from_secs(2);
 /// The options of `mokv archive run`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
-    /// s3://BUCKET/PATH or a directory
+    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// Keep point-in-time recovery possible for this long [default: as stored in the archive; 7d in a new one]
     #[arg(long, value_name = "TIME", value_parser = optional_retention)]

@@ -35,7 +35,8 @@ The source is mökv or etcd. With access control, the user needs the role root. 
 write to one archive.
 
 For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another provider \
-AWS_ENDPOINT_URL. docs/backup.md lists the variables for roles.";
+AWS_ENDPOINT_URL. For Azure, set AZURE_STORAGE_ACCOUNT, and AZURE_STORAGE_KEY or \
+AZURE_STORAGE_SAS_TOKEN. docs/backup.md lists the variables for roles.";
 
 const LOG_HELP: &str = "\
 Output, a line a change:
@@ -52,14 +53,14 @@ another timeline has a later state.";
 /// The commands for archives.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ArchiveCommand {
-    /// Keep a directory or an S3 bucket within seconds of a cluster
+    /// Keep a directory, an S3 bucket or an Azure container within seconds of a cluster
     #[command(after_help = RUN_HELP)]
     Run(Box<RunArgs>),
     /// Print the revisions and times that can be restored, and the gaps
     Status(StatusArgs),
     /// Read every object, and report those that are corrupt or missing
     Verify {
-        /// s3://BUCKET/PATH or a directory
+        /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
         url: PathBuf,
     },
     /// Print the changes of keys, with their times
@@ -73,7 +74,7 @@ pub(crate) enum ArchiveCommand {
 /// The options of `mokv archive status`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// s3://BUCKET/PATH or a directory
+    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// Exit with 1 if the latest restorable time is older than this; give at least 1m
     #[arg(long, value_name = "TIME", value_parser = age)]
@@ -93,7 +94,7 @@ fn age(text: &str) -> Result<Duration, String> {
 /// The options of `mokv archive prune`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
-    /// s3://BUCKET/PATH or a directory
+    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// Use this retention once [default: the one that each timeline stores]
     #[arg(long, value_name = "TIME", value_parser = run::retention)]
@@ -109,7 +110,7 @@ pub(crate) struct PruneArgs {
 /// The options of `mokv archive log`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LogArgs {
-    /// s3://BUCKET/PATH or a directory
+    /// s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     url: PathBuf,
     /// The key [default: all keys]
     key: Option<String>,

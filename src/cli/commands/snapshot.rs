@@ -84,7 +84,7 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Input {
     /// A backup or etcd 3.4 to 3.7 snapshot, optionally gzipped; - for stdin; or an
-    /// archive: s3://BUCKET/PATH or a directory
+    /// archive: s3://BUCKET/PATH, az://CONTAINER/PATH or a directory
     pub(super) file: PathBuf,
     /// Accept an etcd file without a valid SHA-256, such as a stopped member's snap/db
     #[arg(long)]

@@ -1,6 +1,7 @@
 //! Kills two archivers, the leader and the bucket under random writes. Then compares restores at random
 //! revisions with what the source answered there. `make archive` runs the tests that need MinIO and etcd.
 
+mod azurite;
 mod recipes;
 
 use std::cell::{Cell, RefCell};

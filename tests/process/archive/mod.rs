@@ -1,7 +1,10 @@
 //! Tests `mokv archive`, and restores from an archive, as an operator uses them. `faults` kills its parts.
 
+mod azure;
 mod bucket;
 mod faults;
+mod mock;
+mod proxies;
 mod released;
 mod seams;
 mod upkeep;
@@ -337,6 +340,9 @@ async fn a_wrong_location_or_option_is_named() {
         ("archive verify .", 1, "there is no archive"),
         ("archive log URL --timeline 2", 1, "there is no timeline 2"),
         ("archive status s3://user:hush@bucket", 2, "belong in the AWS_* variables"),
+        ("archive status az://shop/path?sig=hush", 2, "belong in the AZURE_* variables"),
+        ("archive status az://shop", 2, "set AZURE_STORAGE_ACCOUNT"),
+        ("archive status az:/shop", 2, "lacks a slash"),
         ("archive status s3:/bucket", 2, "lacks a slash"),
         ("snapshot status ftp://user:hush@127.0.0.1", 2, "ftp:// is not supported"),
         ("archive status s3://bucket/path", 1, "s3://bucket/path: the request failed"),

@@ -1,0 +1,130 @@
+//! Chooses the web proxy of each request, by the variables that curl reads.
+//!
+//! Unlike in curl, `HTTP_PROXY` is the last fallback for both schemes, and `no_proxy` may have wildcards.
+
+use std::sync::Arc;
+
+use http::Uri;
+use http::uri::Authority;
+use hyper_util::client::proxy::matcher::Matcher;
+use ureq::{Proxy, ProxyProtocol};
+
+use crate::cli::exit::tell;
+
+/// The variables in the order of their precedence, and whether each also applies to `http` URLs.
+/// For these, `http_proxy` comes first.
+const VARIABLES: [(&str, bool); 6] = [
+    ("https_proxy", false),
+    ("HTTPS_PROXY", false),
+    ("all_proxy", true),
+    ("ALL_PROXY", true),
+    ("http_proxy", true),
+    ("HTTP_PROXY", true),
+];
+/// The addresses of metadata services. A proxy would see their tokens, or answer with its own machine's.
+const METADATA_RANGES: [&str; 3] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/32"];
+
+#[derive(Clone, Debug)]
+pub(super) struct Proxies {
+    http: Option<Proxy>,
+    https: Option<Proxy>,
+    /// Matches the domains and ranges of `no_proxy`. Its own proxy is a placeholder.
+    matcher: Arc<Matcher>,
+    /// Matches the wildcards of `no_proxy`, such as `*.corp.test` and `10.*`. It is a placeholder too.
+    wildcards: Proxy,
+    /// The configured services for credentials.
+    services: Vec<Authority>,
+}
+
+impl Proxies {
+    /// Reads the variables, and warns of each proxy that cannot be used.
+    pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Proxies {
+        let value = |name: &str| variable(name).filter(|text| !text.trim().is_empty());
+        let (mut http, mut https) = (None, None);
+        for (name, is_for_http) in VARIABLES {
+            let Some(url) = value(name) else { continue };
+            let is_web = |proxy: &Proxy| {
+                matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)
+            };
+            let Some(proxy) = Proxy::new(url.trim()).ok().filter(is_web) else {
+                tell(&format!("mokv: warning: {name} is ignored; write http://HOST:PORT"));
+                continue;
+            };
+            if name == "http_proxy" || is_for_http && http.is_none() {
+                http = Some(proxy.clone());
+            }
+            https.get_or_insert(proxy);
+        }
+
+        let list = value("no_proxy").or_else(|| value("NO_PROXY")).unwrap_or_default();
+        let entries = list.split(',').flat_map(str::split_whitespace).chain(METADATA_RANGES);
+        let exceptions = Vec::from_iter(entries.clone().map(|entry| entry.trim_end_matches('.')));
+        let matcher = Matcher::builder().all("localhost").no(exceptions.join(",")).build();
+        let wildcards =
+            entries.fold(Proxy::builder(ProxyProtocol::Http), |all, entry| all.no_proxy(entry));
+        let wildcards = wildcards.build().expect("the default address is valid");
+        Proxies { http, https, matcher: matcher.into(), wildcards, services: Vec::new() }
+    }
+
+    /// Exempts the host and port of a URL.
+    pub(super) fn bypass(&mut self, url: &str) {
+        self.services.extend(url.parse::<Uri>().ok().and_then(|uri| uri.into_parts().authority));
+    }
+
+    /// Returns the proxy for a request, or `None` for a direct connection.
+    pub(super) fn choose(&self, uri: &Uri) -> Option<Proxy> {
+        let is_exempt = self.services.contains(uri.authority()?)
+            || self.matcher.intercept(uri).is_none()
+            || self.wildcards.is_no_proxy(uri);
+        match uri.scheme_str() {
+            _ if is_exempt => None,
+            Some("https") => self.https.clone(),
+            _ => self.http.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the host of the proxy for a URL, or `direct`. Sends nothing.
+    fn route(variables: &str, url: &str) -> String {
+        let pairs = || variables.split(';').filter_map(|pair| pair.split_once('='));
+        let proxies = Proxies::new(|name| Some(pairs().find(|pair| pair.0 == name)?.1.to_owned()));
+        proxies.choose(&url.parse().expect(url)).as_ref().map_or("direct", Proxy::host).to_owned()
+    }
+
+    #[test]
+    fn each_scheme_has_its_variables() {
+        for (variables, expected) in [
+            ("", ["direct", "direct"]),
+            ("HTTPS_PROXY=b;https_proxy=http://user:p%40ss@a:3128/", ["direct", "a"]),
+            ("https_proxy=;HTTPS_PROXY=a\n;ALL_PROXY=b", ["b", "a"]),
+            ("http_proxy=a;ALL_PROXY=b;HTTP_PROXY=c", ["a", "b"]),
+            ("HTTP_PROXY=a;ALL_PROXY=socks5://b", ["a", "a"]),
+        ] {
+            let found = ["http://s3.test", "https://s3.test"].map(|url| route(variables, url));
+            assert_eq!(found, expected, "{variables}");
+        }
+    }
+
+    #[test]
+    fn no_proxy_has_domains_ranges_and_wildcards() {
+        for (list, exempt, other) in [
+            ("corp.test", "s3.CORP.test:9000", "notcorp.test"),
+            (".corp.test.", "corp.test", "test"),
+            ("a.test, b.test,", "b.test", "c.test"),
+            ("192.0.2.0/25", "192.0.2.9", "192.0.2.200"),
+            ("2001:db8::/64", "[2001:db8::1]:9000", "[2001:db8:1::1]"),
+            ("*.corp.test", "s3.corp.test", "s3.test"),
+            ("192.*", "192.0.2.9", "198.51.100.1"),
+            ("", "169.254.0.1", "s3.test"),
+        ] {
+            let variables = format!("HTTPS_PROXY=proxy;NO_PROXY={list}");
+            let found = [exempt, other].map(|host| route(&variables, &format!("https://{host}")));
+            assert_eq!(found, ["direct", "proxy"], "{list}");
+        }
+        assert_eq!(route("HTTPS_PROXY=proxy;no_proxy=*;NO_PROXY=a", "https://192.0.2.9"), "direct");
+    }
+}

@@ -1,0 +1,259 @@
+//! Keeps the objects of an archive in a bucket of a cloud. `s3` and `azure` have what differs among them.
+//!
+//! `object_store` signs and retries the requests, and renews the credentials of roles. Errors are built
+//! from the status and the code alone: the body of a refusal can repeat the request's credentials.
+
+use std::error::Error;
+use std::io::{self, ErrorKind, Read};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_lite::StreamExt;
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
+    RetryError,
+};
+use tokio::runtime::Handle;
+
+use super::agent::{Agent, MAX_REQUESTS, ReadTimeout, STALL_TIMEOUT};
+use super::clock::mono_ms;
+use crate::backup::archive::{Bucket, Now, RemoteClock};
+use crate::cli::input::moment::now_ms;
+use crate::cli::output::escape;
+
+/// The size of the parts of a large object. S3 takes 10,000 of them, and Azure 50,000.
+const PART_BYTES: u64 = 16 << 20;
+
+pub(super) type Store = Arc<dyn ObjectStore>;
+
+/// An API for buckets.
+pub(super) struct Provider {
+    pub(super) scheme: &'static str,
+    /// The provider's word for a bucket.
+    pub(super) noun: &'static str,
+    /// The prefix of the provider's variables.
+    pub(super) variables: &'static str,
+    /// Takes the endpoint and the credentials of a bucket from these variables. Sends no request.
+    pub(super) open: fn(&str, Agent, RetryConfig) -> Result<Store, String>,
+    /// Returns the error for the status and the body of a response.
+    pub(super) refusal: fn(http::StatusCode, &str) -> io::Error,
+    pub(super) read_timeout: ReadTimeout,
+}
+
+pub(super) struct Remote {
+    provider: &'static Provider,
+    store: Store,
+    prefix: Path,
+    /// The runtime of a thread of its own, so that calls can block wherever they are made.
+    runtime: Handle,
+    clock: Arc<Mutex<RemoteClock>>,
+}
+
+impl Remote {
+    /// Opens a path in a bucket. Sends no request.
+    pub(super) fn new(
+        provider: &'static Provider,
+        bucket: &str,
+        prefix: &str,
+        is_archiver: bool,
+    ) -> Result<Remote, String> {
+        let prefix = Path::parse(prefix).map_err(|_| "the path has an empty or invalid part")?;
+        let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
+        let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
+        let clock = Arc::default();
+        let agent = Agent::new(provider.read_timeout, is_archiver, Arc::clone(&clock))?;
+        let store = (provider.open)(bucket, agent, retry)?;
+
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().max_blocking_threads(MAX_REQUESTS).build();
+        let runtime = runtime.map_err(|error| error.to_string())?;
+        let handle = runtime.handle().clone();
+        let thread = std::thread::Builder::new().name("mokv-bucket".to_owned());
+        let started = thread.spawn(move || runtime.block_on(std::future::pending::<()>()));
+        started.map_err(|error| error.to_string())?;
+        Ok(Remote { provider, store, prefix, runtime: handle, clock })
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.prefix.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    /// Begins a request. The returned function waits for its result.
+    fn begin<T: Send + 'static, F: Future<Output = object_store::Result<T>> + Send + 'static>(
+        &self,
+        name: &str,
+        request: impl FnOnce(Store, Path) -> F,
+    ) -> impl FnOnce() -> io::Result<T> + 'static {
+        let (request, (sender, result)) =
+            (request(self.store.clone(), self.path(name)), mpsc::channel());
+        self.runtime.spawn(async move { drop(sender.send(request.await)) });
+        let provider = self.provider;
+        move || result.recv().map_err(io::Error::other)?.map_err(|error| explain(provider, &error))
+    }
+
+    fn begin_read(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> impl FnOnce() -> io::Result<Bytes> + 'static {
+        let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+        self.begin(name, |store, path| async move {
+            store.get_opts(&path, options).await?.bytes().await
+        })
+    }
+
+    fn upload_parts(
+        &self,
+        upload: &mut Box<dyn MultipartUpload>,
+        mut part: Vec<u8>,
+        content: &mut dyn Read,
+    ) -> io::Result<u64> {
+        let mut bytes = 0;
+        while !part.is_empty() {
+            bytes += part.len() as u64;
+            let sent = self.begin("", |_, _| upload.put_part(part.into()));
+            part = read_part(content)?;
+            sent()?;
+        }
+        Ok(bytes)
+    }
+}
+
+/// Returns the settings in the variables. `key_of` gets each name in lower case.
+pub(super) fn settings<K>(key_of: impl Fn(&str) -> Option<K>) -> Result<Vec<(K, String)>, String> {
+    let mut settings = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy().to_ascii_lowercase();
+        // A secret that was saved in an editor ends with a line break.
+        let value = value.to_str().unwrap_or_default().trim();
+        if let Some(key) = key_of(&name)
+            && !value.is_empty()
+        {
+            if !value.chars().all(|it| it.is_ascii_graphic() || it == ' ') {
+                return Err(format!("{} has an invalid character", name.to_uppercase()));
+            }
+            settings.push((key, value.to_owned()));
+        }
+    }
+    Ok(settings)
+}
+
+/// Refuses an endpoint that is no URL, or that would show a password.
+pub(super) fn check_endpoint(variable: &str, endpoint: &str) -> Result<(), String> {
+    let uri = endpoint.parse::<http::Uri>().ok().filter(|_| !endpoint.contains(['@', '?']));
+    match uri.as_ref().and_then(http::Uri::scheme_str) {
+        Some("http" | "https") => Ok(()),
+        _ => Err(format!("{variable} is invalid; write https://HOST:PORT, without keys")),
+    }
+}
+
+/// Returns the text of an element in the XML of a refusal.
+pub(super) fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
+    Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
+}
+
+/// Returns the status, and the word with which `code` begins.
+pub(super) fn status_and_code(status: http::StatusCode, code: &str) -> String {
+    let code = String::from_iter(code.chars().take_while(char::is_ascii_alphanumeric).take(64));
+    format!("{status} {code}").trim_end().to_owned()
+}
+
+fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut part = Vec::with_capacity(PART_BYTES as usize);
+    content.take(PART_BYTES).read_to_end(&mut part).map(|_| part)
+}
+
+fn explain(provider: &Provider, error: &object_store::Error) -> io::Error {
+    let causes = || std::iter::successors(Some::<&dyn Error>(error), |it| (*it).source());
+    let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
+    let Some((status, request)) = request.and_then(|it| Some((it.status()?, it))) else {
+        let cause = causes().last().map(ToString::to_string).unwrap_or_default();
+        return io::Error::other(format!("the request failed: {}", escape(cause.as_bytes())));
+    };
+    (provider.refusal)(status, request.body().unwrap_or_default())
+}
+
+impl Bucket for Remote {
+    fn now_ms(&self) -> u64 {
+        self.clock.lock().expect("no panic").wall_ms(Now { wall_ms: now_ms(), mono_ms: mono_ms() })
+    }
+
+    fn folders(&self) -> io::Result<Vec<String>> {
+        let list = |store: Store, path| async move { store.list_with_delimiter(Some(&path)).await };
+        let folders = self.begin("", list)()?.common_prefixes;
+        Ok(folders.iter().filter_map(|it| it.filename().map(str::to_owned)).collect())
+    }
+
+    fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        let mut objects = match (self.path(folder), self.path(&format!("{folder}/{after}"))) {
+            (folder, _) if after.is_empty() => self.store.list(Some(&folder)),
+            (folder, offset) => self.store.list_with_offset(Some(&folder), &offset),
+        };
+        loop {
+            let page;
+            (page, objects) = self.begin("", |_, _| async move {
+                let page: Vec<_> = (&mut objects).take(1000).try_collect().await?;
+                Ok((page, objects))
+            })()?;
+            for object in &page {
+                let name = object.location.filename().unwrap_or_default();
+                // Some servers ignore the offset.
+                if name > after {
+                    each(name, object.size);
+                }
+            }
+            if page.len() < 1000 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn read(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
+        self.begin_read(name, range)()
+    }
+
+    fn read_each(&self, wanted: &[(String, Option<Range<u64>>)]) -> Vec<io::Result<Bytes>> {
+        let begun: Vec<_> =
+            wanted.iter().map(|(name, range)| self.begin_read(name, range.clone())).collect();
+        begun.into_iter().map(|wait| wait()).collect()
+    }
+
+    fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
+        let created = self.begin(name, |store, path| async move {
+            store.put_opts(&path, bytes.into(), PutMode::Create.into()).await
+        });
+        match created() {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            created => created.map(|_| true),
+        }
+    }
+
+    fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64> {
+        let part = read_part(content)?;
+        if let bytes @ ..PART_BYTES = part.len() as u64 {
+            self.begin(name, |store, path| async move { store.put(&path, part.into()).await })()?;
+            return Ok(bytes);
+        }
+        let mut upload =
+            self.begin(name, |store, path| async move { store.put_multipart(&path).await })()?;
+        let sent = self.upload_parts(&mut upload, part, content);
+        let is_whole = sent.is_ok();
+        let ended = self.begin(name, |_, _| async move {
+            if is_whole { upload.complete().await.map(drop) } else { upload.abort().await }
+        })();
+        sent.and_then(|bytes| ended.map(|()| bytes))
+    }
+
+    fn delete(&self, names: &[String]) -> io::Result<()> {
+        let paths = Vec::from_iter(names.iter().map(|name| Ok(self.path(name))));
+        let mut deleted = self.store.delete_stream(futures_lite::stream::iter(paths).boxed());
+        self.begin("", |_, _| async move {
+            let is_fault =
+                |it: &_| !matches!(it, Ok(_) | Err(object_store::Error::NotFound { .. }));
+            deleted.find(is_fault).await.transpose().map(drop)
+        })()
+    }
+}
