@@ -2,6 +2,9 @@
 # (values.schema.json). Each comment is also the description in the schema and in README.md, which a
 # test compares.
 
+# For the condition of a chart that depends on this one. This chart does not read it.
+enabled: true
+
 # The number of members. Choose an odd one: four tolerate no more failures than three.
 replicas: 3
 
@@ -31,6 +34,8 @@ image:
   repository: mokv
   # The image's tag; empty is the chart's appVersion.
   tag: ""
+  # The image's digest, as sha256:HEX. It overrides the tag.
+  digest: ""
   # When the kubelet pulls the image: Always, IfNotPresent or Never.
   pullPolicy: IfNotPresent
 # The secrets to pull the image with, as a list of {name}.
@@ -41,7 +46,7 @@ nameOverride: ""
 # Replaces the names of all objects.
 fullnameOverride: ""
 
-# How many executors serve clients; null is one for each CPU of the limit, rounded up, else one.
+# How many executors serve clients; with null, the server chooses under a CPU limit, and has one otherwise.
 shards: null
 # The I/O back end: auto, uring or epoll. Where io_uring is blocked, auto uses epoll, and uring does not
 # start.
@@ -68,6 +73,15 @@ preStopHook: true
 # The earlier name of preStopHook. The hook runs unless one of the two is false.
 leaveOnScaleDown: true
 
+# More settings of the server, by their names in docs/configuration.md: {max-txn-ops: 1024}.
+config: {}
+# More variables of the members, as in a container.
+extraEnv: []
+# More volumes of the members, as in a pod.
+extraVolumes: []
+# The mounts of those volumes, as in a container.
+extraVolumeMounts: []
+
 serviceAccount:
   # Whether to make a service account.
   create: true
@@ -76,8 +90,7 @@ serviceAccount:
   # Annotations of the service account.
   annotations: {}
 
-# Requests and limits of a member. The memory limit must hold all data; the CPU limit sets the default of
-# shards.
+# Requests and limits of a member. The memory limit must hold all data.
 resources:
   requests:
     cpu: 250m
@@ -99,7 +112,7 @@ livenessProbe:
   timeoutSeconds: 5
   failureThreshold: 6
 
-# The security context of the pods.
+# The security context of the pods; null on OpenShift, which assigns the user.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -151,14 +164,25 @@ backup:
   # The volume for the backups, as in a pod: {persistentVolumeClaim: {claimName: backups}}.
   volume: {}
 
+jobs:
+  # Requests and limits of a backup, `helm test`, the Job of auth.apply, and the seccomp installer.
+  resources:
+    requests:
+      cpu: 50m
+      memory: 64Mi
+  # More labels of the pods of the first three.
+  podLabels: {}
+  # Annotations of those pods.
+  podAnnotations: {}
+
 archive:
   # Whether to keep a continuous archive for point-in-time recovery.
   enabled: false
-  # The bucket, as s3://BUCKET/PATH. Set either this or volume.
+  # The bucket, as s3://BUCKET/PATH or az://CONTAINER/PATH. Set either this or volume.
   url: ""
   # The volume for the archive, as in a pod: {persistentVolumeClaim: {claimName: archive}}.
   volume: {}
-  # An existing secret with the variables for the bucket: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL.
+  # An existing secret with the variables for the bucket, such as AWS_ACCESS_KEY_ID or AZURE_STORAGE_KEY.
   existingSecret: ""
   # An existing service account with a role for the bucket, in place of keys.
   serviceAccountName: ""
@@ -166,6 +190,16 @@ archive:
   retention: ""
   # The number of archivers. A second one avoids a gap while the first is down.
   replicas: 1
+  # More variables of an archiver, as in a container.
+  extraEnv: []
+  # More volumes of an archiver, as in a pod.
+  extraVolumes: []
+  # The mounts of those volumes, as in a container.
+  extraVolumeMounts: []
+  # More labels of an archiver's pod.
+  podLabels: {}
+  # Annotations of an archiver's pod.
+  podAnnotations: {}
   # Requests and limits of an archiver.
   resources:
     requests:
@@ -174,22 +208,22 @@ archive:
 
 # Whether members keep off each other's nodes: preferred, required or none.
 antiAffinity: preferred
-# More affinity of the pods; a podAntiAffinity here replaces antiAffinity.
+# More affinity of the members; a podAntiAffinity replaces antiAffinity, and all pods get the nodeAffinity.
 affinity: {}
 # How to spread the pods; a constraint without a labelSelector gets the members'.
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: topology.kubernetes.io/zone
     whenUnsatisfiable: ScheduleAnyway
-# Labels that the pods' nodes must have.
+# Labels that the nodes of all pods must have.
 nodeSelector: {}
-# Taints that the pods tolerate.
+# Taints that all pods tolerate.
 tolerations: []
-# The priority class of the pods.
+# The priority class of all pods.
 priorityClassName: ""
-# More annotations of the pods.
+# More annotations of the members' pods.
 podAnnotations: {}
-# More labels of the pods.
+# More labels of the members' pods.
 podLabels: {}
 
 # In each part, enabled is true, false, or auto: when the cluster knows monitoring.coreos.com/v1.
@@ -247,3 +281,10 @@ auth:
   passwordKey: password
   # The user with that password. The hook and backups need the role root.
   user: root
+  # Whether a Job creates that user, the users and the roles below, and turns access control on. It runs in
+  # each installation and upgrade.
+  apply: false
+  # More users by name, each with its password in that secret: {shop: {passwordKey: shop, roles: [app]}}.
+  users: {}
+  # Roles by name, as for `mokv auth apply`: {app: [{access: readwrite, prefix: app/}]}.
+  roles: {}

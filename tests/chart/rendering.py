@@ -12,6 +12,14 @@ HELM = os.environ["HELM"]
 # What `helm template`, which asks no cluster, takes for the cluster's version.
 KUBERNETES = "1.34.0"
 
+# What members and archivers take alike.
+EXTRAS = {
+    "extraEnv": [{"name": "TZ", "value": "UTC"}],
+    "extraVolumes": [{"name": "more", "emptyDir": {}}],
+    "extraVolumeMounts": [{"name": "more", "mountPath": "/more"}],
+    "podAnnotations": {"note": "hello"},
+    "podLabels": {"team": "shop"},
+}
 # Everything that can be switched on, for tests that want to see every object and field.
 EVERYTHING = {
     "imagePullSecrets": [{"name": "pull"}],
@@ -25,14 +33,16 @@ EVERYTHING = {
         "clients": [{"podSelector": {"matchLabels": {"app": "shop"}}}],
         "metrics": [{"namespaceSelector": {}}],
     },
-    "auth": {"existingSecret": "root"},
-    "archive": {"enabled": True, "url": "s3://backups/kv", "existingSecret": "s3", "serviceAccountName": "s3"},
+    "auth": {"existingSecret": "root", "apply": True},
+    "archive": {"enabled": True, "url": "s3://backups/kv", "existingSecret": "s3", "serviceAccountName": "s3", **EXTRAS},
+    "backup": {"enabled": True, "volume": {"emptyDir": {}}},
+    "jobs": {"podLabels": {"team": "shop"}, "podAnnotations": {"note": "hello"}},
+    "config": {"max-txn-ops": 1024},
     "antiAffinity": "required",
     "nodeSelector": {"disk": "fast"},
     "tolerations": [{"key": "store", "operator": "Exists"}],
     "priorityClassName": "high",
-    "podAnnotations": {"note": "hello"},
-    "podLabels": {"team": "shop"},
+    **EXTRAS,
     "monitoring": {
         "serviceMonitor": {"enabled": True, "interval": "15s", "labels": {"team": "shop"}},
         "prometheusRule": {"enabled": True, "labels": {"team": "shop"}},
@@ -56,13 +66,13 @@ class Refused(Exception):
     """Helm did not render the chart; its text is what Helm said."""
 
 
-def render(values=None, helm=HELM, chart=CHART):
-    """The objects of a release `kv` in the namespace `shop`, by their kind and name."""
+def render(values=None, helm=HELM, chart=CHART, release="kv"):
+    """The objects of a release in the namespace `shop`, by their kind and name."""
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
         yaml.safe_dump(values or {}, file)
         file.flush()
         done = subprocess.run(
-            [helm, "template", "kv", chart, "--namespace=shop", f"--kube-version={KUBERNETES}"]
+            [helm, "template", release, chart, "--namespace=shop", f"--kube-version={KUBERNETES}"]
             + [f"--values={file.name}"],
             capture_output=True,
             text=True,

@@ -73,7 +73,8 @@ class Objects(unittest.TestCase):
         kinds = [kind for kind, _ in render(EVERYTHING)]
         self.assertEqual(
             sorted(kinds),
-            ["ConfigMap", "ConfigMap", "DaemonSet", "Deployment", "NetworkPolicy", "Pod", "PodDisruptionBudget"]
+            ["ConfigMap", "ConfigMap", "ConfigMap", "CronJob", "DaemonSet", "Deployment", "Job"]
+            + ["NetworkPolicy", "Pod", "PodDisruptionBudget"]
             + ["PrometheusRule", "Role", "RoleBinding", "Service", "Service", "Service", "ServiceAccount"]
             + ["ServiceMonitor", "ServiceMonitor", "StatefulSet"],
         )

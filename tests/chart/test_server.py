@@ -22,7 +22,7 @@ class Server(unittest.TestCase):
     def setUp(self):
         volume = {"persistentVolumeClaim": {"claimName": "backups"}}
         saved = {"enabled": True, "volume": volume}
-        objects = render({"backup": saved, "archive": saved, "auth": {"existingSecret": "root"}})
+        objects = render({"backup": saved, "archive": saved, "auth": {"existingSecret": "root", "apply": True}})
         (self.member,) = objects["StatefulSet", "kv-mokv"]["spec"]["template"]["spec"]["containers"]
         test = objects["Pod", "kv-mokv-test"]["spec"]
         job = objects["CronJob", "kv-mokv-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
@@ -32,12 +32,13 @@ class Server(unittest.TestCase):
             test["containers"][0]["command"],
             job["containers"][0]["command"],
             objects["Deployment", "kv-mokv-archive"]["spec"]["template"]["spec"]["containers"][0]["command"],
+            objects["Job", "kv-mokv-auth"]["spec"]["template"]["spec"]["containers"][0]["command"],
         ]
 
     def test_every_command_and_flag_is_one_of_the_binarys(self):
         for binary, command, *arguments in self.commands:
             self.assertEqual(binary, "/mokv")
-            words = [command, arguments[0]] if command in ("snapshot", "archive") else [command]
+            words = [command, arguments[0]] if command in ("snapshot", "archive", "auth") else [command]
             known = help_of(*words)
             for flag in (argument for argument in arguments if argument.startswith("--")):
                 with self.subTest(command=command, flag=flag):

@@ -5,13 +5,29 @@ import re
 import unittest
 
 import values
-from rendering import Refused, render
+from rendering import EXTRAS, Refused, render
 
 SCHEMA = json.loads((values.CHART / "values.schema.json").read_text())
 
 # Bad values, and what the answer names.
 REFUSED = [
     ({"unknown": 1}, "'unknown'"),
+    ({"enabled": "yes"}, "/enabled"),
+    ({"image": {"digest": "abc"}}, "/image/digest"),
+    ({"config": {"max-txn-op": 1}}, "'max-txn-op'"),
+    ({"config": {"max-txn-ops": "many"}}, "/config/max-txn-ops"),
+    ({"config": {"quota-bytes": "2 gigs"}}, "/config/quota-bytes"),
+    ({"config": {"console": "flase"}}, "/config/console"),
+    ({"config": {"heal-timeout": "soon"}}, "/config/heal-timeout"),
+    ({"extraEnv": [{"name": "A", "value": 1}]}, "/extraEnv/0/value"),
+    ({"extraVolumes": [{}]}, "/extraVolumes/0"),
+    ({"extraVolumeMounts": [{"name": "a"}]}, "/extraVolumeMounts/0"),
+    ({"jobs": {"resources": {"request": {}}}}, "'request'"),
+    *(({"jobs": {name: 1}}, f"/jobs/{name}") for name in ["podLabels", "podAnnotations"]),
+    *(({"archive": {name: 1}}, f"/archive/{name}") for name in EXTRAS),
+    ({"auth": {"apply": "yes"}}, "/auth/apply"),
+    ({"auth": {"users": {"shop": {"password": "in the values"}}}}, "/auth/users/shop"),
+    ({"auth": {"roles": {"app": [{"access": "read"}]}}}, "/auth/roles/app/0"),
     ({"image": {"name": "mokv"}}, "'name'"),
     ({"replicas": 0}, "/replicas"),
     ({"replicas": 33}, "/replicas"),
@@ -124,6 +140,7 @@ REFUSED = [
 ACCEPTED = [
     {"global": {"shared": True}},
     {"replicas": 32},
+    {"archive": {"enabled": True, "url": "az://backups/kv"}},
     {"listenIP": "::"},
     {"resources": {"limits": {"cpu": 2, "memory": 1073741824, "hugepages-2Mi": "4Mi"}}},
     {"resources": {"limits": {"cpu": "0.25"}, "requests": {"cpu": 0.1, "memory": "1.5Gi"}}},
@@ -168,6 +185,10 @@ class Values(unittest.TestCase):
         readme = (values.CHART / "README.md").read_text()
         again = "run: tests/chart/values.py deploy/mokv/README.md"
         self.assertEqual(readme, values.with_table(readme), again)
+
+    def test_the_schema_lists_all_settings_of_the_server(self):
+        schema = (values.CHART / "values.schema.json").read_text()
+        self.assertEqual(schema, values.with_settings(schema), "run: tests/chart/values.py deploy/mokv/README.md")
 
     def test_the_chart_installs_the_version_that_is_built(self):
         cargo = (values.CHART.parents[1] / "Cargo.toml").read_text()

@@ -1,7 +1,7 @@
 """The values of the chart as their file describes them, and the table of them in the README.
 
-`values.py PATH/README.md` writes the table anew, between the two marks in the file; test_values.py
-checks that it is there.
+`values.py PATH/README.md` writes the table anew, between the two marks in the file, and the server's
+settings in the schema; test_values.py checks both.
 """
 
 import json
@@ -78,8 +78,26 @@ def with_table(readme):
     return f"{before}{BEGIN}\n{table()}\n{END}{after}"
 
 
+def settings() -> dict[str, str]:
+    """Returns the kind of each setting's value, from the manual's table of the server's settings."""
+    page = (CHART.parents[1] / "docs/configuration.md").read_text()
+    return dict(re.findall(r"^\| `([a-z0-9-]+)` \| (\S+) \| `MOKV_", page, re.MULTILINE))
+
+
+def with_settings(schema: str) -> str:
+    """Returns the text of the schema with these settings."""
+    kinds = {"N": "N", "COST": "N", "BOOL": "BOOL", "SIZE": "SIZE", "TIME": "TIME"}
+    lines = [
+        f'        "{name}": {{"$ref": "#/definitions/{kinds.get(kind, "TEXT")}"}}' for name, kind in settings().items()
+    ]
+    place = r'(?s)("settings": \{.*?"properties": \{\n).*?(\n      \})'
+    return re.sub(place, lambda found: found[1] + ",\n".join(lines) + found[2], schema)
+
+
 if __name__ == "__main__":
     if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
         sys.exit(__doc__)
     path = pathlib.Path(sys.argv[1])
     path.write_text(with_table(path.read_text()))
+    path = CHART / "values.schema.json"
+    path.write_text(with_settings(path.read_text()))

@@ -4,6 +4,11 @@ statefulset.yaml, which every release renders.
 */}}
 
 {{- define "mokv.checks" -}}
+{{- include "mokv.checkSettings" . }}
+{{- include "mokv.checkUsers" (.Values.auth | default dict) }}
+{{- if and .Values.image.digest (contains "@" .Values.image.tag) }}
+{{- fail "image.digest: image.tag has a digest too. Remove one." }}
+{{- end }}
 {{- $tls := .Values.tls }}
 {{- if and $tls.enabled (eq (empty $tls.existingSecret) (not $tls.certManager.enabled)) }}
 {{- fail "tls.enabled: the members need a certificate from one source. Set either tls.existingSecret or tls.certManager.enabled." }}
@@ -24,5 +29,76 @@ statefulset.yaml, which every release renders.
 {{- $ports := list .Values.rpcPort .Values.serfPort .Values.metricsPort }}
 {{- if lt ($ports | uniq | len) 3 }}
 {{- fail (printf "rpcPort, serfPort, metricsPort: %v are not three different ports. Choose others." (join ", " $ports)) }}
+{{- end }}
+{{- end }}
+
+{{/* The server's settings that the chart sets, each with the value that changes it. */}}
+{{- define "mokv.ownSettings" -}}
+data-dir: ""
+node-name: fullnameOverride
+bind-addr: serfPort
+rpc-port: rpcPort
+start-join-addrs: ""
+listen-ip: listenIP
+bootstrap-expect: replicas
+restore-expect: replicas
+confirm-moves: ""
+dead-server-timeout-ms: deadServerTimeoutMs
+min-voters: minVoters
+finish-upgrade-after: finishUpgradeAfter
+metrics-port: metricsPort
+shards: shards
+io: io
+log-level: logLevel
+log-format: logFormat
+drain-timeout-ms: drainTimeoutMs
+tls-cert-file: tls.existingSecret
+tls-key-file: tls.existingSecret
+tls-trusted-ca-file: tls.trustedCASecret
+tls-gossip-key-file: tls.gossipKeySecret
+tls-client-cert-auth: tls.clientCertAuth
+tls-peer-name: ""
+tls-admin-names: tls.adminNames
+tls-allow-plaintext: tls.allowPlaintext
+{{- end }}
+
+{{- define "mokv.checkSettings" -}}
+{{- $given := dict }}
+{{- range $name, $_ := .Values.config }}
+{{- $_ := set $given $name (printf "config.%s" $name) }}
+{{- end }}
+{{- range .Values.extraEnv }}
+{{- if hasPrefix "MOKV_" .name }}
+{{- $_ := set $given (trimPrefix "MOKV_" .name | lower | replace "_" "-") (printf "extraEnv: %s" .name) }}
+{{- end }}
+{{- end }}
+{{- $own := include "mokv.ownSettings" . | fromYaml }}
+{{- range $name, $place := $given }}
+{{- if has $name (list "bootstrap" "force-new-cluster") }}
+{{- fail (printf "%s: each pod could create a cluster of its own. Remove it; after the loss of a majority, follow docs/lost-majority.md." $place) }}
+{{- else if eq $name "non-voter" }}
+{{- fail (printf "%s: the pods form a cluster of their own, which needs voters. Remove it." $place) }}
+{{- else if get $own $name }}
+{{- fail (printf "%s: the chart sets this. Use the value %s." $place (get $own $name)) }}
+{{- else if hasKey $own $name }}
+{{- fail (printf "%s: the chart sets this. Remove it." $place) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes .Values.auth. */}}
+{{- define "mokv.checkUsers" -}}
+{{- $user := .user | default "root" }}
+{{- $users := .users | default dict }}
+{{- if not .apply }}
+{{- if or .users .roles }}
+{{- fail "auth.users, auth.roles: nothing would create them, and the cluster would stay open. Set auth.apply, or remove them." }}
+{{- end }}
+{{- else if not .existingSecret }}
+{{- fail "auth.apply: name the secret with the passwords in auth.existingSecret." }}
+{{- else if hasKey $users $user }}
+{{- fail (printf "auth.users.%s: this is auth.user, which the chart creates with auth.passwordKey and the role root. Remove it." $user) }}
+{{- else if and (ne $user "root") (not (dig "root" "passwordKey" "" $users)) }}
+{{- fail "auth.users.root.passwordKey: access control needs the user root. Name the key of its password." }}
 {{- end }}
 {{- end }}

@@ -3,7 +3,7 @@ What the objects are called, and the labels they are found by. Used by all templ
 */}}
 
 {{- define "mokv.name" -}}
-{{- default .Chart.Name .Values.nameOverride | trunc 52 | trimSuffix "-" }}
+{{- default .Chart.Name .Values.nameOverride | lower | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
 {{/* At most 52 characters: Kubernetes adds an ordinal and a revision to it in names and labels. */}}
@@ -22,6 +22,15 @@ What the objects are called, and the labels they are found by. Used by all templ
 {{- include "mokv.fullname" . }}-headless
 {{- end }}
 
+{{/* A CronJob's name has at most 52 characters. The hash keeps shortened names apart. */}}
+{{- define "mokv.backupName" -}}
+{{- $name := include "mokv.fullname" . }}
+{{- if gt (len $name) 45 }}
+{{- $name = printf "%s-%s" (trunc 36 $name) (sha256sum $name | trunc 8) }}
+{{- end }}
+{{- $name }}-backup
+{{- end }}
+
 {{- define "mokv.serviceAccountName" -}}
 {{- if .Values.serviceAccount.create }}
 {{- default (include "mokv.fullname" .) .Values.serviceAccount.name }}
@@ -33,7 +42,7 @@ What the objects are called, and the labels they are found by. Used by all templ
 {{/* What tells this release's objects from others'. */}}
 {{- define "mokv.releaseLabels" -}}
 app.kubernetes.io/name: {{ include "mokv.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{/* The members' pods. A StatefulSet's selector cannot change: neither may these. */}}
@@ -52,6 +61,12 @@ app.kubernetes.io/component: test
 {{- define "mokv.backupLabels" -}}
 {{ include "mokv.releaseLabels" . }}
 app.kubernetes.io/component: backup
+{{- end }}
+
+{{/* The pods that apply the users and roles. */}}
+{{- define "mokv.authLabels" -}}
+{{ include "mokv.releaseLabels" . }}
+app.kubernetes.io/component: auth
 {{- end }}
 
 {{/* The pods that keep the archive. */}}

@@ -4,6 +4,7 @@ What the server is told, worked out from the values. Used by statefulset.yaml an
 
 {{- define "mokv.image" -}}
 {{- printf "%s:%s" .Values.image.repository (default .Chart.AppVersion .Values.image.tag) }}
+{{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
 {{/* The name that resolves to all members. */}}
@@ -46,15 +47,63 @@ resolve, so a pod that starts before DNS has the others cannot create a second o
 {{- sub (sub .Values.terminationGracePeriodSeconds 5) (divf .Values.drainTimeoutMs 1000 | ceil) | max 1 }}
 {{- end }}
 
-{{/* One executor for each CPU that the limit begins: 500m is 1, 1.5 is 2. One without a limit. */}}
+{{/* Returns "" where the server chooses. Without a CPU limit, it would count all cores of the node. */}}
 {{- define "mokv.shards" -}}
-{{- $cpu := dig "limits" "cpu" "1" .Values.resources | toString }}
-{{- if not (kindIs "invalid" .Values.shards) }}
+{{- if .Values.shards }}
 {{- .Values.shards }}
-{{- else if hasSuffix "m" $cpu }}
-{{- divf (trimSuffix "m" $cpu | float64) 1000 | ceil | int }}
-{{- else }}
-{{- $cpu | float64 | ceil | int }}
+{{- else if not (dig "limits" "cpu" "" .Values.resources) }}1{{ end }}
+{{- end }}
+
+{{/* The flags for .Values.config. toJson writes a large number without an exponent. */}}
+{{- define "mokv.configFlags" -}}
+{{- range $name, $value := .Values.config }}
+{{- $text := toJson $value }}
+{{- if or (kindIs "string" $value) (kindIs "slice" $value) (kindIs "invalid" $value) }}
+{{- $text = join "," $value }}
+{{- end }}
+{{- with $text }}
+- {{ printf "--%s=%s" $name . | replace "$" "$$" | replace "$$(POD_NAME)" "$(POD_NAME)" | quote }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The protocol of the clients' port. Istio would conclude plaintext from the port's name. */}}
+{{- define "mokv.appProtocol" -}}
+{{- if not .Values.tls.enabled }}grpc{{ else if .Values.tls.allowPlaintext }}tcp{{ else }}tls{{ end }}
+{{- end }}
+
+{{/* The nodes that any pod of the release may use, apart from affinity. */}}
+{{- define "mokv.scheduling" -}}
+{{- range $name := list "nodeSelector" "tolerations" "priorityClassName" }}
+{{- with get $.Values $name }}
+{{ dict $name . | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The same for pods that are no members, with the part of the affinity that concerns nodes. */}}
+{{- define "mokv.otherScheduling" -}}
+{{- include "mokv.scheduling" . }}
+{{- with .Values.affinity.nodeAffinity }}
+affinity:
+  nodeAffinity:
+    {{- toYaml . | nindent 4 }}
+{{- end }}
+{{- end }}
+
+{{/* Repeats the default of values.yaml, which is missing after helm upgrade --reuse-values. */}}
+{{- define "mokv.jobResources" -}}
+{{- (.Values.jobs).resources | default (dict "requests" (dict "cpu" "50m" "memory" "64Mi")) | toYaml }}
+{{- end }}
+
+{{/* The labels and annotations of a pod. Takes (list OWN_LABELS VALUES); the own labels win. */}}
+{{- define "mokv.podMetadata" -}}
+{{- $values := index . 1 | default dict -}}
+labels:
+  {{- merge (index . 0 | fromYaml) ($values.podLabels | default dict) | toYaml | nindent 2 }}
+{{- with $values.podAnnotations }}
+annotations:
+  {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
@@ -143,10 +192,13 @@ imagePullSecrets:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 securityContext:
-  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+  {{- with .Values.podSecurityContext }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
   # A client has no io_uring, so the members' profile is not needed.
   seccompProfile:
     type: RuntimeDefault
+{{- include "mokv.otherScheduling" . }}
 {{- end }}
 
 {{/* The variables for the commands of a client in a pod with those volumes. */}}
@@ -172,6 +224,6 @@ securityContext:
 {{- define "mokv.tlsNames" -}}
 {{- $members := include "mokv.membersHost" . }}
 {{- $service := printf "%s.%s" (include "mokv.fullname" .) .Release.Namespace }}
-{{- $names := list $members (printf "*.%s" $members) $service (printf "%s.svc" $service) }}
+{{- $names := list $members (printf "*.%s" $members) (include "mokv.fullname" .) $service (printf "%s.svc" $service) }}
 {{- concat $names (list (printf "%s.svc.%s" $service .Values.clusterDomain) "localhost") | toYaml }}
 {{- end }}

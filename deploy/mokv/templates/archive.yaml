@@ -6,7 +6,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
@@ -21,8 +21,7 @@ spec:
       {{- include "mokv.archiveLabels" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "mokv.archiveLabels" . | nindent 8 }}
+      {{- include "mokv.podMetadata" (list (include "mokv.archiveLabels" .) $archive) | nindent 6 }}
     spec:
       {{- include "mokv.clientPod" . | nindent 6 }}
       {{- with $archive.serviceAccountName }}
@@ -43,9 +42,9 @@ spec:
             - --metrics-addr={{ ternary "[::]" "0.0.0.0" (contains ":" .Values.listenIP) }}:{{ .Values.metricsPort }}
             - --endpoints
             - {{ include "mokv.podEndpoints" . }}
-          {{- with include "mokv.clientVariables" . | trim }}
+          {{- with concat (include "mokv.clientVariables" . | fromYamlArray) ($archive.extraEnv | default list) }}
           env:
-            {{- . | nindent 12 }}
+            {{- toYaml . | nindent 12 }}
           {{- end }}
           {{- with $archive.existingSecret }}
           envFrom:
@@ -71,6 +70,9 @@ spec:
             {{- with include "mokv.secretMounts" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}
+            {{- with $archive.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         # For a backup on its way, and for changes while the bucket is down.
         - name: tmp
@@ -82,13 +84,16 @@ spec:
         {{- with include "mokv.secretVolumes" . | trim }}
         {{- . | nindent 8 }}
         {{- end }}
+        {{- with $archive.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
 ---
 # For Prometheus.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
     app.kubernetes.io/component: archive
@@ -107,7 +112,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
     {{- with $part.labels }}

@@ -3,8 +3,8 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ include "mokv.fullname" . }}-backup
-  namespace: {{ .Release.Namespace }}
+  name: {{ include "mokv.backupName" . }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
@@ -14,8 +14,7 @@ spec:
     spec:
       template:
         metadata:
-          labels:
-            {{- include "mokv.backupLabels" . | nindent 12 }}
+          {{- include "mokv.podMetadata" (list (include "mokv.backupLabels" .) .Values.jobs) | nindent 10 }}
         spec:
           restartPolicy: OnFailure
           {{- include "mokv.clientPod" . | nindent 10 }}
@@ -40,6 +39,8 @@ spec:
                 {{- with include "mokv.clientVariables" . | trim }}
                 {{- . | nindent 16 }}
                 {{- end }}
+              resources:
+                {{- include "mokv.jobResources" . | nindent 16 }}
               securityContext:
                 {{- toYaml .Values.securityContext | nindent 16 }}
               volumeMounts:

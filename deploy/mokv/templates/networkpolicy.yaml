@@ -4,7 +4,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ include "mokv.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
@@ -38,6 +38,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "mokv.backupLabels" $ | nindent 14 }}
+        {{- if ($.Values.auth).apply }}
+        - podSelector:
+            matchLabels:
+              {{- include "mokv.authLabels" $ | nindent 14 }}
+        {{- end }}
         {{- if ($.Values.archive).enabled }}
         - podSelector:
             matchLabels:

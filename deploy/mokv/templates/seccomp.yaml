@@ -28,6 +28,8 @@ spec:
           image: {{ include "mokv.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["/mokv", "seccomp-profile", "--install=/seccomp/mokv.json"]
+          resources:
+            {{- include "mokv.jobResources" . | nindent 12 }}
           # The directory belongs to root.
           securityContext:
             runAsUser: 0
@@ -43,12 +45,7 @@ spec:
           hostPath:
             path: /var/lib/kubelet/seccomp
             type: DirectoryOrCreate
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
+      {{- with include "mokv.otherScheduling" . | trim }}
+      {{- . | nindent 6 }}
       {{- end }}
 {{- end }}

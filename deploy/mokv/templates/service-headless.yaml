@@ -4,7 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "mokv.headless" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
     app.kubernetes.io/component: members
@@ -19,9 +19,11 @@ spec:
     - name: grpc
       port: {{ .Values.rpcPort }}
       targetPort: grpc
+      appProtocol: {{ include "mokv.appProtocol" . }}
     - name: members
       port: {{ .Values.serfPort }}
       targetPort: members
+      appProtocol: tcp
     - name: metrics
       port: {{ .Values.metricsPort }}
       targetPort: metrics

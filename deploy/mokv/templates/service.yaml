@@ -3,7 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "mokv.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
     app.kubernetes.io/component: clients
@@ -19,3 +19,4 @@ spec:
     - name: grpc
       port: {{ .Values.rpcPort }}
       targetPort: grpc
+      appProtocol: {{ include "mokv.appProtocol" . }}

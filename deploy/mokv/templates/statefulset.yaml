@@ -4,7 +4,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "mokv.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
@@ -22,12 +22,7 @@ spec:
       {{- include "mokv.memberLabels" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- merge (include "mokv.memberLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "mokv.podMetadata" (list (include "mokv.memberLabels" .) .Values) | nindent 6 }}
     spec:
       serviceAccountName: {{ include "mokv.serviceAccountName" . }}
       # Only the preStop hook uses the token.
@@ -39,18 +34,14 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- $context := deepCopy (.Values.podSecurityContext | default dict) }}
+      {{- if .Values.seccompProfile }}
+      {{- $_ := set $context "seccompProfile" .Values.seccompProfile }}
+      {{- else if (.Values.seccompInstaller).enabled }}
+      {{- $_ := set $context "seccompProfile" (dict "type" "Localhost" "localhostProfile" "mokv.json") }}
+      {{- end }}
       securityContext:
-        {{- toYaml .Values.podSecurityContext | nindent 8 }}
-        {{- with .Values.seccompProfile }}
-        seccompProfile:
-          {{- toYaml . | nindent 10 }}
-        {{- else }}
-        {{- if (.Values.seccompInstaller).enabled }}
-        seccompProfile:
-          type: Localhost
-          localhostProfile: mokv.json
-        {{- end }}
-        {{- end }}
+        {{- toYaml $context | nindent 8 }}
       containers:
         - name: mokv
           image: {{ include "mokv.image" . | quote }}
@@ -61,14 +52,16 @@ spec:
             - --node-name=$(POD_NAME)
             - --data-dir=/var/lib/mokv
             - --bind-addr=$(POD_NAME).{{ include "mokv.membersHost" . }}:{{ .Values.serfPort }}
-            - --listen-ip={{ .Values.listenIP }}
+            - "--listen-ip={{ .Values.listenIP }}"
             - --rpc-port={{ .Values.rpcPort }}
             - --metrics-port={{ .Values.metricsPort }}
             - --start-join-addrs={{ include "mokv.seeds" . }}
             - --min-voters={{ .Values.minVoters }}
             - --dead-server-timeout-ms={{ int64 .Values.deadServerTimeoutMs }}
             - --drain-timeout-ms={{ int64 .Values.drainTimeoutMs }}
-            - --shards={{ include "mokv.shards" . }}
+            {{- with include "mokv.shards" . }}
+            - --shards={{ . }}
+            {{- end }}
             {{- /* Older images have no such flag. */}}
             {{- if ne (.Values.io | default "auto") "auto" }}
             - --io={{ .Values.io }}
@@ -86,6 +79,9 @@ spec:
             {{- with .Values.tls.adminNames }}
             - --tls-admin-names={{ join "," . }}
             {{- end }}
+            {{- end }}
+            {{- with include "mokv.configFlags" . | trim }}
+            {{- . | nindent 12 }}
             {{- end }}
           env:
             - name: POD_NAME
@@ -124,6 +120,9 @@ spec:
                   fieldPath: metadata.namespace
             - name: STATEFULSET_NAME
               value: {{ include "mokv.fullname" . }}
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - name: grpc
@@ -167,9 +166,12 @@ spec:
             {{- with include "mokv.secretMounts" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}
-      {{- with include "mokv.secretVolumes" . | trim }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      {{- with concat (include "mokv.secretVolumes" . | fromYamlArray) (.Values.extraVolumes | default list) }}
       volumes:
-        {{- . | nindent 8 }}
+        {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with include "mokv.affinity" . }}
       affinity:
@@ -179,19 +181,14 @@ spec:
       topologySpreadConstraints:
         {{- . | nindent 8 }}
       {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      {{- with include "mokv.scheduling" . | trim }}
+      {{- . | nindent 6 }}
       {{- end }}
   volumeClaimTemplates:
-    - metadata:
+    # The API server adds these two fields, and Argo CD would find a difference without them.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
         labels:
           {{- include "mokv.memberLabels" . | nindent 10 }}

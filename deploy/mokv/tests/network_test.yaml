@@ -9,7 +9,7 @@ tests:
       - equal: {path: spec.type, value: ClusterIP}
       - notExists: {path: spec.publishNotReadyAddresses}
       - notExists: {path: metadata.annotations}
-      - equal: {path: spec.ports, value: [{name: grpc, port: 8400, targetPort: grpc}]}
+      - equal: {path: spec.ports, value: [{name: grpc, port: 8400, targetPort: grpc, appProtocol: grpc}]}
       - equal:
           path: spec.selector
           value: &members
@@ -34,8 +34,8 @@ tests:
       - equal:
           path: spec.ports
           value:
-            - {name: grpc, port: 8400, targetPort: grpc}
-            - {name: members, port: 8401, targetPort: members}
+            - {name: grpc, port: 8400, targetPort: grpc, appProtocol: grpc}
+            - {name: members, port: 8401, targetPort: members, appProtocol: tcp}
             - {name: metrics, port: 4000, targetPort: metrics}
 
   - it: lets only members reach the members' port

@@ -3,13 +3,10 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "mokv.fullname" . }}-test
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "mokv.labels" . | nindent 4 }}
-    app.kubernetes.io/component: test
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  namespace: {{ .Release.Namespace | quote }}
+  {{- $labels := printf "%s\napp.kubernetes.io/component: test" (include "mokv.labels" .) }}
+  {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "mokv.podMetadata" (list $labels (merge (dict "podAnnotations" $hook) (.Values.jobs | default dict))) | nindent 2 }}
 spec:
   restartPolicy: Never
   {{- include "mokv.clientPod" . | nindent 2 }}
@@ -24,6 +21,8 @@ spec:
         - --timeout=30s
         - --endpoints
         - {{ include "mokv.podEndpoints" . }}
+      resources:
+        {{- include "mokv.jobResources" . | nindent 8 }}
       securityContext:
         {{- toYaml .Values.securityContext | nindent 8 }}
       {{- with include "mokv.clientVariables" . | trim }}

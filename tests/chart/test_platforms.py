@@ -1,0 +1,118 @@
+"""Checks the values that fit the chart to a cluster: settings, scheduling, users, and other programs' rules."""
+
+import json
+import os
+import subprocess
+import unittest
+
+import yaml
+
+from rendering import EVERYTHING, EXTRAS, Refused, render
+from test_released import member
+from values import CHART, settings
+
+TLS = {"enabled": True, "certManager": {"enabled": True, "issuerRef": {"name": "ca"}}, "adminNames": ["a"]}
+
+
+def pods(objects):
+    """Returns the pod or the pod template of each kind of object that has one."""
+    found = {}
+    for (kind, _), item in objects.items():
+        owner = item.get("spec", {}).get("jobTemplate", item)
+        if pod := item if kind == "Pod" else owner.get("spec", {}).get("template"):
+            found[kind] = pod
+    return found
+
+
+class Settings(unittest.TestCase):
+    def test_the_server_reads_each_kind_of_value(self):
+        config = {"max-request-bytes": 4194304, "quota-bytes": "2Gi", "console": False, "leader-priority": 0}
+        config |= {"host-whitelist": ["a.test", "b.test"], "audit-log": "/a: #b", "heal-timeout": None}
+        flags = set(member(render({"config": config}))["args"]) - set(member(render())["args"])
+        command = [os.environ["MOKV"], "config", "--output=json", *flags]
+        shown = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
+        expected = {"max-request-bytes": "4194304", "quota-bytes": "2147483648", "console": "false"}
+        expected |= {"leader-priority": "0", "host-whitelist": "a.test,b.test", "audit-log": "/a: #b"}
+        self.assertEqual({it["name"]: it["value"] for it in shown if it["source"] != "default"}, expected)
+
+    def test_only_the_name_of_the_pod_is_expanded(self):
+        flags = member(render({"config": {"audit-log": "/$(HOME)/$(POD_NAME)"}, "listenIP": "::"}))["args"]
+        self.assertIn("--audit-log=/$$(HOME)/$(POD_NAME)", flags)
+        self.assertIn("--listen-ip=::", flags)
+
+    def test_a_setting_is_either_the_charts_or_free(self):
+        container = member(render({"tls": TLS, "io": "epoll", "finishUpgradeAfter": "1h"}))
+        used = {flag[2:].split("=")[0] for flag in container["args"]}
+        used |= {it["name"].removeprefix("MOKV_").lower().replace("_", "-") for it in container["env"]}
+        table = (CHART / "templates/_checks.tpl").read_text().split('"mokv.ownSettings" -}}')[1].split("{{")[0]
+        self.assertEqual(set(yaml.safe_load(table)), used & settings().keys())
+        free = settings().keys() - used - {"bootstrap", "force-new-cluster", "non-voter"}
+        flags = member(render({"config": dict.fromkeys(free, 1)}))["args"]
+        self.assertLessEqual({f"--{name}=1" for name in free}, set(flags))
+
+    def test_conflicts_are_refused_with_advice(self):
+        auth = {"apply": True, "existingSecret": "passwords"}
+        for values, text in [
+            ({"config": {"rpc-port": 2379}}, "config.rpc-port: .* Use the value rpcPort"),
+            ({"config": {"data-dir": "/data"}}, "config.data-dir: the chart sets this"),
+            ({"config": {"bootstrap": True}}, "config.bootstrap: each pod"),
+            ({"config": {"non-voter": True}}, "needs voters"),
+            ({"extraEnv": [{"name": "MOKV_FORCE_NEW_CLUSTER", "value": "1"}]}, "lost-majority.md"),
+            ({"auth": {"apply": True}}, "auth.existingSecret"),
+            ({"auth": {"users": {"shop": {}}}}, "Set auth.apply"),
+            ({"auth": auth | {"user": "chart"}}, "needs the user root"),
+            ({"auth": auth | {"users": {"root": {}}}}, "this is auth.user"),
+        ]:
+            with self.subTest(values), self.assertRaisesRegex(Refused, text):
+                render(values)
+
+    def test_the_server_chooses_its_executors_under_a_cpu_limit(self):
+        self.assertNotIn("--shards", str(member(render({"resources": {"limits": {"cpu": 16}}}))["args"]))
+
+
+class Platforms(unittest.TestCase):
+    def test_every_pod_has_requests_scheduling_and_the_digest_and_needs_no_fixed_user(self):
+        digest, nodes = "sha256:" + "a" * 64, {"preferredDuringSchedulingIgnoredDuringExecution": []}
+        values = {"image": {"digest": digest}, "affinity": {"nodeAffinity": nodes}, "podSecurityContext": None}
+        found = pods(render(EVERYTHING | values))
+        self.assertEqual(len(found), 6)
+        for kind, pod in found.items():
+            with self.subTest(kind):
+                [container] = pod["spec"]["containers"]
+                self.assertEqual(container["resources"]["requests"].keys(), {"cpu", "memory"})
+                self.assertTrue(container["image"].endswith(f"@{digest}"))
+                self.assertEqual(pod["spec"]["affinity"]["nodeAffinity"], nodes)
+                self.assertNotIn("65532", str(pod))
+                for name in ["nodeSelector", "tolerations", "priorityClassName"]:
+                    self.assertEqual(pod["spec"][name], EVERYTHING[name])
+
+    def test_pods_have_their_extras_and_pass_the_network_policy(self):
+        objects = render(EVERYTHING)
+        found, peers = pods(objects), objects["NetworkPolicy", "kv-mokv"]["spec"]["ingress"][1]["from"]
+        for kind in found.keys() - {"DaemonSet"}:
+            labels, annotations = (found[kind]["metadata"][name] for name in ["labels", "annotations"])
+            self.assertEqual((labels["team"], annotations["note"]), ("shop", "hello"), kind)
+            self.assertTrue(any(it["podSelector"]["matchLabels"].items() <= labels.items() for it in peers), kind)
+        for spec in [found["StatefulSet"]["spec"], found["Deployment"]["spec"]]:
+            self.assertEqual(spec["volumes"][-1:], EXTRAS["extraVolumes"])
+            self.assertEqual(spec["containers"][0]["env"][-1:], EXTRAS["extraEnv"])
+            self.assertEqual(spec["containers"][0]["volumeMounts"][-1:], EXTRAS["extraVolumeMounts"])
+
+    def test_a_secret_alone_enables_nothing(self):
+        self.assertNotIn("Job", pods(render({"auth": {"existingSecret": "root"}})))
+
+    def test_istio_argo_cd_drains_and_short_names_find_their_fields(self):
+        specs = {key: item.get("spec") for key, item in render({"tls": TLS}).items()}
+        for name in ["kv-mokv", "kv-mokv-headless"]:
+            self.assertEqual(specs["Service", name]["ports"][0]["appProtocol"], "tls")
+        [claim] = specs["StatefulSet", "kv-mokv"]["volumeClaimTemplates"]
+        self.assertEqual((claim["apiVersion"], claim["kind"]), ("v1", "PersistentVolumeClaim"))
+        self.assertEqual(specs["PodDisruptionBudget", "kv-mokv"]["unhealthyPodEvictionPolicy"], "AlwaysAllow")
+        self.assertIn("kv-mokv", specs["Certificate", "kv-mokv"]["dnsNames"])
+
+    def test_only_a_name_that_is_too_long_is_shortened(self):
+        keys = [key for length in [40, 41, 53] for key in render(EVERYTHING, release="r" * length)]
+        self.assertLessEqual(max(len(name) for _, name in keys), 63)
+        backups = {name for kind, name in keys if kind == "CronJob"}
+        self.assertEqual([len(name) for name in backups], [52] * 3)
+        self.assertIn("r" * 40 + "-mokv-backup", backups)
