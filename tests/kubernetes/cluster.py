@@ -30,7 +30,7 @@ LOGS = WORK / "logs"
 CONTROL = WORK / "control-plane"
 
 NODES = [1, 2, 3]
-VOLUMES_PER_NODE = 8
+VOLUMES_PER_NODE = 12
 HOST = "10.97.0.1"
 URL = f"https://{HOST}:6443"
 ETCD = "http://127.0.0.1:2379"
@@ -250,6 +250,7 @@ def _objects() -> Any:
     yield {"apiVersion": "v1", "kind": "Endpoints", "metadata": meta, "subsets": subsets}
     storage = {
         "provisioner": "kubernetes.io/no-provisioner",
+        "allowVolumeExpansion": True,
         "volumeBindingMode": "WaitForFirstConsumer",
         "metadata": {"name": "local", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
     }
@@ -260,7 +261,7 @@ def _objects() -> Any:
             path = WORK / f"node-{node}" / "lib" / "volumes" / str(volume)
             path.mkdir(parents=True)
             spec = {
-                "capacity": {"storage": "1Gi"},
+                "capacity": {"storage": "8Gi"},
                 "accessModes": ["ReadWriteOnce"],
                 "storageClassName": "local",
                 "local": {"path": f"/var/lib/volumes/{volume}"},

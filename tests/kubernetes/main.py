@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import certificates
+import charts
 import cluster
 import kv_pb2
 import users
 from cluster import NAMESPACE, Failed, Late, helm, kubectl, until
-from load import Client, Load, Security, connect, members, status, write_as
+from load import Client, Load, Security, members, status, write_as
 from outages import Outages, Seen
 
-CHART = str(cluster.HERE.parent.parent / "deploy/mokv")
 MANUAL = cluster.HERE.parent.parent / "docs/backup.md"
 SET = "kv-mokv"
 PORT = 8400
@@ -29,6 +29,11 @@ MIN_BACKED_UP_KEYS = 100
 SERVICE = f"{SET}.{NAMESPACE}.svc.cluster.local:{PORT}"
 # The nodes' default seccomp profile blocks io_uring, and the namespace demands a profile.
 VALUES = {"image.repository": "mokv", "image.tag": "one", "seccompInstaller.enabled": "true"}
+# The pods with a label, and this test's clients.
+CLIENTS = {
+    "networkPolicy.clients[0].podSelector.matchLabels.app": "web",
+    "networkPolicy.clients[1].ipBlock.cidr": f"{cluster.HOST}/32",
+}
 FALLBACK = "using epoll"
 
 
@@ -68,8 +73,9 @@ class Watch:
 
 
 class Release:
-    def __init__(self, is_secure: bool) -> None:
-        """Installs the chart; if `is_secure`, with TLS, users and two executors from the start."""
+    def __init__(self, is_secure: bool, chart: str) -> None:
+        """Installs a chart. If `is_secure`, it is a dependency, with TLS, users and two executors from the start."""
+        self.chart, self._prefix = (charts.parent(), "mokv.") if is_secure else (chart, "")
         self._values = VALUES.copy()
         self.authorities = certificates.Authority("old"), certificates.Authority("new")
         self.has_users = is_secure
@@ -77,15 +83,14 @@ class Release:
             certificates.create(self.authorities[0])
             self.dial_with_tls()
             users.create_secret()
-            self.upgrade(
-                tls_enabled="true", tls_existingSecret=certificates.SECRET, auth_existingSecret=users.SECRET, shards="2"
-            )
+            kubectl("create", "quota", "shop", "--hard=requests.cpu=4,requests.memory=8Gi")
+            self._values |= users.VALUES | CLIENTS
+            self.upgrade(enabled="true", tls_enabled="true", tls_existingSecret=certificates.SECRET, shards="2")
         else:
             self.upgrade()
         self.settle()
         if is_secure:
-            with connect(endpoints()[f"{SET}-0"]) as channel:
-                users.enable(channel)
+            check_rights()
         self.load = Load(SERVICE)
         self.watch = Watch()
 
@@ -95,8 +100,12 @@ class Release:
     def upgrade(self, **values: str) -> None:
         """Installs or upgrades the release with these values and those from before."""
         self._values |= {name.replace("_", "."): value for name, value in values.items()}
-        settings = [f"--set={name}={value}" for name, value in self._values.items()]
-        helm("upgrade", "--install", "kv", CHART, "--hide-notes", *settings)
+        settings = [f"--set={self._prefix}{name}={value}" for name, value in self._values.items()]
+        helm("upgrade", "--install", "kv", self.chart, "--hide-notes", *settings)
+
+    def break_image(self) -> None:
+        """Upgrades to an image that does not exist. The Job for the users could not start either."""
+        helm("upgrade", "kv", self.chart, "--reuse-values", f"--set={self._prefix}image.tag=missing", "--no-hooks")
 
     def settle(self) -> None:
         """Waits until the pods are those that are wanted, and the members are the pods, all voters."""
@@ -163,6 +172,16 @@ def node_of(pod: str) -> str:
     return kubectl("get", "pod", pod, "--output=jsonpath={.spec.nodeName}")
 
 
+def released(release: Release) -> None:
+    """From the chart of the last release, which `main` has installed for this step."""
+    with release.step("upgrade from the last release"):
+        release.chart = charts.CHART
+        release.upgrade(**{"config.audit-log": "/var/lib/mokv/$(POD_NAME).audit"})
+    if len({file.name for file in cluster.WORK.glob(f"node-*/lib/volumes/*/{SET}-?.audit")}) != 3:
+        raise Wrong("the setting in `config` has not reached each member")
+    charts.upgrade_each_release()
+
+
 def test(release: Release) -> None:
     with release.step("helm test"):
         helm("test", "kv", "--hide-notes")
@@ -193,7 +212,7 @@ def upgrade_badly(release: Release) -> None:
     """The same, but pod 0 cannot start with the second upgrade. Pod 2 waits for it until the rollback."""
     with release.step("bad upgrade during an upgrade"):
         with pod_0_down(release):
-            helm("upgrade", "kv", CHART, "--reuse-values", "--set=image.tag=missing", "--hide-notes")
+            release.break_image()
             kubectl("delete", "pod", f"{SET}-0")
         until_image_is_missing("0")
         time.sleep(10)
@@ -281,10 +300,50 @@ def lose_volume(release: Release) -> None:
         kubectl("delete", f"pvc/data-{SET}-0", f"pod/{SET}-0")
 
 
+def resize(release: Release) -> None:
+    page, ids = "../deploy/mokv/README.md", ["get", "pods", *endpoints(), "--output=jsonpath={.items[*].metadata.uid}"]
+    before = kubectl(*ids)
+    with release.step("larger volumes", most_down=0):
+        charts.follow(page, "Larger volumes")
+    if kubectl(*ids) != before:
+        raise Wrong("pods were replaced")
+    with release.step("more memory"):
+        charts.follow(page, "More memory")
+        release.upgrade(storage="8Gi", resources_requests_memory="2Gi", resources_limits_memory="2Gi")
+    for pod in endpoints():
+        metrics = kubectl("get", f"--raw=/api/v1/namespaces/{NAMESPACE}/pods/{pod}:4000/proxy/metrics")
+        if f"mokv_store_memory_limit_bytes {3 << 29}" not in metrics:
+            raise Wrong(f"{pod} does not use its new memory")
+
+
+def lose_majority(release: Release) -> None:
+    """Pods 0 and 2 lose their volumes at once. The manual's commands recover from pod 1."""
+    load, watch, lost = release.load, release.watch, [f"{SET}-0", f"{SET}-2"]
+    with release.step("lost majority", most_down=None):
+        until("the clients have written", SETTLE_LIMIT_S, lambda: len(load.written) >= MIN_BACKED_UP_KEYS)
+        load.stop()
+        load.check(endpoints()[f"{SET}-1"])
+        kubectl("delete", "pvc", *(f"data-{pod}" for pod in lost), "--wait=false")
+        kubectl("delete", "pod", *lost, "--grace-period=1")
+        survivor = endpoints()[f"{SET}-1"]
+        until("the majority is lost", SETTLE_LIMIT_S, lambda: (it := status(survivor)) and not it.leader)
+        watch.catch_up()
+        watch.clusters = set()
+        said = charts.follow("lost-majority.md", "With the Helm chart")
+        if "the log ends in term" not in said or "forced a new cluster" not in said:
+            raise Wrong(f"the recovery says: {said}")
+        release.settle()
+        for endpoint in endpoints().values():
+            load.check(endpoint)
+        if release.has_users:
+            check_rights()
+        load.start()
+
+
 def bad_image(release: Release) -> None:
     """An image that does not exist, and a rollback."""
     with release.step("bad image, rolled back"):
-        helm("upgrade", "kv", CHART, "--reuse-values", "--set=image.tag=missing", "--hide-notes")
+        release.break_image()
         until_image_is_missing("2")
         helm("rollback", "kv")
 
@@ -355,6 +414,7 @@ def back_up(release: Release) -> None:
     kubectl("wait", "job/once", "--for=condition=Complete", f"--timeout={SETTLE_LIMIT_S}s")
     [file] = cluster.WORK.glob("node-*/lib/volumes/*/once.mokv")
     cluster.run(os.environ["MOKV"], "snapshot", "status", str(file))
+    file.unlink()
     kubectl("delete", "job/once")
     release.upgrade(backup_enabled="false")
 
@@ -385,21 +445,52 @@ def has_reloaded(times: int) -> bool:
 
 
 def auth(release: Release) -> None:
-    """Turns access control on as the chart's README says. Then the test and the hook need their user."""
+    """Turns access control on as the chart's README says. Then the test needs its user."""
     users.create_secret()
     with release.step("the chart gets a password"):
         release.upgrade(auth_existingSecret=users.SECRET)
     with release.step("access control on"):
-        with connect(SERVICE) as channel:
-            users.enable(channel)
+        release.upgrade(**users.VALUES)
         release.has_users = True
         helm("test", "kv", "--hide-notes")
         check_rights()
+
+
+def passwords(release: Release) -> None:
+    """Changes root's password. Then the archiver, the test, a backup and the hook need the new one."""
+    with release.step("an archiver with users", most_down=0):
+        release.upgrade(archive_enabled="true", archive_volume_emptyDir_sizeLimit="1Gi")
+        until_archived(release)
+    with release.step("a new password", most_down=0):
+        previous = users.PASSWORDS[users.ROOT]
+        users.PASSWORDS[users.ROOT] += "-new"
+        users.create_secret(previous)
+        release.upgrade()
+        check_rights()
+        # The kubelet reads the secrets of a changed pod at once.
+        kubectl("annotate", "pods", "--all", "--overwrite", "password=new")
+        until_archived(release)
+        helm("test", "kv", "--hide-notes")
+        back_up(release)
+        release.upgrade(archive_enabled="false")
     with hooks_succeed(leaving=f"{SET}-3"):
         for replicas in [4, 3]:
             with release.step(f"with users: scale to {replicas}", most_down=None):
                 release.upgrade(replicas=str(replicas))
                 release.watch.replicas = replicas
+
+
+def until_archived(release: Release) -> None:
+    revision = Client(release.load).call("Set", kv_pb2.SetRequest(key=f"{users.PREFIX}archived")).revision
+    command = ["/mokv", "snapshot", "status", f"/archive/{SET}", f"--at={revision}"]
+
+    def has_it() -> bool:
+        try:
+            return bool(kubectl("exec", f"deployment/{SET}-archive", "--", *command))
+        except Failed:
+            return False
+
+    until("the archive has a new write", SETTLE_LIMIT_S, has_it)
 
 
 def check_rights() -> None:
@@ -417,8 +508,9 @@ def restore(release: Release) -> None:
         until("the clients have written", SETTLE_LIMIT_S, lambda: len(load.written) >= MIN_BACKED_UP_KEYS)
         load.stop()
         enable_backups(release, backup_schedule="* * * * *")
+        jobs = ["get", "jobs", f"--field-selector=metadata.name!={SET}-auth"]
         done = "--output=jsonpath={.items[?(@.status.succeeded==1)].metadata.name}"
-        job = until("the CronJob saves a backup", SETTLE_LIMIT_S, lambda: kubectl("get", "jobs", done).split())[0]
+        job = until("the CronJob saves a backup", SETTLE_LIMIT_S, lambda: kubectl(*jobs, done).split())[0]
         kubectl("patch", f"cronjob/{SET}-backup", '--patch={"spec": {"suspend": true}}')
         revision = Client(load).call("Set", kv_pb2.SetRequest(key=later)).revision
     with release.step("restore", most_down=None):
@@ -454,7 +546,7 @@ def restore(release: Release) -> None:
 
 def check_network_policy(release: Release) -> None:
     """Only the pods that the release names reach its members."""
-    release.upgrade(**{"networkPolicy.clients[0].podSelector.matchLabels.app": "web"})
+    release.upgrade(**CLIENTS)
     for app, expected in [("web", "Succeeded"), ("other", "Failed")]:
         context = {"runAsUser": 65532, "runAsNonRoot": True, "allowPrivilegeEscalation": False}
         context |= {"capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}}
@@ -462,6 +554,7 @@ def check_network_policy(release: Release) -> None:
         if release.has_users:
             command += [f"--user={users.ROOT}:{users.PASSWORDS[users.ROOT]}"]
         container = {"name": "client", "image": "mokv:one", "command": command, "securityContext": context}
+        container |= {"resources": {"requests": {"cpu": "10m", "memory": "32Mi"}}}
         if Security.trusted:
             container |= {"env": [{"name": "MOKV_CACERT", "value": "/tls/ca.crt"}]}
             container |= {"volumeMounts": [{"name": "tls", "mountPath": "/tls"}]}
@@ -477,6 +570,7 @@ def check_network_policy(release: Release) -> None:
 
 
 STEPS: dict[str, Callable[[Release], None]] = {
+    "released": released,
     "test": test,
     "upgrade": upgrade,
     "upgrade-twice": upgrade_twice,
@@ -489,12 +583,15 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "drain": drain,
     "crash": crash,
     "lose-volume": lose_volume,
+    "lost-majority": lose_majority,
+    "resize": resize,
     "bad-image": bad_image,
     "reinstall": reinstall,
     "runtime-default": runtime_default,
     "tls": tls,
     "rotate": rotate,
     "auth": auth,
+    "passwords": passwords,
     "restore": restore,
 }
 
@@ -502,7 +599,7 @@ STEPS: dict[str, Callable[[Release], None]] = {
 def main() -> int:
     began = time.monotonic()
     is_secure = "--secure" in sys.argv
-    steps = [name for name in STEPS if not (is_secure and name in {"tls", "auth"})]
+    steps = [name for name in STEPS if not (is_secure and name in {"released", "resize", "tls", "auth"})]
     names = [name for name in sys.argv[1:] if name != "--secure"] or steps
     if unknown := [name for name in names if name not in steps]:
         print(f"cannot run: {' '.join(unknown)}; choose from: {' '.join(steps)}", file=sys.stderr)
@@ -510,7 +607,7 @@ def main() -> int:
     try:
         cluster.start()
         print(f"{len(cluster.NODES)} nodes are ready after {time.monotonic() - began:.1f} s", flush=True)
-        release = Release(is_secure)
+        release = Release(is_secure, charts.released()[-1] if "released" in names else charts.CHART)
         print(f"the release is ready after {time.monotonic() - began:.1f} s", flush=True)
         for name in names:
             STEPS[name](release)

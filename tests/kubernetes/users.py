@@ -1,5 +1,6 @@
 """The users of the release: root for the chart and the operator, and one for the clients."""
 
+import json
 import secrets
 
 import grpc
@@ -14,25 +15,26 @@ CLIENT = "shop"
 PREFIX = "shop/"
 PASSWORDS = {ROOT: secrets.token_hex(8), CLIENT: secrets.token_hex(8)}
 CALL_LIMIT_S = 30
+# The values with which the chart creates both users.
+VALUES = {
+    "auth.apply": "true",
+    "auth.existingSecret": SECRET,
+    "auth.roles.app[0].access": "readwrite",
+    "auth.roles.app[0].prefix": PREFIX,
+    f"auth.users.{CLIENT}.passwordKey": CLIENT,
+    f"auth.users.{CLIENT}.roles[0]": "app",
+}
 
 Metadata = list[tuple[str, str]]
 
 
-def create_secret() -> None:
-    """Creates the secret that the release uses. Its file ends with a line feed, as a saved one does."""
-    kubectl("create", "secret", "generic", SECRET, "--from-file=password=/dev/stdin", stdin=f"{PASSWORDS[ROOT]}\n")
-
-
-def enable(channel: grpc.Channel) -> None:
-    """Creates the users and their roles, and turns access control on."""
-    auth = auth_pb2_grpc.AuthStub(channel)
-    for name, password in PASSWORDS.items():
-        auth.RoleAdd(auth_pb2.AuthRoleAddRequest(name=name), timeout=CALL_LIMIT_S)
-        auth.UserAdd(auth_pb2.AuthUserAddRequest(name=name, password=password), timeout=CALL_LIMIT_S)
-        auth.UserGrantRole(auth_pb2.AuthUserGrantRoleRequest(user=name, role=name), timeout=CALL_LIMIT_S)
-    keys = {"permType": "READWRITE", "key": PREFIX.encode(), "range_end": PREFIX.replace("/", "0").encode()}
-    auth.RoleGrantPermission(auth_pb2.AuthRoleGrantPermissionRequest(name=CLIENT, perm=keys), timeout=CALL_LIMIT_S)
-    auth.AuthEnable(auth_pb2.AuthEnableRequest(), timeout=CALL_LIMIT_S)
+def create_secret(previous: str = "") -> None:
+    """Writes the secret that the release uses. Root's file ends with a line feed, as a saved one does."""
+    files = {"password": f"{PASSWORDS[ROOT]}\n", CLIENT: PASSWORDS[CLIENT]}
+    if previous:
+        files["previous-password"] = previous
+    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": SECRET}, "stringData": files}
+    kubectl("apply", "--filename=-", stdin=json.dumps(secret))
 
 
 def log_in(channel: grpc.Channel, name: str, limit_s: float = CALL_LIMIT_S) -> Metadata:
