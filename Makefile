@@ -115,8 +115,8 @@ interop: tool-checks clients ## The checks and suites that need other programs, 
 
 FULL := interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate undo-kubernetes mixin-alerts patroni traefik curl examples tutorial proxies console archive
-FULL += $(if $(filter 0,$(shell id -u)),production)
+	migrate undo-kubernetes mixin-alerts patroni traefik curl examples tutorial proxies console archive azurite
+FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.1
 interop-full release-check: export SUITES = .|e2e
@@ -348,12 +348,24 @@ MINIO_VERSION := 2025.01.20.14.49.07
 archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
-		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --ignored
+		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --skip azurite:: --ignored
+
+azurite: server process-tests ## Archive to Azure's emulator with each kind of credentials, in a namespace that reaches nothing else
+	$(call step,$@)
+	$(with_tools) install_azurite; install_programs curl:curl ip:iproute2; \
+		unshare --net --map-root-user sh -ec 'ip link set lo up; $(PROCESS) azurite:: --ignored'
+
+publish-test: ## Publish the images and the chart to a registry on loopback, and read them back; needs root
+	$(call step,$@)
+	tests/publish $(TOOLS)
 
 console: server ## Use the console in headless Chromium against three members; screenshots in target/console
 	tests/console/run $(TOOLS) $(SERVER)
 
 ##@ Longer searches for bugs
+
+advisories: ## Check the dependencies against RustSec's advisories, which it downloads
+	$(with_tools) install_conda cargo-deny $(CARGO_DENY_VERSION); cargo-deny --locked check advisories
 
 SOAK_MINUTES ?= 60
 soak: binaries ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 minutes of faults each
@@ -462,6 +474,7 @@ control-plane: release-server ## Run Kubernetes with 500 kwok nodes and 5,000 po
 NODES_ARGS ?=
 nodes: setup release-server ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
 	tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $(NODES_ARGS)
+	$(if $(NODES_ARGS),,tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) --secure passwords lost-majority)
 
 kubeadm: ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
 migrate-kubeadm: ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
