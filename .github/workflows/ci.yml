@@ -10,14 +10,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: actions/checkout@v7
+      - uses: dtolnay/rust-toolchain@1.95.0
         id: rust
         with:
           components: clippy, rustfmt
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       # CI checks each entry against its own key, so any earlier cache will do.
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: ~/.cache/mokv-ci
           key: ci-${{ hashFiles('**/Cargo.lock', '.cargo/*', 'tests/tools.sh', '**/requirements.txt', '**/package-lock.json') }}-${{ steps.rust.outputs.cachekey }}

@@ -12,8 +12,8 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: actions/checkout@v7
+      - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: llvm-tools
       - name: Check that the tag is the version
@@ -25,20 +25,37 @@ jobs:
         run: |
           tar -xzf target/dist/mokv-*-linux.tar.gz -C "$RUNNER_TEMP" --strip-components 1
           sudo tests/install/names target/tools "$RUNNER_TEMP/mokv"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.runner }}
           path: target/dist/mokv-*
   publish:
     needs: dist
     runs-on: ubuntu-24.04
+    timeout-minutes: 30
     permissions:
       contents: write
+      packages: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/download-artifact@v8
+        with:
+          path: target/artifacts
       # Each architecture brings the same chart.
-      - run: cp ./*/mokv-*.tar.gz ubuntu-24.04/mokv-*.tgz . && sha256sum mokv-* >SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --generate-notes mokv-* SHA256SUMS
+      - run: install -D -m 644 -t target/dist target/artifacts/*/mokv-*.tar.gz target/artifacts/ubuntu-24.04/mokv-*.tgz
+      - name: Publish the images and the chart
+        run: >-
+          sudo --preserve-env=HOME,PATH,REGISTRY_USER,REGISTRY_PASSWORD,IMAGE_SOURCE
+          packaging/publish target/tools target/dist "ghcr.io/$GITHUB_REPOSITORY"
+        env:
+          REGISTRY_USER: ${{ github.actor }}
+          REGISTRY_PASSWORD: ${{ github.token }}
+          IMAGE_SOURCE: ${{ github.server_url }}/${{ github.repository }}
+      - name: Draft the release
+        run: >-
+          gh release create "$GITHUB_REF_NAME" --draft --generate-notes target/dist/*
+          --notes "Install with \`helm install kv oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts/mokv\`."
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

@@ -12,6 +12,7 @@ jobs:
       fail-fast: false
       matrix:
         targets:
+          - advisories
           - interop-full
           - control-plane
           - nodes kubeadm migrate-kubeadm migrate-statefulset
@@ -29,14 +30,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # `make upgrade` builds the releases from the history.
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: llvm-tools
           targets: aarch64-unknown-linux-gnu
-      - uses: mamba-org/setup-micromamba@v2
-      - run: sudo apt-get install --yes ipset leiningen
+      - uses: mamba-org/setup-micromamba@v3
+      - run: sudo apt-get update && sudo apt-get install --yes ipset leiningen
       - run: sudo --preserve-env=HOME,PATH make setup ${{ matrix.targets }}
