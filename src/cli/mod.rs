@@ -54,6 +54,8 @@ use clap_complete::Shell;
 
 #[cfg(feature = "fuzz")]
 pub use commands::access::check as check_auth_file;
+#[cfg(feature = "fuzz")]
+pub use commands::export::format::Pairs as ImportedPairs;
 pub use exit::Exit;
 #[cfg(feature = "fuzz")]
 pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};

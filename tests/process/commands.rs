@@ -171,6 +171,15 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
 }
 
 #[tokio::test]
+async fn an_import_reads_an_export_of_consul_and_says_what_it_drops() {
+    let cluster = Cluster::start(1).await;
+    let export = r#"[{"key":"a/","flags":0,"value":""},{"key":"a/b","flags":7,"value":"ODA="}]"#;
+    let mut import = command(&format!("import --endpoints {}", cluster.nodes[0].rpc_addr));
+    cli::run(&mut import, export.as_bytes()).await.says(0, "dropped Consul's flags of a/b");
+    assert_eq!(run(&cluster, "list").await.1, "a/\t\na/b\t80\n");
+}
+
+#[tokio::test]
 async fn an_import_takes_the_values_that_the_server_takes() {
     let cluster = Cluster::start(1).await;
     let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());

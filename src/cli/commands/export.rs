@@ -1,26 +1,22 @@
 //! Copies keys and values out of a cluster and into one, as JSON Lines: `mokv export` and `import`.
 
+pub(in crate::cli) mod format;
+
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
+use std::io::{self, BufWriter, IsTerminal, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use mokv_client::{Client, Compare, Error, Keys, PutRequest, RangeRequest, TxnRequest};
-use serde::{Deserialize, Serialize};
 
-use super::kv::MAX_STORED_BYTES;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about};
 use crate::cli::output::{Format, Printer, escape, write_json};
-use crate::server::MAX_KEY_BYTES;
+use format::{Line, Pairs};
 
-/// More than the longest key and value, with each byte escaped as `\u0000`.
-const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
 /// A server accepts 128 operations in a transaction. etcd counts those of an inner one too.
 pub(super) const BATCH_KEYS: usize = 127;
 /// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
@@ -60,6 +56,9 @@ const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
 empty lines and # comments. Overwrites existing keys by default. Written keys get new revisions.
 
+Also reads the JSON array of `consul kv export`. Consul's flags, namespace and partition are dropped, \
+and stderr says so. Its folders become keys with empty values.
+
 A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
 after a failure.
 
@@ -80,27 +79,6 @@ pub(crate) struct ImportArgs {
     if_absent: bool,
     #[command(flatten)]
     client: ClientArgs,
-}
-
-/// One line. Unknown fields are refused: etcdctl's JSON has `key` and `value` too, but in base64.
-#[derive(Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-struct Line {
-    key: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_encoding: Option<Encoding>,
-    value: String,
-    encoding: Option<Encoding>,
-    /// An import ignores it, in whatever form other tools have left it.
-    revision: Option<serde_json::Value>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Encoding {
-    #[serde(alias = "utf-8")]
-    Utf8,
-    Base64,
 }
 
 pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
@@ -148,16 +126,7 @@ fn write_lines(
             bar.inc(page.len() as u64);
             leased += page.iter().filter(|pair| pair.lease != 0).count();
             for pair in page {
-                let ((key, key_encoding), (value, encoding)) =
-                    (encode(&pair.key), encode(&pair.value));
-                let key_encoding = Some(key_encoding).filter(|it| *it != Encoding::Utf8);
-                let line = Line {
-                    key,
-                    key_encoding,
-                    value,
-                    encoding: Some(encoding),
-                    revision: Some(pair.mod_revision.into()),
-                };
+                let line = Line::new(&pair.key, &pair.value, pair.mod_revision);
                 write_json(&mut out, &line).map_err(&failed)?;
             }
         }
@@ -172,6 +141,7 @@ fn write_lines(
 pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let is_stdin = args.file == Path::new("-");
     let path = if is_stdin { Path::new("stdin") } else { &args.file };
+    let wrong = |problem: String| about(path, escape(problem.as_bytes()));
     let (mut count, mut largest) = (None, (Bytes::new(), Bytes::new()));
     let input: Box<dyn Read> = if is_stdin {
         if io::stdin().is_terminal() {
@@ -181,7 +151,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     } else {
         let mut file = File::open(path).map_err(|error| about(path, error))?;
         if path.is_file() {
-            for pair in pairs(path, &file) {
+            for pair in Pairs::new(&file).map(|pair| pair.map_err(wrong)) {
                 largest = std::cmp::max_by_key(largest, pair?, size);
                 *count.get_or_insert(0) += 1;
             }
@@ -190,12 +160,14 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         Box::new(file)
     };
     let (bar, mut skipped) = (&progress(count), args.if_absent.then_some(0));
+    let mut pairs = Pairs::new(input);
     let stored = args.client.run(|client| async {
         check_size(&client, largest, args.if_absent).await?;
-        store(client, pairs(path, input), skipped.as_mut(), bar).await
+        store(client, pairs.by_ref().map(|pair| pair.map_err(wrong)), skipped.as_mut(), bar).await
     });
     let keys = bar.position() - skipped.unwrap_or(0);
     bar.finish_and_clear();
+    pairs.dropped().for_each(|what| tell(&format!("mokv: dropped {what}")));
     stored.inspect_err(|_| tell(&format!("mokv: the import stopped after {keys} keys")))?;
     let (mut printer, format) = (Printer::stdout(), args.client.output.unwrap_or(Format::Plain));
     let mut json = serde_json::json!({"keys": keys});
@@ -277,63 +249,6 @@ fn is_too_large(error: &Error) -> bool {
     TOO_LARGE.iter().any(|reason| text.starts_with(reason))
 }
 
-/// Returns the keys and values in `input`. An error names the line.
-fn pairs(path: &Path, input: impl Read) -> impl Iterator<Item = Result<(Bytes, Bytes), CliError>> {
-    let mut input = BufReader::new(crate::text::decoded(input));
-    let lines = std::iter::from_fn(move || {
-        let mut line = String::new();
-        match input.by_ref().take(MAX_LINE_BYTES as u64).read_line(&mut line) {
-            Ok(0) => None,
-            Ok(MAX_LINE_BYTES) => Some(Err(format!("it has {MAX_LINE_BYTES} bytes or more"))),
-            read => Some(read.map(|_| line).map_err(|error| error.to_string())),
-        }
-    });
-    lines.zip(1_u64..).filter_map(move |(line, number)| {
-        let wrong =
-            |problem: String| about(path, format!("line {number}: {}", escape(problem.as_bytes())));
-        line.and_then(|line| parse(&line)).map_err(wrong).transpose()
-    })
-}
-
-/// Returns the key and value of a line, or `None` if it is empty or a comment.
-fn parse(line: &str) -> Result<Option<(Bytes, Bytes)>, String> {
-    // Joined files have a byte order mark each.
-    let line = line.trim_start_matches('\u{feff}').trim().trim_end_matches(',');
-    if line.is_empty() || line.starts_with('#') || line.starts_with("//") {
-        return Ok(None);
-    }
-    let form = r#"write one {"key":"TEXT","value":"TEXT"} on each line"#;
-    if !line.starts_with('{') {
-        return Err(format!("it is not a JSON object; {form}"));
-    }
-    let line: Line = serde_json::from_str(line)
-        .map_err(|error| format!("{error}; {form}").replace(" line 1 column ", " column "))?;
-    let (key, value) = (decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?);
-    if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
-        return Err(format!("the key has {} bytes; give 1 to {MAX_KEY_BYTES}", key.len()));
-    }
-    if value.len() > MAX_STORED_BYTES {
-        return Err(format!("the value is longer than {MAX_STORED_BYTES} bytes"));
-    }
-    Ok(Some((key, value)))
-}
-
-fn encode(bytes: &[u8]) -> (String, Encoding) {
-    match str::from_utf8(bytes) {
-        Ok(text) => (text.to_owned(), Encoding::Utf8),
-        Err(_) => (BASE64.encode(bytes), Encoding::Base64),
-    }
-}
-
-fn decode(text: String, encoding: Option<Encoding>) -> Result<Bytes, String> {
-    match encoding {
-        Some(Encoding::Base64) => {
-            BASE64.decode(text).map(Bytes::from).map_err(|error| format!("invalid base64: {error}"))
-        }
-        Some(Encoding::Utf8) | None => Ok(text.into()),
-    }
-}
-
 /// Returns a count of keys on stderr, which is only visible in a terminal.
 pub(super) fn progress(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
@@ -348,32 +263,7 @@ pub(super) fn progress(total: Option<u64>) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn read(input: impl Read) -> Result<Vec<(Bytes, Bytes)>, String> {
-        pairs(Path::new("x"), input).collect::<Result<_, _>>().map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn marks_comments_empty_lines_and_a_trailing_comma_are_skipped() {
-        let text = "\u{feff}# keys\r\n\r\n\u{feff} {\"value\": \" #\", \"key\": \"k\", \"revision\": 5.0},";
-        assert_eq!(read(text.as_bytes()), Ok(vec![("k".into(), " #".into())]));
-    }
-
-    #[test]
-    fn an_error_names_the_line_and_the_cause() {
-        for (line, cause) in [
-            (r#"{"key":"k"}"#, "missing field `value`"),
-            (r#"{"key":"k","value":1.10}"#, "expected a string"),
-            (r#"{"key":"aw==","value":"dg==","mod_revision":2}"#, "unknown field"),
-            (r#"{"key":"k","value":"?","encoding":"base64"}"#, "invalid base64"),
-            (r#"{"key":"","value":"v"}"#, "the key has 0 bytes"),
-            ("[", "not a JSON object"),
-        ] {
-            let error = read(format!("\n{line}").as_bytes()).expect_err(line);
-            assert!(error.starts_with("x: line 2: ") && error.contains(cause), "{error}");
-        }
-        assert!(read(io::repeat(b' ')).is_err_and(|error| error.contains("bytes or more")));
-    }
+    use crate::server::MAX_KEY_BYTES;
 
     #[test]
     fn only_a_refusal_of_the_size_blames_the_size() {
