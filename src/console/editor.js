@@ -22,6 +22,7 @@ const notationInput = byId("editor-notation", HTMLSelectElement);
 const ttlInput = byId("editor-ttl", HTMLInputElement);
 const saveButton = byId("editor-save", HTMLButtonElement);
 const cancelButton = byId("editor-cancel", HTMLButtonElement);
+const fillButton = byId("editor-fill", HTMLButtonElement);
 
 const draft = {
   action: /** @type {Action} */ ("create"),
@@ -55,6 +56,12 @@ function setValue(value, notation) {
   notationInput.value = draft.notation = notation;
 }
 
+/** @param {boolean} fills */
+function fillWindow(fills) {
+  dialog.classList.toggle("full", fills);
+  show(fillButton, fills ? "Shrink" : "Fill window");
+}
+
 /**
  * Opens the editor.
  * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined, losesLease?: boolean }} start
@@ -72,6 +79,7 @@ export function edit({ action, keyText, value = "", base, losesLease }) {
   setValue(action === "delete" ? "" : value, isText(value) ? "text" : "escaped");
   setGuard(base, action === "delete" ? "Delete" : "Save");
   if (losesLease) byId("editor-guard", Element).append(" It gets no lease, so it will not expire.");
+  fillWindow(false);
   dialog.showModal();
   ({ create: keyInput, edit: valueInput, restore: valueInput, delete: cancelButton })[action].focus();
 }
@@ -186,6 +194,11 @@ notationInput.addEventListener("change", () => {
     notationInput.value = draft.notation;
     show("editor-error", describe(error));
   }
+});
+
+fillButton.addEventListener("click", () => {
+  fillWindow(!dialog.classList.contains("full"));
+  valueInput.focus();
 });
 
 dialog.addEventListener("keydown", (event) => {

@@ -6,7 +6,7 @@ import { button, byId, describe, emptyRow, h, keyLabel, numberCell, onAction, ro
 import { edit } from "./editor.js";
 import { count, counted, int, leaseId, size } from "./format.js";
 import { forgetLargest, readLargest } from "./largest.js";
-import { countKeys, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
+import { countKeys, folderNames, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
 import { below, clip, only } from "./ranges.js";
 
@@ -32,7 +32,7 @@ let listed = "";
 let typing;
 
 /** @type {(prefix: Bytes) => Bytes} */
-const folderOf = (prefix) => prefix.slice(0, prefix.lastIndexOf("/") + 1);
+const folderOf = (prefix) => folderNames(prefix).join("");
 /** @type {(folder: Bytes) => string} */
 const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", from: "" });
 /** Returns the field by which the address sorts the list, unless that is the name. */
@@ -74,7 +74,7 @@ function showProgress(keys, total) {
 
 /** @param {Bytes} prefix */
 function showPath(prefix) {
-  const parts = folderOf(prefix).match(/[^/]*\//g) ?? [];
+  const parts = folderNames(prefix);
   const links = parts.map((part, at) => h("a", { href: folderAddress(parts.slice(0, at + 1).join("")) }, keyLabel(part)));
   show("path", h("a", { href: folderAddress("") }, "All keys"), ...links);
 }

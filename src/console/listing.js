@@ -36,6 +36,23 @@ const STALE_MS = 2_000;
 export const isStale = () => Boolean(place().settings.stale);
 
 /**
+ * Returns the folders in a name, each with its separator.
+ * @type {(name: Bytes) => Bytes[]}
+ */
+export const folderNames = (name) => name.match(/[^/:]*[/:]/gy) ?? [];
+
+/**
+ * Returns the folder that an entry is counted in, or nothing. A call groups by one separator, so the other may come first.
+ * @type {(entry: Entry, query: Pick<Query, "prefix" | "grouping">) => Bytes}
+ */
+function folderOfEntry(entry, { prefix, grouping }) {
+  const name = atob(entry.name);
+  const [first] = grouping === "FOLDERS" ? folderNames(name.slice(prefix.length)) : [];
+  if (first) return prefix + first;
+  return entry.is_folder ? name : "";
+}
+
+/**
  * Adds up two parts of a folder.
  * @type {(one: Entry, other: Entry) => Entry}
  */
@@ -57,13 +74,26 @@ async function readPage({ prefix, from, search, grouping, revision }, ranges, si
       if (entries.size >= pageEntries && !isInFolder) return { entries: [...entries.values()], next, readAt };
       const limit = Math.max(pageEntries - entries.size + Number(isInFolder), 1);
       const bounds = { prefix: btoa(prefix), from: btoa(next), end: end === END ? "" : btoa(end) };
-      const response = await call("mokv/browse", { ...bounds, search: btoa(search), grouping, limit, revision, stale: isStale() }, signal);
-      for (const entry of response.entries ?? []) {
-        const known = entries.get(entry.name);
-        entries.set(entry.name, known ? merge(known, entry) : entry);
-        folder = entry.is_folder ? atob(entry.name) : "";
+      const separator = btoa(isInFolder ? folder.slice(-1) : "/");
+      const response = await call("mokv/browse", { ...bounds, separator, search: btoa(search), grouping, limit, revision, stale: isStale() }, signal);
+      next = atob(response.next ?? "");
+      readAt ??= int(response.revision);
+
+      for (const [at, entry] of (response.entries ?? []).entries()) {
+        // A single key such as `10.0.0.1:8080` makes no folder. The next call gives its whole name.
+        const name = atob(entry.name);
+        const own = folderOfEntry(entry, { prefix, grouping });
+        if (at > 0 && entry.is_folder && own === name && name.endsWith(":") && int(entry.keys) === 1n) {
+          next = name;
+          break;
+        }
+
+        folder = own;
+        const id = btoa(folder || name);
+        const known = entries.get(id);
+        const isFolder = known !== undefined || entry.is_folder || folder.endsWith("/");
+        entries.set(id, isFolder ? { ...(known ? merge(known, entry) : entry), name: id, is_folder: true } : entry);
       }
-      [next, readAt] = [atob(response.next ?? ""), readAt ?? int(response.revision)];
       onCall?.([...entries.values()]);
     }
   }

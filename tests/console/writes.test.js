@@ -1,4 +1,4 @@
-// Tests the editor's check of JSON and its time to live, and /kv/KEY in the browser.
+// Tests the editor's size, its check of JSON and its time to live, and /kv/KEY in the browser.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -30,6 +30,24 @@ test("broken JSON is saved only after a warning", async (t) => {
   await shoot(page, "broken-json");
   await press(page, "Save anyway");
   await shows(page, "#value", ['{"a":<b>']);
+});
+
+test("the editor fills the window, and keeps its text", async (t) => {
+  await put("long/a", "old");
+  const page = await open(t, "keys?prefix=long/&key=long/a");
+  const field = page.locator("#editor-value");
+  await press(page, "Edit");
+  await field.fill("<b>new</b>");
+  const small = await field.boundingBox();
+  await press(page, "Fill window");
+  assert.deepEqual(await page.locator("#editor").boundingBox(), { x: 0, y: 0, width: 1280, height: 720 });
+  assert.ok(((await field.boundingBox())?.height ?? 0) > 400);
+  await shoot(page, "full-editor");
+  await press(page, "Shrink");
+  assert.deepEqual(await field.boundingBox(), small);
+  await press(page, "Fill window");
+  await press(page, "Save");
+  await shows(page, "#value", ["<b>new</b>"]);
 });
 
 test("a time to live gives the key its own lease, also after a conflict or a lost response", async (t) => {
