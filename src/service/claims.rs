@@ -1,6 +1,7 @@
 //! Tracks the claims of this process's `Lock` and `Campaign` calls (`store/claim.rs`).
 //!
-//! A withdrawal outlives its call, and is repeated after any failure until it is applied.
+//! A withdrawal outlives its call, and is repeated after any failure until it is applied. So is the
+//! revocation of a lease whose put has failed (`handlers/key_ttl.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;

@@ -22,6 +22,7 @@ use super::admission::limits::Limits;
 use super::admission::turns::Turns;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
+use super::auth::token::Credential;
 use super::call::{Call, Calls, Envelope, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
@@ -195,9 +196,11 @@ impl Service {
     /// Continues a call whose job has run.
     pub fn job_done(&mut self, id: CallId, result: JobResult, now_ms: u64) {
         let Some(Call { envelope, progress, .. }) = self.calls.get(id) else { return };
+        let (auth, tokens) = (self.replica.store().auth(), self.shared.tokens.get_mut());
         if let Request::Authenticate(login) = &envelope.request {
-            let tokens = self.shared.tokens.get_mut();
-            handlers::auth::remember(login, &result, self.replica.store().auth(), tokens);
+            handlers::auth::remember(&login.name, login.password.as_bytes(), &result, auth, tokens);
+        } else if let Credential::Password(login) = &envelope.head.credential {
+            handlers::auth::remember(&login.name, &login.password, &result, auth, tokens);
         }
         (progress.job, progress.permits) = (Some(Box::new(result)), None);
         self.run(id, false, now_ms);

@@ -201,6 +201,12 @@ pub enum Overload {
     Withdrawals,
     #[error("the member has no memory for the list")]
     LeaseList,
+    #[error("the lease of the key expired or changed during the call")]
+    KeyLease,
+    #[error(
+        "many wrong passwords wait, and this connection has not logged in with a small request"
+    )]
+    Logins,
 }
 
 /// A gRPC status code that this server sends, with its number in the protocol.

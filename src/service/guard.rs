@@ -9,7 +9,7 @@
 use super::auth::token::Credential;
 use super::context::{Caller, Context, Halt, Handled};
 use super::handlers::queue::Queue;
-use super::handlers::{browse, kv};
+use super::handlers::{self, browse, kv};
 use super::methods::{Method, Request, Right};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
@@ -44,6 +44,11 @@ pub(super) fn admit(
     let is_unsure = !cx.replica.has_caught_up();
     if is_unsure {
         admit_unsure(request, has_begun, cx)?;
+    }
+    if let Credential::Password(login) = credential
+        && !(has_begun && cx.progress.caller.was_valid)
+    {
+        handlers::auth::log_in(login, cx)?;
     }
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_begun, cx);
@@ -118,7 +123,10 @@ fn identify(
             cx.shared.tokens.borrow_mut().verify(token, auth, caller.was_valid, cx.now_ms)
         }
         // A stream outlives its token, but not the password of its user.
-        Credential::Jwt(_) if caller.was_valid && has_begun => caller.user,
+        Credential::Jwt(_) | Credential::Password(_) if caller.was_valid && has_begun => {
+            caller.user
+        }
+        Credential::Password(login) => login.user(auth).ok_or(AuthError::AuthFailed),
         Credential::Jwt(bearer) => {
             let user = auth.id_of(bearer.name).ok_or(AuthError::PermissionDenied);
             let oldest = match names_keys(request) {
@@ -164,6 +172,12 @@ fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), Auth
             let [key, range_end] = browse::bounds(request);
             rights.check(Use::Read, &key, &range_end)
         }
+        Request::ListKeys(request) | Request::WaitKeys(request) => {
+            let [key, range_end] = request.bounds();
+            rights.check(Use::Read, &key, &range_end)
+        }
+        Request::PutTtl(put) => rights.check_txn(&put.txn, &mut |_| Ok(())),
+        Request::RenewKey(renew) => rights.check(Use::Write, &renew.key, &[]),
         Request::Put(put) => rights.check_put(put),
         Request::DeleteRange(delete) => rights.check_delete(delete),
         Request::Txn(txn) => rights.check_txn(txn, &mut |_| Ok(())),

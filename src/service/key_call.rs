@@ -1,4 +1,4 @@
-//! Maps a request for `/kv/KEY` to one call of etcd's API, and its response back.
+//! Maps a request for `/kv/KEY` to one call, and its response back.
 //!
 //! The entity tag of a key is its `mod_revision`. Preconditions follow RFC 9110, section 13:
 //!
@@ -6,6 +6,8 @@
 //!   GET, HEAD                    Range; the preconditions are evaluated on its result
 //!   PUT, DELETE                  Put, DeleteRange
 //!   these with a precondition    Txn, so that apply evaluates it together with the write
+//!   GET ?prefix, GET ?since      ListKeys, WaitKeys
+//!   PUT ?ttl, POST ?renew        PutTtl, RenewKey
 //! ```
 
 use std::collections::BTreeSet;
@@ -14,9 +16,13 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::error::Error;
+use super::handlers::key_list::{KeyItems, KeysResponse};
+use super::handlers::key_ttl::{PutTtlRequest, RenewKeyRequest};
+use super::key_query::{KeyQuery, KeyVerb, encode_next, percent_decode};
 use super::methods::{Method, Response};
 use super::response::Encode;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::types::MAX_KEY_BYTES;
 
@@ -27,22 +33,13 @@ const MISSING: i64 = 0;
 /// The most bytes of a compare or an operation beside its key and value.
 const FIELD_BYTES: usize = 32;
 
-/// The HTTP method of a [`KeyCall`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "HTTP defines them")]
-pub enum KeyVerb {
-    Get,
-    Head,
-    Put,
-    Delete,
-}
-
-/// A request for one key, without its body.
+/// A request for one key or prefix, without its body.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeyCall {
     /// The operation on the key.
     pub verb: KeyVerb,
     key: Bytes,
+    query: KeyQuery,
     if_match: Revisions,
     /// The revisions that pass both headers.
     allowed: Revisions,
@@ -53,6 +50,10 @@ pub struct KeyCall {
 pub enum KeyResult {
     /// A read has found this value.
     Value(i64, Bytes),
+    /// A read has found no key. That takes precedence over its preconditions (section 13.2.1).
+    NotFound,
+    /// A read of a prefix has found this page.
+    List(KeyList),
     /// A read has failed `If-None-Match`.
     NotModified(i64),
     /// A put with `If-None-Match: *` was applied.
@@ -61,8 +62,23 @@ pub enum KeyResult {
     Written(i64),
     /// The key was deleted, or had no value.
     Deleted,
+    /// The key's lease was renewed.
+    Renewed,
+    /// The key has no lease to renew.
+    NotLeased,
     /// Nothing was read or changed.
     PreconditionFailed,
+}
+
+/// A page of the keys with a prefix.
+#[derive(Debug)]
+pub struct KeyList {
+    /// The keys, in ascending order.
+    pub items: KeyItems,
+    /// The client wants no values.
+    pub keys_only: bool,
+    /// The `after` of the next page, if there is one.
+    pub next: Option<String>,
 }
 
 /// A set of values of `mod_revision`.
@@ -73,43 +89,64 @@ enum Revisions {
 }
 
 impl KeyCall {
-    /// Parses the path after `/kv/`, and the values of the two headers.
+    /// Parses the path after `/kv/`, the query, and the values of the two headers.
     ///
     /// # Errors
-    /// When the key or a header is invalid.
+    /// When the key, the query or a header is invalid.
     pub fn parse(
         verb: KeyVerb,
         path: &[u8],
+        query: Option<&str>,
         if_match: Option<&[u8]>,
         if_none_match: Option<&[u8]>,
     ) -> Result<KeyCall, Error> {
-        let key = percent_decode(path).ok_or_else(|| {
+        let key = percent_decode(path).map(Bytes::from).ok_or_else(|| {
             Error::MalformedHeader("the key has a % without two hex digits; write it as %25".into())
         })?;
-        if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+        let query = match query {
+            None if verb != KeyVerb::Post => KeyQuery::None,
+            text => KeyQuery::parse(verb, &key, text.unwrap_or_default())
+                .map_err(Error::MalformedHeader)?,
+        };
+        let is_list = query.listing().is_some();
+        if key.len() > MAX_KEY_BYTES || key.is_empty() && !is_list {
             return Err(Error::InvalidKey(key.len()));
+        }
+
+        if (is_list || query == KeyQuery::Renew) && if_match.or(if_none_match).is_some() {
+            let fault = "prefix and renew take no If-Match or If-None-Match; leave them out";
+            return Err(Error::MalformedHeader(fault.into()));
         }
         let if_match =
             if_match.map_or(Ok(Revisions::ALL), |it| Revisions::parse("If-Match", it, false))?;
         let refused = Revisions::parse("If-None-Match", if_none_match.unwrap_or_default(), true)?;
-        Ok(KeyCall { verb, key: key.into(), allowed: if_match.without(&refused), if_match })
+        Ok(KeyCall { verb, key, query, allowed: if_match.without(&refused), if_match })
     }
 
     /// Returns the method that serves the call.
     #[must_use]
     pub fn method(&self) -> Method {
-        match self.verb {
-            KeyVerb::Get | KeyVerb::Head => Method::Range,
+        match (&self.query, self.verb) {
+            (KeyQuery::List(_), _) => Method::ListKeys,
+            (KeyQuery::Wait(_), _) => Method::WaitKeys,
+            (KeyQuery::Ttl(_), _) => Method::PutTtl,
+            (_, KeyVerb::Post) => Method::RenewKey,
+            (_, KeyVerb::Get | KeyVerb::Head) => Method::Range,
             _ if self.allowed != Revisions::ALL => Method::Txn,
-            KeyVerb::Put => Method::Put,
-            KeyVerb::Delete => Method::DeleteRange,
+            (_, KeyVerb::Put) => Method::Put,
+            (_, KeyVerb::Delete) => Method::DeleteRange,
         }
     }
 
     /// Returns the most bytes of the [request](KeyCall::request) beside the value.
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
-        (self.allowed.listed().len() + 1) * (self.key.len() + FIELD_BYTES)
+        let query_bytes = match &self.query {
+            KeyQuery::List(request) | KeyQuery::Wait(request) => return request.encoded_len(),
+            KeyQuery::Ttl(_) => FIELD_BYTES,
+            KeyQuery::None | KeyQuery::Renew => 0,
+        };
+        query_bytes + (self.allowed.listed().len() + 1) * (self.key.len() + FIELD_BYTES)
     }
 
     /// Returns the encoded request of the [method](KeyCall::method). Only a put uses `value`.
@@ -118,18 +155,25 @@ impl KeyCall {
         let key = || self.key.clone();
         let put = pb::PutRequest { key: key(), value, ..Default::default() };
         let delete = pb::DeleteRangeRequest { key: key(), ..Default::default() };
-        Bytes::from(match (self.verb, self.method()) {
-            (KeyVerb::Put, Method::Txn) => self.guard(request_op::Request::RequestPut(put)),
-            (_, Method::Txn) => self.guard(request_op::Request::RequestDeleteRange(delete)),
-            (KeyVerb::Put, _) => put.encode_to_vec(),
-            (KeyVerb::Delete, _) => delete.encode_to_vec(),
+        Bytes::from(match (&self.query, self.method()) {
+            (KeyQuery::List(request) | KeyQuery::Wait(request), _) => request.encode_to_vec(),
+            (&KeyQuery::Ttl(ttl_s), _) => {
+                PutTtlRequest { txn: self.guard(RequestPut(put)), ttl_s }.encode_to_vec()
+            }
+            (KeyQuery::Renew, _) => RenewKeyRequest { key: key() }.encode_to_vec(),
+            (_, Method::Txn) if self.verb == KeyVerb::Put => {
+                self.guard(RequestPut(put)).encode_to_vec()
+            }
+            (_, Method::Txn) => self.guard(RequestDeleteRange(delete)).encode_to_vec(),
+            (_, Method::Put) => put.encode_to_vec(),
+            (_, Method::DeleteRange) => delete.encode_to_vec(),
             _ => pb::RangeRequest { key: key(), ..Default::default() }.encode_to_vec(),
         })
     }
 
-    /// Encodes a transaction that writes only at the allowed revisions. Compares have no "or", so
+    /// Returns a transaction that writes only at the allowed revisions. Compares have no "or", so
     /// "one of these" is the failure branch of "none of these".
-    fn guard(&self, write: request_op::Request) -> Vec<u8> {
+    fn guard(&self, write: request_op::Request) -> pb::TxnRequest {
         let differs = |revision: &i64| pb::Compare {
             result: CompareResult::NotEqual.into(),
             target: CompareTarget::Mod.into(),
@@ -143,38 +187,62 @@ impl KeyCall {
             Revisions::Only(_) => (Vec::new(), write),
             Revisions::Except(_) => (write, Vec::new()),
         };
-        pb::TxnRequest { compare, success, failure }.encode_to_vec()
+        pb::TxnRequest { compare, success, failure }
     }
 
-    /// Interprets the response to the [request](KeyCall::request).
-    ///
-    /// # Errors
-    /// When a read finds no key. That takes precedence over its preconditions (section 13.2.1).
-    pub fn result(&self, response: &Response) -> Result<KeyResult, Error> {
+    /// Interprets the response to the [request](KeyCall::request). A read also has the revision of the
+    /// state that it shows.
+    #[must_use]
+    pub fn result(&self, response: &Response) -> (KeyResult, Option<i64>) {
+        match response {
+            Response::Range(_) => {
+                let mut range: pb::RangeResponse = decode(response);
+                let found = range.kvs.pop().map(|found| (found.mod_revision, found.value));
+                (self.read(found), range.header.map(|header| header.revision))
+            }
+            Response::ListKeys(page) | Response::WaitKeys(page) => {
+                (self.read_page(page), Some(page.revision.cast_signed()))
+            }
+            Response::RenewKey(true) => (KeyResult::Renewed, None),
+            Response::RenewKey(false) => (KeyResult::NotLeased, None),
+            _ => (self.written(response), None),
+        }
+    }
+
+    fn written(&self, response: &Response) -> KeyResult {
         let header = match self.method() {
-            Method::Range => return self.read(decode(response)),
             Method::Put => decode::<pb::PutResponse>(response).header,
-            Method::Txn => match decode::<pb::TxnResponse>(response) {
-                txn if txn.responses.is_empty() => return Ok(KeyResult::PreconditionFailed),
+            Method::Txn | Method::PutTtl => match decode::<pb::TxnResponse>(response) {
+                txn if txn.responses.is_empty() => return KeyResult::PreconditionFailed,
                 txn => txn.header,
             },
             _ => None,
         };
         let revision = header.unwrap_or_default().revision;
-        Ok(match (self.verb, &self.allowed) {
+        match (self.verb, &self.allowed) {
             (KeyVerb::Delete, _) => KeyResult::Deleted,
             (_, Revisions::Only(only)) if only.contains(&MISSING) => KeyResult::Created(revision),
             _ => KeyResult::Written(revision),
-        })
+        }
     }
 
-    fn read(&self, mut range: pb::RangeResponse) -> Result<KeyResult, Error> {
-        let found = range.kvs.pop().ok_or(Error::KeyNotFound)?;
-        Ok(match found.mod_revision {
-            revision if self.allowed.contains(revision) => KeyResult::Value(revision, found.value),
-            revision if self.if_match.contains(revision) => KeyResult::NotModified(revision),
-            _ => KeyResult::PreconditionFailed,
-        })
+    fn read_page(&self, page: &KeysResponse) -> KeyResult {
+        let mut items = KeyItems(page.items.clone());
+        let Some(request) = self.query.listing() else {
+            return self.read(items.next().map(|(_, value, at)| (at.cast_signed(), value)));
+        };
+        let next =
+            (!page.next.is_empty()).then(|| encode_next(&self.key, page.revision, &page.next));
+        KeyResult::List(KeyList { items, keys_only: request.keys_only, next })
+    }
+
+    fn read(&self, found: Option<(i64, Bytes)>) -> KeyResult {
+        match found {
+            None => KeyResult::NotFound,
+            Some((at, value)) if self.allowed.contains(at) => KeyResult::Value(at, value),
+            Some((at, _)) if self.if_match.contains(at) => KeyResult::NotModified(at),
+            Some(_) => KeyResult::PreconditionFailed,
+        }
     }
 }
 
@@ -236,16 +304,6 @@ fn revision_of(tag: &[u8]) -> Option<i64> {
     str::from_utf8(tag).ok()?.parse().ok().filter(|_| matches!(tag, [b'1'..=b'9', ..]))
 }
 
-/// Decodes strictly. A decoder for URLs would keep a stray `%`, and so hide a key that was not encoded.
-fn percent_decode(path: &[u8]) -> Option<Vec<u8>> {
-    let (mut bytes, mut key) = (path.iter().copied(), Vec::new());
-    while let Some(byte) = bytes.next() {
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
-        key.push(if byte == b'%' { (16 * digit()? + digit()?) as u8 } else { byte });
-    }
-    Some(key)
-}
-
 /// Returns the message of a response. It copies a value once, as gRPC does.
 fn decode<M: Message + Default>(response: &Response) -> M {
     let mut encoded = BytesMut::with_capacity(response.len_bytes());
@@ -283,10 +341,11 @@ mod tests {
         fn any_key_is_decoded_and_its_request_is_within_the_estimate(
             key in proptest::collection::vec(any::<u8>(), 1..200),
             tags in "(\"[1-8][0-9]{0,18}\",){0,3}",
+            query in proptest::option::of("ttl=[1-8][0-9]{0,9}"),
         ) {
             let path = key.iter().map(|byte| format!("%{byte:02x}")).collect::<Vec<_>>().concat();
             let tags = Some(tags.as_bytes());
-            let call = KeyCall::parse(KeyVerb::Put, path.as_bytes(), None, tags).unwrap();
+            let call = KeyCall::parse(KeyVerb::Put, path.as_bytes(), query.as_deref(), None, tags).unwrap();
             prop_assert_eq!(&call.key, &key);
             prop_assert!(call.request(vec![0; 20_000].into()).len() <= call.overhead_bytes() + 20_000);
         }

@@ -11,8 +11,8 @@ use super::decoding::Nesting;
 use super::error::{Api, Error, Outcome};
 use super::handlers::range::RangePart;
 use super::handlers::{
-    admin, auth, backup, browse, cluster, election, health, kv, lease, lock, maintenance, native,
-    overview, range, range_stream, reflection, top, watch,
+    admin, auth, backup, browse, cluster, election, health, key_list, key_ttl, kv, lease, lock,
+    maintenance, native, overview, range, range_stream, reflection, top, watch,
 };
 use super::response::{Encode, Parted, Prefix, Several, Values, WatchPart};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
@@ -23,30 +23,31 @@ use crate::store::TxnLimits;
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 ///
-/// A row has its gRPC paths, and in brackets its HTTP paths below `/v3/`.
+/// A row has its gRPC paths, and in brackets its HTTP paths below `/v3/`. A method without a path
+/// serves only `/kv/` (`key_call.rs`), and its messages are not part of the API.
 macro_rules! methods {
     ($(
-        $name:ident: $api:ident $access:ident $right:ident $mode:ident $shape:ident $($path:literal)|+ [$($http:literal),*]
+        $name:ident: $api:ident $access:ident $right:ident $mode:ident $shape:ident $($path:literal)|* [$($http:literal),*]
             => $handler:path, $request:ty, $response:ty;
     )+) => {
         /// A method of this server. The metrics have the name of the variant.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray)]
-        pub enum Method { $($(#[doc = $path])+ $name),+ }
+        pub enum Method { $(#[doc = stringify!($name)] $(#[doc = $path])* $name),+ }
 
         /// A decoded message of a client.
         #[derive(Clone, Debug)]
-        pub enum Request { $($(#[doc = $path])+ $name($request)),+ }
+        pub enum Request { $(#[doc = stringify!($name)] $(#[doc = $path])* $name($request)),+ }
 
         /// A response, or a part of one.
         #[derive(Debug)]
-        pub enum Response { $($(#[doc = $path])+ $name($response)),+ }
+        pub enum Response { $(#[doc = stringify!($name)] $(#[doc = $path])* $name($response)),+ }
 
         impl Method {
             /// Returns the method at a gRPC path.
             #[must_use]
             pub fn by_path(path: &str) -> Option<Method> {
                 match path {
-                    $($($path)|+ => Some(Method::$name),)+
+                    $($($path => Some(Method::$name),)*)+
                     _ => None,
                 }
             }
@@ -60,10 +61,10 @@ macro_rules! methods {
                 }
             }
 
-            /// Returns the method's first gRPC path.
+            /// Returns the method's first gRPC path, or `/kv/` if it has none.
             #[must_use]
             pub fn path(self) -> &'static str {
-                match self { $(Method::$name => [$($path),+][0]),+ }
+                match self { $(Method::$name => [$($path,)* "/kv/"][0]),+ }
             }
 
             /// Returns the method's HTTP paths below `/v3/`.
@@ -173,6 +174,15 @@ methods! {
         => kv::txn, pb::TxnRequest, Parted<pb::TxnResponse>;
     Compact:            Etcd   Client Root   Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
+
+    ListKeys:           Native Client Keys   Read  Unary  []
+        => key_list::read, key_list::KeysRequest, key_list::KeysResponse;
+    WaitKeys:           Native Client Keys   Read  Wait   []
+        => key_list::read, key_list::KeysRequest, key_list::KeysResponse;
+    PutTtl:             Native Client Keys   Write Unary  []
+        => key_ttl::put, key_ttl::PutTtlRequest, pb::TxnResponse;
+    RenewKey:           Native Client Keys   Renew Unary  []
+        => key_ttl::renew, key_ttl::RenewKeyRequest, bool;
 
     Watch:              Etcd   Client User   Read  Duplex "/etcdserverpb.Watch/Watch" ["watch"]
         => watch::watch, pb::WatchRequest, Several<WatchPart>;

@@ -7,7 +7,7 @@
 //!   dispatch    runs the calls and their waits                 call, guard
 //!   shards      the other executors: reads and events
 //!   pages       the checks of /health and the like
-//!   key_call    maps /kv/KEY and its preconditions to one call
+//!   key_call    maps /kv/KEY and its preconditions to one call      key_query
 //!   record      describes ended calls, for the logs and for `top`
 //!   pipeline    splits and joins the messages of a pipeline, for its transport
 //!   methods     one row for each method                        decoding
@@ -33,6 +33,7 @@ mod error;
 mod guard;
 mod handlers;
 mod key_call;
+mod key_query;
 mod loans;
 mod methods;
 mod pages;
@@ -46,6 +47,7 @@ pub use crate::backup::ETCD_VERSION;
 pub use admission::budget::{Budget, Permit};
 pub use admission::limits::Limits;
 pub use auth::jwt::{Bearer, Jwt};
+pub use auth::login::Login;
 pub use auth::password::{Job, JobResult};
 pub use auth::token::{Credential, Token};
 pub use call::{Envelope, Head, Input, Output};
@@ -54,8 +56,10 @@ pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Overload, Status};
 pub use handlers::health::Probe;
+pub use handlers::key_list::KeyItems;
 pub use handlers::range::RangePart;
-pub use key_call::{KeyCall, KeyResult, KeyVerb};
+pub use key_call::{KeyCall, KeyList, KeyResult};
+pub use key_query::KeyVerb;
 pub use loans::{Batch, Loan, Relayed, Returned};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;

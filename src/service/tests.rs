@@ -7,6 +7,7 @@ mod cost;
 mod large;
 mod leases;
 mod locks;
+mod plain_keys;
 mod records;
 mod released_texts;
 mod shards;

@@ -246,7 +246,8 @@ async fn each_method_refuses_a_caller_without_its_right_or_is_public() {
         .await;
     enable(addr).await;
     let nobody = login(addr, "nobody").await;
-    for method in Method::VARIANTS.iter().copied() {
+    let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();
+    for method in Method::VARIANTS.iter().copied().filter(has_grpc_path) {
         let is_public = PUBLIC.contains(&method);
         assert_eq!(method.row().right == Right::Public, is_public, "{method:?}");
         let (message, json) = request_of(method);

@@ -3,19 +3,24 @@
 import base64
 import json
 import os
+import re
+import resource
 import signal
+import socket
 import subprocess
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from cluster import Cluster
-from manual import scripts
+from manual import DOCS, scripts
 from sandbox import HOST, flags, sandbox
 from store import Store
 
 MAX_REQUEST_BYTES = 3 << 19
+WAITS = 10_000
 VERSIONS = ["--http1.1", "--http2-prior-knowledge"]
 
 
@@ -48,6 +53,11 @@ def call(address: str, path: str, **request: object) -> Any:
     return json.loads(reply.body)
 
 
+def metric(url: str, name: str) -> float:
+    [value] = re.findall(rf"^{name} (.*)", curl(f"{url}/metrics").body.decode(), re.MULTILINE)
+    return float(value)
+
+
 class ThreeMembers(unittest.TestCase):
     def setUp(self) -> None:
         self.cluster = Cluster(os.environ["MOKV"])
@@ -61,6 +71,21 @@ class ThreeMembers(unittest.TestCase):
         (self.cluster.directory / "logo.png").write_bytes(b"\x89PNG\r\n")
         self.assertRegex(subprocess.check_output(command, cwd=self.cluster.directory), b'(?s)Etag: "2".*hello$')
         self.assertEqual(curl(f"{self.address}/kv/app/logo").body, b"\x89PNG\r\n")
+
+    def test_the_examples_of_queries_print_what_the_manual_shows(self) -> None:
+        lines = "".join(re.findall(r"```console\n(.*?)```", (DOCS / "gateway.md").read_text(), re.DOTALL)).splitlines()
+        script = "\n".join(line[2:] for line in lines if line.startswith("$ "))
+        script = script.replace("curl", "curl -fsS --noproxy '*'").replace("localhost:8400", self.address)
+        printed = subprocess.check_output(["bash", "-ec", script], text=True)
+        self.assertEqual(printed.splitlines(), [line for line in lines if not line.startswith("$ ")])
+
+    def test_a_list_has_the_lines_of_an_export(self) -> None:
+        for key, value in [("%ff", b"\xff" * 100_000), ("%3Ca%3E", "<script>€\0".encode() * 9_000), ("b", b"")]:
+            put(f"{self.address}/kv/{key}", value)
+        lines = subprocess.check_output([os.environ["MOKV"], "export", "--endpoints", self.address]).splitlines()
+        for version in VERSIONS:
+            listed = curl(f"{self.address}/kv/?prefix", version).body
+            self.assertTrue(listed == b'{"revision":4,"items":[%s]}\n' % b",".join(lines))
 
     def test_keys_and_values_are_any_bytes(self) -> None:
         every = bytes(range(256))
@@ -119,6 +144,7 @@ class Settings(unittest.TestCase):
         client, peer, metrics = (f"http://{HOST}:{next(self.box.ports)}" for _ in range(3))
         urls = flags(listen_client_urls=client, advertise_client_urls=client, listen_metrics_urls=metrics)
         urls += flags(listen_peer_urls=peer, initial_advertise_peer_urls=peer, initial_cluster=f"{name}={peer}")
+        variables["MOKV_SHARDS"] = os.environ.get("MOKV_SHARDS", "1")
         self.box.start(name, [os.environ["MOKV"], "etcd", f"--name={name}", *urls, *options], **variables)
         self.box.until("the member is ready", lambda: curl(f"{client}/readyz").status == 200)
         return client, metrics
@@ -159,6 +185,58 @@ class Settings(unittest.TestCase):
             return [line["method"] for line in lines if line["user"] == "alice"]
 
         self.box.until("the writes are in the audit log", lambda: audited() == ["Put", "Txn", "DeleteRange"])
+
+        self.assertRegex(curl(f"{url}/kv/READ", "-i", "-u", "alice:bad").body, b"(?s) 401 .*Authenticate: Bearer")
+        queries = [("PUT", "ttl=60"), ("POST", "renew"), ("GET", "since=0"), ("GET", "prefix")]
+        for key, statuses in [
+            ("READ", [403, 403, 200, 403]),
+            ("WRITE", [204, 204, 403, 403]),
+            ("READWRITE", [204, 204, 200, 403]),
+        ]:
+            replies = [curl(f"{url}/kv/{key}?{query}", "-u", "alice:secret", "-X", verb) for verb, query in queries]
+            self.assertEqual([reply.status for reply in replies], statuses)
+        self.box.until("the put and the refusal are in the audit log", lambda: audited()[3:] == ["PutTtl", "ListKeys"])
+
+    def test_a_stopping_member_ends_its_waits(self) -> None:
+        url, metrics = self.start_as_etcd("stopping")
+        with ThreadPoolExecutor() as pool:
+            waits = [pool.submit(curl, f"{url}/kv/a?since=1&wait=1h", version) for version in VERSIONS]
+            self.box.until("both wait", lambda: metric(metrics, "mokv_watchers") == len(waits))
+            self.box.processes["stopping"].terminate()
+            self.assertEqual({wait.result().error() for wait in waits}, {(503, "not_done")})
+        self.box.processes.pop("stopping").wait()
+
+    def memory_of_idle_requests(self, name: str, request: str) -> float:
+        """Returns the bytes for each of many open requests. They must outlast other writes, and end with their clients."""
+        url, metrics = self.start_as_etcd(name, MOKV_MAX_MEMORY_BYTES="2Gi")
+        put(f"{url}/kv/app/a?ttl=1h", b"")
+        before = metric(metrics, "process_resident_memory_bytes")
+        with ExitStack() as clients:
+            for _ in range(WAITS):
+                client = clients.enter_context(socket.create_connection((HOST, int(url.split(":")[2]))))
+                client.sendall(request.encode())
+            self.box.until("all are open", lambda: metric(metrics, "mokv_watchers") == WAITS)
+            each_bytes = (metric(metrics, "process_resident_memory_bytes") - before) / WAITS
+            print(f"{name}: {each_bytes:.0f} bytes each, {metric(metrics, 'process_cpu_seconds_total')} s of CPU")
+
+            for _ in range(50):
+                replies = [curl(f"{url}/kv/app/a?renew", "-XPOST"), put(f"{url}/kv/other", b"")]
+                self.assertEqual([reply.status for reply in replies], [204, 204])
+            self.box.until("the metrics have the writes", lambda: metric(metrics, "mokv_store_revision") == 52)
+            self.assertEqual(metric(metrics, "mokv_watchers"), WAITS)
+
+        self.box.until("the watchers are freed", lambda: metric(metrics, "mokv_watchers") == 0)
+        self.box.until("only the scrape is connected", lambda: metric(metrics, "mokv_rpc_connections") <= 1)
+        self.box.kill(name)
+        return each_bytes
+
+    def test_waits_cost_no_more_than_json_watches(self) -> None:
+        _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+        body = '{"create_request":{"key":"YXBwLw==","range_end":"YXBwMA=="}}'
+        watch = f"POST /v3/watch HTTP/1.1\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+        wait = "GET /kv/app/?prefix&since=2&wait=1h HTTP/1.1\r\n\r\n"
+        self.assertLessEqual(self.memory_of_idle_requests("waits", wait), self.memory_of_idle_requests("watches", watch))
 
     def test_a_write_without_a_majority_has_an_unknown_outcome(self) -> None:
         store = Store(self.box)

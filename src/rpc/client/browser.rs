@@ -25,6 +25,15 @@ pub(super) fn is_cross_origin(headers: &HeaderMap, is_encrypted: bool) -> bool {
     !authority.is_some_and(|authority| authority.eq_ignore_ascii_case(host))
 }
 
+/// Returns whether a browser may send the request for any page. In plaintext, the GET of an image or a frame
+/// names no origin. Its page cannot read the response, but the duration of a wait would show which keys exist.
+pub(super) fn hides_origin(headers: &HeaderMap) -> bool {
+    let referrer = text(headers, "referer").and_then(|url| url.split('/').nth(2));
+    let is_own_page = referrer.is_some() && referrer == text(headers, "host");
+    let is_stated = headers.contains_key("origin") || headers.contains_key("sec-fetch-site");
+    is_browser(headers) && !is_stated && !is_own_page
+}
+
 /// Returns whether the request is a browser's. A POST of a browser always has an `Origin`.
 pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key("origin")

@@ -153,13 +153,19 @@ impl Encoder {
 
     /// Appends further chunks of the last response. None is empty.
     pub(super) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
-        if let Encoder::Json(it) = self {
-            it.fill(chunks);
+        match self {
+            Encoder::Grpc(_) => {}
+            Encoder::Json(it) => it.fill(chunks),
+            Encoder::Raw(it) => it.fill(chunks),
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !matches!(self, Encoder::Json(it) if !it.is_empty())
+        match self {
+            Encoder::Grpc(_) => true,
+            Encoder::Json(it) => it.is_empty(),
+            Encoder::Raw(it) => it.is_empty(),
+        }
     }
 
     /// Returns true if the head does not tell the result, so that it need not wait for a message.
@@ -174,7 +180,7 @@ impl Encoder {
             Encoder::Json(it) => {
                 reply::head(StatusCode::OK, reply::JSON, whole_bytes.filter(|_| !it.is_stream))
             }
-            Encoder::Raw(it) => it.head.clone(),
+            Encoder::Raw(it) => it.head(whole_bytes),
         }
     }
 

@@ -4,10 +4,16 @@ use std::sync::Arc;
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
+use ring::digest::{Digest, SHA256, digest};
 
 use super::grpc::Metadata;
-use crate::service::{Credential, Jwt};
+use crate::service::{Credential, Jwt, Login};
 use crate::types::NameHash;
+
+/// The most logins that a connection keeps. That of a proxy carries several users.
+const MAX_LOGINS: usize = 16;
+const GATEWAY_TOKEN: &str = "grpc-metadata-token";
+const BASIC: &[u8] = b"Basic ";
 
 /// Reads the credentials of the calls of one connection.
 pub(super) struct CredentialReader {
@@ -16,11 +22,13 @@ pub(super) struct CredentialReader {
     jwt: Option<Arc<Jwt>>,
     /// The last token, and its text. Most calls repeat it.
     last: Option<(Box<[u8]>, Credential)>,
+    /// By the hash of their header, so that the time of a comparison tells nothing about a password.
+    logins: Vec<(Digest, Arc<Login>)>,
 }
 
 impl CredentialReader {
     pub(super) fn new(name: Option<NameHash>, jwt: Option<Arc<Jwt>>) -> CredentialReader {
-        CredentialReader { name: name.map(Arc::new), jwt, last: None }
+        CredentialReader { name: name.map(Arc::new), jwt, last: None, logins: Vec::new() }
     }
 
     /// Returns the credential of a gRPC call. A token wins over the common name.
@@ -36,8 +44,37 @@ impl CredentialReader {
     /// Returns the credential of a call of the gateway. A certificate never counts: a browser sends it
     /// for any page.
     pub(super) fn read_http(&mut self, headers: &HeaderMap) -> Credential {
-        let token = headers.get("grpc-metadata-token").or_else(|| headers.get(AUTHORIZATION));
+        let token = headers.get(GATEWAY_TOKEN).or_else(|| headers.get(AUTHORIZATION));
         token.map_or(Credential::None, |token| self.of_token(token))
+    }
+
+    /// Does the same for `/kv/`, which also takes a password.
+    pub(super) fn read_with_password(&mut self, headers: &HeaderMap) -> Credential {
+        let header = headers.get(AUTHORIZATION).filter(|_| !headers.contains_key(GATEWAY_TOKEN));
+        match header.and_then(|header| header.as_bytes().split_at_checked(BASIC.len())) {
+            Some((scheme, encoded)) if scheme.eq_ignore_ascii_case(BASIC) => {
+                self.login(encoded).map_or(Credential::Malformed, Credential::Password)
+            }
+            _ => self.read_http(headers),
+        }
+    }
+
+    fn login(&mut self, encoded: &[u8]) -> Option<Arc<Login>> {
+        let hash = digest(&SHA256, encoded);
+        let known = self.logins.iter().find(|(known, _)| known.as_ref() == hash.as_ref());
+        if let Some((_, login)) = known {
+            return Some(Arc::clone(login));
+        }
+
+        let login = Arc::new(Login::parse(encoded)?);
+        if self.logins.len() == MAX_LOGINS {
+            // Wrong passwords replace each other.
+            let unproven = self.logins.iter().position(|(_, login)| !login.was_proven());
+            self.logins.remove(unproven.unwrap_or(0));
+        }
+        self.logins.reserve_exact(1);
+        self.logins.push((hash, Arc::clone(&login)));
+        Some(login)
     }
 
     fn of_token(&mut self, token: &HeaderValue) -> Credential {
@@ -58,6 +95,24 @@ impl CredentialReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn calls_with_one_header_share_a_login_and_a_connection_keeps_few() {
+        let mut reader = CredentialReader::new(None, None);
+        let mut read = |value: &str| {
+            reader.read_with_password(&HeaderMap::from_iter([(
+                AUTHORIZATION,
+                value.parse().unwrap(),
+            )]))
+        };
+        let first = read("Basic YTpi");
+        assert_ne!(read("Basic YTpj"), first);
+        assert_eq!(read("basic YTpi"), first);
+        assert_eq!(read("Basic YWJj"), Credential::Malformed);
+
+        (0..100).for_each(|guess| drop(read(&format!("Basic YTpi{guess:04}"))));
+        assert_eq!(reader.logins.len(), MAX_LOGINS);
+    }
 
     #[test]
     fn a_call_has_its_own_token_or_else_the_name_of_its_connection() {

@@ -1,5 +1,7 @@
 //! The codec of `/kv/KEY`: a body is a value, and the head has all else. [`KeyCall`] maps it to a method.
 
+mod list;
+
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -16,6 +18,7 @@ use super::reply;
 use crate::service::{
     self, Api, Code, Error, KeyCall, KeyResult, KeyVerb, Outcome, Status, TxnLimits,
 };
+use list::ListWriter;
 
 pub(super) const PREFIX: &str = "/kv/";
 const BINARY: &str = "application/octet-stream";
@@ -32,7 +35,9 @@ pub(super) struct RawDecoder {
 pub(super) struct RawEncoder {
     call: Rc<KeyCall>,
     /// The head of the pushed response.
-    pub(super) head: Response<()>,
+    head: Response<()>,
+    /// The rest of its body, if that is a list.
+    list: Option<ListWriter>,
 }
 
 /// Returns the call for the `path` after `/kv/`, or `None` if the route lacks the HTTP method.
@@ -41,6 +46,7 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
         Verb::GET => KeyVerb::Get,
         Verb::HEAD => KeyVerb::Head,
         Verb::PUT => KeyVerb::Put,
+        Verb::POST if head.uri.query().is_some() => KeyVerb::Post,
         Verb::DELETE => KeyVerb::Delete,
         _ => return Ok(None),
     };
@@ -50,18 +56,15 @@ pub(super) fn parse(path: &str, head: &Parts) -> Result<Option<KeyCall>, Error> 
     };
     let is_encoded =
         field(CONTENT_ENCODING).is_some_and(|it| !it.eq_ignore_ascii_case(b"identity"));
-    // Ignoring these would use another key or value than the client means. Both transports turn a
-    // fragment into a query.
-    let fault = if head.uri.query().is_some() {
-        "/kv/ takes no query or fragment; write a ? of the key as %3F, and a # as %23"
-    } else if verb == KeyVerb::Put && (is_encoded || head.headers.contains_key(CONTENT_RANGE)) {
-        "Content-Encoding and Content-Range are not supported; send the whole value as it is"
-    } else {
-        let (matched, unmatched) = (field(IF_MATCH), field(IF_NONE_MATCH));
-        let call = KeyCall::parse(verb, path.as_bytes(), matched.as_deref(), unmatched.as_deref());
-        return call.map(Some);
-    };
-    Err(Error::MalformedHeader(fault.to_owned()))
+    // Ignoring these would store another value than the client means.
+    if verb == KeyVerb::Put && (is_encoded || head.headers.contains_key(CONTENT_RANGE)) {
+        let fault =
+            "Content-Encoding and Content-Range are not supported; send the whole value as it is";
+        return Err(Error::MalformedHeader(fault.to_owned()));
+    }
+
+    let (query, matched, unmatched) = (head.uri.query(), field(IF_MATCH), field(IF_NONE_MATCH));
+    KeyCall::parse(verb, path.as_bytes(), query, matched.as_deref(), unmatched.as_deref()).map(Some)
 }
 
 impl RawDecoder {
@@ -111,27 +114,63 @@ impl RawDecoder {
 
 impl RawEncoder {
     pub(super) fn new(call: Rc<KeyCall>) -> RawEncoder {
-        RawEncoder { call, head: reply::head(StatusCode::INTERNAL_SERVER_ERROR, BINARY, Some(0)) }
+        let head = reply::head(StatusCode::INTERNAL_SERVER_ERROR, BINARY, Some(0));
+        RawEncoder { call, head, list: None }
     }
 
     pub(super) fn push(&mut self, response: &service::Response, chunks: &mut VecDeque<Bytes>) {
-        let response = match self.call.result(response) {
-            Ok(result) => respond(result),
-            Err(error) => failure(&error.status(Api::Native)),
-        };
-        let has_body = self.call.verb != KeyVerb::Head && !response.body().is_empty();
-        self.head = response.map(|body| chunks.extend(has_body.then_some(body)));
+        let (result, revision) = self.call.result(response);
+        let (mut head, body) = respond(&result).into_parts();
+        if let Some(revision) = revision {
+            head.headers.insert("mokv-revision", revision.into());
+        }
+        self.head = Response::from_parts(head, ());
+
+        match (result, revision) {
+            _ if self.call.verb == KeyVerb::Head => {}
+            (KeyResult::List(list), Some(at)) => self.list = Some(ListWriter::new(at, list)),
+            _ => chunks.extend((!body.is_empty()).then_some(body)),
+        }
+    }
+
+    pub(super) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
+        let Some((chunk, is_last)) = self.list.as_mut().map(ListWriter::next_chunk) else { return };
+        chunks.push_back(chunk);
+        if is_last {
+            self.list = None;
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.list.is_none()
+    }
+
+    pub(super) fn head(&self, whole_bytes: Option<usize>) -> Response<()> {
+        let mut head = self.head.clone();
+        if let Some(bytes @ 1..) = whole_bytes {
+            head.headers_mut().insert(CONTENT_LENGTH, bytes.into());
+        }
+        head
     }
 }
 
-fn respond(result: KeyResult) -> Response<Bytes> {
+/// Returns the response, without the body of a list.
+fn respond(result: &KeyResult) -> Response<Bytes> {
     let empty = |status| reply::head(status, BINARY, None).map(|()| Bytes::new());
     let (mut response, revision) = match result {
-        KeyResult::Value(at, value) => (reply::whole(StatusCode::OK, BINARY, value), at),
+        KeyResult::Value(at, value) => (reply::whole(StatusCode::OK, BINARY, value.clone()), at),
         KeyResult::NotModified(at) => (empty(StatusCode::NOT_MODIFIED), at),
         KeyResult::Created(at) => (reply::whole(StatusCode::CREATED, BINARY, ""), at),
         KeyResult::Written(at) => (empty(StatusCode::NO_CONTENT), at),
-        KeyResult::Deleted => return private(empty(StatusCode::NO_CONTENT)),
+        KeyResult::NotFound => return failure(&Error::KeyNotFound.status(Api::Native)),
+        KeyResult::List(_) => {
+            return private(reply::head(StatusCode::OK, reply::JSON, None).map(|()| Bytes::new()));
+        }
+        KeyResult::NotLeased => {
+            let message = "the key has no time to live; put it again with ttl";
+            return refusal(StatusCode::NOT_FOUND, Code::NotFound, message);
+        }
+        KeyResult::Deleted | KeyResult::Renewed => return private(empty(StatusCode::NO_CONTENT)),
         KeyResult::PreconditionFailed => {
             let message =
                 "the key fails If-Match or If-None-Match; nothing was done. Read it again";
@@ -151,6 +190,14 @@ pub(super) fn failure(status: &Status) -> Response<Bytes> {
         "USER_EMPTY" | "OLD_AUTH_REVISION" => {
             let message = "send a current token of /v3/auth/authenticate in Authorization";
             return refusal(StatusCode::UNAUTHORIZED, Code::Unauthenticated, message);
+        }
+        "AUTH_FAILED" => {
+            let message = "wrong user name or password";
+            return refusal(StatusCode::UNAUTHORIZED, Code::Unauthenticated, message);
+        }
+        "COMPACTED" | "FUTURE_REVISION" => {
+            let message = "the revision of this list is gone; start again at its first page";
+            return refusal(StatusCode::GONE, status.code, message);
         }
         _ => reply::status_of(status.code),
     };
@@ -174,6 +221,7 @@ fn error(status: StatusCode, code: Code, message: &str, outcome: Outcome) -> Res
     let body = json!({ "code": code as u8, "message": message, "outcome": outcome });
     let mut response = reply::whole(status, reply::JSON, format!("{body}\n"));
     if status == StatusCode::UNAUTHORIZED {
+        // With `Basic`, a browser would ask for the password, and then send it for any page.
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     private(response)

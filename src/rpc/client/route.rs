@@ -8,7 +8,7 @@ use http::header::{TRANSFER_ENCODING, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method as Verb, Response, StatusCode, Version};
 
-use super::browser::{has_allowed_host, is_browser, is_cross_origin, may_be_script};
+use super::browser::{has_allowed_host, hides_origin, is_browser, is_cross_origin, may_be_script};
 use super::codec::{Codec, Decoder, Encoder};
 use super::credential::CredentialReader;
 use super::grpc::{Dialect, GrpcDecoder, Metadata};
@@ -201,6 +201,10 @@ fn of_http(
         return Route::Static(Box::new(reply::whole(StatusCode::OK, TEXT, "")));
     } else if let Some(key) = key {
         match of_key(key, head, credentials) {
+            Ok(Some(options)) if options.method.is_endless() && hides_origin(headers) => {
+                let message = "a browser may wait only for a page of this origin; use TLS, or curl";
+                refuse(StatusCode::FORBIDDEN, Code::PermissionDenied, message)
+            }
             Ok(Some(options)) => return Route::Call(options),
             Ok(None) => raw::method_not_allowed(),
             Err(error) => raw::failure(&error.status(Api::Native)),
@@ -243,7 +247,7 @@ fn of_gateway(
     if head.method != Verb::POST {
         return Err((Code::Unimplemented, "Method Not Allowed".to_owned()));
     }
-    gateway_options(method, &head.headers, credentials)
+    gateway_options(method, &head.headers, credentials.read_http(&head.headers))
         .map_err(|it| (Code::InvalidArgument, it.to_string()))
 }
 
@@ -253,14 +257,15 @@ fn of_key(
     credentials: &mut CredentialReader,
 ) -> Result<Option<CallOptions>, Error> {
     let Some(call) = raw::parse(path, head)? else { return Ok(None) };
-    let options = gateway_options(call.method(), &head.headers, credentials)?;
+    let credential = credentials.read_with_password(&head.headers);
+    let options = gateway_options(call.method(), &head.headers, credential)?;
     Ok(Some(CallOptions { codec: Codec::Raw, key_call: Some(Rc::new(call)), ..options }))
 }
 
 fn gateway_options(
     method: Method,
     headers: &HeaderMap,
-    credentials: &mut CredentialReader,
+    credential: Credential,
 ) -> Result<CallOptions, Error> {
     Ok(CallOptions {
         method,
@@ -270,7 +275,7 @@ fn gateway_options(
         // In etcd's gateway, zero means no deadline.
         timeout: timeout(headers.get("grpc-timeout"))?.filter(|it| !it.is_zero()),
         requires_leader: headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
-        credential: credentials.read_http(headers),
+        credential,
         backup_format: backup_format(headers, false)?,
     })
 }

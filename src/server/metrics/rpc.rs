@@ -19,9 +19,10 @@ use crate::rpc::client::{CallEnd, Observer};
 use crate::service::{Encode, Error, Method, Response, Shape, Source};
 
 /// The calls that the console plots as reads, and as writes.
-const READS: [Method; 4] = [Method::Get, Method::List, Method::Range, Method::RangeStream];
-const WRITES: [Method; 5] =
-    [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn];
+const READS: [Method; 5] =
+    [Method::Get, Method::List, Method::Range, Method::RangeStream, Method::ListKeys];
+const WRITES: [Method; 6] =
+    [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn, Method::PutTtl];
 
 /// The counts of one executor.
 pub(in crate::server) struct RpcTally {

@@ -171,7 +171,7 @@ metrics! {
     mokv_store_memory_bytes: IntGauge,
     /// The memory at which new values are refused
     mokv_store_memory_limit_bytes: IntGauge,
-    /// Open watches, and those of waiting locks and election observers
+    /// Open watches, and those of waiting reads, locks and election observers
     mokv_watchers: IntGauge,
     /// Watchers with events that are not sent yet
     mokv_watchers_behind: IntGauge,

@@ -1,5 +1,6 @@
 //! Authenticates callers by passwords and tokens. `guard.rs` checks their permissions.
 
 pub(super) mod jwt;
+pub(super) mod login;
 pub(super) mod password;
 pub(super) mod token;

@@ -74,6 +74,11 @@ impl fmt::Debug for Job {
     }
 }
 
+/// Returns the bytes of a password that bcrypt compares.
+pub(crate) fn significant(password: &[u8]) -> &[u8] {
+    &password[..password.len().min(MAX_PASSWORD_BYTES)]
+}
+
 /// Decodes the `hashedPassword` of a request.
 pub(crate) fn decode_hash(text: &str) -> Result<Bytes, AuthError> {
     let hash = BASE64.decode(text).ok().filter(|hash| as_text(hash).is_some());

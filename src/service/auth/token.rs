@@ -23,6 +23,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::hmac::{self, HMAC_SHA256};
 
 use super::jwt::{Bearer, Jwt};
+use super::login::Login;
 use crate::store::{Auth, AuthError};
 use crate::types::{NameHash, UserId};
 
@@ -38,6 +39,8 @@ pub enum Credential {
     Token(Arc<Token>),
     /// A JWT whose signature is right.
     Jwt(Arc<Bearer>),
+    /// A name and a password.
+    Password(Arc<Login>),
     /// A text that is no token.
     Malformed,
     /// The common name of a verified certificate.
@@ -71,7 +74,8 @@ pub(crate) struct Tokens {
     pub(crate) epoch_ms: u64,
     /// Each with the time of its last use.
     verified: BTreeMap<Claims, (Mac, u64)>,
-    /// etcd's clients log in for each stream. These spare them bcrypt.
+    /// etcd's clients log in for each stream. These spare them bcrypt. Each is keyed by the user's salted
+    /// hash, because a restored cluster may have no key for tokens.
     passwords: BTreeMap<UserId, Mac>,
 }
 
@@ -130,12 +134,6 @@ impl Mac {
     fn matches(self, other: Mac) -> bool {
         u128::from_le_bytes(self.0) ^ u128::from_le_bytes(other.0) == 0
     }
-
-    fn of_password(auth: &Auth, user: UserId, password: &[u8]) -> Option<Mac> {
-        // No claims begin with these bytes, which are the id of a server.
-        let message = [&[u8::MAX; 8], &user.0.to_le_bytes(), password].concat();
-        Some(Mac::new(auth.token_key()?.0, &message))
-    }
 }
 
 impl Tokens {
@@ -181,17 +179,17 @@ impl Tokens {
     }
 
     /// Returns whether the user has logged in with this password before.
-    pub(crate) fn knows_password(&self, auth: &Auth, user: UserId, password: &[u8]) -> bool {
-        let both = self.passwords.get(&user).zip(Mac::of_password(auth, user, password));
-        both.is_some_and(|(known, given)| known.matches(given))
+    pub(crate) fn knows_password(&self, user: UserId, hash: &[u8], password: &[u8]) -> bool {
+        let given = Mac::new(hash, password);
+        self.passwords.get(&user).is_some_and(|known| known.matches(given))
     }
 
     /// Notes that the password is the user's.
-    pub(crate) fn remember_password(&mut self, auth: &Auth, user: UserId, password: &[u8]) {
+    pub(crate) fn remember_password(&mut self, user: UserId, hash: &[u8], password: &[u8]) {
         if self.passwords.len() >= MAX_REMEMBERED {
             self.passwords.pop_first();
         }
-        self.passwords.extend(Mac::of_password(auth, user, password).map(|mac| (user, mac)));
+        self.passwords.insert(user, Mac::new(hash, password));
     }
 
     /// Forgets the half of the tokens that was used least recently, if there are too many.

@@ -6,6 +6,7 @@ use prost::Message;
 use super::{Action, Service};
 use crate::proto::mokv::v1;
 use crate::service::admission::limits::Limits;
+use crate::service::auth::token::Credential;
 use crate::service::call::{Call, Envelope, Head, Wait};
 use crate::service::call_id::CallId;
 use crate::service::error::Error;
@@ -199,7 +200,9 @@ impl Service {
         let (call, limits) = (self.calls.open(id), &self.shared.limits);
         let (method, times) = (call.method(), call.trace.times);
         let is_slow = is_slow(times, limits) && has_latency(method);
-        let is_noted = is_change(method) || method == Method::Authenticate;
+        let is_failed_login =
+            matches!(result, Err(Error::Store(StoreError::Auth(AuthError::AuthFailed))));
+        let is_noted = is_change(method) || is_failed_login;
         if !(is_slow || is_noted || limits.audits || self.recorder.is_counting()) {
             return;
         }
@@ -217,6 +220,9 @@ impl Service {
             let mut record = begun.unwrap_or_else(|| draft(call, auth).into());
             (record.verdict, record.times) = (verdict, times);
             record.response_bytes = call.trace.response_bytes + last_bytes;
+            if is_failed_login && let Credential::Password(login) = &call.envelope.head.credential {
+                record.subject.facts.push(("user", login.name.clone()));
+            }
             record
         };
         if is_slow {
@@ -224,7 +230,7 @@ impl Service {
         }
         let occasion = match verdict {
             Verdict::Ok | Verdict::Unknown(_) if is_change(method) => Some(Occasion::Change),
-            _ if matches!(result, Err(Error::Store(StoreError::Auth(AuthError::AuthFailed)))) => {
+            _ if is_failed_login => {
                 self.recorder.may_log_failed_login(now_ms).then_some(Occasion::FailedLogin)
             }
             _ => None,

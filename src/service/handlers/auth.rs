@@ -5,7 +5,10 @@ use bytes::Bytes;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
-use crate::service::auth::password::{Job, JobResult, MAX_PASSWORD_BYTES, Task, decode_hash};
+use crate::service::auth::login::Login;
+use crate::service::auth::password::{
+    Job, JobResult, MAX_PASSWORD_BYTES, Task, decode_hash, significant,
+};
 use crate::service::auth::token::Tokens;
 use crate::service::context::{Context, Halt, Handled, Resource};
 use crate::service::error::Error;
@@ -73,7 +76,7 @@ pub(crate) fn authenticate(
     if !cx.replica.store().auth().is_enabled() {
         return Err(Error::AuthNotEnabled.into());
     }
-    let user = verify(&request.name, password_of(request), cx)?;
+    let user = verify(&request.name, significant(request.password.as_bytes()), cx)?;
     if cx.replica.store().auth().token_key().is_none() {
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
     }
@@ -90,20 +93,30 @@ pub(crate) fn authenticate(
 /// Remembers the password of a login if it was right, even if the client has given up. Otherwise a
 /// client whose deadline is shorter than a hash would never get in.
 pub(crate) fn remember(
-    request: &pb::AuthenticateRequest,
+    name: &str,
+    password: &[u8],
     result: &JobResult,
     auth: &Auth,
     tokens: &mut Tokens,
 ) {
     let is_proven = |user: &&User| result.matches && user.password == result.hash;
-    if let Some(user) = auth.user(&request.name).filter(is_proven) {
-        tokens.remember_password(auth, UserId(user.id), password_of(request));
+    if let Some(user) = auth.user(name).filter(is_proven) {
+        tokens.remember_password(UserId(user.id), &result.hash, significant(password));
     }
 }
 
-/// Returns the bytes of a login's password that bcrypt compares.
-fn password_of(request: &pb::AuthenticateRequest) -> &[u8] {
-    &request.password.as_bytes()[..request.password.len().min(MAX_PASSWORD_BYTES)]
+/// Waits until the password of a connection is proven, unless access control is off.
+pub(crate) fn log_in(login: &Login, cx: &mut Context<'_>) -> Handled<()> {
+    let auth = cx.replica.store().auth();
+    if auth.is_enabled() && login.user(auth).is_none() {
+        // Another member may have confirmed a new user or password already.
+        cx.read(false)?;
+        login.prove(verify(&login.name, &login.password, cx)?);
+    }
+
+    // The call may also have queued while another one proved the password.
+    cx.release(Resource::PasswordJobs);
+    Ok(())
 }
 
 pub(crate) fn user_add(
@@ -212,8 +225,8 @@ fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> 
     }
     // A known password waits its turn too. Otherwise a quick answer would confirm guesses at any rate.
     cx.reserve(Resource::PasswordJobs, 1)?;
-    let (auth, tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow());
-    let known = user.filter(|user| tokens.knows_password(auth, *user, password));
+    let tokens = cx.shared.tokens.borrow();
+    let known = user.filter(|user| tokens.knows_password(*user, &hash, password));
     known.ok_or_else(|| Halt::Job(Job(Box::new(Task::Verify { password: password.into(), hash }))))
 }
 

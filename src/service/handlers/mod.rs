@@ -10,6 +10,8 @@ pub(super) mod browse;
 pub(super) mod cluster;
 pub(super) mod election;
 pub(super) mod health;
+pub(super) mod key_list;
+pub(super) mod key_ttl;
 pub(super) mod kv;
 mod large_txn;
 pub(super) mod lease;

@@ -540,6 +540,6 @@ fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
     })
 }
 
-fn memory_bytes(filter: &Filter) -> usize {
+pub(super) fn memory_bytes(filter: &Filter) -> usize {
     WATCHER_BYTES + filter.key.len() + filter.range_end.len()
 }

@@ -12,6 +12,7 @@ use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
 use crate::service::handlers::browse;
+use crate::service::handlers::key_ttl::PutTtlRequest;
 use crate::service::methods::{Method, Mode, Request, Right};
 use crate::store::{Applied, Cursor, Effect, Expiry, Store, is_read_only};
 use crate::types::{MAX_KEY_BYTES, Revision};
@@ -74,7 +75,7 @@ impl<'a> Span<'a> {
 impl Subject {
     pub(in crate::service) fn of(request: &Request) -> Subject {
         let mut subject = Subject::default();
-        let is_write = matches!(request, Request::Txn(txn) if !is_read_only(txn));
+        let is_write = txn_of(request).is_some_and(|txn| !is_read_only(txn));
         visit_spans(request, &mut |span| subject.add_unless(is_write, span));
         subject.facts = facts(request);
         for (_, text) in &mut subject.facts {
@@ -132,7 +133,7 @@ impl Subject {
                 false
             }
             (Effect::Txn(response), _) => {
-                if let Request::Txn(txn) = request {
+                if let Some(txn) = txn_of(request) {
                     (self.spans, self.omitted) = Default::default();
                     visit_txn(txn, Some(response), &mut |span| self.add_unless(true, span));
                 }
@@ -153,6 +154,13 @@ impl Subject {
             }
         };
         self.revision = has_changed_keys.then_some(applied.revision);
+    }
+}
+
+fn txn_of(request: &Request) -> Option<&TxnRequest> {
+    match request {
+        Request::Txn(txn) | Request::PutTtl(PutTtlRequest { txn, .. }) => Some(txn),
+        _ => None,
     }
 }
 
@@ -192,7 +200,12 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(Span<
         Request::Range(it) | Request::RangeStream(it) => (Read, &it.key, &it.range_end),
         Request::Put(it) => (Put, &it.key, &[]),
         Request::DeleteRange(it) => (Delete, &it.key, &it.range_end),
-        Request::Txn(txn) => return visit_txn(txn, None, visit),
+        _ if let Some(txn) = txn_of(request) => return visit_txn(txn, None, visit),
+        Request::RenewKey(it) => (Read, &it.key, &[]),
+        Request::ListKeys(it) | Request::WaitKeys(it) => {
+            let [key, range_end] = it.bounds().map(Cow::Owned);
+            return visit(Span { operation: Read, key, range_end });
+        }
         Request::Browse(it) => {
             let [key, range_end] = browse::bounds(it).map(Cow::Owned);
             return visit(Span { operation: Read, key, range_end });
@@ -297,6 +310,7 @@ fn facts(request: &Request) -> Vec<(&'static str, String)> {
         Request::Remove(it) => vec![("member", it.name.clone())],
         Request::TransferLeadership(it) if !it.to.is_empty() => vec![("member", it.to.clone())],
         Request::LeaseGrant(it) => vec![("ttl", it.ttl.to_string()), lease(it.id)],
+        Request::PutTtl(it) => vec![("ttl", it.ttl_s.to_string())],
         Request::LeaseRevoke(it) => vec![lease(it.id)],
         Request::Put(it) if it.lease != 0 => vec![lease(it.lease)],
         Request::Lock(LockRequest { lease: id, .. })

@@ -35,7 +35,7 @@ pub(super) fn login(name: &str, password: &str) -> Request {
     Request::Authenticate(pb::AuthenticateRequest { name: name.into(), password: password.into() })
 }
 
-fn new_password(password: &str) -> Request {
+pub(super) fn new_password(password: &str) -> Request {
     let (name, password) = ("alice".into(), password.into());
     Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
         name,
@@ -265,6 +265,7 @@ fn an_open_stream_outlives_changes_of_others_but_not_its_password() {
                 Method::Campaign => {
                     Request::Campaign(CampaignRequest { name: queue(), ..Default::default() })
                 }
+                Method::WaitKeys => plain_keys::plain(KeyVerb::Get, "a?since=1"),
                 Method::Observe => Request::Observe(LeaderRequest { name: queue() }),
                 _ => method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap(),
             };

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use mokv_client::Client;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
@@ -128,6 +129,23 @@ impl Proxy {
     }
 }
 
+/// Checks that waits outlast the proxy's short timeouts, and end with their time or with a change.
+async fn wait_through(proxy: &Proxy, client: &Client) {
+    let since = client.set("waited/a", "old").await.expect("the member serves");
+    let change = async {
+        let began = Instant::now();
+        assert_eq!(proxy.curl(&format!("waited/a?since={since}&wait=5s"), &[]).await, "old200");
+        assert!(began.elapsed() > Duration::from_millis(4_900));
+        assert_eq!(proxy.curl("waited/a?ttl=1h", &["-X", "PUT", "-d", "new"]).await, "204");
+        assert_eq!(proxy.curl("waited/a?renew", &["-X", "POST"]).await, "204");
+    };
+
+    let target = format!("waited/?prefix&since={since}&wait=10m");
+    let (list, ()) = tokio::join!(proxy.curl(&target, &["--include"]), change);
+    assert!(list.to_lowercase().contains(&format!("mokv-revision: {}\r", since + 1)), "{list}");
+    assert!(list.contains(r#""value":"new""#) && list.ends_with("200"), "{list}");
+}
+
 /// Tests the configuration below `heading`, in each of these versions of HTTP.
 async fn test(heading: &str, has_tls: bool, versions: &[&'static str]) {
     let started = start_cluster(1, has_tls).await;
@@ -151,6 +169,7 @@ async fn test(heading: &str, has_tls: bool, versions: &[&'static str]) {
         let is_browser = has_tls || *version == HTTP_1 || heading != "HAProxy";
         let agent = ["--user-agent", if is_browser { "Gecko" } else { "curl" }];
         assert_eq!(proxy.curl("a//b%23", &agent).await, format!("{version}200"));
+        wait_through(&proxy, &client).await;
         drop(proxy);
 
         // A read goes to the next member.

@@ -1,10 +1,13 @@
 //! Replaces each `#` in the target of a request by `?`, before hyper reads it.
 //!
 //! A target has no fragment (RFC 9112, section 3.2), but hyper drops one in silence. `/kv/c#` would
-//! write the key `c`. A query is refused there, and harmless on the other routes.
+//! write the key `c`. A query that is empty or has a `?` is refused there, and harmless on the other
+//! routes. Below `/kv/`, the next character is replaced too, or `/kv/c#prefix` would be a list.
 //!
 //! To find the request lines, the filter follows the bodies (sections 6 and 7.1). It checks nothing,
 //! because hyper ends the connection after any invalid framing. hyper also bounds the length of a line.
+
+use crate::rpc::client::raw;
 
 /// The position in the requests of one connection.
 #[derive(Debug, Default)]
@@ -14,6 +17,10 @@ pub(super) struct TargetFilter {
     expected: Line,
     /// The received part of that line.
     line: Vec<u8>,
+    /// That line is a request for a key.
+    has_key: bool,
+    /// Its last byte was a `#`.
+    is_after_sign: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,9 +48,10 @@ impl TargetFilter {
             let end = bytes.iter().position(|byte| *byte == b'\n');
             let (part, rest) = bytes.split_at_mut(end.map_or(bytes.len(), |end| end + 1));
             if self.expected == Line::Request {
-                part.iter_mut().filter(|byte| **byte == b'#').for_each(|byte| *byte = b'?');
+                part.iter_mut().for_each(|byte| self.continue_request_line(byte));
+            } else {
+                self.line.extend_from_slice(part);
             }
-            self.line.extend_from_slice(part);
             if end.is_none() {
                 return;
             }
@@ -51,6 +59,16 @@ impl TargetFilter {
             self.end_line();
             bytes = rest;
         }
+    }
+
+    fn continue_request_line(&mut self, byte: &mut u8) {
+        let is_after_sign = std::mem::replace(&mut self.is_after_sign, *byte == b'#');
+        if *byte == b'#' || is_after_sign && self.has_key && byte.is_ascii_graphic() {
+            *byte = b'?';
+        }
+
+        self.line.push(*byte);
+        self.has_key |= self.line.ends_with(raw::PREFIX.as_bytes());
     }
 
     fn end_line(&mut self) {
@@ -79,6 +97,7 @@ impl TargetFilter {
             Line::ChunkedHeader | Line::Trailer => self.expected,
         };
         self.line.clear();
+        self.has_key = false;
     }
 }
 
@@ -105,13 +124,16 @@ mod tests {
             PUT /kv/@ HTTP/1.1\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n\
             0B;a=#\r\n0\r\n\r\nPUT /#\r\n1 \r\n#\r\n0\r\nContent-Length: 9\r\nA: #\r\n\r\n\
             DELETE /kv/@ HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n0\r\n\r\n\
-            GET /@ HTTP/1.1\r\n\r\n";
+            GET /@b HTTP/1.1\r\n\r\n";
 
         for piece_bytes in 1..=requests.len() {
             let mut filter = TargetFilter::default();
             let mut bytes = requests.replace('@', "#").into_bytes();
             bytes.chunks_mut(piece_bytes).for_each(|piece| filter.rewrite(piece));
-            assert_eq!(String::from_utf8(bytes).unwrap(), requests.replace('@', "?"));
+            assert_eq!(
+                String::from_utf8(bytes).unwrap(),
+                requests.replace("@a", "??").replace('@', "?")
+            );
         }
     }
 }

@@ -28,7 +28,7 @@ const FIRST_DYNAMIC: usize = 62;
 const CODED_AUTHORITY: &[u8] = b"\xb8\x3b\x53\x39\xec\x32\x7d\x7f";
 const CODED_PATH: &[u8] = b"\xb9\x58\xd3\x3f";
 
-/// A query is refused, with advice that also covers `#`. No path that this replaces is shorter.
+/// An empty query is refused, with advice that also covers `#`. No path that this replaces is shorter.
 const REFUSED_PATH: &[u8] = b"/kv/?";
 
 /// The number of Huffman codes of each length in bits (RFC 7541, appendix B). The code is canonical,

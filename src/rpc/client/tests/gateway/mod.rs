@@ -6,6 +6,7 @@ mod client;
 mod console;
 mod http2;
 mod limits;
+mod queries;
 mod raw;
 
 use std::time::Instant;

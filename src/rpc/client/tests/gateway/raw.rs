@@ -10,7 +10,7 @@ use super::*;
 
 impl Client {
     /// Makes a request, and returns its status and its body.
-    fn ask(&mut self, target: &str, headers: &[&str], body: &str) -> (u16, String) {
+    pub(super) fn ask(&mut self, target: &str, headers: &[&str], body: &str) -> (u16, String) {
         match self.request(target, headers, body).head() {
             (status, Some(len)) if !target.starts_with("HEAD") => (status, self.text(len)),
             (status, _) => (status, String::new()),
@@ -104,7 +104,7 @@ fn each_response_is_private_and_each_error_has_its_outcome() {
         ("PUT /kv/a", &["If-Match: 2"], 400, "double quotes"),
         ("PUT /kv/a", &["Content-Range: bytes 0-0/6"], 400, "Content-Range"),
         ("PUT /kv/a", &["Content-Encoding: gzip"], 400, "Content-Encoding"),
-        ("PUT /kv/a?ttl=5", &[], 400, "%3F"),
+        ("PUT /kv/a?lease=5", &[], 400, "%3F"),
         ("PUT /kv/a#", &[], 400, "%23"),
         ("DELETE /kv/a#b", &[], 400, "%23"),
         ("PUT /kv/a%2", &[], 400, "%25"),

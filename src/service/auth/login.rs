@@ -1,0 +1,70 @@
+//! The name and password of `Authorization: Basic` (RFC 7617).
+//!
+//! The calls of a connection with one header share a [`Login`]. The first queues for the check of its
+//! password, and the service notes the result there. So later calls wait for no other client's login,
+//! and need no token that could expire.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
+use super::password::significant;
+use crate::store::Auth;
+use crate::types::UserId;
+
+/// More than the name of any user.
+const MAX_NAME_BYTES: usize = 1 << 10;
+
+/// A password that a connection has sent. It equals only itself, because another may be unchecked.
+pub struct Login {
+    pub(in crate::service) name: String,
+    pub(in crate::service) password: Box<[u8]>,
+    /// The id of the user at the last successful check. Only the service writes it.
+    proven: AtomicU64,
+}
+
+impl Login {
+    /// Parses the text after `Basic`.
+    #[must_use]
+    pub fn parse(encoded: &[u8]) -> Option<Login> {
+        let text = BASE64.decode(encoded.trim_ascii()).ok()?;
+        let colon = text.iter().take(MAX_NAME_BYTES).position(|byte| *byte == b':')?;
+        Some(Login {
+            name: str::from_utf8(&text[..colon]).ok()?.to_owned(),
+            password: significant(&text[colon + 1..]).into(),
+            proven: AtomicU64::new(UserId::NOBODY.0),
+        })
+    }
+
+    /// Returns whether the password has ever passed a check.
+    #[must_use]
+    pub fn was_proven(&self) -> bool {
+        self.proven.load(Ordering::Relaxed) != UserId::NOBODY.0
+    }
+
+    /// Returns the user whose present password this is known to be. A new password changes the id.
+    pub(in crate::service) fn user(&self, auth: &Auth) -> Option<UserId> {
+        let id = UserId(self.proven.load(Ordering::Relaxed));
+        (auth.name_of(id) == Some(&self.name)).then_some(id)
+    }
+
+    pub(in crate::service) fn prove(&self, user: UserId) {
+        self.proven.store(user.0, Ordering::Relaxed);
+    }
+}
+
+impl PartialEq for Login {
+    fn eq(&self, other: &Login) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Login {}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Login").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,257 @@
+//! Lists keys and waits for their changes: `GET /kv/KEY` with `prefix` or `since`.
+//!
+//! ```text
+//!   read index ──> with `since`: a watcher, until its first event or the timeout ──> one page
+//! ```
+//!
+//! The response is a state, not an event. So a lost history only ends the wait, and nothing is kept
+//! between requests. That state is at least as new as the read index, so it needs no second one.
+
+use bytes::{Buf, BufMut, Bytes};
+use prost::Message;
+
+use super::{browse, watch};
+use crate::proto::mokv::v1::BrowseRequest;
+use crate::service::admission::watches::WatchPermit;
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::{Error, Overload};
+use crate::service::watchers::Slot;
+use crate::store::{Allowance, Cursor, Filter, Scan, Version};
+use crate::types::{Format, Revision};
+
+/// The most keys of a page.
+const PAGE_KEYS: u64 = 10_000;
+/// The most bytes of a page with several keys.
+const PAGE_BYTES: usize = 1 << 20;
+/// The bytes of an item beside its key and value: its revision, and their lengths.
+const ITEM_BYTES: usize = 16;
+
+/// A read of one key, or of a page of a prefix.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KeysRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(in crate::service) key: Bytes,
+    #[prost(bool, tag = "2")]
+    pub(in crate::service) is_prefix: bool,
+    #[prost(bool, tag = "3")]
+    pub(in crate::service) keys_only: bool,
+    #[prost(uint64, optional, tag = "4")]
+    pub(in crate::service) limit: Option<u64>,
+    /// The revision of the first page, on a later one.
+    #[prost(uint64, optional, tag = "5")]
+    pub(in crate::service) revision: Option<u64>,
+    /// The first key of a later page, without the prefix.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub(in crate::service) from: Bytes,
+    /// The revision that the client has seen, or 0 if it does not wait.
+    #[prost(uint64, tag = "7")]
+    pub(in crate::service) since: u64,
+    #[prost(uint64, tag = "8")]
+    pub(in crate::service) wait_ms: u64,
+}
+
+/// Keys at one revision.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KeysResponse {
+    #[prost(uint64, tag = "1")]
+    pub(in crate::service) revision: u64,
+    /// See [`KeyItems`].
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(in crate::service) items: Bytes,
+    /// The first key of the next page, or empty on the last one.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(in crate::service) next: Bytes,
+}
+
+/// The key, value and `mod_revision` of each item of a page. They share one buffer, so the size of a
+/// response is also its memory.
+#[derive(Debug)]
+pub struct KeyItems(pub(in crate::service) Bytes);
+
+impl Iterator for KeyItems {
+    type Item = (Bytes, Bytes, u64);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let revision = self.0.try_get_u64().ok()?;
+        let mut part = || {
+            let len = self.0.get_u32();
+            self.0.split_to(len as usize)
+        };
+        Some((part(), part(), revision))
+    }
+}
+
+impl KeysRequest {
+    /// Returns the keys of all pages, as the `key` and `range_end` of a range.
+    pub(in crate::service) fn bounds(&self) -> [Vec<u8>; 2] {
+        if !self.is_prefix {
+            return [self.key.to_vec(), Vec::new()];
+        }
+        browse::bounds(&BrowseRequest { prefix: self.key.clone(), ..BrowseRequest::default() })
+    }
+}
+
+pub(crate) fn read(
+    request: &KeysRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<KeysRequest, KeysResponse>> {
+    cx.read(false)?;
+    if cx.replica.store().format() == Format::FIRST {
+        return Err(Error::NotUpgraded.into());
+    }
+
+    let waiter = Waiter::begin(request, cx)?;
+    Ok(Reply::Stream(Box::new(KeysRead { request: request.clone(), waiter, page: None })))
+}
+
+struct KeysRead {
+    request: KeysRequest,
+    waiter: Option<Waiter>,
+    /// A page that needs further turns.
+    page: Option<PartialPage>,
+}
+
+impl Stream<KeysRequest, KeysResponse> for KeysRead {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<KeysResponse>> {
+        cx.turn()?;
+        cx.whole_store()?;
+        if let Some(waiter) = &mut self.waiter {
+            waiter.wait(cx)?;
+            self.close(cx);
+        }
+
+        // Each early return drops the page, so a call that waits for its budget holds no keys.
+        let (store, request) = (cx.replica.store(), &self.request);
+        let PartialPage { mut scan, mut items } =
+            self.page.take().unwrap_or_else(|| PartialPage::new(request, store.revision()));
+        let add = |version: &Version| items.add(version, request);
+        let is_last = match store.scan(&mut scan, cx.shared.limits.turn_keys, add) {
+            // A first page starts again after a compaction.
+            Err(_) if request.revision.is_none() => return Err(cx.poll_or(Error::ReadEnded)),
+            scanned => scanned?,
+        };
+        if !is_last && !items.is_full {
+            cx.reserve(Resource::ResponseBytes, PAGE_BYTES.max(items.encoded.len()))?;
+            self.page = Some(PartialPage { scan, items });
+            return Err(Halt::Turn);
+        }
+
+        cx.reserve(Resource::ResponseBytes, items.encoded.len())?;
+        Ok(Next::Last(KeysResponse {
+            revision: scan.revision.expect("a page has one revision").0,
+            items: items.encoded.into_boxed_slice().into(),
+            next: if is_last { Bytes::new() } else { scan.next.into() },
+        }))
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        if let Some(waiter) = self.waiter.take() {
+            cx.watchers.remove_all(cx.id, std::iter::once(waiter.slot));
+        }
+    }
+}
+
+/// A wait for the first change after a revision.
+struct Waiter {
+    slot: Slot,
+    cursor: Cursor,
+    until_ms: u64,
+    _memory: WatchPermit,
+}
+
+impl Waiter {
+    /// Returns `None` if the history cannot show that the client's state is the present one.
+    fn begin(request: &KeysRequest, cx: &mut Context<'_>) -> Result<Option<Waiter>, Error> {
+        let (store, since) = (cx.replica.store(), Revision(request.since));
+        let present = store.revision();
+        let oldest = store.first_event().min(present);
+        if request.since == 0 || !(oldest..=present).contains(&since) {
+            return Ok(None);
+        }
+
+        let [key, range_end] = request.bounds().map(Vec::into_boxed_slice);
+        let filter = Filter { key, range_end, ..Filter::default() };
+        let mut memory =
+            cx.shared.watch_memory.permit((cx.progress.client, cx.progress.port).into());
+        if !memory.grow(watch::memory_bytes(&filter)) {
+            return Err(Error::Overloaded(Overload::Watches));
+        }
+
+        Ok(Some(Waiter {
+            slot: cx.watchers.add(cx.id, filter, since.next(), present),
+            cursor: Cursor::at(since.next()),
+            until_ms: cx.now_ms.saturating_add(request.wait_ms),
+            _memory: memory,
+        }))
+    }
+
+    /// Waits until a key has changed, its events are lost, or the time is over.
+    fn wait(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+        if cx.now_ms >= self.until_ms {
+            return Ok(());
+        }
+
+        if let Some(slot) = cx.watchers.take_woken(cx.id).pop() {
+            self.cursor.reach(cx.watchers.next(slot));
+
+            // One event is enough.
+            let allowance = &mut Allowance { visits: cx.shared.limits.turn_keys, bytes: 1 };
+            let (store, filter) = (cx.replica.store(), &cx.watchers[slot].filter);
+            let events = store.read_events(filter, &mut self.cursor, store.revision(), allowance);
+            if !events.is_ok_and(|events| events.is_empty()) {
+                return Ok(());
+            }
+            cx.watchers.advance(slot, self.cursor.revision);
+            cx.watchers.release(slot);
+        }
+        Err(if cx.watchers.has_woken(cx.id) { Halt::Turn } else { Halt::Idle(Some(self.until_ms)) })
+    }
+}
+
+struct PartialPage {
+    scan: Scan,
+    items: ItemWriter,
+}
+
+impl PartialPage {
+    fn new(request: &KeysRequest, present: Revision) -> PartialPage {
+        let [key, range_end] = request.bounds();
+        let scan = Scan {
+            next: [&request.key[..], &request.from[..]].concat(),
+            range_end: if request.is_prefix { range_end } else { [key, vec![0]].concat() },
+            revision: Some(request.revision.map_or(present, Revision)),
+            passes: 1,
+        };
+        PartialPage { scan, items: ItemWriter::default() }
+    }
+}
+
+/// Writes what [`KeyItems`] reads.
+#[derive(Default)]
+struct ItemWriter {
+    encoded: Vec<u8>,
+    count: u64,
+    /// A key was declined for lack of room.
+    is_full: bool,
+}
+
+impl ItemWriter {
+    /// Returns false if the page has no room for the key.
+    fn add(&mut self, version: &Version, request: &KeysRequest) -> bool {
+        let value = if request.keys_only { &[] } else { version.value() };
+        let bytes = self.encoded.len() + ITEM_BYTES + version.key().len() + value.len();
+        let limit = request.limit.unwrap_or(PAGE_KEYS).min(PAGE_KEYS);
+        self.is_full = self.count > 0 && (self.count >= limit || bytes > PAGE_BYTES);
+        if self.is_full {
+            return false;
+        }
+
+        self.count += 1;
+        self.encoded.put_u64(version.revision().0);
+        for part in [version.key(), value] {
+            self.encoded.put_u32(part.len() as u32);
+            self.encoded.put_slice(part);
+        }
+        true
+    }
+}

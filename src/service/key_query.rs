@@ -1,0 +1,204 @@
+//! Parses the query of a request for `/kv/KEY`.
+//!
+//! It is strict, because an ignored parameter would change another key than the client means, or
+//! keep one for ever. Both transports turn a fragment into a query that is empty or has a `?`.
+//!
+//! The `next` of a page is all that a member needs to continue a list. In URL-safe base64:
+//!
+//! ```text
+//!   | CRC-32 of the prefix and the rest | revision | next key, without the prefix |
+//!                  u32                      u64
+//! ```
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use bytes::Bytes;
+
+use super::admission::limits::Limits;
+use super::handlers::key_list::KeysRequest;
+
+/// Shorter than the idle timeouts of common proxies.
+const DEFAULT_WAIT_MS: u64 = 30_000;
+const MAX_WAIT_MS: u64 = 3_600_000;
+/// Keeps a time far below 2^64 seconds, at which humantime can panic.
+const MAX_TIME_BYTES: usize = 16;
+const ESCAPES: &str = "write a ? of the key as %3F, and a # as %23";
+
+/// The HTTP method of a [`KeyCall`](super::KeyCall).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "HTTP defines them")]
+pub enum KeyVerb {
+    Get,
+    Head,
+    Put,
+    Post,
+    Delete,
+}
+
+/// The meaning of a query.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum KeyQuery {
+    None,
+    List(KeysRequest),
+    Wait(KeysRequest),
+    /// In seconds.
+    Ttl(i64),
+    Renew,
+}
+
+/// The names of a query with their decoded values. No name is repeated.
+struct Parameters<'a>(Vec<(&'a str, String)>);
+
+impl KeyQuery {
+    /// Parses the text after the `?`, or returns its fault.
+    pub(super) fn parse(verb: KeyVerb, key: &Bytes, text: &str) -> Result<KeyQuery, String> {
+        match verb {
+            KeyVerb::Get | KeyVerb::Head => {
+                let known = ["prefix", "keys", "limit", "after", "since", "wait"];
+                KeyQuery::of_read(key, &Parameters::parse(text, "GET", &known)?)
+            }
+            KeyVerb::Put => {
+                let parameters = Parameters::parse(text, "PUT", &["ttl"])?;
+                let ttl_s =
+                    parameters.get("ttl", "give whole seconds, such as 30s or 1h", ttl_s)?;
+                Ok(KeyQuery::Ttl(ttl_s.expect("a query has a parameter")))
+            }
+            KeyVerb::Post => {
+                Parameters::parse(text, "POST", &["renew"])?.flag("renew").map(|_| KeyQuery::Renew)
+            }
+            KeyVerb::Delete => Err(format!("DELETE takes one key, and no query; {ESCAPES}")),
+        }
+    }
+
+    fn of_read(key: &Bytes, parameters: &Parameters<'_>) -> Result<KeyQuery, String> {
+        for (name, needed) in
+            [("keys", "prefix"), ("limit", "prefix"), ("after", "prefix"), ("wait", "since")]
+        {
+            if parameters.has(name) && !parameters.has(needed) {
+                return Err(format!("{name} needs the parameter {needed}"));
+            }
+        }
+        if parameters.has("since") && parameters.has("after") {
+            return Err("a later page cannot wait; give since only for the first one".into());
+        }
+
+        let number = |text: &str| text.parse::<u64>().ok();
+        let positive = |text: &str| number(text).filter(|limit| *limit > 0);
+        let bounded_ms = |text: &str| milliseconds(text).filter(|ms| *ms <= MAX_WAIT_MS);
+        let position = |text: &str| decode_next(key, text);
+        let since =
+            parameters.get("since", "give the Mokv-Revision of a response, or 0", number)?;
+        let wait_ms = parameters.get("wait", "give up to 1h, such as 30s or 500ms", bounded_ms)?;
+        let after = parameters.get("after", "give the next of a page of this prefix", position)?;
+
+        let (revision, from) = after.unzip();
+        let request = KeysRequest {
+            key: key.clone(),
+            is_prefix: parameters.flag("prefix")?,
+            keys_only: parameters.flag("keys")?,
+            limit: parameters.get("limit", "give a number of keys, from 1", positive)?,
+            revision,
+            from: from.unwrap_or_default(),
+            since: since.unwrap_or(0),
+            wait_ms: wait_ms.unwrap_or(DEFAULT_WAIT_MS),
+        };
+        Ok(if since.is_some() { KeyQuery::Wait(request) } else { KeyQuery::List(request) })
+    }
+
+    /// Returns the request if its response is a list.
+    pub(super) fn listing(&self) -> Option<&KeysRequest> {
+        match self {
+            KeyQuery::List(request) | KeyQuery::Wait(request) if request.is_prefix => Some(request),
+            _ => None,
+        }
+    }
+}
+
+impl<'a> Parameters<'a> {
+    fn parse(text: &'a str, verb: &str, known: &[&str]) -> Result<Parameters<'a>, String> {
+        if text.contains('?') || text.trim_matches('&').is_empty() {
+            return Err(format!("/kv/ takes no fragment, empty query or second ?; {ESCAPES}"));
+        }
+
+        let mut parameters = Parameters(Vec::new());
+        for parameter in text.split('&').filter(|parameter| !parameter.is_empty()) {
+            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+            if !known.contains(&name) {
+                return Err(format!("{verb} takes {}, not {name:?}; {ESCAPES}", known.join(", ")));
+            }
+            if parameters.has(name) {
+                return Err(format!("{name} is repeated; give it once"));
+            }
+            let decoded = percent_decode(value.as_bytes()).unwrap_or_else(|| value.into());
+            parameters.0.push((name, String::from_utf8_lossy(&decoded).into()));
+        }
+        Ok(parameters)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|(given, _)| *given == name)
+    }
+
+    fn get<T>(
+        &self,
+        name: &str,
+        advice: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, String> {
+        let Some((_, text)) = self.0.iter().find(|(given, _)| *given == name) else {
+            return Ok(None);
+        };
+        parse(text).map(Some).ok_or_else(|| format!("{name} is {text:?}; {advice}"))
+    }
+
+    /// Returns whether a flag is given. Many libraries cannot send a name without a value.
+    fn flag(&self, name: &str) -> Result<bool, String> {
+        let is_set = |text: &str| matches!(text, "" | "1" | "true" | "True").then_some(());
+        Ok(self.get(name, "give it without a value, or leave it out", is_set)?.is_some())
+    }
+}
+
+/// Parses seconds, or a duration with units, as the commands do.
+fn milliseconds(text: &str) -> Option<u64> {
+    if text.len() > MAX_TIME_BYTES {
+        return None;
+    }
+    let unit = if text.parse::<f64>().is_ok() { "s" } else { "" };
+
+    // To humantime, `10M` is ten months.
+    let time = humantime::parse_duration(&(text.to_ascii_lowercase() + unit)).ok()?;
+    time.as_millis().try_into().ok()
+}
+
+fn ttl_s(text: &str) -> Option<i64> {
+    let ms = milliseconds(text).filter(|ms| ms.is_multiple_of(1000))?;
+    i64::try_from(ms / 1000).ok().filter(|ttl_s| (1..=Limits::MAX_TTL_S).contains(ttl_s))
+}
+
+/// Returns the text with which a list of `prefix` continues at `key`.
+pub(super) fn encode_next(prefix: &[u8], revision: u64, key: &[u8]) -> String {
+    let position = [&revision.to_be_bytes()[..], &key[prefix.len()..]].concat();
+    BASE64.encode([&checksum(prefix, &position)[..], &position].concat())
+}
+
+fn decode_next(prefix: &[u8], text: &str) -> Option<(u64, Bytes)> {
+    let bytes = BASE64.decode(text).ok()?;
+    let (stated, position) = bytes.split_first_chunk::<4>()?;
+    let (revision, from) = position.split_first_chunk()?;
+    (*stated == checksum(prefix, position))
+        .then(|| (u64::from_be_bytes(*revision), Bytes::copy_from_slice(from)))
+}
+
+fn checksum(prefix: &[u8], position: &[u8]) -> [u8; 4] {
+    crc32fast::hash(&[prefix, position].concat()).to_be_bytes()
+}
+
+/// Decodes strictly. A decoder for URLs would keep a stray `%`, and so hide a key that was not encoded.
+pub(super) fn percent_decode(path: &[u8]) -> Option<Vec<u8>> {
+    let (mut bytes, mut key) = (path.iter().copied(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        let mut digit = || char::from(bytes.next()?).to_digit(16);
+        key.push(if byte == b'%' { (16 * digit()? + digit()?) as u8 } else { byte });
+    }
+    Some(key)
+}

@@ -1,0 +1,207 @@
+//! Tests of the waits, leases and logins of `/kv/`. `rpc/client/tests/gateway` has their HTTP.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::auth::{ROOT, grant, guarded_with, new_password, revoke};
+use super::*;
+use crate::proto::authpb::permission::Type;
+use crate::store::AuthError::{AuthFailed, InvalidAuthToken, PermissionDenied};
+
+fn conditional(verb: KeyVerb, target: &str, if_match: Option<&[u8]>) -> Request {
+    let (key, query) = target.split_once('?').map_or((target, None), |it| (it.0, Some(it.1)));
+    let call = KeyCall::parse(verb, key.as_bytes(), query, if_match, None).unwrap();
+    call.method().decode(call.request("value".into()), TxnLimits::DEFAULT).unwrap()
+}
+
+pub(super) fn plain(verb: KeyVerb, target: &str) -> Request {
+    conditional(verb, target, None)
+}
+
+fn basic(text: &str) -> Credential {
+    Credential::Password(Login::parse(STANDARD.encode(text).as_bytes()).unwrap().into())
+}
+
+fn compact(revision: u64) -> Request {
+    Request::Compact(pb::CompactionRequest { revision: revision as i64, physical: false })
+}
+
+impl Solo {
+    fn begin_as(&mut self, slot: usize, credential: &Credential, request: Request) {
+        self.input(slot, Input::open(Head { credential: credential.clone(), ..HEAD }, request));
+    }
+
+    fn begin_wait(
+        &mut self,
+        credential: &Credential,
+        target: &str,
+    ) -> Option<Result<usize, Error>> {
+        self.begin_as(STREAM, credential, plain(KeyVerb::Get, target));
+        self.waited(0)
+    }
+
+    /// Returns the number of keys in the answer to the wait, if it has ended. Other calls must succeed.
+    fn waited(&mut self, elapsed_ms: u64) -> Option<Result<usize, Error>> {
+        let mut answer = None;
+        for _ in 0..elapsed_ms / 10 + 3 {
+            for (call, output) in self.run(10) {
+                match output {
+                    Output::Last(Response::WaitKeys(page)) => {
+                        answer = Some(Ok(KeyItems(page.items).count()));
+                        self.input(STREAM, Input::Close);
+                    }
+                    Output::End(Err(error)) if call == id(STREAM) => answer = Some(Err(error)),
+                    output => assert!(matches!(output, Output::End(Ok(_))), "{output:?}"),
+                }
+            }
+        }
+        answer
+    }
+
+    fn waited_after(&mut self, request: Request) -> Option<Result<usize, Error>> {
+        self.begin_as(0, &ROOT, request);
+        self.waited(0)
+    }
+}
+
+#[test]
+fn only_a_change_of_its_keys_or_its_time_ends_a_wait() {
+    for target in ["k/a?", "k/?prefix&"] {
+        let (mut solo, alice) = guarded_with(Limits::default());
+        solo.call_as(ROOT, plain(KeyVerb::Put, "k/a?ttl=2")).unwrap();
+        assert_eq!(solo.begin_wait(&alice, &format!("{target}since=2")), None);
+        for request in [
+            plain(KeyVerb::Put, "k"),
+            plain(KeyVerb::Put, "k0"),
+            plain(KeyVerb::Delete, "k/missing"),
+            compact(4),
+            grant(Type::Read, "x", "y"),
+        ] {
+            assert_eq!(solo.waited_after(request), None);
+            assert_eq!(solo.waited_after(plain(KeyVerb::Post, "k/a?renew")), None);
+            assert_eq!(solo.waited(1_000), None);
+        }
+        assert_eq!(solo.waited(3_000), Some(Ok(0)), "the key expires");
+
+        assert_eq!(solo.begin_wait(&ROOT, &format!("{target}since=5&wait=1s")), None);
+        assert_eq!(solo.waited(900), None);
+        assert_eq!(solo.waited(100), Some(Ok(0)));
+
+        for (since, verb, keys) in [(5, KeyVerb::Put, 1), (6, KeyVerb::Delete, 0)] {
+            assert_eq!(solo.begin_wait(&ROOT, &format!("{target}since={since}")), None);
+            assert_eq!(solo.waited_after(plain(verb, "k/a")), Some(Ok(keys)));
+        }
+        assert!(solo.service.is_at_rest());
+    }
+}
+
+#[test]
+fn a_wait_begins_only_if_the_history_shows_no_change() {
+    let mut solo = ready(Limits { turn_keys: 4, ..Limits::default() });
+    solo.fill(100, 1);
+    let delete =
+        pb::DeleteRangeRequest { key: "k00020".into(), range_end: "l".into(), prev_kv: false };
+    solo.call::<()>(Request::DeleteRange(delete)).unwrap();
+    solo.call::<()>(compact(50)).unwrap();
+
+    for (target, keys) in [
+        ("k0000?prefix&since=0", Some(10)),
+        ("k0000?prefix&since=49", Some(10)),
+        ("k0000?prefix&since=50", None),
+        ("k0000?prefix&since=103", Some(10)),
+        ("k0000?prefix&since=18446744073709551615", Some(10)),
+        ("k0009?prefix&since=101", Some(0)),
+        ("k00099?since=101", Some(0)),
+        ("k00099?since=102", None),
+        ("?prefix&since=101", Some(20)),
+        ("?prefix&since=102", None),
+    ] {
+        assert_eq!(solo.begin_wait(&ROOT, target), keys.map(Ok), "{target}");
+        solo.input(STREAM, Input::Cancel);
+        assert_eq!(solo.waited(0), None);
+        assert!(solo.service.is_at_rest(), "{target}");
+    }
+}
+
+#[test]
+fn a_wait_ends_with_its_permission_or_password_and_shows_no_later_write() {
+    for (change, error) in
+        [(revoke("k", "l"), PermissionDenied), (new_password(""), InvalidAuthToken)]
+    {
+        let (mut solo, _) = guarded_with(Limits::default());
+        let alice = basic("alice:secret");
+        for (verb, target) in [
+            (KeyVerb::Get, "?prefix"),
+            (KeyVerb::Get, "l?since=1"),
+            (KeyVerb::Put, "l?ttl=5"),
+            (KeyVerb::Post, "l?renew"),
+        ] {
+            assert_eq!(
+                solo.call_as(alice.clone(), plain(verb, target)),
+                Err(PermissionDenied.into())
+            );
+        }
+
+        assert_eq!(solo.begin_wait(&alice, "k?prefix&since=1"), None);
+        solo.begin_as(1, &ROOT, change);
+        assert_eq!(solo.waited_after(plain(KeyVerb::Put, "k")), Some(Err(error.into())));
+        assert!(solo.call_as(alice, plain(KeyVerb::Get, "k")).is_err());
+    }
+}
+
+#[test]
+fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
+    let (mut solo, alice) = guarded_with(Limits::default());
+    let leases = |solo: &Solo| solo.service.replica.store().leases().len();
+    solo.call_as(alice.clone(), conditional(KeyVerb::Put, "k?ttl=1h", Some(b"*"))).unwrap();
+    assert_eq!(leases(&solo), 0);
+
+    for is_cancelled in [true, false] {
+        solo.begin_as(STREAM, &alice, plain(KeyVerb::Put, "k?ttl=1h"));
+        solo.service.work(solo.now_ms);
+        assert_eq!(solo.service.pending_writes(), 1, "the grant is in flight");
+        if is_cancelled {
+            solo.input(STREAM, Input::Cancel);
+            assert_eq!(solo.waited(0), None);
+        } else {
+            assert_eq!(solo.waited_after(revoke("k", "l")), Some(Err(PermissionDenied.into())));
+        }
+        assert_eq!((leases(&solo), solo.service.replica.get(b"k")), (0, None));
+    }
+}
+
+#[test]
+fn a_full_store_renews_a_key_and_keeps_no_lease_of_a_refused_put() {
+    let mut solo = Solo::new(Limits::default(), 16 << 20).ready();
+    solo.call::<()>(plain(KeyVerb::Put, "a?ttl=1h")).unwrap();
+    let refusal = (0..1000).find_map(|key| solo.call::<()>(Request::Put(put(key, 100_000))).err());
+    assert_eq!(refusal, Some(Error::MemoryFull));
+
+    assert_eq!(solo.call::<()>(plain(KeyVerb::Put, "b?ttl=1h")), Err(Error::MemoryFull));
+    assert_eq!(solo.call(plain(KeyVerb::Post, "a?renew")), Ok(true));
+    assert_eq!(solo.service.replica.store().leases().len(), 1);
+}
+
+#[test]
+fn only_the_first_call_of_a_login_queues_behind_wrong_passwords() {
+    let (mut solo, _) = guarded_with(Limits::default());
+    let (alice, get) = (basic("alice:secret"), plain(KeyVerb::Get, "k"));
+    solo.call_as(alice.clone(), get.clone()).unwrap();
+
+    let logins = ["alice:wrong", "mallory:secret", "alice:secret"].map(basic);
+    for (slot, credential) in logins.iter().chain([&alice]).enumerate() {
+        solo.begin_as(slot, credential, get.clone());
+    }
+    let ends = (0..10).flat_map(|_| solo.run(1)).map(|(call, output)| match output {
+        Output::End(result) => (call.slot, result.err()),
+        output => panic!("{output:?}"),
+    });
+    let failed = || Some(AuthFailed.into());
+    assert_eq!(Vec::from_iter(ends), [(3, None), (0, failed()), (1, failed()), (2, None)]);
+
+    let (occasion, record) = solo.logged.pop().unwrap();
+    assert_eq!(
+        (occasion, record.subject.facts),
+        (Occasion::FailedLogin, vec![("user", "mallory".into())])
+    );
+}
