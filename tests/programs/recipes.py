@@ -1,0 +1,201 @@
+"""Runs the programs of docs/recipes.md with TLS and a user, through crashes, compactions and restores."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from typing import Any
+
+from curl_keys import curl, put
+from manual import DOCS
+from sandbox import Failed, Sandbox, sandbox
+from store import Store
+
+LANGUAGES = {"py": [sys.executable, "-S"], "sh": ["bash"]}
+PASSWORD = "pä:ss word"
+# Shorter than the recipes' wait, so that only a change can end that in time.
+PROMPT_S = 25
+
+
+class PasswordStore(Store):
+    """Its clients need no certificate."""
+
+    def _mokv(self, name: str) -> list[str]:
+        return [*(it for it in super()._mokv(name) if "client-cert-auth" not in it), "--bcrypt-cost=4"]
+
+    def start(self, name: str) -> None:
+        self._box.start(name, self._commands[name], MOKV_SHARDS=os.environ.get("MOKV_SHARDS", "1"))
+
+    def restore(self, file: str, *options: str) -> None:
+        """Stops all members, and leaves only the first with data."""
+        self.stop()
+        for name in self.members:
+            shutil.rmtree(self._box.directory / name)
+        program, *settings = self._commands[self.members[0]]
+        command = [program, "snapshot", "restore", file, *settings, *options]
+        subprocess.run(command, cwd=self._box.directory, check=True)
+
+
+class Application:
+    def __init__(self, box: Sandbox) -> None:
+        self.box, self.store = box, PasswordStore(box)
+        self.urls = {name: f"https://{address}" for name, address in self.store.endpoints.items()}
+        self.as_root = ["--cacert", box.ca, "-u", f"root:{PASSWORD}"]
+        self.services: dict[str, str] = {}
+        self.config = ""
+
+        for text, name in re.findall(r"```\w+\n(# (\w+\.\w+)\n.*?)```", (DOCS / "recipes.md").read_text(), re.DOTALL):
+            box.write(name, text)
+        for name in ["root", "alice"]:
+            self.call("auth/user/add", name=name, password=PASSWORD)
+            self.call("auth/role/add", name=name)
+            self.call("auth/user/grant", user=name, role=name)
+        # The range is the prefix app/.
+        self.call("auth/role/grant", name="alice", perm={"permType": 2, "key": "YXBwLw==", "range_end": "YXBwMA=="})
+        self.call("auth/enable")
+
+    def url(self) -> str:
+        return next(url for name, url in self.urls.items() if name in self.box.processes)
+
+    def call(self, path: str, token: str = "", **request: object) -> Any:
+        options = ["--cacert", self.box.ca, "-H", f"Authorization:{token}", "-d", json.dumps(request)]
+        reply = curl(f"{self.url()}/v3/{path}", *options)
+        if reply.status != 200:
+            raise Failed(f"{path}: {reply}")
+        return json.loads(reply.body)
+
+    def put(self, key: str, value: str) -> int:
+        tag = self.box.until("a put succeeds", lambda: put(f"{self.url()}/kv/{key}", value.encode(), *self.as_root).tag)
+        return int(tag.strip('"'))
+
+    def run(self, name: str, file: str, *arguments: str) -> None:
+        # Each program has a process group, so that its curl ends with it.
+        command = ["setsid", *LANGUAGES[file[-2:]], file, *arguments]
+        variables = {"MEMBERS": " ".join(self.urls.values()), "LOGIN": f"alice:{PASSWORD}"}
+        self.box.start(name, command, SSL_CERT_FILE=self.box.ca, TMPDIR=str(self.box.directory), **variables)
+
+    def end(self, name: str) -> None:
+        os.killpg(self.box.processes[name].pid, signal.SIGKILL)
+        self.box.kill(name)
+
+    def register(self, name: str, language: str) -> None:
+        self.services[f"app/services/{name}"] = address = f"<b>{name}</b>:80"
+        self.run(name, f"register.{language}", name, address)
+
+    def printed(self, name: str, start: str) -> list[str]:
+        return [line for line in self.box.log(name).read_text().split("\n")[:-1] if line.startswith(start)]
+
+    def change(self, value: str) -> None:
+        """Changes the configuration and an entry, and compacts both changes."""
+        self.config = self.services["app/services/static"] = value
+        self.put("app/config", value)
+        self.put("app/services/static", value)
+        revision = self.put("other", "")
+        token = self.call("auth/authenticate", name="root", password=PASSWORD)["token"]
+        self.call("kv/compaction", token, revision=revision)
+
+    def is_known(self, language: str) -> bool:
+        lists = [json.loads(line) for line in self.printed(f"discover.{language}", '{"app/')[-1:]]
+        configs = self.printed(f"config.{language}", "loaded")[-1:]
+        return lists == [self.services] and configs == [f"loaded {self.config}"]
+
+    def await_readers(self, event: str, limit_s: float = PROMPT_S) -> None:
+        self.box.until(f"all readers have the state after {event}", lambda: all(map(self.is_known, LANGUAGES)), limit_s)
+        print(f"all readers have the state after {event}")
+
+    def await_page(self, member: str, page: str) -> None:
+        url = f"{self.urls[member]}/{page}"
+        self.box.until(f"{url} passes", lambda: curl(url, "--cacert", self.box.ca).status == 200)
+
+    def living_revisions(self) -> Any:
+        return json.loads(curl(f"{self.url()}/kv/app/services/living?prefix&keys", *self.as_root).body)["items"]
+
+
+def kill_each_member(app: Application) -> None:
+    living = app.living_revisions()
+    for language in LANGUAGES:
+        app.register(f"dying-{language}", language)
+    app.await_readers("two more registrations")
+
+    for member in [*app.urls, *app.urls]:
+        app.box.kill(member)
+        app.change(f"without {member}")
+        app.await_readers(f"a crash of {member}")
+        app.store.start(member)
+        app.await_page(member, "readyz")
+
+    # The living entries are older than these, so only renewals at the other members can keep them.
+    first = app.store.members[0]
+    app.box.kill(first)
+    for language in LANGUAGES:
+        app.end(f"dying-{language}")
+        del app.services[f"app/services/dying-{language}"]
+    app.await_readers("two entries have expired")
+    app.store.start(first)
+    app.await_page(first, "readyz")
+
+    if len(living) != len(LANGUAGES) or app.living_revisions() != living:
+        raise Failed(f"a living entry was put again: {living}, then {app.living_revisions()}")
+
+
+def restore(app: Application, name: str, *options: str) -> None:
+    client = ["--endpoints", app.url(), "--cacert", app.box.ca, "--user", f"root:{PASSWORD}"]
+    subprocess.run([os.environ["MOKV"], "snapshot", "save", name, *client], cwd=app.box.directory, check=True)
+    saved = app.config
+
+    # The backup lacks these entries, so their programs must put them again.
+    for language in LANGUAGES:
+        app.register(f"{name}-{language}", language)
+    app.change("lost")
+    app.await_readers("changes that the backup lacks")
+
+    app.store.restore(name, *options)
+    for member in app.urls:
+        app.store.start(member)
+        app.await_page(member, "version")
+    for member in app.urls:
+        app.await_page(member, "readyz")
+    app.config = app.services["app/services/static"] = saved
+    app.await_readers(f"a {name} restore")
+
+
+def check_that_no_list_lacks_a_living_entry(app: Application) -> None:
+    for language in LANGUAGES:
+        counts = [line.count("app/services/living") for line in app.printed(f"discover.{language}", '{"app/')]
+        if counts != sorted(counts) or app.printed(f"discover.{language}", "{}"):
+            raise Failed(f"the lists of discover.{language} had these numbers of living entries: {counts}")
+
+
+def main() -> None:
+    with sandbox("recipes") as box:
+        app = Application(box)
+        # These make the list longer than a page.
+        for key in ["app/services/large-1", "app/services/large-2"]:
+            app.services[key] = "ö" * 300_000
+            app.put(key, app.services[key])
+
+        try:
+            for language in LANGUAGES:
+                app.register(f"living #ö?{language}", language)
+                for file in [f"config.{language}", f"discover.{language}"]:
+                    app.run(file, file)
+            app.change("first")
+            app.await_readers("the start")
+
+            kill_each_member(app)
+            restore(app, "plain")
+            restore(app, "bumped", "--bump-revision=1000000000", "--mark-compacted")
+            app.change("last")
+            app.await_readers("a last change")
+            check_that_no_list_lacks_a_living_entry(app)
+        finally:
+            for name in set(box.processes) - set(app.urls):
+                if box.processes[name].poll() is None:
+                    app.end(name)
+
+
+if __name__ == "__main__":
+    main()
