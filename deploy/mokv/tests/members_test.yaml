@@ -58,7 +58,7 @@ tests:
             - --node-name=$(POD_NAME)
             - --data-dir=/var/lib/mokv
             - --bind-addr=$(POD_NAME).kv-mokv-headless.shop.svc.example.org:9401
-            - --listen-ip=::
+            - "--listen-ip=::"
             - --rpc-port=9400
             - --metrics-port=9000
             - --start-join-addrs=kv-mokv-headless.shop.svc.example.org:9401,kv-mokv-0.kv-mokv-headless.shop.svc.example.org:9401
