@@ -17,7 +17,7 @@
 //! As a result, a read or put of one key through etcd's API allocates nothing in the service, and a
 //! write that found no memory is simply run again.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -150,6 +150,8 @@ pub(super) struct Shared {
     /// The last time when a leader was known. `None` once that is longer ago than an election takes.
     pub(super) led_at_ms: Option<u64>,
     pub(super) tokens: RefCell<Tokens>,
+    /// The failed checks of passwords since their queue was last empty.
+    pub(super) wrong_passwords: Cell<u64>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
     /// The watches that the running stream has refused for lack of a right or of memory.
@@ -232,6 +234,7 @@ impl Shared {
             draining_since_ms: None,
             led_at_ms: None,
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
+            wrong_passwords: Cell::new(0),
             claims: RefCell::default(),
             loans: RefCell::default(),
             refused_watches: RefCell::default(),

@@ -393,7 +393,7 @@ impl Service {
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
         let Envelope { head, request, .. } = &**envelope;
-        let admitted = guard::admit(request, &head.credential, stream.is_some(), cx);
+        let admitted = guard::admit(request, head, stream.is_some(), cx);
         let next = admitted.and_then(|()| match stream {
             Some(stream) => stream.next(cx),
             None => request.handle(cx).and_then(|reply| match reply {

@@ -7,6 +7,7 @@
 //! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
 
 use super::auth::token::Credential;
+use super::call::Head;
 use super::context::{Caller, Context, Halt, Handled};
 use super::handlers::queue::Queue;
 use super::handlers::{self, browse, kv};
@@ -21,7 +22,7 @@ use crate::types::UserId;
 /// call has a stream.
 pub(super) fn admit(
     request: &Request,
-    credential: &Credential,
+    Head { credential, request_bytes, .. }: &Head,
     has_begun: bool,
     cx: &mut Context<'_>,
 ) -> Handled<()> {
@@ -48,7 +49,7 @@ pub(super) fn admit(
     if let Credential::Password(login) = credential
         && !(has_begun && cx.progress.caller.was_valid)
     {
-        handlers::auth::log_in(login, cx)?;
+        handlers::auth::log_in(login, *request_bytes as usize, cx)?;
     }
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_begun, cx);

@@ -135,7 +135,7 @@ impl Service {
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn: false, now_ms };
 
-        guard::admit(&envelope.request, &envelope.head.credential, false, cx)?;
+        guard::admit(&envelope.request, &envelope.head, false, cx)?;
         cx.read(guard::is_stale(&envelope.request))?;
         Ok(cx.rights()?.readable())
     }

@@ -11,9 +11,12 @@ use crate::service::auth::password::{
 };
 use crate::service::auth::token::Tokens;
 use crate::service::context::{Context, Halt, Handled, Resource};
-use crate::service::error::Error;
+use crate::service::error::{Error, Overload};
 use crate::store::{Auth, AuthError, ROOT, check_change};
 use crate::types::{AuthChange, Command, User, UserId};
+
+/// The number of wrong passwords in one queue that is no longer a slip.
+const WRONG_PASSWORDS_OF_FLOOD: u64 = 3;
 
 /// Defines handlers that log a change, and respond with a header.
 macro_rules! changes {
@@ -106,9 +109,18 @@ pub(crate) fn remember(
 }
 
 /// Waits until the password of a connection is proven, unless access control is off.
-pub(crate) fn log_in(login: &Login, cx: &mut Context<'_>) -> Handled<()> {
+pub(crate) fn log_in(login: &Login, request_bytes: usize, cx: &mut Context<'_>) -> Handled<()> {
     let auth = cx.replica.store().auth();
     if auth.is_enabled() && login.user(auth).is_none() {
+        // In the queue, it would hold the budget that the large requests of all users need.
+        if request_bytes > cx.shared.limits.small_request_bytes
+            && cx.progress.job.is_none()
+            && cx.shared.wrong_passwords.get() >= WRONG_PASSWORDS_OF_FLOOD
+            && cx.shared.budget(Resource::PasswordJobs).is_contended()
+        {
+            return Err(Error::Overloaded(Overload::Logins).into());
+        }
+
         // Another member may have confirmed a new user or password already.
         cx.read(false)?;
         login.prove(verify(&login.name, &login.password, cx)?);
@@ -221,7 +233,13 @@ fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> 
     let hash = user.or(auth.user(ROOT)).map(|user| user.password.clone()).unwrap_or_default();
     let user = user.map(|user| UserId(user.id));
     if let Some(result) = cx.progress.job.as_ref().filter(|result| result.hash == hash) {
-        return user.filter(|_| result.matches).ok_or(AuthError::AuthFailed.into());
+        let user = user.filter(|_| result.matches);
+        cx.shared.wrong_passwords.update(|count| count + u64::from(user.is_none()));
+        return user.ok_or(AuthError::AuthFailed.into());
+    }
+
+    if cx.shared.budget(Resource::PasswordJobs).used() == 0 {
+        cx.shared.wrong_passwords.set(0);
     }
     // A known password waits its turn too. Otherwise a quick answer would confirm guesses at any rate.
     cx.reserve(Resource::PasswordJobs, 1)?;

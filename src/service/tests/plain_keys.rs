@@ -205,3 +205,19 @@ fn only_the_first_call_of_a_login_queues_behind_wrong_passwords() {
         (Occasion::FailedLogin, vec![("user", "mallory".into())])
     );
 }
+
+#[test]
+fn large_requests_do_not_queue_among_wrong_passwords() {
+    let (mut solo, _) = guarded_with(Limits::default());
+    for (login, expected) in [("alice:wrong", 4), ("alice:secret", 0)] {
+        for slot in 0..8 {
+            let head = Head { credential: basic(login), request_bytes: 1 << 20, ..HEAD };
+            solo.input(slot, Input::open(head, plain(KeyVerb::Put, "k")));
+        }
+
+        let outputs = (0..50).flat_map(|_| solo.run(1));
+        let refused =
+            outputs.filter(|(_, output)| matches!(output, Output::End(Err(Error::Overloaded(_)))));
+        assert_eq!(refused.count(), expected, "{login}");
+    }
+}
