@@ -8,7 +8,7 @@
 //!   still includes the pod           waits until the other voters are healthy
 //! ```
 //!
-//! If a StatefulSet changes during a rollout, Kubernetes before 1.35 stops the next pod without a
+//! If a StatefulSet changes during a rollout, Kubernetes before 1.37 stops the next pod without a
 //! check of the others. Without the wait, two of three members would be down. The StatefulSet may
 //! change during the wait, too, so the hook reads it again before each decision.
 
