@@ -55,7 +55,7 @@ pub(crate) struct Flush {
     pub(crate) jitter: Duration,
     /// The length of the stalls, which begin at random times. A flush waits for the end of a stall.
     pub(crate) stall: Duration,
-    /// The further time for each byte that was written since the last flush.
+    /// The time that a write takes for each byte, as on a volume with a limit of throughput.
     pub(crate) per_byte: Duration,
 }
 
@@ -69,7 +69,6 @@ pub(crate) struct Disk {
 struct Device {
     image: File,
     flush: Flush,
-    unflushed_bytes: u32,
     /// The start of the current or the next stall.
     stall_at: Instant,
     prng: Prng,
@@ -123,13 +122,7 @@ pub(crate) fn device(arguments: &[String]) -> Result<()> {
 
     let (sender, changes) = mpsc::channel();
     let prng = Prng::new(process::id().into());
-    let device = Device {
-        image,
-        flush: Flush::default(),
-        unflushed_bytes: 0,
-        stall_at: Instant::now(),
-        prng,
-    };
+    let device = Device { image, flush: Flush::default(), stall_at: Instant::now(), prng };
     thread::spawn(move || device.serve(fuse, &changes));
 
     // The loop device keeps the file open, so the file needs no name afterwards.
@@ -230,14 +223,13 @@ impl Device {
             }
             WRITE => {
                 self.image.write_all_at(&request[WRITE_IN_BYTES..], offset())?;
-                self.unflushed_bytes = self.unflushed_bytes.saturating_add(size());
+                thread::sleep(self.flush.per_byte * size());
                 words(&[size(), 0])
             }
             FSYNC => {
-                let Flush { mean, jitter, per_byte, .. } = self.flush;
+                let Flush { mean, jitter, .. } = self.flush;
                 let flush = mean - jitter + jitter.mul_f64(2.0 * load::uniform(&mut self.prng));
-                let transfer = per_byte * std::mem::take(&mut self.unflushed_bytes);
-                thread::sleep(self.rest_of_stall() + flush + transfer);
+                thread::sleep(self.rest_of_stall() + flush);
                 Vec::new()
             }
             _ => return Err(Errno::NOSYS.into()),

@@ -56,8 +56,10 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let mut lines = Vec::new();
     for (row, situation) in ROWS.iter().filter(|(row, _)| names.iter().any(|name| name == row)) {
         for name in bench.turns(&bench.measured()) {
-            measure(bench, name, row, situation)
-                .map_err(|error| format!("{row} on {name}: {error}"))?;
+            for factor in FACTORS {
+                measure(bench, name, row, situation, factor)
+                    .map_err(|error| format!("{row} on {name}: {error}"))?;
+            }
         }
         for name in FACTORS.map(|factor| format!("{row}: {factor}")) {
             let cells = FIGURES.map(|figure| cell(bench.medians(&name, figure)));
@@ -73,12 +75,13 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Measures one round of a row on a new cluster.
+/// Measures one factor of a row on a new cluster.
 fn measure(
     bench: &mut Bench<'_>,
     name: &'static str,
     row: &str,
     situation: &Situation,
+    factor: f64,
 ) -> Result<()> {
     let mut cluster = Cluster::start(bench, name)?;
     let (members, duration) = (cluster.store.members.clone(), bench.duration * LENGTH);
@@ -87,16 +90,16 @@ fn measure(
 
     cluster.arrange(situation)?;
     let capacity = load::block_on(duration, capacity(&members, duration))?;
-    for factor in FACTORS {
-        // The last load may have left a backlog.
-        cluster.arrange(&Situation::default())?;
-        cluster.store.resume()?;
-        cluster.arrange(situation)?;
 
-        let figures = load::block_on(duration, offer(&members, capacity, factor, duration))?;
-        let figures = Vec::from_iter(FIGURES.into_iter().zip(figures));
-        bench.report.record(&format!("{row}: {factor}"), name, &figures);
-    }
+    // The closed loop has made mökv begin to zero its next segment, which would lower the capacity for a while.
+    cluster.arrange(&Situation::default())?;
+    std::thread::sleep(DEADLINE);
+    cluster.store.resume()?;
+    cluster.arrange(situation)?;
+
+    let figures = load::block_on(duration, offer(&members, capacity, factor, duration))?;
+    let figures = Vec::from_iter(FIGURES.into_iter().zip(figures));
+    bench.report.record(&format!("{row}: {factor}"), name, &figures);
     Ok(())
 }
 
