@@ -45,6 +45,8 @@ pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Re
 pub struct Credentials {
     user: String,
     password: Arc<dyn Fn() -> String + Send + Sync + RefUnwindSafe>,
+    /// The password of the last login.
+    accepted: Arc<std::sync::Mutex<Option<String>>>,
 }
 
 impl Credentials {
@@ -55,17 +57,33 @@ impl Credentials {
     }
 
     /// Creates credentials that ask `source` for the password at each login, and so follow its changes.
+    /// While the cluster refuses a new password, the last accepted one is tried too.
     pub fn with_password_source(
         user: impl Into<String>,
         source: impl Fn() -> String + Send + Sync + RefUnwindSafe + 'static,
     ) -> Credentials {
-        Credentials { user: user.into(), password: Arc::new(source) }
+        Credentials { user: user.into(), password: Arc::new(source), accepted: Arc::default() }
     }
 
     /// Calls `Authenticate`.
     pub(crate) async fn exchange(&self, this: Try) -> Result<Session, Status> {
-        let (name, password) = (self.user.clone(), (self.password)());
-        let request = this.request(AuthenticateRequest { name, password });
+        let accepted = || self.accepted.lock().expect("no panic");
+        let password = (self.password)();
+        let previous = accepted().clone().filter(|previous| *previous != password);
+        let is_wrong = |status: &Status| {
+            Failure::judge(&this.addr, status).into_error(Intent::Read).is_unauthenticated()
+        };
+
+        match (self.authenticate(this.clone(), password.clone()).await, previous) {
+            (Err(status), Some(previous)) if is_wrong(&status) => {
+                self.authenticate(this, previous).await
+            }
+            (result, _) => result.inspect(|_| *accepted() = Some(password)),
+        }
+    }
+
+    async fn authenticate(&self, this: Try, password: String) -> Result<Session, Status> {
+        let request = this.request(AuthenticateRequest { name: self.user.clone(), password });
         match AuthClient::new(this.channel).authenticate(request).await {
             Ok(response) => {
                 let malformed = |_| Status::internal("the server's token is not valid in a header");

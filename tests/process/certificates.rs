@@ -97,6 +97,11 @@ async fn a_running_watch_uses_a_new_ca_certificate_and_password() {
     call("auth enable").await;
     shows("value-2").await;
 
+    // The file changes before the cluster's password, and the token ends.
+    fs::write(dir.join("password"), "next").unwrap();
+    call("auth disable").await;
+    call("auth enable").await;
+
     // The watch dials with the old files before it finds the new ones.
     cluster.kill(0);
     fs::remove_dir_all(dir.join("tls")).unwrap();
