@@ -103,8 +103,9 @@ pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
 fn member(args: &MemberArgs) -> Result<(), CliError> {
     let mut holder = args.issuing.holder(&args.name, true)?;
     if !args.hosts.is_empty() {
-        // The peer name comes last, where a renewal finds it.
-        let peer_name = holder.hosts.pop().unwrap_or_else(|| args.peer_name.clone());
+        // The peer name comes last, where a renewal finds it. Other tools may put it elsewhere.
+        let last = holder.hosts.last().filter(|_| !holder.hosts.contains(&args.peer_name));
+        let peer_name = last.unwrap_or(&args.peer_name).clone();
         holder.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
     }
     args.issuing.issue(&args.name, &holder, (!args.issuing.renew).then(|| settings(args)))

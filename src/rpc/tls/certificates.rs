@@ -26,7 +26,14 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
     let files = MEMBER_FILES.map(|name| NamedFile { flag: name.to_owned(), path: dir.join(name) });
     let ca = CaFolder(dir);
     if !files.iter().all(|file| file.path.exists()) {
-        for name in MEMBER_FILES.into_iter().chain([CA_KEY]) {
+        if dir.join(CA_KEY).exists() {
+            let dir = dir.display();
+            return Err(io::Error::other(format!(
+                "{dir} has the key of a CA; move it, or choose another directory"
+            )));
+        }
+
+        for name in MEMBER_FILES {
             // The files only work together. The next step reports one that stays.
             let _ = fs::remove_file(dir.join(name));
         }
@@ -134,6 +141,16 @@ mod tests {
 
         assert_eq!(trusted(), first);
         assert_eq!(holder_in(dir.path()), Ok((holder, false)));
+    }
+
+    #[test]
+    fn a_local_certificate_replaces_no_ca() {
+        let dir = tempfile::tempdir().unwrap();
+        CaFolder(dir.path()).create(CA_DAYS).unwrap();
+        let key = fs::read(dir.path().join(CA_KEY)).unwrap();
+
+        assert!(local(dir.path()).is_err());
+        assert_eq!(fs::read(dir.path().join(CA_KEY)).unwrap(), key);
     }
 
     #[test]
