@@ -188,7 +188,7 @@ pub(super) fn failure(status: &Status) -> Response<Bytes> {
         // Their codes would give 429, on which clients retry, and 400.
         "MESSAGE_TOO_LARGE" | "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
         "USER_EMPTY" | "OLD_AUTH_REVISION" => {
-            let message = "send a current token of /v3/auth/authenticate in Authorization";
+            let message = "send a current token of /v3/auth/authenticate in Authorization, or a password (curl -u)";
             return refusal(StatusCode::UNAUTHORIZED, Code::Unauthenticated, message);
         }
         "AUTH_FAILED" => {

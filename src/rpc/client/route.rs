@@ -258,7 +258,10 @@ fn of_key(
 ) -> Result<Option<CallOptions>, Error> {
     let Some(call) = raw::parse(path, head)? else { return Ok(None) };
     let credential = credentials.read_with_password(&head.headers);
-    let options = gateway_options(call.method(), &head.headers, credential)?;
+    let mut options = gateway_options(call.method(), &head.headers, credential)?;
+
+    // At a member that is cut off, a wait would miss every change.
+    options.requires_leader |= options.method == Method::WaitKeys;
     Ok(Some(CallOptions { codec: Codec::Raw, key_call: Some(Rc::new(call)), ..options }))
 }
 
@@ -369,5 +372,11 @@ mod tests {
         let with = |header| options("POST /v3/watch", &[("Origin", "https://a"), header], true);
         assert!(with(("Sec-Fetch-Site", "same-origin")).is_ok());
         assert!(with(("Accept", "*/*")).is_err());
+    }
+
+    #[test]
+    fn a_wait_for_a_key_ends_without_a_leader() {
+        let requires_leader = |target| options(target, &[], false).unwrap().requires_leader;
+        assert_eq!(["GET /kv/k", "GET /kv/k?since=1"].map(requires_leader), [false, true]);
     }
 }
