@@ -176,7 +176,9 @@ impl<S: RequestBody> Body<S> {
 
     /// Returns whether an admitted message has made no progress since the last call, while others wait.
     pub(super) fn blocks_others(&mut self) -> bool {
-        !std::mem::take(&mut self.has_moved)
+        // One that waits now gets a whole tick after its admission.
+        let is_waiting = self.admission.as_ref().is_some_and(Permit::is_waiting);
+        !std::mem::replace(&mut self.has_moved, is_waiting)
             && self.admission.as_ref().is_some_and(Permit::is_wanted)
     }
 
@@ -241,7 +243,13 @@ impl<S: RequestBody> Body<S> {
         self.stream.release(released_bytes)?;
         self.withheld_bytes -= released_bytes;
         self.has_moved |= released_bytes > 0;
-        self.incomplete_bytes = if is_complete { 0 } else { needed_bytes };
+        let is_bulk = self.method == Method::Pipeline && needed_bytes > budgets.small_request_bytes;
+        self.incomplete_bytes = match is_complete {
+            true => 0,
+            // Further messages follow, so a narrow window would limit the stream even if each fits.
+            false if is_bulk => usize::MAX,
+            false => needed_bytes,
+        };
         if !is_complete {
             return Poll::Pending;
         }
