@@ -55,7 +55,7 @@ jobs:
       - name: Draft the release
         run: >-
           gh release create "$GITHUB_REF_NAME" --draft --generate-notes target/dist/*
-          --notes "Install with \`helm install kv oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts/mokv\`."
+          --notes "Install with \`helm install kv oci://ghcr.io/${GITHUB_REPOSITORY,,}/charts/mokv --version ${GITHUB_REF_NAME#v}\`."
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

@@ -46,7 +46,7 @@ class Settings(unittest.TestCase):
         used |= {it["name"].removeprefix("MOKV_").lower().replace("_", "-") for it in container["env"]}
         table = (CHART / "templates/_checks.tpl").read_text().split('"mokv.ownSettings" -}}')[1].split("{{")[0]
         self.assertEqual(set(yaml.safe_load(table)), used & settings().keys())
-        free = settings().keys() - used - {"bootstrap", "force-new-cluster", "non-voter"}
+        free = settings().keys() - used - {"bootstrap", "force-new-cluster", "non-voter", "confirm-joins"}
         flags = member(render({"config": dict.fromkeys(free, 1)}))["args"]
         self.assertLessEqual({f"--{name}=1" for name in free}, set(flags))
 
@@ -57,6 +57,7 @@ class Settings(unittest.TestCase):
             ({"config": {"data-dir": "/data"}}, "config.data-dir: the chart sets this"),
             ({"config": {"bootstrap": True}}, "config.bootstrap: each pod"),
             ({"config": {"non-voter": True}}, "needs voters"),
+            ({"config": {"confirm-joins": True}}, "could not join"),
             ({"extraEnv": [{"name": "MOKV_FORCE_NEW_CLUSTER", "value": "1"}]}, "lost-majority.md"),
             ({"auth": {"apply": True}}, "auth.existingSecret"),
             ({"auth": {"users": {"shop": {}}}}, "Set auth.apply"),

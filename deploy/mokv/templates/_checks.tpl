@@ -78,6 +78,8 @@ tls-allow-plaintext: tls.allowPlaintext
 {{- fail (printf "%s: each pod could create a cluster of its own. Remove it; after the loss of a majority, follow docs/lost-majority.md." $place) }}
 {{- else if eq $name "non-voter" }}
 {{- fail (printf "%s: the pods form a cluster of their own, which needs voters. Remove it." $place) }}
+{{- else if eq $name "confirm-joins" }}
+{{- fail (printf "%s: a new pod could not join. Remove it." $place) }}
 {{- else if get $own $name }}
 {{- fail (printf "%s: the chart sets this. Use the value %s." $place (get $own $name)) }}
 {{- else if hasKey $own $name }}

@@ -3,12 +3,12 @@ What the objects are called, and the labels they are found by. Used by all templ
 */}}
 
 {{- define "mokv.name" -}}
-{{- default .Chart.Name .Values.nameOverride | lower | trunc 52 | trimSuffix "-" }}
+{{- default .Chart.Name .Values.nameOverride | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
 {{/* At most 52 characters: Kubernetes adds an ordinal and a revision to it in names and labels. */}}
 {{- define "mokv.fullname" -}}
-{{- $name := include "mokv.name" . }}
+{{- $name := include "mokv.name" . | lower }}
 {{- if .Values.fullnameOverride }}
 {{- .Values.fullnameOverride | trunc 52 | trimSuffix "-" }}
 {{- else if contains $name .Release.Name }}
