@@ -90,12 +90,8 @@ impl View<'_> {
         let Configuration { members, roster, .. } = self.configuration;
         let (addr, book) = (&members[&id].peer_addr, self.addresses);
         let is_its = |seed: &String| {
-            // The name of a replica may vanish with it, so that alone does not make it any named seed.
-            let has_failed = book.is_unresolved(seed)
-                || book.is_unresolved(addr) && seed.parse::<std::net::SocketAddr>().is_ok();
-            let is_unknown = has_failed || book.is_pending(seed) || book.is_pending(addr);
             let is_listed = members.values().any(|member| member.peer_addr == *seed);
-            book.are_same(seed, addr) || is_unknown && !is_listed
+            book.are_same(seed, addr) || !is_listed && book.may_lead_to(seed, addr)
         };
         let has_heir = members
             .iter()

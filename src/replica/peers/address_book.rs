@@ -70,6 +70,13 @@ impl AddressBook {
         self.found.get(addr).is_some_and(Vec::is_empty)
     }
 
+    /// Returns whether a lookup that is pending or has failed may hide that a seed leads to a member's address.
+    /// A member's name may vanish with it, which does not make it the seed with another name.
+    pub(crate) fn may_lead_to(&self, seed: &str, addr: &str) -> bool {
+        let has_failed = self.is_unresolved(if is_name(seed) { seed } else { addr });
+        has_failed || self.is_pending(seed) || self.is_pending(addr)
+    }
+
     fn sockets(&self, addr: &str) -> impl Iterator<Item = SocketAddr> {
         self.found.get(addr).into_iter().flatten().copied().chain(addr.parse())
     }
@@ -77,4 +84,20 @@ impl AddressBook {
 
 fn is_name(addr: &str) -> bool {
     host_and_port(addr).is_some() && addr.parse::<SocketAddr>().is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_lookup_does_not_tell_a_seed_from_a_member() {
+        let found = [("gone:1".into(), vec![]), ("east:1".into(), vec![([10, 0, 0, 1], 1).into()])];
+        let book = AddressBook { found: found.into(), ..AddressBook::default() };
+
+        assert!(
+            book.may_lead_to("gone:1", "10.0.0.2:1") && book.may_lead_to("10.0.0.2:1", "gone:1")
+        );
+        assert!(!book.may_lead_to("east:1", "10.0.0.2:1") && !book.may_lead_to("east:1", "gone:1"));
+    }
 }
