@@ -112,7 +112,7 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
         loops.spawn_local(async move { while writer.put(number).await {} });
     }
 
-    sleep(DEADLINE / 2).await;
+    sleep(DEADLINE).await;
     writer.answered.set(0);
     sleep(duration).await;
     match writer.answered.get() {
