@@ -112,10 +112,16 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
         loops.spawn_local(async move { while writer.put(number).await {} });
     }
 
-    sleep(DEADLINE).await;
+    sleep(DEADLINE / 2).await;
     writer.answered.set(0);
     sleep(duration).await;
-    match writer.answered.get() {
+    let answered = writer.answered.get();
+
+    // The log passes a quarter of its segment. The last puts end at the limited speed, which the cluster thus knows.
+    sleep(DEADLINE / 2).await;
+    drop(loops);
+    sleep(DEADLINE).await;
+    match answered {
         0 => Err("no put was answered".into()),
         answered => Ok(f64::from(answered) / duration.as_secs_f64()),
     }
