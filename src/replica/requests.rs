@@ -122,7 +122,7 @@ impl<R> Requests<R> {
         } else if is_leader {
             Some(self.writes.share_bytes())
         } else {
-            Some(self.forwarding.window_bytes(timing))
+            Some(self.forwarding.window_bytes(timing, now_ms))
         }
     }
 
@@ -184,7 +184,7 @@ impl<R> Requests<R> {
         self.writes.notice_commit(delivered, now_ms);
         self.propose_renewals(false, format, cx, now_ms);
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
-        let pauses = cx.raft.has_straggler() && self.writes.pauses_for_straggler(now_ms);
+        let pauses = self.writes.pauses_for_straggler(now_ms) && cx.raft.has_straggler();
         while cx.raft.accepts_proposals()
             && !pauses
             && cx.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES

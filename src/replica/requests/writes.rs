@@ -362,7 +362,8 @@ impl<R> Writes<R> {
     /// Returns whether this leader leaves its links to a straggler for the moment. It does so for half of the time,
     /// and only under a load that fills its window.
     pub(super) fn pauses_for_straggler(&self, now_ms: u64) -> bool {
-        (now_ms / STRAGGLER_PAUSE_MS).is_multiple_of(2)
+        !self.queue.is_empty()
+            && (now_ms / STRAGGLER_PAUSE_MS).is_multiple_of(2)
             && 2 * self.len_bytes() >= self.share_bytes()
     }
 
