@@ -55,7 +55,7 @@ pub(super) struct Host {
     pub(super) restore_expect: usize,
     /// Its settings `heartbeat-interval` and `election-timeout`.
     pub(super) timing: Timing,
-    /// What its process passes to the start that replaces it.
+    /// Set between its removal by the timeout and the start that joins again.
     pub(super) rejoin: Option<Rejoin>,
     /// Its setting `non-voter`.
     pub(super) is_non_voter: bool,

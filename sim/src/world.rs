@@ -207,7 +207,7 @@ pub(super) struct World {
     pub(super) rollout: Rollout,
     /// True while the operator replaces the cluster. The nemesis then destroys no data, and adds no server.
     pub(super) is_fragile: bool,
-    /// Nobody starts a removed server again.
+    /// True during an unattended outage: a server that exits after its removal stays down.
     pub(super) lacks_operator: bool,
 }
 

@@ -14,7 +14,7 @@
 //!   grants none for the time that the disks add to an election.
 //! - A candidate counts late votes, until it wins the pre-vote for the next term.
 //! - Of two simultaneous pre-votes, the one with the shorter log, the worse `rank` or the greater id ends at once. If
-//!   no election follows, it goes on the next time. Nobody waits for a better candidate.
+//!   no election follows, it goes on the next time. A server waits for a preferred rival for two heartbeats at most.
 //!
 //! A learner campaigns only if it blocks an election. A voter may hold a promotion that a later leader
 //! has overwritten in the learner's log. That voter needs the learner's vote, and its log is too old to get it.

@@ -10,7 +10,7 @@ use crate::types::NodeId;
 /// A successor counts as caught up only if it has answered within this many heartbeats.
 const RECENT_HEARTBEATS: u64 = 3;
 
-/// What the driver knows about one voter.
+/// The health and the settings by which a voter is chosen as leader.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rank {
     /// Its ability to lead.
@@ -19,6 +19,13 @@ pub struct Rank {
     pub priority: u64,
     /// Its configured election timeout. A shorter one is preferred. With `None`, it breaks ties by id alone.
     pub election_ms: Option<u64>,
+}
+
+impl Rank {
+    /// Returns its settings in their order of importance. The greater value is preferred.
+    fn preference(self) -> (u64, Option<Reverse<u64>>) {
+        (self.priority, self.election_ms.map(Reverse))
+    }
 }
 
 /// The ability of a voter to lead, worst first.
@@ -63,11 +70,10 @@ impl Raft {
                 && is_eligible(**peer)
         });
         let best = candidates.max_by_key(|(peer, progress)| {
-            let Rank { fitness, priority, election_ms } = self.rank_of(**peer);
+            let rank = self.rank_of(**peer);
             let has_caught_up = Some(progress.match_index()) >= self.earlier_commit()
                 && silent_ms(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
-            let preference = has_caught_up.then_some((priority, election_ms.map(Reverse)));
-            (fitness, preference, progress.match_index())
+            (rank.fitness, has_caught_up.then(|| rank.preference()), progress.match_index())
         });
         best.map(|(peer, _)| *peer)
     }
@@ -77,7 +83,7 @@ impl Raft {
     pub(super) fn preference_over(&self, rival: NodeId) -> Ordering {
         let [own, other] = [self.config.id, rival].map(|id| {
             let rank = self.rank_of(id);
-            Some((rank.priority, Reverse(rank.election_ms?)))
+            rank.election_ms.map(|_| rank.preference())
         });
         own.zip(other).map_or(Ordering::Equal, |(own, other)| own.cmp(&other))
     }

@@ -25,7 +25,7 @@ use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
 /// Followers take turns if their appends exceed 5/4 of those of the quickest by at most this time, in µs.
 const TURN_SLACK_US: u64 = 300;
-/// The lag of a straggler. A follower that is slow by itself soon exceeds it, and nobody waits for that one.
+/// The lags at which the leader slows down for a follower. One that lags more is slow by itself, and is left behind.
 const STRAGGLER_MS: std::ops::Range<u64> = 300..2_000;
 
 /// The reason why a batch was not proposed. It is in no log and will never be applied.

@@ -147,7 +147,7 @@ pub enum Ending {
     Blank(Option<ClusterId>),
 }
 
-/// What a server passes to its next start, after its removal for silence.
+/// Lets a server that the timeout for dead members has removed join the same cluster again, as a new member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejoin {
     /// The cluster that has removed it.

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::cluster::{batch, configuration, default_config};
+use super::cluster::{Cluster, batch, configuration, default_config};
 use crate::raft::{
     ChangeError, Config, ImpossibleMessage, MAX_COMMITTED_BYTES, MAX_PENDING_READS,
     MAX_UNSETTLED_BYTES, Message, Position, ProposeError, Raft, ReadError, ReadyNumber, Recovered,
     RoleName,
 };
-use crate::types::{Entry, HUNG_DISK_MS, HardState, Index, NodeId, SnapshotMeta, Term};
+use crate::types::{Entry, HUNG_DISK_MS, HardState, Index, NodeId, SnapshotMeta, Term, Timing};
 
 const ENTRY_BYTES: usize = 1 << 20;
 
@@ -315,4 +315,27 @@ fn a_server_that_gets_no_replies_ends_only_one_pre_vote_of_another() {
         raft.status().role
     });
     assert_eq!(roles, [RoleName::Follower, RoleName::Candidate]);
+}
+
+#[test]
+fn a_leader_waits_for_a_lagging_voter_only_for_a_while() {
+    let timing = Timing::new(100, 5_000);
+    let mut cluster = Cluster::new(Config { timing, ..default_config() }, 1);
+    let settle = |cluster: &mut Cluster, ms| {
+        cluster.now_ms += ms;
+        cluster.tick(NodeId(1));
+        while let Some(envelope) = cluster.network.pop_front() {
+            cluster.deliver(envelope);
+        }
+        cluster.raft(NodeId(1)).unwrap().has_straggler()
+    };
+    for id in 1..=3 {
+        cluster.add(NodeId(id), configuration(&[1, 2, 3], &[]), &[], 0);
+    }
+    settle(&mut cluster, 20_000);
+
+    cluster.hold_disk(NodeId(3));
+    cluster.with(NodeId(1), |raft, _| raft.propose(batch(1)).unwrap());
+    let waits = [0, 200, 200, 1_500, 200].map(|ms| settle(&mut cluster, ms));
+    assert_eq!(waits, [false, false, true, true, false]);
 }
