@@ -79,8 +79,10 @@ impl CallLog {
         let text = |text: &str| escape(text.as_bytes()).into_owned();
         let client = source.as_deref().map(Source::address);
         let (user, certificate) = (record.user.as_deref().map(text), certificate(record).map(text));
-        let agent =
-            source.as_ref().map(|it| escape(&it.agent).into_owned()).filter(|it| !it.is_empty());
+        let agent = source
+            .as_ref()
+            .map(|it| escape(it.agent.as_bytes()).into_owned())
+            .filter(|it| !it.is_empty());
         let facts = subject.facts.iter().map(|(name, value)| format!("{name} {}", text(value)));
         let about = Some(Vec::from_iter(facts).join(", ")).filter(|it| !it.is_empty());
         let span = subject.spans.first().filter(|_| self.has_keys);
@@ -135,7 +137,7 @@ impl CallLog {
             client: source.as_deref().map(Source::address).unwrap_or_default(),
             user: record.user.as_deref(),
             certificate: certificate(record),
-            agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |it| &it.agent)),
+            agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |it| it.agent.as_bytes())),
             method: if occasion == Occasion::Expiry {
                 "LeaseExpiry"
             } else {
@@ -178,7 +180,7 @@ fn is_zero(number: &u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::{Method, Operation, Subject};
+    use crate::service::{Method, Operation, Subject, UserAgent};
 
     #[test]
     fn an_audit_line_is_bounded_and_counts_the_keys_that_it_omits() {
@@ -194,7 +196,7 @@ mod tests {
             let key = Cow::from(key.into_bytes());
             let span = Span { operation: Operation::Delete, key: key.clone(), range_end: key };
             let facts = vec![("user", controls(512)), ("role", controls(512))];
-            let agent = controls(Source::MAX_AGENT_BYTES).into();
+            let agent = UserAgent::new(controls(UserAgent::MAX_BYTES));
             let record = Record {
                 method: Method::Txn,
                 source: Some(

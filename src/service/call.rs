@@ -26,6 +26,7 @@ use super::error::Error;
 use super::handlers::txn_admission;
 use super::methods::{Access, Method, Request, Response};
 use super::record::{Source, Times, Trace};
+use super::user_agent::Quirk;
 use crate::store::TxnLimits;
 use crate::types::{EncodedTxn, Format, UserId};
 
@@ -61,10 +62,9 @@ pub struct Head {
 }
 
 impl Head {
-    /// Returns whether a product in the client's user agent begins with `library`.
-    pub(super) fn is_from(&self, library: &str) -> bool {
-        let mut products = self.source.iter().flat_map(|it| it.agent.split(|byte| *byte == b' '));
-        products.any(|product| product.starts_with(library.as_bytes()))
+    /// Returns whether the client has a quirk.
+    pub(super) fn has(&self, quirk: Quirk) -> bool {
+        self.source.as_ref().is_some_and(|source| source.agent.has(quirk))
     }
 }
 
@@ -172,7 +172,8 @@ impl Call {
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
             is_txn_encoded: envelope.encoded_txn.is_some(),
-            drops_cancel_reasons: request.method() == Method::Watch && head.is_from("grpc-go/"),
+            drops_cancel_reasons: request.method() == Method::Watch
+                && head.has(Quirk::DropsCancelReasons),
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,
             is_health_check: matches!(head.credential, Credential::Server),

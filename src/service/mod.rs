@@ -15,6 +15,7 @@
 //!   context     the waits of a handler, and streams            response, watchers, loans, claims
 //!   auth        passwords and tokens
 //!   error       every failure, and how clients see it
+//!   user_agent  the clients that need answers of their own
 //!   admission   limits, budgets and turns
 //! ```
 //!
@@ -41,6 +42,7 @@ pub mod pipeline;
 mod record;
 mod response;
 mod shards;
+mod user_agent;
 mod watchers;
 
 pub use crate::backup::ETCD_VERSION;
@@ -71,6 +73,7 @@ pub use shards::gets::{Gets, Group};
 pub use shards::layout::Layout;
 pub use shards::mesh::Message;
 pub use shards::shard::{Shard, ShardAction};
+pub use user_agent::{Quirk, UserAgent};
 pub use watchers::WatchCounts;
 
 pub use crate::store::TxnLimits;

@@ -7,7 +7,7 @@ use crate::speeds::Speeds;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, WatchRequest};
 use mokv::replica::{Alarms, Unready};
-use mokv::service::{Error, Request, Source};
+use mokv::service::{Error, Request, Source, UserAgent};
 use mokv::types::HUNG_DISK_MS;
 
 /// More than a packet.
@@ -117,7 +117,8 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
                 ("curl/8.5.0", false, Error::NoLeader),
             ] {
                 let mut rpc = Rpc::new(0, request.clone());
-                rpc.head.source = Some(Source { agent: agent.into(), ..Source::default() }.into());
+                rpc.head.source =
+                    Some(Source { agent: UserAgent::new(agent), ..Source::default() }.into());
                 rpc.head.requires_leader = requires_leader;
                 let call = cluster.world.open(at, rpc);
                 assert_eq!(cluster.finish(call), Err(error));

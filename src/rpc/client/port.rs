@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::observe::Observer;
 use crate::rpc::stream::{Scheme, Stream, origin_of};
 use crate::rpc::tls::Tls;
-use crate::service::{Access, Budget, Jwt, Limits, Source};
+use crate::service::{Access, Budget, Jwt, Limits, Source, UserAgent};
 use crate::types::NameHash;
 
 /// The settings that all listeners share.
@@ -110,16 +110,19 @@ impl Remote {
             access: if is_admin { Access::Admin } else { Access::Client },
             user,
             is_encrypted: stream.is_encrypted(),
-            source: Arc::new(Source { addr, certificate: name.map(|it| it.0), agent: Vec::new() }),
+            source: Arc::new(Source {
+                addr,
+                certificate: name.map(|it| it.0),
+                agent: UserAgent::default(),
+            }),
         }
     }
 
     /// Returns the source of a call with these headers.
     pub(super) fn source(&mut self, headers: &HeaderMap) -> Arc<Source> {
         let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-        let agent = &agent[..agent.len().min(Source::MAX_AGENT_BYTES)];
-        if self.source.agent != agent {
-            Arc::make_mut(&mut self.source).agent = agent.to_vec();
+        if !self.source.agent.is(agent) {
+            Arc::make_mut(&mut self.source).agent = UserAgent::new(agent);
         }
         Arc::clone(&self.source)
     }

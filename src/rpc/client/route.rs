@@ -19,7 +19,8 @@ use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
 use crate::service::{
-    Api, Code, Credential, Error, KeyCall, Limits, Method, Page, Source, TxnLimits,
+    Api, Code, Credential, Error, KeyCall, Limits, Method, Page, Quirk, Source, TxnLimits,
+    UserAgent,
 };
 use crate::types::Format;
 
@@ -135,7 +136,7 @@ fn of_grpc(
         requires_leader: metadata.has_leader.is_some_and(|value| value == "true"),
         credential: credentials.read(metadata),
         backup_format: match method {
-            Method::Snapshot => backup_format(headers, is_tonic(headers))?,
+            Method::Snapshot => backup_format(headers, reads_own_backups(headers))?,
             _ => None,
         },
     })
@@ -154,10 +155,8 @@ fn backup_format(headers: &HeaderMap, may_be_own: bool) -> Result<Option<Format>
     })
 }
 
-/// Returns whether the client may be mökv's. Up to release 0.3.0, it sends only the name of its library.
-fn is_tonic(headers: &HeaderMap) -> bool {
-    let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok());
-    agent.is_some_and(|agent| agent.starts_with("tonic/"))
+fn reads_own_backups(headers: &HeaderMap) -> bool {
+    headers.get(USER_AGENT).is_some_and(|agent| UserAgent::new(agent).has(Quirk::ReadsOwnBackups))
 }
 
 #[cold]

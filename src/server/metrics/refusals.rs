@@ -40,7 +40,7 @@ impl Refusals {
             tracing::warn!(
                 method = method.as_ref(),
                 client = source.address(),
-                agent = &*escape(&source.agent),
+                agent = &*escape(source.agent.as_bytes()),
                 cause,
                 %error,
                 suppressed = log.take_suppressed(),

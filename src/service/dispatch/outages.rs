@@ -6,6 +6,7 @@ use crate::service::call::{Call, Head, Wait};
 use crate::service::context::CallId;
 use crate::service::error::{Error, Overload};
 use crate::service::methods::{Method, Mode, Right};
+use crate::service::user_agent::Quirk;
 
 impl Service {
     /// Returns the error of a call that may not open now. The replica refuses reads and writes itself.
@@ -104,8 +105,8 @@ fn error_for(head: &Head, error: Error) -> Error {
         return error;
     }
     match head.requires_leader {
-        false if head.is_from("grpc-go/") => error,
-        false if head.is_from("tonic/") => Error::NoMajority,
+        false if head.has(Quirk::FailsOverByText) => error,
+        false if head.has(Quirk::ShowsErrorText) => Error::NoMajority,
         _ => Error::NoLeader,
     }
 }

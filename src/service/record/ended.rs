@@ -8,6 +8,7 @@ use strum::IntoStaticStr;
 use super::subject::Subject;
 use crate::service::error::{Code, Error, Outcome};
 use crate::service::methods::Method;
+use crate::service::user_agent::UserAgent;
 use crate::store::{AuthError, StoreError};
 
 /// The client of a call. The calls of a connection share it.
@@ -17,8 +18,8 @@ pub struct Source {
     pub addr: Option<SocketAddr>,
     /// The common name of the client's certificate.
     pub certificate: Option<String>,
-    /// The header `user-agent`, up to [`MAX_AGENT_BYTES`](Source::MAX_AGENT_BYTES).
-    pub agent: Vec<u8>,
+    /// The header `user-agent`.
+    pub agent: UserAgent,
 }
 
 /// One ended call.
@@ -108,9 +109,6 @@ pub(in crate::service) struct Trace {
 }
 
 impl Source {
-    /// The longest user agent that is kept.
-    pub const MAX_AGENT_BYTES: usize = 128;
-
     /// Returns the address as text.
     #[must_use]
     pub fn address(&self) -> String {

@@ -119,7 +119,7 @@ impl Tally {
         self.name.clear();
         self.name.extend_from_slice(&ip.to_le_bytes());
         self.name.extend_from_slice(&user.0.to_le_bytes());
-        self.name.extend_from_slice(&source.agent);
+        self.name.extend_from_slice(source.agent.as_bytes());
         // No header has this byte.
         self.name.push(0);
         self.name.extend_from_slice(source.certificate.as_deref().unwrap_or_default().as_bytes());
@@ -134,7 +134,7 @@ impl Sample<'_> {
             member: String::new(),
             address: self.source.address(),
             user: user.unwrap_or_default().to_owned(),
-            agent: String::from_utf8_lossy(&self.source.agent).into_owned(),
+            agent: String::from_utf8_lossy(self.source.agent.as_bytes()).into_owned(),
             method: self.method.as_ref().to_owned(),
             key: cut(self.key).to_vec().into(),
             range_end: cut(self.range_end).to_vec().into(),

@@ -474,7 +474,7 @@ fn the_go_client_must_resume_a_revoked_watch_and_is_then_told_why() {
         [(revoke("k", "l"), PermissionDenied), (delete_alice(), InvalidAuthToken)]
     {
         let (mut solo, alice) = guarded();
-        let source = Source { agent: b"app grpc-go/1.71.0".into(), ..Source::default() };
+        let source = Source { agent: UserAgent::new("app grpc-go/1.71.0"), ..Source::default() };
         let go = Head { source: Some(source.into()), ..head(alice) };
         let open = |solo: &mut Solo| {
             solo.input(STREAM, Input::open(go.clone(), Request::Watch(Default::default())));
@@ -494,7 +494,7 @@ fn the_go_client_must_resume_a_revoked_watch_and_is_then_told_why() {
 fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
     let (mut solo, alice) = guarded();
     solo.root(grant(Type::Readwrite, "m", "n"));
-    let source = Source { agent: b"grpc-go/1.71.0".into(), ..Source::default() };
+    let source = Source { agent: UserAgent::new("grpc-go/1.71.0"), ..Source::default() };
     let go = Head { source: Some(source.into()), ..head(alice) };
     let create = pb::WatchCreateRequest { key: "m".into(), ..Default::default() };
     let other = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };

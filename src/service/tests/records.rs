@@ -10,8 +10,11 @@ fn audited() -> Limits {
 }
 
 fn from(agent: &str) -> Head {
-    let source =
-        Source { addr: Some(([10, 0, 0, 1], 7).into()), agent: agent.into(), certificate: None };
+    let source = Source {
+        addr: Some(([10, 0, 0, 1], 7).into()),
+        agent: UserAgent::new(agent),
+        certificate: None,
+    };
     Head { source: Some(source.into()), ..HEAD }
 }
 

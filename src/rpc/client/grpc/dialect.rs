@@ -11,7 +11,7 @@
 //!  Strict               yes                         yes                        -
 //! ```
 
-use crate::service::{Api, Source};
+use crate::service::{Api, Quirk, Source};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::rpc::client) enum Dialect {
@@ -27,17 +27,11 @@ pub(in crate::rpc::client) enum Dialect {
 
 impl Dialect {
     pub(in crate::rpc::client) fn of(api: Api, source: &Source) -> Dialect {
-        let names = |word: &[u8]| {
-            source.agent.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word))
-        };
-        // A library puts its name after the program's, so a shortened agent may have lost it.
-        let is_shortened = source.agent.len() == Source::MAX_AGENT_BYTES;
-
         if api == Api::Native {
             Dialect::Native
-        } else if names(b"tonic/") {
+        } else if source.agent.has(Quirk::LimitsSmallFrames) {
             Dialect::Tonic
-        } else if names(b"grpc") || names(b"connect-") || is_shortened {
+        } else if source.agent.has(Quirk::AcceptsDetails) {
             Dialect::Library
         } else {
             Dialect::Strict
