@@ -11,7 +11,6 @@ use super::audit;
 use super::error::ServeError;
 use super::settings::{LogFormat, Settings};
 use super::spool::{self, Spool};
-use crate::replica::startup::{Refusal, Remedy};
 
 /// The target of the event with which a server stops after an error.
 const FATAL: &str = "mokv::fatal";
@@ -62,11 +61,6 @@ pub fn exit(code: i32) -> ! {
 
 /// Ends the process, with `error` in plain text as the last line of the log.
 pub fn fail(code: i32, error: &ServeError) -> ! {
-    if let Some(Refusal { remedy: Remedy::RejoinOrResume | Remedy::Unforce, .. }) =
-        error.downcast_ref()
-    {
-        spare_data();
-    }
     log_fatal(error);
     // Stderr may be stuck, so this line goes through the queue, too.
     LINES.push(format!("mokv: {error}\n").into_bytes());

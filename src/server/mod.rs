@@ -61,12 +61,12 @@ pub use {
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
-use crate::replica::startup::{self, Home};
+use crate::replica::startup::{self, Home, Refusal, Remedy};
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::NodeId;
-use data_dir::StdFiles;
+use data_dir::{Damage, Lock, NotStarted, StdFiles};
 use error::{cannot_listen, cannot_open, runtime_failed};
 use executor::Common;
 use host::{machine, open_files, signals};
@@ -112,12 +112,10 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     report(&preflight::check_decision(&settings, &start.decision))?;
     let peer_tls = tls.peers.clone();
     let plan = match plan::prepare(&settings, start, own, listeners.peers, peer_tls, &shared) {
-        Err(error) if error.is::<data_dir::Stopped>() => return Ok(()),
-        Err(error) if plan::is_left_to_etcd(&error) => {
-            lock.remove();
-            return Err(error);
-        }
-        plan => plan?,
+        Ok(plan) => plan,
+        Err(NotStarted::Stopped) => return Ok(()),
+        Err(NotStarted::Refused(refusal)) => return Err(refuse(&refusal, lock)),
+        Err(NotStarted::Failed(error)) => return Err(error),
     };
     let (mut files, home, node) = (plan.files.clone(), plan.home, plan.config.raft.id);
     lock.add(&settings.data_dir, &files.path(home.dir()))?;
@@ -150,6 +148,27 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     drop(lock);
     tracing::info!("stopped");
     result
+}
+
+/// Prepares the exit after a refused start, and returns its message.
+fn refuse(refusal: &Refusal, lock: Lock) -> ServeError {
+    match refusal.remedy {
+        // The directory still belongs to etcd.
+        Remedy::Import => lock.remove(),
+        Remedy::RejoinOrResume | Remedy::Unforce => logging::spare_data(),
+        // A process that has restarted to heal ends with the exit code of its damage.
+        Remedy::Salvage(_) => {
+            if let Some(damage) = Damage::inherited() {
+                damage.stop();
+            }
+        }
+        Remedy::Retry
+        | Remedy::Upgrade
+        | Remedy::KeepOne
+        | Remedy::RestoreAgain
+        | Remedy::Rejoin => {}
+    }
+    refusal.to_string().into()
 }
 
 /// Sets the data of a removed server aside, and starts it again if it rejoins.

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::data_dir::{self, Announcer, Damage, Lock, StdFiles};
+use super::data_dir::{self, Announcer, Damage, Lock, NotStarted, StdFiles};
 use super::disk::StdDisk;
 use super::error::{ServeError, cannot_open};
 use super::host::machine::random_u64;
@@ -17,7 +17,7 @@ use super::names::{Hosts, gossip_hint};
 use super::settings::Settings;
 use super::shared::{Phase, Shared};
 use crate::replica::startup::{
-    Advertised, Decision, Home, Intent, Launch, PeerSettings, Refusal, Remedy, Startup, find_home,
+    Advertised, Decision, Home, Intent, Launch, PeerSettings, Startup, find_home,
 };
 use crate::rpc::Scheme;
 use crate::rpc::peer::PeerConfig;
@@ -79,9 +79,9 @@ pub(super) fn prepare(
     listeners: Vec<(Address, Scheme)>,
     tls: Option<Arc<Tls>>,
     shared: &Shared,
-) -> Result<Plan, ServeError> {
-    let (damage, given) = (Damage::inherited(), intent.peers.clone());
-    let finding = damage.as_ref().map(|damage| damage.text.clone());
+) -> Result<Plan, NotStarted> {
+    let given = intent.peers.clone();
+    let finding = Damage::inherited().map(|damage| damage.finding);
     let sender = |it: &Advertised| (it.addr.clone(), gossip_hint(&it.addr, own, &hosts));
     let (name, addr) = sender(&decision.advertised);
     let startup = Startup::new(
@@ -92,12 +92,8 @@ pub(super) fn prepare(
     let tunnel_from = settings.network.tunnels_gossip.then_some((name, addr));
     let mut peers =
         PeerConfig { listeners, node: startup.asker(), seed: random_u64(), tls, tunnel_from };
-    let (launch, announcer) = data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)
-        .inspect_err(|error| {
-            if let Some(Refusal { remedy: Remedy::Salvage(_), .. }) = error.downcast_ref() {
-                damage.inspect(|damage| damage.stop());
-            }
-        })?;
+    let (launch, announcer) =
+        data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)?;
     peers.node = launch.storage.identity().node;
     let (name, addr) = sender(&launch.advertised);
     if name != given.addr && given.is_implied {
@@ -135,11 +131,6 @@ pub(super) fn prepare(
         address,
         announcer,
     })
-}
-
-/// Returns whether a start was refused because the directory still belongs to etcd.
-pub(super) fn is_left_to_etcd(error: &ServeError) -> bool {
-    matches!(error.downcast_ref(), Some(Refusal { remedy: Remedy::Import, .. }))
 }
 
 fn unix_ms() -> u64 {

@@ -231,7 +231,9 @@ impl RecoveryError {
         }
     }
 
-    pub(super) fn without_advice(&self) -> String {
+    /// Returns the finding alone, for a server that heals or salvages.
+    #[must_use]
+    pub fn without_advice(&self) -> String {
         let mut text = self.to_string();
         text.truncate(text.find(&format!(". {ADVICE}")).unwrap_or(text.len()));
         text

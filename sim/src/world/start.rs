@@ -274,7 +274,7 @@ impl World {
                     return self.start_later(at);
                 }
                 self.finds_damage(at, &error.to_string());
-                return self.restart(at, Some(error.to_string()));
+                return self.restart(at, Some(error.without_advice()));
             }
         };
         let lied = self.hosts[at].lied.take();

@@ -53,7 +53,7 @@ pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
 pub use launch::{Launch, Note};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE, is_own};
-pub use rebuilt::Rebuilt;
+pub use rebuilt::{RebuildError, Rebuilt};
 pub use refusal::{Refusal, Remedy};
 pub use restore::restore;
 pub use sequence::Startup;

@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 
-use super::files::{BoxedError, Parts};
-use crate::storage::{Disk, FileName, Recovered, SnapshotPart, read_parts};
+use super::files::Parts;
+use crate::storage::{Disk, FileName, Recovered, RecoveryError, SnapshotPart, read_parts};
 use crate::store::{Page, Reader, Store, messages};
-use crate::types::{AuthPart, ClusterId, Command, Entry, Format, SnapshotMeta, StoredLog, UserId};
+use crate::types::{
+    AuthPart, ClusterId, Command, CommandError, Entry, Format, SnapshotMeta, StoredLog, UserId,
+};
 
 /// The payload of one page.
 const PAGE_BYTES: usize = 1 << 20;
@@ -21,6 +23,25 @@ pub struct Rebuilt {
     pub store: Store,
     /// Entries or parts of the snapshot are lost.
     pub has_gap: bool,
+}
+
+/// The reason why a store cannot be rebuilt.
+#[derive(Debug, thiserror::Error)]
+pub enum RebuildError {
+    /// A file cannot be read.
+    #[error(transparent)]
+    Recovery(#[from] RecoveryError),
+    /// An entry is malformed.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    /// A later release has written the log.
+    #[error(
+        "the log has entries of store format {0}, which this mokv cannot read; run the one that wrote it"
+    )]
+    Format(u8),
+    /// The server has never joined a cluster.
+    #[error("this server was in no cluster, and has no data")]
+    NoCluster,
 }
 
 impl Rebuilt {
@@ -39,9 +60,8 @@ impl Rebuilt {
         disk: &impl Disk,
         found: &Recovered<StoredLog>,
         hash_seed: u64,
-    ) -> Result<Rebuilt, BoxedError> {
-        let cluster = found.identity.cluster;
-        let cluster = cluster.ok_or("this server was in no cluster, and has no data")?;
+    ) -> Result<Rebuilt, RebuildError> {
+        let cluster = found.identity.cluster.ok_or(RebuildError::NoCluster)?;
         let mut state = Rebuilt::new(cluster, hash_seed);
         if let Some(meta) = &found.snapshot {
             read_parts(disk, FileName::Snapshot(meta.index), |part| state.load(part))?;
@@ -70,10 +90,9 @@ impl Rebuilt {
     ///
     /// # Errors
     /// When it is malformed, or of a later release.
-    pub fn apply(&mut self, entry: &Entry) -> Result<(), BoxedError> {
+    pub fn apply(&mut self, entry: &Entry) -> Result<(), RebuildError> {
         if let Some(Format(format)) = entry.upgrade().filter(|format| *format > Format::LATEST) {
-            let advice = "which this mokv cannot read; run the one that wrote it";
-            return Err(format!("the log has entries of store format {format}, {advice}").into());
+            return Err(RebuildError::Format(format));
         }
         if entry.index() > self.meta.index.next() {
             // The lost entries may have had the upgrade that later commands need.

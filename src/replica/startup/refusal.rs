@@ -3,6 +3,7 @@
 use std::{fmt, io};
 
 use super::layout::Home;
+use super::rebuilt::RebuildError;
 use crate::replica::failure::SUPERSEDED_REMEDY;
 use crate::storage::RecoveryError;
 
@@ -176,6 +177,20 @@ impl Refusal {
         Refusal { cause: cause.to_string(), fix: None, remedy: Remedy::Retry }
     }
 
+    /// Reports damage that the server has found while it ran.
+    pub(super) fn damaged(finding: &str, home: Home) -> Refusal {
+        Refusal { remedy: Remedy::Salvage(home.dir().to_owned()), ..Refusal::failed(finding) }
+    }
+
+    pub(super) fn not_rebuilt(error: &RebuildError, home: Home) -> Refusal {
+        match error {
+            RebuildError::Recovery(error) => Refusal::unrecovered(error, home),
+            RebuildError::Command(_) | RebuildError::Format(_) | RebuildError::NoCluster => {
+                Refusal::failed(error)
+            }
+        }
+    }
+
     /// Explains that the files in `home` cannot be recovered.
     pub(super) fn unrecovered(error: &RecoveryError, home: Home) -> Refusal {
         let remedy = match error {
@@ -200,8 +215,6 @@ impl fmt::Display for Refusal {
         self.fix.iter().try_for_each(|fix| write!(f, "; {fix}"))
     }
 }
-
-impl std::error::Error for Refusal {}
 
 fn quoted(word: &str) -> String {
     shlex::try_quote(word).map_or_else(|_| word.into(), String::from)

@@ -17,7 +17,7 @@ use super::listening::Listening;
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
 use super::restore::{draw, draw_cluster};
-use super::stage::{Source, Successor, guard};
+use super::stage::{Source, StageError, Successor, guard};
 use super::state::{DirState, Directory, find_home};
 use super::switch::{self, free_archive};
 use super::table::{Intent, Step};
@@ -28,7 +28,7 @@ use crate::replica::action::Founded;
 use crate::replica::config::Restored;
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
-use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
+use crate::storage::{DiskOp, FileName, Identity, Recovered, Storage, remains};
 use crate::types::{
     Index, Member, NodeId, Predecessor, Roster, ServerInfo, ServerState, StateReply, StateRequest,
     StoredLog,
@@ -320,9 +320,11 @@ impl Startup {
         let mut copy = Successor::restored(draw(&mut self.prng), &self.intent, advertised, backup);
         copy.marks.push((layout::IMPORTED, import_record(state)));
         copy.archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
-        let revision = copy.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
-            if cause.is::<io::Error>() { Refusal::failed(cause) } else { unreadable(cause) }
-        })?;
+        let revision = match copy.stage(files, home, self.intent.segment_bytes) {
+            Ok(revision) => revision,
+            Err(StageError::Disk(cause)) => return Err(Refusal::failed(cause)),
+            Err(StageError::State(cause)) => return Err(unreadable(cause)),
+        };
         let staged = home.path(layout::STAGED);
         if is_move
             && !self.intent.founds_alone(listed)
@@ -356,10 +358,8 @@ impl Startup {
     fn force(&mut self, files: &mut impl Files, survivor: Watching) -> Result<(), Refusal> {
         let Watching { home, log, last, configuration, advertised, .. } = survivor;
         let earlier = configuration.roster.predecessors;
-        let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, home);
         let state = Rebuilt::of(&Folder(&*files, home.dir()), &log, self.prng.next_u64());
-        let state = state
-            .map_err(|it| it.downcast().map_or_else(Refusal::failed, |it| unrecovered(*it)))?;
+        let state = state.map_err(|error| Refusal::not_rebuilt(&error, home))?;
         let mut roster = Roster { predecessors: earlier, ..Roster::default() };
         roster.succeed(Predecessor { revision: state.store.revision().0, ..last });
         self.stage_forced(files, home, &advertised, Source::Parts(state.into_parts()), roster)
@@ -419,12 +419,12 @@ impl Startup {
             first: first.map(|first| (copy, first)),
             marks: Vec::new(),
         };
-        member.stage(files, home, self.intent.segment_bytes).map(drop).map_err(|cause| {
-            match cause.is::<io::Error>() {
-                true => Refusal::failed(cause),
-                false => Refusal::damaged_restore("the restored data", cause),
-            }
-        })
+        member.stage(files, home, self.intent.segment_bytes).map(drop).map_err(
+            |error| match error {
+                StageError::Disk(cause) => Refusal::failed(cause),
+                StageError::State(cause) => Refusal::damaged_restore("the restored data", cause),
+            },
+        )
     }
 
     /// Recovers the data, or begins to ask for permission to heal.
@@ -434,22 +434,22 @@ impl Startup {
         decision: Decision,
     ) -> Result<Option<Launch>, Refusal> {
         let Decision { state, advertised, log, .. } = decision;
-        let (disk, dir) = (Folder(&*files, state.home.dir()), state.home.dir());
-        let refusal = match self.intent.damage.take() {
-            Some(cause) => Refusal { cause, fix: None, remedy: Remedy::Salvage(dir.to_owned()) },
-            None => match log {
-                Ok(found) => return self.launch(files, state, advertised, found).map(Some),
-                Err(error) if error.is_damage() => Refusal::unrecovered(&error, state.home),
-                Err(error) => return Err(Refusal::unrecovered(&error, state.home)),
-            },
+        let home = state.home;
+        let (refusal, finding) = match (self.intent.damage.take(), log) {
+            (Some(finding), _) => (Refusal::damaged(&finding, home), finding),
+            (None, Ok(found)) => return self.launch(files, state, advertised, found).map(Some),
+            (None, Err(error)) if !error.is_damage() => {
+                return Err(Refusal::unrecovered(&error, home));
+            }
+            (None, Err(error)) => (Refusal::unrecovered(&error, home), error.without_advice()),
         };
         if self.intent.heal_timeout_ms == 0 {
             return Err(refusal);
         }
-        // The advice that follows the first sentence is for a server that cannot heal.
-        let finding = refusal.cause.split(". ").next().unwrap_or_default();
-        self.notes.push_back(Note::Damaged(finding.to_owned()));
-        let remains = remains(&disk).map_err(|it| Refusal::unrecovered(&it, state.home))?;
+
+        self.notes.push_back(Note::Damaged(finding));
+        let disk = Folder(&*files, home.dir());
+        let remains = remains(&disk).map_err(|it| Refusal::unrecovered(&it, home))?;
         let requester = HealRequester::new(
             self.new.node,
             &self.intent,

@@ -19,6 +19,23 @@ use crate::types::{Configuration, Index, Revision, Roster, Seat, SnapshotMeta, T
 const PIECE_BYTES: u64 = 1 << 20;
 const UNFINISHED: &str = "the snapshot ends before its footer";
 
+/// The reason why the files of a new member were not written.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StageError {
+    /// The data directory cannot be read or written.
+    #[error(transparent)]
+    Disk(#[from] io::Error),
+    /// The state is damaged, or its source cannot be read.
+    #[error(transparent)]
+    State(BoxedError),
+}
+
+impl StageError {
+    fn state(cause: impl Into<BoxedError>) -> StageError {
+        StageError::State(cause.into())
+    }
+}
+
 /// The files of a new member.
 pub(super) struct Successor {
     pub(super) identity: Identity,
@@ -49,16 +66,16 @@ impl Stored {
         &mut self,
         files: &impl Files,
         mut take: impl FnMut(&mut SnapshotDecoder) -> Result<Option<T>, SnapshotError>,
-    ) -> Result<T, BoxedError> {
+    ) -> Result<T, StageError> {
         loop {
-            if let Some(taken) = take(&mut self.decoder)? {
+            if let Some(taken) = take(&mut self.decoder).map_err(StageError::state)? {
                 return Ok(taken);
             }
             // A backup ends with a hash, after its last whole block.
             let left_bytes = files.len_bytes(&self.path)?.saturating_sub(self.read_bytes);
             let len_bytes = left_bytes.min(PIECE_BYTES) as usize / BLOCK_BYTES * BLOCK_BYTES;
             if len_bytes == 0 {
-                return Err(UNFINISHED.into());
+                return Err(StageError::state(UNFINISHED));
             }
             self.decoder.feed(files.read_at(&self.path, self.read_bytes, len_bytes)?);
             self.read_bytes += len_bytes as u64;
@@ -71,9 +88,11 @@ impl Source {
         Source::Stored(Stored { path, read_bytes: 0, decoder: SnapshotDecoder::new() }.into())
     }
 
-    fn next(&mut self, files: &impl Files) -> Result<SnapshotPart, BoxedError> {
+    fn next(&mut self, files: &impl Files) -> Result<SnapshotPart, StageError> {
         match self {
-            Source::Parts(parts) => parts.next().ok_or(UNFINISHED)?,
+            Source::Parts(parts) => {
+                parts.next().unwrap_or_else(|| Err(UNFINISHED.into())).map_err(StageError::State)
+            }
             Source::Stored(file) => file.read(files, SnapshotDecoder::next_part),
         }
     }
@@ -83,7 +102,7 @@ impl Source {
         &mut self,
         files: &impl Files,
         encoder: &mut Option<SnapshotEncoder>,
-    ) -> Result<Vec<Bytes>, BoxedError> {
+    ) -> Result<Vec<Bytes>, StageError> {
         let (Source::Stored(file), Some(open)) = (&mut *self, &mut *encoder) else {
             return Ok(encode(encoder, self.next(files)?));
         };
@@ -93,9 +112,9 @@ impl Source {
     }
 
     /// Reads to the end. A source may check its file only there.
-    fn finish(self) -> Result<(), BoxedError> {
+    fn finish(self) -> Result<(), StageError> {
         let Source::Parts(mut parts) = self else { return Ok(()) };
-        parts.try_for_each(|part| part.map(drop))
+        parts.try_for_each(|part| part.map(drop)).map_err(StageError::State)
     }
 }
 
@@ -147,7 +166,7 @@ impl Successor {
         files: &mut impl Files,
         home: Home,
         segment_bytes: u64,
-    ) -> Result<Revision, BoxedError> {
+    ) -> Result<Revision, StageError> {
         let dir = home.path(layout::STAGED);
         let archive = self.archive.map(Archive::name).unwrap_or_default();
         files.clear(&dir)?;
@@ -163,7 +182,7 @@ impl Successor {
         files: &mut impl Files,
         dir: &str,
         segment_bytes: u64,
-    ) -> Result<Revision, BoxedError> {
+    ) -> Result<Revision, StageError> {
         files.make_dirs(dir)?;
         let (mut storage, ops) = Storage::create(self.identity, segment_bytes);
         let first = self.first.map(|first| write_snapshot(files, dir, &mut storage, first));
@@ -196,7 +215,7 @@ fn write_snapshot(
     dir: &str,
     storage: &mut Storage,
     (mut state, configuration): (Source, Configuration),
-) -> Result<Revision, BoxedError> {
+) -> Result<Revision, StageError> {
     const SOURCE: SnapshotSource = SnapshotSource::Received;
     let cluster = storage.identity().cluster.expect("a server with a state has a cluster");
     let SnapshotPart::Header { meta, compacted, keys, .. } = state.next(files)? else {
@@ -209,7 +228,8 @@ fn write_snapshot(
     while encoder.is_some() {
         for piece in state.copy(files, &mut encoder)? {
             let len_bytes = piece.len() as u64;
-            execute(files, dir, storage.snapshot_write(SOURCE, offset, piece)?)?;
+            let ops = storage.snapshot_write(SOURCE, offset, piece).map_err(StageError::state)?;
+            execute(files, dir, ops)?;
             offset += len_bytes;
         }
     }

@@ -10,10 +10,13 @@ use std::process::{self, Command};
 
 use crate::replica::startup::Rejoin;
 use crate::server::{fail_stop, logging};
+use crate::storage::RecoveryError;
 use crate::types::ClusterId;
 
 /// The variable with the process id, the kind and the text of the damage.
 const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
+/// The variable with the process id and the finding. Releases up to 0.7.0 do not set it.
+const FINDING_ENV: &str = "_MOKV_FINDING";
 /// The variable with the process id, the cluster to join again, and a line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
 
@@ -22,15 +25,28 @@ const REJOIN_ENV: &str = "_MOKV_REJOIN";
 pub(in crate::server) struct Damage {
     /// True for a snapshot that does not load or a log that lost its end, and false for a store that differs.
     pub(in crate::server) is_on_disk: bool,
+    /// The damage alone, for a server that heals.
+    pub(in crate::server) finding: String,
+    /// The finding with any advice, for a server that cannot heal.
     pub(in crate::server) text: String,
 }
 
 impl Damage {
+    /// Describes damage that has no advice of its own.
+    pub(in crate::server) fn new(is_on_disk: bool, finding: String) -> Damage {
+        Damage { is_on_disk, text: finding.clone(), finding }
+    }
+
+    pub(in crate::server) fn of_file(error: &RecoveryError) -> Damage {
+        Damage { is_on_disk: true, finding: error.without_advice(), text: error.to_string() }
+    }
+
     /// Returns the damage for which this process has started again.
     pub(in crate::server) fn inherited() -> Option<Damage> {
         let value = inherited(DAMAGE_ENV)?;
         let (kind, text) = value.split_once(' ')?;
-        Some(Damage { is_on_disk: kind.parse().ok()?, text: text.to_owned() })
+        let finding = inherited(FINDING_ENV).unwrap_or_else(|| text.to_owned());
+        Some(Damage { is_on_disk: kind.parse().ok()?, finding, text: text.to_owned() })
     }
 
     /// Ends the process without healing.
@@ -59,7 +75,9 @@ fn inherited(name: &str) -> Option<String> {
 /// Replaces this program by a new start of it. To the peers and the disk, that is a crash. Returns only if
 /// that fails.
 pub(in crate::server) fn restart(damage: Option<&Damage>) {
-    exec(damage.map(|damage| (DAMAGE_ENV, format!("{} {}", damage.is_on_disk, damage.text))));
+    exec(damage.into_iter().flat_map(|Damage { is_on_disk, finding, text }| {
+        [(DAMAGE_ENV, format!("{is_on_disk} {text}")), (FINDING_ENV, finding.clone())]
+    }));
 }
 
 /// Does the same for a server that was removed for its silence.
@@ -67,7 +85,7 @@ pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds }: &Rejoin) {
     exec(Some((REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n")))));
 }
 
-fn exec(variable: Option<(&str, String)>) {
+fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
     logging::flush();
     crate::runtime::unpin();
     let mut args = env::args_os();
@@ -79,8 +97,9 @@ fn exec(variable: Option<(&str, String)>) {
         .arg0(name)
         .args(args)
         .env_remove(DAMAGE_ENV)
+        .env_remove(FINDING_ENV)
         .env_remove(REJOIN_ENV)
-        .envs(variable.map(|(name, text)| (name, format!("{} {text}", process::id()))))
+        .envs(variables.into_iter().map(|(name, text)| (name, format!("{} {text}", process::id()))))
         .exec();
     tracing::error!(%error, "cannot restart");
 }

@@ -23,10 +23,22 @@ use crate::server::shared::{Phase, Shared};
 /// The longest wait for the addresses of the others.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A signal has ended a start.
-#[derive(Debug, thiserror::Error)]
-#[error("this server was told to stop")]
-pub(in crate::server) struct Stopped;
+/// The outcome of a start after which no replica runs. It is no `Error`, so that `?` cannot box it.
+#[derive(Debug)]
+pub(in crate::server) enum NotStarted {
+    /// A signal has ended the start.
+    Stopped,
+    /// The server must not run with this directory.
+    Refused(Refusal),
+    /// The runtime or the peer port has failed.
+    Failed(ServeError),
+}
+
+impl NotStarted {
+    fn failed(error: impl Into<ServeError>) -> NotStarted {
+        NotStarted::Failed(error.into())
+    }
+}
 
 /// Blocks until the replica can run. Opens the peer port meanwhile, if other servers must be asked.
 /// After a force, the announcer keeps that port.
@@ -36,25 +48,28 @@ pub(in crate::server) fn start(
     peers: &PeerConfig,
     hosts: Rc<Hosts>,
     shared: &Shared,
-) -> Result<(Launch, Option<Announcer>), ServeError> {
+) -> Result<(Launch, Option<Announcer>), NotStarted> {
     let peers = PeerConfig { node: startup.asker(), ..peers.clone() };
     let starting =
         Rc::new(Starting { startup: RefCell::new(startup), hosts, began: Instant::now() });
     let mut files = StdFiles::new(settings);
     loop {
         let announcement = starting.startup.borrow().announcement();
-        let announcer = announcement.map(|it| Announcer::start(peers.clone(), it)).transpose()?;
+        let announcer = announcement.map(|it| Announcer::start(peers.clone(), it));
+        let announcer = announcer.transpose().map_err(NotStarted::failed)?;
         if let Some(launch) = starting.advance(&mut files)? {
             return Ok((launch, announcer));
         }
         drop(announcer);
         peers.tls.iter().for_each(|tls| tls.set_members(starting.startup.borrow().names()));
         let launch = runtime::block_on(Io::Epoll, async {
-            let transport = PeerTransport::start(peers.clone(), Rc::clone(&starting) as _)?;
+            let transport = PeerTransport::start(peers.clone(), Rc::clone(&starting) as _)
+                .map_err(NotStarted::failed)?;
             let launch = starting.ask(&mut files, &transport, settings, shared).await;
             transport.shutdown().await;
             launch
-        })??;
+        })
+        .map_err(NotStarted::failed)??;
         if let Some(launch) = launch {
             return Ok((launch, None));
         }
@@ -69,12 +84,12 @@ struct Starting {
 }
 
 impl Starting {
-    fn advance(&self, files: &mut StdFiles) -> Result<Option<Launch>, Refusal> {
+    fn advance(&self, files: &mut StdFiles) -> Result<Option<Launch>, NotStarted> {
         let _extension = TimeoutExtension::begin(Duration::ZERO);
         let mut startup = self.startup.borrow_mut();
         let launch = startup.advance(files, &|host| self.hosts.local(host), self.now_ms());
         std::iter::from_fn(|| startup.poll()).for_each(|note| log(note, files));
-        launch
+        launch.map_err(NotStarted::Refused)
     }
 
     /// Asks the others until the replica can run, or a force is decided.
@@ -84,7 +99,7 @@ impl Starting {
         transport: &PeerTransport,
         settings: &Settings,
         shared: &Shared,
-    ) -> Result<Option<Launch>, ServeError> {
+    ) -> Result<Option<Launch>, NotStarted> {
         let (mut found, mut unresolved) =
             (Seeds { unresolved: 1, ..Seeds::default() }, BTreeSet::new());
         while !shared.has_reached(Phase::Draining) {
@@ -106,7 +121,7 @@ impl Starting {
                 return Ok(launch);
             }
         }
-        Err(Stopped.into())
+        Err(NotStarted::Stopped)
     }
 
     fn now_ms(&self) -> u64 {

@@ -289,13 +289,15 @@ impl Driver {
             }
             Action::End(ending) => self.end(ending),
             Action::Duplicate { at } => fail_stop::duplicate(&at),
-            Action::Fail(error) if error.is_damage() => self.heal(true, error.to_string()),
+            Action::Fail(error) if error.is_damage() => self.heal(&Damage::of_file(&error)),
             Action::Fail(error) => fail_stop::disk_failed(&error),
             Action::Differs(index) => {
-                self.heal(false, format!("the store differs from a majority's at entry {index}"))
+                let finding = format!("the store differs from a majority's at entry {index}");
+                self.heal(&Damage::new(false, finding))
             }
             Action::LostEntries { commit, last } => {
-                self.heal(true, format!("the log ends at entry {last}, but it had entry {commit}"))
+                let finding = format!("the log ends at entry {last}, but it had entry {commit}");
+                self.heal(&Damage::new(true, finding))
             }
             Action::Guard => startup::guard(&mut self.files.clone(), self.home)
                 .unwrap_or_else(|error| fail_stop::disk_failed(&error)),
@@ -331,12 +333,11 @@ impl Driver {
     }
 
     /// Stops at once. Starts again to heal, unless that is turned off or the server is stopping.
-    fn heal(&self, is_on_disk: bool, text: String) -> ! {
-        let damage = Damage { is_on_disk, text };
+    fn heal(&self, damage: &Damage) -> ! {
         let is_stopping = self.common.shared.has_reached(Phase::Draining);
         if self.common.may_heal && !is_stopping {
             tracing::error!(error = damage.text, "the data is damaged; restarting to heal");
-            restart(Some(&damage));
+            restart(Some(damage));
         }
         damage.stop()
     }
