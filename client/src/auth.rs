@@ -1,10 +1,10 @@
 //! Calls of etcd's API for users and roles. They also work with etcd.
 
 use crate::client::Client;
-use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Error, Intent};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::request::MAX_RESPONSE_BYTES;
 
 /// Defines a method of the client for each method of the service with the same name.
 macro_rules! calls {

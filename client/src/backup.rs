@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::Client;
-use crate::etcd::{self, MAX_RESPONSE_BYTES};
 use crate::failure::{Error, Intent};
 use crate::list::Messages;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
-use crate::tries::{LONGEST_PAUSE, Try};
+use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
+use crate::tries::LONGEST_PAUSE;
 
 /// The latest store format of the backups that this release restores.
 const STORE_FORMAT: u16 = 4;
@@ -110,7 +110,7 @@ impl Client {
     ) -> Result<(Messages<SnapshotResponse>, OwnedMutexGuard<()>), tonic::Status> {
         let key = Bytes::from_static(b"\0");
         let read = this.request(RangeRequest { key, count_only: true, ..RangeRequest::default() });
-        let read = etcd::connect(this.channel.clone()).range(read).await?.into_inner();
+        let read = connect_etcd(this.channel.clone()).range(read).await?.into_inner();
         let turn = turn.lock_owned().await;
         let opened = timeout(self.pool.options().try_timeout, self.open_backup(this)).await;
         let messages = opened.map_err(|_| tonic::Status::unavailable("no backup began"))??;

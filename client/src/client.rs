@@ -21,8 +21,7 @@ use crate::proto::v1::{
     MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse, TopRequest,
     TopResponse, TransferLeadershipRequest,
 };
-use crate::send::connect_api;
-use crate::tries::Try;
+use crate::request::{Try, connect_api};
 
 /// The longest value that can be written, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;

@@ -1,20 +1,16 @@
 //! Calls of etcd's API: ranges of keys, earlier revisions and transactions.
 
 use bytes::Bytes;
-use tonic::transport::Channel;
 
 use crate::builders::signed;
 use crate::client::Client;
 use crate::failure::{Error, Intent, Missing};
 use crate::keys::Keys;
-use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-
-/// The longest response that a server sends.
-pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+use crate::request::connect_etcd;
 
 impl Client {
     /// Reads keys in one response, as they are now or were at a revision. [`RangeRequest::new`] builds the
@@ -34,7 +30,7 @@ impl Client {
     ) -> Result<RangeResponse, Error> {
         self.call(Intent::Read, |this| {
             let request = this.request(request.clone());
-            let mut client = connect(this.channel).max_decoding_message_size(max_bytes);
+            let mut client = connect_etcd(this.channel).max_decoding_message_size(max_bytes);
             async move { Ok(client.range(request).await?.into_inner()) }
         })
         .await
@@ -153,7 +149,7 @@ impl Client {
         let request = CompactionRequest { revision: signed(revision), physical: false };
         self.call(Intent::Write, |this| {
             let request = this.request(request);
-            async move { connect(this.channel).compact(request).await.map(drop) }
+            async move { connect_etcd(this.channel).compact(request).await.map(drop) }
         })
         .await
     }
@@ -168,8 +164,4 @@ impl Client {
         let response = self.txn(request).await?;
         Ok(response.succeeded.then(|| response.revision()))
     }
-}
-
-pub(crate) fn connect(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

@@ -6,11 +6,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::Client;
-use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Error, Intent, Missing};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::tries::{LONGEST_PAUSE, Try};
+use crate::request::{MAX_RESPONSE_BYTES, Try};
+use crate::tries::LONGEST_PAUSE;
 
 /// The number of renewals within one time to live.
 const RENEWALS_PER_TTL: u32 = 4;

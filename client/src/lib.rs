@@ -75,6 +75,7 @@ mod pipeline;
 mod pool;
 mod proto;
 mod reason;
+mod request;
 mod send;
 mod space;
 mod tries;

@@ -17,28 +17,16 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use crate::failure::{Failure, Intent};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::reason::Reason;
-use crate::tries::Try;
+use crate::request::Try;
 
 /// For this time after a refused login, calls fail without another one. Each costs a password hash.
 const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
-
-/// The metadata with the token of a user, as in etcd.
-const TOKEN_KEY: &str = "token";
-
-/// Returns a request as the user of `token`.
-pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Request<M> {
-    let mut request = Request::new(message);
-    if let Some(token) = token {
-        request.metadata_mut().insert(TOKEN_KEY, token);
-    }
-    request
-}
 
 /// The name and password of a user. `Debug` omits the password.
 #[derive(Clone)]

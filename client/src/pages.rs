@@ -6,12 +6,12 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::Error;
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::mvccpb::KeyValue;
+use crate::request::MAX_RESPONSE_BYTES;
 
 /// The keys of the first page, and of a page of the largest values.
 const MIN_PAGE_KEYS: i64 = 4;

@@ -29,13 +29,12 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Interrupted, is_transient, root_cause};
-use crate::login::with_token;
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_client::PipelineClient;
 use crate::proto::v1::pipeline_result::Response;
 use crate::proto::v1::{PipelineCall, PipelineLimits, PipelineRequest, PipelineResponse};
+use crate::request::{MAX_RESPONSE_BYTES, with_token};
 
 /// The largest call of a pipeline. A larger one gains little.
 pub(crate) const MAX_CALL_BYTES: usize = 2 << 10;

@@ -6,18 +6,17 @@
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-use tonic::transport::Channel;
 
 use crate::client::Client;
-use crate::etcd::{MAX_RESPONSE_BYTES, connect};
 use crate::failure::{Error, Failure, Intent};
 use crate::pipeline::{InFlight, MAX_CALL_BYTES, unexpected_result};
-use crate::proto::api::{self, kv_client::KvClient};
+use crate::proto::api;
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_result::Response;
 use crate::reason::Reason;
-use crate::tries::{FirstTry, Try};
+use crate::request::{Try, connect_api, connect_etcd};
+use crate::tries::FirstTry;
 
 /// A request that has a pipelined and a unary form.
 pub(crate) trait KeyRequest: Message {
@@ -120,14 +119,9 @@ calls! {
     get, Get, connect_api: api::GetRequest => api::GetResponse, if always;
     set, Set, connect_api: api::SetRequest => api::SetResponse, if always;
     delete, Delete, connect_api: api::DeleteRequest => api::DeleteResponse, if always;
-    range, Range, connect: pb::RangeRequest => pb::RangeResponse, if reads_one_key;
-    put, Put, connect: pb::PutRequest => pb::PutResponse, if always;
-    txn, Txn, connect: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
-}
-
-/// Returns a client of `api.KV`. A value that was written through etcd's API may exceed gRPC's default limit.
-pub(crate) fn connect_api(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+    range, Range, connect_etcd: pb::RangeRequest => pb::RangeResponse, if reads_one_key;
+    put, Put, connect_etcd: pb::PutRequest => pb::PutResponse, if always;
+    txn, Txn, connect_etcd: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
 }
 
 /// Returns whether a call had no effect, because its response fits only a unary call.

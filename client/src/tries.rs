@@ -6,18 +6,16 @@ use std::time::Duration;
 
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
-use tonic::Request;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::Channel;
 
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::failure::{Error, Failure, Intent, never_sent};
-use crate::login::{Login, Session, with_token};
+use crate::login::{Login, Session};
 use crate::options::Options;
 use crate::pool::MEMBERS_FRESH_FOR;
 use crate::proto::api::GetServersResponse;
 use crate::proto::api::kv_client::KvClient;
+use crate::request::Try;
 
 /// The pause before the second try of a call. It doubles with each try.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -399,34 +397,5 @@ impl Client {
             let Options { timeout, try_timeout, .. } = *self.pool.options();
             tokio::spawn(async move { client.refresh(None, try_timeout.min(timeout)).await });
         }
-    }
-}
-
-/// The parameters of one try.
-#[derive(Clone)]
-pub(crate) struct Try {
-    pub(crate) addr: String,
-    pub(crate) channel: Channel,
-    cluster: Option<String>,
-    pub(crate) deadline: Instant,
-    pub(crate) token: Option<AsciiMetadataValue>,
-}
-
-impl Try {
-    /// Returns whether the member is known to run mökv.
-    pub(crate) fn is_mokv(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|id| !id.is_empty())
-    }
-
-    /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
-    pub(crate) fn request<M>(&self, message: M) -> Request<M> {
-        let mut request = self.stream_request(message);
-        request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
-        request
-    }
-
-    /// Returns a request without a `grpc-timeout`, which would limit a whole stream.
-    pub(crate) fn stream_request<M>(&self, message: M) -> Request<M> {
-        with_token(message, self.token.clone())
     }
 }

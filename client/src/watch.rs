@@ -26,7 +26,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
-use crate::etcd::{self, MAX_RESPONSE_BYTES};
 use crate::failure::{Error, Failure, Intent};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
@@ -37,7 +36,8 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
-use crate::tries::{LONGEST_PAUSE, Try};
+use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
+use crate::tries::LONGEST_PAUSE;
 pub(crate) use lineage::Lineage;
 
 /// The time without a response after which a member is probed.
@@ -421,7 +421,7 @@ impl Stream {
 /// Succeeds once the member has applied all that is committed.
 async fn probe(member: &Try, key: Bytes) -> Result<ResponseHeader, Status> {
     let request = RangeRequest::new(key).count_only();
-    let mut client = etcd::connect(member.channel.clone());
+    let mut client = connect_etcd(member.channel.clone());
     Ok(client.range(member.stream_request(request)).await?.into_inner().header.unwrap_or_default())
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::types::{ClusterId, NodeId, Timing};
 
-use super::wire::{MAX_LABEL_BYTES, MAX_PACKET_BYTES, MIN_PACKET_BYTES};
+use super::limits::{MAX_LABEL_BYTES, MAX_PACKET_BYTES, MIN_PACKET_BYTES};
 
 /// The timeout of a probe on a fast network.
 const MIN_PROBE_TIMEOUT_MS: u64 = 200;

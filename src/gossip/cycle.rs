@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use crate::types::NodeId;
 
-use super::member::{Update, Verdict};
+use super::member::{Member, State, Update, Verdict};
 use super::message::Body;
+use super::node::Gossip;
 use super::probe::{Failure, Target};
 use super::relay::Origin;
-use super::{Gossip, Member, State};
 
 impl Gossip {
     /// Asks k random members to ping the target if its direct probe has timed out (SWIM §3.1).

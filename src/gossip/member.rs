@@ -94,7 +94,7 @@ pub(super) struct Metadata {
 pub(super) enum Verdict {
     Alive,
     /// `accusers` are the members whose own probes of the suspect failed: at least one, at most
-    /// [`MAX_ACCUSERS`](super::suspicion::MAX_ACCUSERS).
+    /// [`MAX_ACCUSERS`](super::limits::MAX_ACCUSERS).
     Suspect {
         accusers: BTreeSet<NodeId>,
     },

@@ -2,9 +2,9 @@
 
 use std::cmp::Ordering;
 
-use super::Gossip;
 use super::member::{MAX_INCARNATION, State, Update, Verdict, may_mix};
 use super::message::Body;
+use super::node::Gossip;
 use super::table::Merged;
 
 impl Gossip {

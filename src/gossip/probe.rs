@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use crate::prng::Prng;
 use crate::types::NodeId;
 
-use super::table::MAX_MEMBERS;
+use super::limits::MAX_MEMBERS;
 
 /// The order of the probes, and the current probe.
 #[derive(Clone, Debug)]

@@ -5,9 +5,9 @@ use bytes::Bytes;
 
 use crate::types::{ClusterId, NodeId};
 
-use super::Gossip;
 use super::member::{State, Update, may_mix};
 use super::message::{Half, PacketError, PushPull, Sender};
+use super::node::Gossip;
 use super::wire::{self, Writer};
 
 impl Gossip {

@@ -15,13 +15,7 @@ use std::collections::BTreeSet;
 use crate::types::NodeId;
 
 use super::config::{Config, scale};
-
-/// The maximum number of expected confirmations (K of Lifeguard §IV-B).
-const MAX_CONFIRMATIONS: usize = 3;
-
-/// The maximum number of accusers that are stored and sent for one suspect: the first accuser and
-/// the confirmations.
-pub(super) const MAX_ACCUSERS: usize = MAX_CONFIRMATIONS + 1;
+use super::limits::{MAX_ACCUSERS, MAX_CONFIRMATIONS};
 
 /// `1000 x log(C + 1) / log(K + 1)`, by K and then C: how far C confirmations move the timeout from
 /// the longest to the shortest. It is a table because floating point may differ between machines.

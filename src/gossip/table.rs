@@ -22,14 +22,10 @@ use std::collections::BTreeMap;
 use crate::types::{ClusterId, NodeId};
 
 use super::config::Config;
+use super::limits::MAX_MEMBERS;
 use super::member::{Member, State, Update, Verdict, may_mix};
 use super::probe::Target;
 use super::suspicion::Suspicion;
-
-/// The maximum number of members in the table, including this node. When the table is full, a new
-/// live member replaces the dead or departed member that would be forgotten next. Otherwise the new
-/// member is refused.
-pub(super) const MAX_MEMBERS: usize = 256;
 
 /// The member table. It always contains this node's own entry.
 #[derive(Clone, Debug)]

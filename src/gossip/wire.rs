@@ -28,29 +28,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::types::{ClusterId, NodeId};
 
+use super::limits::{
+    COUNT_BYTES, MAX_ACCUSERS, MAX_MEMBERS, MAX_PACKET_BYTES, MAX_PUSH_PULL_BYTES,
+};
 use super::member::{Metadata, Update, Verdict};
 use super::message::{Body, Half, Packet, PacketError, PushPull, Sender};
-use super::suspicion::MAX_ACCUSERS;
-use super::table::MAX_MEMBERS;
-
-/// The maximum length of a member's name or address, in bytes.
-pub(super) const MAX_LABEL_BYTES: usize = u8::MAX as usize;
-
-const HEADER_BYTES: usize = 22;
-const COUNT_BYTES: usize = 2;
-const ADDR_BYTES: usize = 1 + 16 + 2;
-const BODY_BYTES: usize = 4 + 8 + ADDR_BYTES;
-const UPDATE_BYTES: usize =
-    8 + 8 + (1 + 1 + 8 * MAX_ACCUSERS) + 8 + ADDR_BYTES + 3 * (1 + MAX_LABEL_BYTES);
-
-/// The size of the largest probe message with the largest update, so that every update fits.
-pub(super) const MIN_PACKET_BYTES: usize = HEADER_BYTES + BODY_BYTES + COUNT_BYTES + UPDATE_BYTES;
-
-/// The maximum size of a datagram, sent or received: the limit of UDP over IPv4.
-pub(super) const MAX_PACKET_BYTES: usize = 65_507;
-
-/// The maximum size of a push-pull request or reply, in bytes. Do not read more from a stream.
-pub const MAX_PUSH_PULL_BYTES: usize = HEADER_BYTES + COUNT_BYTES + MAX_MEMBERS * UPDATE_BYTES;
 
 const VERSION: u8 = 1;
 
@@ -345,6 +327,7 @@ mod tests {
     use proptest::option;
     use proptest::prelude::*;
 
+    use super::super::limits::{MAX_LABEL_BYTES, MIN_PACKET_BYTES};
     use super::super::testing::addr;
     use super::*;
 

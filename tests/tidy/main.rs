@@ -221,12 +221,20 @@ fn imports_point_down() {
 #[test]
 fn the_parts_of_a_module_import_each_other_in_no_circle() {
     let sources = Source::all();
-    let checked = ["src/cli", "src/replica", "src/rpc", "src/server", "src/service"];
+    let checked = [
+        "src/backup/archive",
+        "src/cli",
+        "src/gossip",
+        "src/replica",
+        "src/rpc",
+        "src/server",
+        "src/service",
+    ];
     let is_checked = |it: &&Source| !it.is_test && checked.iter().any(|path| it.is_within(path));
     let directories =
         sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"));
     // A folder of the simulator spreads one type over several files, so only its top level is checked.
-    for directory in directories.chain(["sim/src/"]) {
+    for directory in directories.chain(["client/src/", "sim/src/"]) {
         let prefix = in_crate(directory).replace('/', "::");
         let mut parts: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
         for source in &sources {

@@ -16,7 +16,6 @@ use tonic_prost::ProstEncoder;
 use super::{WatchError, probe, refusal};
 use crate::backup::Backup;
 use crate::client::Client;
-use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Error, Failure, Intent};
 use crate::keys::Keys;
 use crate::proto::api::kv_client::KvClient;
@@ -28,7 +27,8 @@ use crate::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::proto::mvccpb::Event;
-use crate::tries::{MAX_LOGINS, Try};
+use crate::request::{MAX_RESPONSE_BYTES, Try};
+use crate::tries::MAX_LOGINS;
 
 /// The changes of all keys, from one member. Dropping it ends the watch.
 pub struct Feed {

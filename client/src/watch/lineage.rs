@@ -8,10 +8,9 @@
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-use crate::etcd;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::mvccpb::{Event, KeyValue};
-use crate::tries::Try;
+use crate::request::{Try, connect_etcd};
 
 /// The longest value that is compared. Of a longer one, only the revisions are.
 const MAX_VALUE_BYTES: usize = 4 << 10;
@@ -57,7 +56,7 @@ async fn may_have(member: &Try, change: Option<&KeyValue>, is_put: bool) -> Resu
     let Some(change) = change else { return Ok(true) };
     let read = RangeRequest::new(change.key.clone()).at_revision(change.revision());
     let read = member.request(RangeRequest { keys_only: change.value.is_empty(), ..read });
-    match etcd::connect(member.channel.clone()).range(read).await {
+    match connect_etcd(member.channel.clone()).range(read).await {
         Ok(found) => {
             Ok(found.get_ref().kvs.first().map(excerpt).as_ref() == is_put.then_some(change))
         }

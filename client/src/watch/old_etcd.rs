@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest, WatchCreateRequest};
 use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
-use crate::tries::Try;
+use crate::request::Try;
 
 /// Returns whether the member runs such a release.
 pub(super) async fn is_old(member: &Try) -> Result<bool, Status> {

@@ -13,9 +13,8 @@ use bytes::Bytes;
 
 use super::clock::is_before;
 use super::layout::{Base, Error, Link, Timeline};
-use super::seams::Crossing;
-use super::segment::{Extent, FRONT_BYTES, Head, Position};
-use super::times::{self, Doubt};
+use super::moment::{Mark, Moment, Point, Reason, Refusal};
+use super::segment::{Extent, FRONT_BYTES, Head, Position, Segment};
 
 /// The most listings of a log that changes meanwhile.
 pub(super) const MAX_LISTINGS: usize = 8;
@@ -25,29 +24,6 @@ const HEADS_AHEAD: usize = 32;
 const FORMAT_1_BUDGET: (usize, usize) = (96, 16);
 /// The factor by which a listing goes further back, until it has the segment with a base's revision.
 const BACKOFF: u64 = 16;
-
-/// A position in the history of a cluster, as a user names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
-    /// The state after this revision.
-    Revision(u64),
-    /// The state at this time, in milliseconds since 1970.
-    Time(u64),
-}
-
-impl Moment {
-    /// A moment after all others.
-    pub const END: Moment = Moment::Revision(u64::MAX);
-}
-
-/// A revision, and a time at which the source had reached it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
-    /// The revision.
-    pub revision: u64,
-    /// The time.
-    pub time_ms: u64,
-}
 
 /// Revisions that can be restored, unless an object is damaged inside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,65 +35,9 @@ pub struct Span {
     /// The last revision has every write from before this time.
     pub current_ms: u64,
     /// The first era and the last.
-    eras: (u64, u64),
+    pub(super) eras: (u64, u64),
     /// The index of the last run, or `None` for a base without a log.
     run: Option<usize>,
-}
-
-/// A moment that was found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Point {
-    /// The number of its timeline.
-    pub timeline: u32,
-    /// The id of the source, or 0 if the log is lost.
-    pub cluster: u64,
-    /// The revision.
-    pub revision: u64,
-    /// The arrival of that revision, or the time of a base that has it.
-    pub time_ms: u64,
-    /// The reason why the state may not be the one that was asked for.
-    pub doubt: Option<Doubt>,
-    /// The way to the revision, if no base covers it. [`Catalog::backup`] checks it.
-    pub crossing: Option<Crossing>,
-    pub(super) era: u64,
-    /// Later bases may have later users.
-    asked_ms: u64,
-}
-
-/// The reason why a moment cannot be restored.
-#[derive(Debug)]
-pub enum Reason {
-    /// There is no base.
-    NoBase,
-    /// It precedes the oldest base.
-    Before,
-    /// It lies between two spans.
-    Hole,
-    /// The log has it, but no base leads there.
-    Stranded,
-    /// It follows a seam, and no base confirms that the source stayed the same.
-    Seam,
-    /// It follows a seam at which the source was replaced.
-    Replaced,
-    /// It follows the end of the log.
-    After,
-    /// An object that it needs cannot be read.
-    Unreadable(Error),
-    /// A clock was set back, so both nearest revisions have this time.
-    Ambiguous,
-    /// This other timeline was written at the same time.
-    Overlap(u32),
-}
-
-/// A moment that cannot be restored.
-#[derive(Debug)]
-pub struct Refusal {
-    /// The number of the timeline that was searched.
-    pub timeline: u32,
-    /// The reason.
-    pub reason: Reason,
-    /// The nearest earlier and later revisions that can be restored.
-    pub nearest: [Option<u64>; 2],
 }
 
 /// The listing of a timeline.
@@ -304,7 +224,7 @@ impl Catalog {
         link: &Link,
         front: Option<Result<Bytes, Error>>,
     ) -> Result<Option<Head>, Error> {
-        let last = |all: Vec<super::Segment>| all[all.len() - 1].head;
+        let last = |all: Vec<Segment>| all[all.len() - 1].head;
         let read = front.transpose().and_then(|front| match front {
             Some(whole) if link.bytes <= FRONT_BYTES => self.timeline.split(link, whole).map(last),
             front => match front.map(|mut front| Head::take(&mut front)) {
@@ -416,74 +336,6 @@ impl Catalog {
         (self.bases.len() + self.links.len(), sizes.sum())
     }
 
-    /// Finds a moment, or without one the end of the timeline.
-    ///
-    /// # Errors
-    /// When it is in no span, or an object that decides it cannot be read.
-    pub fn locate(&self, moment: Option<Moment>) -> Result<Point, Refusal> {
-        let newest = self.spans.last().ok_or_else(|| self.outside(0))?;
-        let (revision, era, doubt) = match moment {
-            None => {
-                let (revision, doubt) = self.latest(newest.last.revision);
-                (revision, newest.eras.1, doubt)
-            }
-            Some(Moment::Revision(revision)) => (revision, self.era_of(revision), None),
-            Some(Moment::Time(time_ms)) => match times::find(self, time_ms)? {
-                (revision, era, doubt) if self.span_of(revision, era).is_none() => {
-                    let doubt = doubt.filter(|it| !it.is_brief()).or(Some(Doubt::OtherEra));
-                    (revision, self.era_of(revision), doubt)
-                }
-                found => found,
-            },
-        };
-        let (span, crossing) = (self.span_of(revision, era), self.usable_crossing(revision));
-        let last = span.map(|it| it.last).or(crossing.as_ref().map(|it| it.last));
-        let last = last.ok_or_else(|| self.outside(revision))?;
-        let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
-        let is_end = span.is_none_or(|it| it == newest) && self.revisions().1 <= revision;
-        let is_beyond = revision == last.revision
-            && asked_ms > last.time_ms
-            && self.usable_crossing(revision + 1).is_none();
-        if moment.is_some() && doubt.is_some() && is_beyond && !is_end {
-            return Err(self.outside(revision + 1));
-        }
-        let base = self.bases.iter().find(|base| base.revision == revision);
-        let arrival = self.log(revision, revision).next().transpose();
-        let time_ms = match (arrival.map(|it| Some(it?.changes.first()?.time_ms)), base) {
-            (Ok(Some(time_ms)), _) => time_ms,
-            (_, Some(base)) => base.time_ms,
-            (Ok(None), None) => span.map_or(last, |it| it.first).time_ms,
-            (Err((first, error)), None) => return Err(self.broken(first, error)),
-        };
-        let (timeline, cluster) = (self.timeline.number, self.cluster());
-        let doubt = doubt.filter(|it| !it.is_brief());
-        let mut point =
-            Point { timeline, cluster, revision, time_ms, doubt, crossing, era, asked_ms };
-        if asked_ms < u64::MAX && self.bases_of(&point).iter().all(|it| it.era != era) {
-            point.doubt.get_or_insert(Doubt::OtherEra);
-        }
-        Ok(point)
-    }
-
-    /// Returns the latest revision that can be restored, given the end of the newest span.
-    fn latest(&self, reached: u64) -> (u64, Option<Doubt>) {
-        let revision = match self.crossing(reached + 1).map(|it| it.last.revision) {
-            Some(end) if !self.trusts_seams => return (reached, Some(Doubt::Seam(end))),
-            end => end.unwrap_or(reached),
-        };
-        let lost = self.losses.range(revision + 1..).next_back().map(|it| *it.0);
-        let end = self.stranded().map(|end| end.revision).filter(|end| *end > revision);
-        (revision, end.or(lost).map(Doubt::Stranded))
-    }
-
-    /// Returns the newest era in which a revision can be restored.
-    fn era_of(&self, revision: u64) -> u64 {
-        let base = self.bases.iter().rfind(|it| self.leads(it, revision));
-        let runs = self.runs.iter().filter(|it| has_state(it, revision)).map(|it| it.era);
-        let run = { runs }.rfind(|era| self.span_of(revision, *era).is_some());
-        base.map(|it| it.era).or(run).unwrap_or(0)
-    }
-
     /// Returns the last revision to which the log of its era leads from a base.
     pub(super) fn reach(&self, base: &Base) -> Mark {
         let run = self.run_of(base).map(|at| self.runs[at]);
@@ -491,14 +343,14 @@ impl Catalog {
         Mark { revision, time_ms: time_ms.max(base.time_ms) }
     }
 
-    fn span_of(&self, revision: u64, era: u64) -> Option<&Span> {
+    pub(super) fn span_of(&self, revision: u64, era: u64) -> Option<&Span> {
         self.spans.iter().rfind(|Span { first, last, eras, .. }| {
             (first.revision..=last.revision).contains(&revision) && (eras.0..=eras.1).contains(&era)
         })
     }
 
     /// Returns true if a base has the state at `revision`, or the log of its era leads there.
-    fn leads(&self, base: &Base, revision: u64) -> bool {
+    pub(super) fn leads(&self, base: &Base, revision: u64) -> bool {
         (base.revision..=self.reach(base).revision).contains(&revision)
     }
 
@@ -550,6 +402,13 @@ impl Catalog {
         let nearest = if cause.is_loss() { [before, after] } else { [None; 2] };
         self.refusal(Reason::Unreadable(cause), nearest)
     }
+}
+
+/// Returns the greatest stored value of the steady clock. In an archive of format 1 it is the last time.
+pub(super) fn steady_ms(catalogs: &[Catalog]) -> Option<u64> {
+    let tips = catalogs.iter().filter_map(|it| it.tip).map(|it| (it.steady_ms, it.stamp_ms()));
+    let bases = catalogs.iter().flat_map(|it| &it.bases).map(|it| (it.steady_ms, it.stamp_ms()));
+    tips.chain(bases).max().map(|it| it.1)
 }
 
 /// Returns true if only seams lie between the end of `span` and the last of `runs`.

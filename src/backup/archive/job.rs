@@ -2,9 +2,10 @@
 
 use std::io::{Read, Seek};
 
-use super::catalog::{Catalog, Moment};
+use super::catalog::Catalog;
 use super::layout::{Base, Error, Link, Stored, Timeline};
 use super::merge::{Merged, merge};
+use super::moment::Moment;
 use super::prune::{Policy, Pruned, prune, replace};
 use super::segment::{Head, Position, Segment};
 

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::catalog::{Catalog, MAX_LISTINGS, Moment};
+use super::catalog::{Catalog, MAX_LISTINGS};
 use super::layout::{Error, Link, Timeline};
+use super::moment::Moment;
 use super::segment::{Change, Content, Segment};
 
 /// The most objects that are read ahead, and the size after which no further one is.

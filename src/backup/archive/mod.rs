@@ -19,7 +19,7 @@
 //! |---|---|
 //! | know the format | `layout`, `segment`, `events` |
 //! | write | `start`, `archiver`, `follower`, `appender`, `clock` |
-//! | read | `reader`, `catalog`, `times`, `seams`, `log` |
+//! | read | `reader`, `moment`, `catalog`, `locate`, `times`, `seams`, `log` |
 //! | delete | `merge`, `prune` |
 //!
 //! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects faults.
@@ -32,8 +32,10 @@ mod events;
 mod follower;
 mod job;
 mod layout;
+mod locate;
 mod log;
 mod merge;
+mod moment;
 mod prune;
 mod reader;
 mod seams;
@@ -45,7 +47,7 @@ mod times;
 
 pub use appender::Spool;
 pub use archiver::{Action, Archiver, Notice, Progress};
-pub use catalog::{Catalog, Mark, Moment, Point, Reason, Refusal, Span};
+pub use catalog::{Catalog, Span};
 pub use clock::{Now, RemoteClock};
 pub use events::Events;
 pub use follower::Source;
@@ -53,11 +55,11 @@ pub use job::{Done, Job};
 pub use layout::{Base, Bucket, Error, MARKER, Timeline, marked_format, marker};
 pub use log::{Log, Part};
 pub use merge::{FAN_IN, Merged, merge};
+pub use moment::{Crossing, Doubt, Mark, Moment, Point, Reason, Refusal};
 pub use prune::{Outlived, Policy, Pruned, Pruner, prune};
 pub use reader::{Host, Reader, Verified};
-pub use seams::Crossing;
 pub use segment::{Change, Content, DecodeError, Head, Position, Probe, Segment, VERSION};
 pub use start::{End, Known, Start};
-pub use times::{Doubt, TOLERANCE_MS};
+pub use times::TOLERANCE_MS;
 
 pub use crate::proto::mvccpb::KeyValue;

@@ -8,9 +8,10 @@
 use std::io::{self, Read, Seek};
 use std::sync::Arc;
 
-use super::catalog::{Catalog, Moment};
+use super::catalog::{self, Catalog};
 use super::clock::is_before;
 use super::layout::{Base, Bucket, Error, Link, Timeline, fence, gzipped};
+use super::moment::Moment;
 use super::segment::{Head, Position};
 
 /// Some bases of a timeline, and a part of its log.
@@ -119,7 +120,7 @@ impl Horizon {
             Pruner::Operator(_) => {
                 let tips = all.iter().filter_map(|catalog| catalog.tip);
                 let last_ms = tips.map(|tip| tip.extent.to_ms).max();
-                (super::start::steady_ms(all).unwrap_or(0), last_ms.unwrap_or(0))
+                (catalog::steady_ms(all).unwrap_or(0), last_ms.unwrap_or(0))
             }
         };
 

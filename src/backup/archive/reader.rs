@@ -6,9 +6,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::catalog::{Catalog, MAX_LISTINGS, Moment, Point, Reason, Refusal};
+use super::catalog::{Catalog, MAX_LISTINGS};
 use super::layout::{Base, Error, Timeline};
 use super::log::Part;
+use super::moment::{Moment, Point, Reason, Refusal};
 use super::segment::Segment;
 use super::times::TOLERANCE_MS;
 use crate::backup::{self, Backup, Changes, Progress};

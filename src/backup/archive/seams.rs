@@ -9,27 +9,15 @@
 //! keys of the next base. That is no proof, since later writes may have replaced all that differed, so it warns.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
-use super::catalog::{Catalog, Mark, Reason, Refusal, has_state, is_seam};
+use super::catalog::{Catalog, has_state, is_seam};
 use super::events::Events;
 use super::layout::Base;
+use super::moment::{Crossing, Mark, Reason, Refusal};
 use super::reader::Host;
 use crate::backup::Backup;
 use crate::backup::limits::hash;
 use crate::proto::mvccpb::KeyValue;
-
-/// A log without a gap that leads from a base to a revision, across seams.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Crossing {
-    /// The end of that log.
-    pub last: Mark,
-    /// The eras of that log, up to that of the revision.
-    pub(super) eras: RangeInclusive<u64>,
-    /// The bases before the seams and those after the revision, each the nearest first.
-    pub(super) earlier: Vec<Base>,
-    pub(super) later: Vec<Base>,
-}
 
 /// The hashes of the live keys, and of their versions.
 #[derive(Default, PartialEq, Eq)]

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::catalog::{Catalog, Moment};
+use super::catalog::{Catalog, steady_ms};
 use super::clock::Steady;
 use super::job::Checked;
 use super::layout::{Bucket, Error, Timeline};
+use super::moment::Moment;
 
 /// The retention of a new archive without the flag.
 const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -82,11 +83,4 @@ impl Start {
             inherited_ms: inherited_ms.unwrap_or(Some(DEFAULT_RETENTION_MS)),
         })
     }
-}
-
-/// Returns the greatest stored value of the steady clock. In an archive of format 1 it is the last time.
-pub(super) fn steady_ms(catalogs: &[Catalog]) -> Option<u64> {
-    let tips = catalogs.iter().filter_map(|it| it.tip).map(|it| (it.steady_ms, it.stamp_ms()));
-    let bases = catalogs.iter().flat_map(|it| &it.bases).map(|it| (it.steady_ms, it.stamp_ms()));
-    tips.chain(bases).max().map(|it| it.1)
 }

@@ -7,42 +7,15 @@
 //! Times need not rise with revisions, since a clock can be wrong. So only the evidence near the time
 //! counts, and a wrong date costs no moment outside of the period that it labelled.
 
-use super::catalog::{Catalog, Reason, Refusal, Span};
+use super::catalog::{Catalog, Span};
 use super::layout::{Base, Error, Link};
+use super::moment::{Doubt, Reason, Refusal};
 use super::segment::{Extent, Segment};
 
 /// The greatest uncertainty of a time that is accepted in silence.
 pub const TOLERANCE_MS: u64 = 2000;
 /// The distance within which evidence counts. A running archiver stores a probe in half of it.
 const NEAR_MS: u64 = 60_000;
-
-/// The reason why a restored state may not be the one that was asked for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doubt {
-    /// The probes around the time differ.
-    Unwatched {
-        /// The revision of the next probe. The source may have had any revision up to it.
-        revision: u64,
-        /// The time of that probe.
-        until_ms: u64,
-        /// True if the probes are close together.
-        is_brief: bool,
-    },
-    /// No probe follows the time. The log ends with this revision.
-    Unprobed(u64),
-    /// The log goes on to this revision, but no base leads there.
-    Stranded(u64),
-    /// The log goes on to this revision, after a seam that no base follows.
-    Seam(u64),
-    /// The revision is restored from the other side of a seam.
-    OtherEra,
-}
-
-impl Doubt {
-    pub(super) fn is_brief(self) -> bool {
-        matches!(self, Doubt::Unwatched { is_brief: true, .. })
-    }
-}
 
 /// An observation, or the bounds of those in a part of the log that was not read yet.
 struct Evidence {

@@ -1,0 +1,63 @@
+//! Builds the request of one try, and the gRPC clients that send it.
+
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::Channel;
+
+use crate::proto::api::kv_client::KvClient as ApiClient;
+use crate::proto::etcdserverpb::kv_client::KvClient;
+
+/// The longest response that a server sends.
+pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+
+/// The metadata with the token of a user, as in etcd.
+const TOKEN_KEY: &str = "token";
+
+/// The parameters of one try.
+#[derive(Clone)]
+pub(crate) struct Try {
+    pub(crate) addr: String,
+    pub(crate) channel: Channel,
+    pub(crate) cluster: Option<String>,
+    pub(crate) deadline: Instant,
+    pub(crate) token: Option<AsciiMetadataValue>,
+}
+
+impl Try {
+    /// Returns whether the member is known to run mökv.
+    pub(crate) fn is_mokv(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|id| !id.is_empty())
+    }
+
+    /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
+    pub(crate) fn request<M>(&self, message: M) -> Request<M> {
+        let mut request = self.stream_request(message);
+        request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
+        request
+    }
+
+    /// Returns a request without a `grpc-timeout`, which would limit a whole stream.
+    pub(crate) fn stream_request<M>(&self, message: M) -> Request<M> {
+        with_token(message, self.token.clone())
+    }
+}
+
+/// Returns a request as the user of `token`.
+pub(crate) fn with_token<M>(message: M, token: Option<AsciiMetadataValue>) -> Request<M> {
+    let mut request = Request::new(message);
+    if let Some(token) = token {
+        request.metadata_mut().insert(TOKEN_KEY, token);
+    }
+    request
+}
+
+/// Returns a client of `api.KV`. A value that was written through etcd's API may exceed gRPC's default limit.
+pub(crate) fn connect_api(channel: Channel) -> ApiClient<Channel> {
+    ApiClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+/// Returns a client of etcd's `KV`.
+pub(crate) fn connect_etcd(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}

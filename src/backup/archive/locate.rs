@@ -1,0 +1,75 @@
+//! Finds the revision and the era of a moment in the listing of a timeline.
+
+use super::catalog::{Catalog, has_state};
+use super::moment::{Doubt, Moment, Point, Refusal};
+use super::times;
+
+impl Catalog {
+    /// Finds a moment, or without one the end of the timeline.
+    ///
+    /// # Errors
+    /// When it is in no span, or an object that decides it cannot be read.
+    pub fn locate(&self, moment: Option<Moment>) -> Result<Point, Refusal> {
+        let newest = self.spans.last().ok_or_else(|| self.outside(0))?;
+        let (revision, era, doubt) = match moment {
+            None => {
+                let (revision, doubt) = self.latest(newest.last.revision);
+                (revision, newest.eras.1, doubt)
+            }
+            Some(Moment::Revision(revision)) => (revision, self.era_of(revision), None),
+            Some(Moment::Time(time_ms)) => match times::find(self, time_ms)? {
+                (revision, era, doubt) if self.span_of(revision, era).is_none() => {
+                    let doubt = doubt.filter(|it| !it.is_brief()).or(Some(Doubt::OtherEra));
+                    (revision, self.era_of(revision), doubt)
+                }
+                found => found,
+            },
+        };
+        let (span, crossing) = (self.span_of(revision, era), self.usable_crossing(revision));
+        let last = span.map(|it| it.last).or(crossing.as_ref().map(|it| it.last));
+        let last = last.ok_or_else(|| self.outside(revision))?;
+        let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
+        let is_end = span.is_none_or(|it| it == newest) && self.revisions().1 <= revision;
+        let is_beyond = revision == last.revision
+            && asked_ms > last.time_ms
+            && self.usable_crossing(revision + 1).is_none();
+        if moment.is_some() && doubt.is_some() && is_beyond && !is_end {
+            return Err(self.outside(revision + 1));
+        }
+        let base = self.bases.iter().find(|base| base.revision == revision);
+        let arrival = self.log(revision, revision).next().transpose();
+        let time_ms = match (arrival.map(|it| Some(it?.changes.first()?.time_ms)), base) {
+            (Ok(Some(time_ms)), _) => time_ms,
+            (_, Some(base)) => base.time_ms,
+            (Ok(None), None) => span.map_or(last, |it| it.first).time_ms,
+            (Err((first, error)), None) => return Err(self.broken(first, error)),
+        };
+        let (timeline, cluster) = (self.timeline.number, self.cluster());
+        let doubt = doubt.filter(|it| !it.is_brief());
+        let mut point =
+            Point { timeline, cluster, revision, time_ms, doubt, crossing, era, asked_ms };
+        if asked_ms < u64::MAX && self.bases_of(&point).iter().all(|it| it.era != era) {
+            point.doubt.get_or_insert(Doubt::OtherEra);
+        }
+        Ok(point)
+    }
+
+    /// Returns the latest revision that can be restored, given the end of the newest span.
+    fn latest(&self, reached: u64) -> (u64, Option<Doubt>) {
+        let revision = match self.crossing(reached + 1).map(|it| it.last.revision) {
+            Some(end) if !self.trusts_seams => return (reached, Some(Doubt::Seam(end))),
+            end => end.unwrap_or(reached),
+        };
+        let lost = self.losses.range(revision + 1..).next_back().map(|it| *it.0);
+        let end = self.stranded().map(|end| end.revision).filter(|end| *end > revision);
+        (revision, end.or(lost).map(Doubt::Stranded))
+    }
+
+    /// Returns the newest era in which a revision can be restored.
+    fn era_of(&self, revision: u64) -> u64 {
+        let base = self.bases.iter().rfind(|it| self.leads(it, revision));
+        let runs = self.runs.iter().filter(|it| has_state(it, revision)).map(|it| it.era);
+        let run = { runs }.rfind(|era| self.span_of(revision, *era).is_some());
+        base.map(|it| it.era).or(run).unwrap_or(0)
+    }
+}

@@ -1,0 +1,367 @@
+//! The state of one member, and its inputs. `cycle`, `merge` and `push_pull` have its further steps.
+
+use crate::prng::Prng;
+use crate::types::{ClusterId, NodeId, Timing};
+
+use super::config::{self, Config};
+use super::dissemination::Rumours;
+use super::effect::{Effect, Outbox};
+use super::health::Health;
+use super::member::{Member, State, may_mix};
+use super::message::{Body, Packet, PacketError, Sender};
+use super::probe::Prober;
+use super::relay::{Origin, Relays};
+use super::round_trips::RoundTrips;
+use super::silence::{Silence, Silences};
+use super::table::Table;
+use super::wire;
+
+/// The gossip state machine of one member.
+///
+/// The driver calls [`tick`](Gossip::tick) at [`next_deadline_ms`](Gossip::next_deadline_ms) and
+/// passes in every received message. After each call it executes the effects that
+/// [`poll`](Gossip::poll) returns, until there are none.
+#[derive(Clone, Debug)]
+pub struct Gossip {
+    pub(super) config: Config,
+    pub(super) prng: Prng,
+    pub(super) table: Table,
+    pub(super) rumours: Rumours,
+    pub(super) prober: Prober,
+    pub(super) relays: Relays,
+    pub(super) health: Health,
+    pub(super) round_trips: RoundTrips,
+    pub(super) silences: Silences,
+    pub(super) outbox: Outbox,
+    /// The sequence number of the next ping, for this node's own probes and relayed ones.
+    next_seq: u32,
+    next_gossip_ms: u64,
+    pub(super) next_push_pull_ms: u64,
+    pub(super) refused_updates: u64,
+    pub(super) counts: Counts,
+}
+
+/// Counters since the start, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of this node's probes without an ack, either direct or through helpers.
+    pub probe_failures: u64,
+    /// The number of updates about this node that it refuted with a greater incarnation.
+    pub refutations: u64,
+}
+
+impl Gossip {
+    /// Creates a node that knows only itself.
+    ///
+    /// # Panics
+    /// When a setting of `config` is outside its documented limits.
+    #[must_use]
+    pub fn new(config: Config, now_ms: u64) -> Gossip {
+        config.check();
+        let mut prng = Prng::new(config.seed);
+        // Random offsets keep nodes that start together from probing and exchanging tables in step.
+        let prober = Prober::new(now_ms + prng.below(config.probe_interval_ms));
+        let next_gossip_ms = now_ms + prng.below(config.gossip_interval_ms);
+        let next_push_pull_ms = now_ms + prng.below(config.push_pull_interval_ms);
+        let own = Member::starting(config.identity.clone(), now_ms);
+        let mut rumours = Rumours::default();
+        rumours.push(own.id);
+        Gossip {
+            table: Table::new(own),
+            rumours,
+            prober,
+            relays: Relays::default(),
+            health: Health::default(),
+            round_trips: RoundTrips::default(),
+            silences: Silences::default(),
+            outbox: Outbox::default(),
+            next_seq: prng.next_u64() as u32,
+            next_gossip_ms,
+            next_push_pull_ms,
+            refused_updates: 0,
+            counts: Counts::default(),
+            prng,
+            config,
+        }
+    }
+
+    /// Requests the table of each seed. Call it again, with names resolved anew, while
+    /// [`is_alone`](Gossip::is_alone) returns true.
+    pub fn join(&mut self, seeds: &[String], now_ms: u64) {
+        self.forgive_stall(now_ms);
+        let own = self.config.identity.peer_addr.clone();
+        for seed in seeds.iter().filter(|seed| **seed != own) {
+            self.request_push_pull(seed.clone(), None, now_ms);
+        }
+    }
+
+    /// Returns true if this node knows no other member that is alive or suspect.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.table.others(State::is_live).is_empty()
+    }
+
+    /// Records that this node has become a member of `cluster`. Announces it to the other members,
+    /// and drops the members of other clusters. Calling it again has no effect.
+    ///
+    /// # Panics
+    /// When this node already belongs to a different cluster: a node never changes its cluster.
+    pub fn set_cluster(&mut self, cluster: ClusterId) {
+        match self.table.own().cluster {
+            Some(known) => assert!(known == cluster, "a member of {known} cannot join {cluster}"),
+            None => {
+                self.table.declare(|own| {
+                    own.cluster = Some(cluster);
+                    own.incarnation = own.incarnation.saturating_add(1);
+                });
+                self.table.drop_foreign(cluster);
+                self.spread_own();
+            }
+        }
+    }
+
+    /// Announces that this node leaves for good. The node continues to answer and gossip until the
+    /// driver stops it.
+    pub fn leave(&mut self, now_ms: u64) {
+        self.forgive_stall(now_ms);
+        if self.table.own().state != State::Left {
+            self.table.declare_left(now_ms, &self.config);
+            self.spread_own();
+            self.gossip_round(now_ms);
+        }
+    }
+
+    /// Returns this node's human-readable name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.config.identity.name
+    }
+
+    /// Returns the time at which [`tick`](Gossip::tick) must be called, on the clock of `now_ms`. A
+    /// call that is late by more than half a probe timeout counts as a stall.
+    #[must_use]
+    pub fn next_deadline_ms(&self) -> u64 {
+        let always = [self.prober.deadline_ms(), self.next_gossip_ms, self.next_push_pull_ms];
+        let sometimes = [self.relays.deadline_ms(), self.table.deadline_ms()];
+        let deadlines = always.into_iter().chain(sometimes.into_iter().flatten());
+        deadlines.min().expect("three deadlines always exist")
+    }
+
+    /// Executes all work that is due. Calling it early is harmless.
+    pub fn tick(&mut self, now_ms: u64) {
+        self.forgive_stall(now_ms);
+        self.ask_helpers_when_due(now_ms);
+        self.next_period_when_due(now_ms);
+        self.send_nacks(now_ms);
+        self.expire_suspects(now_ms);
+        self.table.forget(now_ms);
+        if now_ms >= self.next_gossip_ms {
+            self.next_gossip_ms = now_ms + self.config.gossip_interval_ms;
+            self.gossip_round(now_ms);
+        }
+        if now_ms >= self.next_push_pull_ms {
+            self.next_push_pull_ms = now_ms + self.config.push_pull_interval_ms;
+            self.push_pull_round(now_ms);
+        }
+    }
+
+    /// Handles a datagram.
+    ///
+    /// # Errors
+    /// When the datagram is damaged, has another version, cluster or kind, or is meant for another
+    /// member. It then has no effect; the driver may log it.
+    pub fn packet(&mut self, from: &str, bytes: &[u8], now_ms: u64) -> Result<(), PacketError> {
+        self.forgive_stall(now_ms);
+        let Packet { sender, body, updates } = wire::decode_packet(bytes)?;
+        self.check_sender(sender)?;
+        if let Body::Ping { target, .. } = body
+            && target != self.table.own().id
+        {
+            return Err(PacketError::NotForUs { target });
+        }
+        self.merge_all(updates, now_ms);
+        self.answer(from, sender.id, body, now_ms);
+        Ok(())
+    }
+
+    /// Returns the next effect for the driver, or `None` if there is none.
+    pub fn poll(&mut self) -> Option<Effect> {
+        while let Some(id) = self.outbox.pop_changed() {
+            // The member may have been forgotten since.
+            if let Some(member) = self.table.get(id) {
+                return Some(Effect::Changed(member.clone()));
+            }
+        }
+        self.outbox.pop_send()
+    }
+
+    /// Returns all members by id, including this node and the dead and departed ones.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.table.members()
+    }
+
+    /// Returns the entry of one member.
+    #[must_use]
+    pub fn member(&self, id: NodeId) -> Option<&Member> {
+        self.table.get(id)
+    }
+
+    /// Returns the number of updates that were ignored in accepted messages since the start:
+    /// updates about members of another cluster, with an impossible incarnation, or about new
+    /// members when the table was full.
+    #[must_use]
+    pub fn refused_updates(&self) -> u64 {
+        self.refused_updates
+    }
+
+    /// Returns the round trip to each live member, and that member.
+    pub fn round_trips(&self) -> impl Iterator<Item = (u64, NodeId)> {
+        self.round_trips.all()
+    }
+
+    /// Returns the number of the last ping that a live member has answered, and its round trip in ms.
+    #[must_use]
+    pub fn last_round_trip(&self, id: NodeId) -> Option<(u32, u64)> {
+        self.round_trips.last(id)
+    }
+
+    /// Returns the pings over UDP that a member has not answered, or `None` if there are none.
+    #[must_use]
+    pub fn udp_silence(&self, id: NodeId) -> Option<Silence> {
+        if self.config.is_tunnelled { None } else { self.silences.get(id) }
+    }
+
+    /// Forgets those pings, because the member may have been down. Changes no probe and no suspicion.
+    pub fn excuse_silence(&mut self, id: NodeId) {
+        self.silences.end(id);
+    }
+
+    /// Sets the timeouts of later probes and suspicions.
+    pub fn set_timing(&mut self, timing: &Timing) {
+        self.config.set_timing(timing);
+    }
+
+    /// Returns the counters since the start.
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Postpones all deadlines if the driver called late. During the stall this node could not
+    /// receive acks, so their absence proves nothing. Probes, relays and suspicions get another
+    /// probe timeout, in which the driver can read the packets that wait in the sockets.
+    pub(super) fn forgive_stall(&mut self, now_ms: u64) {
+        let late_ms = now_ms.saturating_sub(self.next_deadline_ms());
+        if late_ms > self.config.probe_timeout_ms / 2 {
+            let grace_ms = late_ms + self.config.probe_timeout_ms;
+            self.prober.postpone(grace_ms);
+            self.relays.postpone(grace_ms);
+            self.table.postpone(grace_ms);
+            self.next_gossip_ms += late_ms;
+            self.next_push_pull_ms += late_ms;
+            self.health.worsen();
+            self.round_trips.stalled(late_ms);
+        }
+    }
+
+    pub(super) fn check_sender(&self, sender: Sender) -> Result<(), PacketError> {
+        let own = self.table.own();
+        if sender.id == own.id {
+            return Err(PacketError::OwnId);
+        }
+        match (sender.cluster, own.cluster) {
+            (Some(theirs), Some(ours)) if theirs != ours => {
+                Err(PacketError::ForeignCluster { node: sender.id, theirs, ours })
+            }
+            (None, _) if self.is_hidden() => Err(PacketError::Hidden),
+            (Some(_) | None, Some(_) | None) => Ok(()),
+        }
+    }
+
+    pub(super) fn is_hidden(&self) -> bool {
+        self.config.is_hidden && self.table.own().cluster.is_none()
+    }
+
+    fn answer(&mut self, from: &str, sender: NodeId, body: Body, now_ms: u64) {
+        match body {
+            Body::Ping { seq, .. } => self.send(from.to_owned(), sender, Body::Ack { seq }, now_ms),
+            Body::PingReq { seq, target, addr } => {
+                let origin = Origin { addr: from.to_owned(), id: sender, seq };
+                let known = self.table.get(target).map(|member| member.peer_addr.clone());
+                self.relay(origin, target, known.unwrap_or_else(|| addr.to_string()), now_ms);
+            }
+            Body::Ack { seq } => {
+                self.silences.end(sender);
+                self.round_trips.acked(seq, sender, now_ms);
+                if self.prober.ack(seq, sender) {
+                    self.health.improve();
+                } else if let Some(origin) = self.relays.ack(seq, sender) {
+                    self.send(origin.addr, origin.id, Body::Ack { seq: origin.seq }, now_ms);
+                }
+            }
+            Body::Nack { seq } => self.prober.nack(seq, sender),
+            Body::Gossip => {}
+        }
+    }
+
+    /// Sends a packet to the member `whom`, and fills it with updates.
+    pub(super) fn send(&mut self, to: String, whom: NodeId, body: Body, now_ms: u64) {
+        if to == self.config.identity.peer_addr {
+            // Another member had this node's address before, and is not reachable there.
+            return;
+        }
+
+        let receiver = self.table.get(whom);
+        if receiver.is_some() && matches!(body, Body::Ping { .. }) {
+            self.silences.pinged(whom, now_ms);
+        }
+
+        let mut writer = wire::Writer::packet(self.as_sender(), body, self.config.packet_bytes);
+        let cluster = receiver.and_then(|member| member.cluster);
+        let mut told = self.always_told(receiver, body);
+        told.retain(|id| self.table.update(*id, now_ms).is_some_and(|update| writer.push(&update)));
+        let limit = self.config.transmit_multiplier * config::scale(self.table.live_count());
+        for id in self.rumours.in_order() {
+            let Some(update) = self.table.update(id, now_ms) else {
+                self.rumours.remove(id);
+                continue;
+            };
+            if !may_mix(update.metadata.cluster, cluster) {
+                continue;
+            }
+            if told.contains(&id) || writer.push(&update) {
+                self.rumours.transmitted(id, limit);
+            }
+        }
+        self.outbox.packet(to, writer.finish());
+    }
+
+    /// Returns the members that a packet describes even without news. A receiver that is not alive
+    /// in the table is described first, so that it can refute that (the buddy system, Lifeguard
+    /// §IV-C). A ping describes its sender, so after one pass of probes all know this node.
+    fn always_told(&self, receiver: Option<&Member>, body: Body) -> Vec<NodeId> {
+        let accused = receiver.filter(|member| member.state != State::Alive);
+        let own = match body {
+            Body::Ping { .. } => Some(self.table.own().id),
+            Body::PingReq { .. } | Body::Ack { .. } | Body::Nack { .. } | Body::Gossip => None,
+        };
+        accused.map(|member| member.id).into_iter().chain(own).collect()
+    }
+
+    pub(super) fn spread_own(&mut self) {
+        let own = self.table.own().id;
+        self.rumours.push(own);
+        self.outbox.changed(own);
+    }
+
+    pub(super) fn as_sender(&self) -> Sender {
+        let own = self.table.own();
+        Sender { id: own.id, cluster: own.cluster }
+    }
+
+    pub(super) fn take_seq(&mut self) -> u32 {
+        let seq = self.next_seq;
+        self.next_seq = seq.wrapping_add(1);
+        seq
+    }
+}
