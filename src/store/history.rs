@@ -96,6 +96,8 @@ impl Store {
     /// Frees some versions that no reader may ask for. Returns whether any are left. The more was
     /// recorded since the last call, the more it frees, so that it keeps up with any load.
     pub fn trim(&mut self) -> bool {
+        self.assert_retention();
+
         let held = self.pins.iter().filter(|(pin, _)| !self.spared.contains_key(pin));
         let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));
         let first = held.fold(self.first_event(), |first, (_, pin)| first.min(pin.first_event));
@@ -123,6 +125,22 @@ impl Store {
         true
     }
 
+    /// Asserts that trimming has freed nothing that may be read. No snapshot or entry can break these
+    /// rules, whatever its revisions are: the store derives each mark from its bound, and the bounds only rise.
+    fn assert_retention(&self) {
+        assert!(self.released <= self.events.len(), "each released event is in the queue");
+        assert!(self.spared.len() <= self.pins.len(), "versions are spared only for open views");
+
+        // Until a snapshot is loaded, the marks are those of the replaced state.
+        if !self.is_loading {
+            assert!(self.last_released <= self.compacted, "only compacted versions are freed");
+            assert!(
+                self.last_trimmed <= self.first_event().prev(),
+                "no watch may start at a freed event"
+            );
+        }
+    }
+
     /// Returns the first revision whose events are kept for watchers.
     fn first_watched(&self) -> Revision {
         let Some(Watched { needed, wanted, max_bytes }) = self.watched else {
@@ -136,7 +154,7 @@ impl Store {
     /// be as large as the deleted keys, and a full store accepts no write that would outdate them.
     pub fn forget_deletes(&mut self) {
         if self.compacted == self.revision && self.last_put < self.revision {
-            self.forgotten_before = self.next_revision();
+            self.forgotten_before = self.forgotten_before.max(self.next_revision());
         }
     }
 
