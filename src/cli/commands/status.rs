@@ -19,6 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RESTORED: &str = "restored";
 const NON_VOTER: &str = "non-voter";
 
+/// The last release before the latest store format. `WAY BACK` and `can_go_back` concern only this one.
+const WAY_BACK_RELEASE: &str = "0.3.0";
+
 const STATUS_HELP: &str = "\
 Asks every endpoint, and every member those know of. Through a tunnel or port-forward, an \
 unreachable member counts as healthy if it answers the leader and has stored the committed log.
@@ -405,13 +408,13 @@ fn store_format(status: &Status) -> Option<u32> {
     (status.latest_store_format > 0 && !may_be_higher).then_some(status.store_format)
 }
 
-/// Returns whether release 0.3.0 opens a member's data directory, if the member knows that.
+/// Returns whether [`WAY_BACK_RELEASE`] opens a member's data directory, if the member knows that.
 fn can_go_back(status: &Status) -> Option<bool> {
     let is_finished = store_format(status)? == status.latest_store_format;
     match &*status.oldest_release {
         // A member of 0.4.0 reports only its format.
         "" => is_finished.then_some(false),
-        oldest => Some(oldest == "0.3.0"),
+        oldest => Some(oldest == WAY_BACK_RELEASE),
     }
 }
 
@@ -562,6 +565,16 @@ mod tests {
             let member = MemberProgress { match_index, silent_ms, ..MemberProgress::default() };
             assert_eq!(follows(&member, 10, SETTLE_LIMIT), expected, "{member:?}");
         }
+    }
+
+    #[test]
+    fn the_way_back_leads_to_the_release_before_the_latest_format() {
+        let formats = crate::server::preflight::known_formats();
+        assert!(
+            formats.iter().any(|format| matches!(format, ("store", _, 4))),
+            "a new format changes WAY_BACK_RELEASE, the help, and `Replica::oldest_release`"
+        );
+        assert!(STATUS_HELP.contains(&format!("downgraded to {WAY_BACK_RELEASE};")));
     }
 
     #[test]

@@ -11,7 +11,7 @@ Raises the store to the latest format of the members' release. Releases up to 0.
 data directories. Every member must run the new release, and answer. Without this command, the leader \
 finalizes the upgrade after the members' --finish-upgrade-after.
 
-Prints OK, also if no upgrade is pending. `mokv status` shows whether a rollback is possible.";
+Prints OK, also if no upgrade is pending. `mokv status` shows whether a rollback to 0.3.0 is possible.";
 
 /// The commands for upgrades.
 #[derive(Debug, Subcommand)]
