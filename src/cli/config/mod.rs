@@ -379,6 +379,25 @@ mod tests {
     }
 
     #[test]
+    fn the_manual_and_the_errors_say_which_times_need_a_unit() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
+        let page = std::fs::read_to_string(path).expect("the page exists");
+        let row = page.lines().find(|line| line.starts_with("| TIME |")).expect("TIME has a row");
+        let (_, listed) = row.split_once("refuse").expect("the row lists the exceptions");
+
+        for setting in SETTINGS.iter().filter(|setting| setting.value_name == "TIME") {
+            let name = setting.name;
+            let error = |value| options(&format!("{name}: {value}"), &[], "").err();
+
+            assert_eq!(error("100").is_some(), listed.contains(name), "{name}");
+            if let Some(advice) = error("100") {
+                assert!(advice.contains("write 100ms, 100s or 100m"), "{advice}");
+                assert!(error("soon").is_some_and(|advice| !advice.contains("milliseconds")));
+            }
+        }
+    }
+
+    #[test]
     fn an_error_in_yaml_names_its_line() {
         let error = settle("data-dir: d\n  rpc-port: [", &[], "").expect_err("not YAML");
         assert!(error.starts_with("x.yaml: ") && error.contains("line 2"), "{error}");

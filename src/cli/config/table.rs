@@ -216,8 +216,9 @@ const MILLISECONDS: Kind<u64> = Kind {
 const TIME_WITH_UNIT: Kind<u64> = Kind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match text.parse::<u64>() {
-        Ok(1..) => Err(format!("{text:?} has no unit; write {text}s or {text}m")),
-        _ => values::milliseconds(text),
+        Ok(1..) => Err(format!("{text:?} has no unit; write {text}ms, {text}s or {text}m")),
+        _ => values::milliseconds(text)
+            .map_err(|_| format!("{text:?} is not a time; write 500ms, 1.5s or 10m")),
     })
 };
 const TIME_OR_NEVER: Kind<Option<u64>> = Kind {
@@ -240,7 +241,9 @@ const RAFT_TIME: Kind<u64> = Kind {
 const SECONDS: Kind<u64> = Kind {
     show: |seconds| humantime::format_duration(Duration::from_secs(*seconds)).to_string(),
     ..scalar("TIME", |text| {
-        text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000))
+        let seconds = text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000));
+        seconds
+            .map_err(|_| format!("{text:?} is not a time; give whole seconds, or write 90s or 10m"))
     })
 };
 const TOKEN: Kind<Option<JwtConfig>> =
