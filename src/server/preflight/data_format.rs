@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{Check, Outcome};
+use crate::backup::archive;
 use crate::server::data_dir;
 use crate::server::disk::StdDisk;
 use crate::storage::{
@@ -18,9 +19,14 @@ const NAME: &str = "data format";
 
 /// Returns the name of each format, with the first and the last version that this program reads.
 #[must_use]
-pub fn known_formats() -> [(&'static str, u32, u32); 3] {
+pub fn known_formats() -> [(&'static str, u32, u32); 4] {
     let store = ("store", Format::FIRST.0.into(), Format::LATEST.0.into());
-    [("WAL", 1, WAL_VERSION), ("snapshot", 1, SNAPSHOT_VERSION), store]
+    [
+        ("WAL", 1, WAL_VERSION),
+        ("snapshot", 1, SNAPSHOT_VERSION),
+        store,
+        ("archive", 1, archive::VERSION),
+    ]
 }
 
 /// Reports the versions of the files in `dir`, and verifies them unless a server uses them.
