@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use clap::builder::PossibleValue;
 use clap::{Arg, Args, Command, CommandFactory};
 use strum::VariantArray;
 
@@ -161,10 +162,23 @@ fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
         {
             help += &format!(" [default: {}]", default.display());
         }
+        help.extend(possible_values(arg).map(|values| format!(" [possible values: {values}]")));
         format!("| {short}`{}` | {} |\n", cell(&arg.to_string()), cell(&help))
     };
     let rows: String = args.map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n|---|---|\n{rows}") }
+}
+
+/// Returns the values of an argument with their meanings, if `--help` lists them.
+fn possible_values(arg: &Arg) -> Option<String> {
+    let describe = |value: &PossibleValue| match value.get_help() {
+        Some(help) => format!("`{}` ({help})", value.get_name()),
+        None => format!("`{}`", value.get_name()),
+    };
+    let values = arg.get_possible_values();
+    let shown = Vec::from_iter(values.iter().filter(|value| !value.is_hide_set()).map(describe));
+
+    (!shown.is_empty() && !arg.is_hide_possible_values_set()).then(|| shown.join(", "))
 }
 
 /// Escapes help text for Markdown.
