@@ -8,6 +8,7 @@ pub mod backup;
 // It belongs to the binary, so that an edit in it compiles nothing else.
 #[cfg(feature = "fuzz")]
 pub mod cli;
+pub mod duration;
 pub mod escape;
 pub mod gossip;
 pub mod prng;

@@ -7,7 +7,7 @@ use std::process::{self, ExitCode};
 use std::time::Duration;
 use std::{panic, thread};
 
-use mokv::{backup, escape, server, text};
+use mokv::{backup, duration, escape, server, text};
 use tikv_jemallocator::Jemalloc;
 
 /// The C library's allocator needs more time for large buffers, and more memory for small versions.

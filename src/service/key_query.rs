@@ -16,12 +16,11 @@ use bytes::Bytes;
 
 use super::admission::limits::Limits;
 use super::handlers::key_list::KeysRequest;
+use crate::duration;
 
 /// Shorter than the idle timeouts of common proxies.
 const DEFAULT_WAIT_MS: u64 = 30_000;
 const MAX_WAIT_MS: u64 = 3_600_000;
-/// Keeps a time far below 2^64 seconds, at which humantime can panic.
-const MAX_TIME_BYTES: usize = 16;
 const ESCAPES: &str = "write a ? of the key as %3F, and a # as %23";
 
 /// The HTTP method of a [`KeyCall`](super::KeyCall).
@@ -160,14 +159,7 @@ impl<'a> Parameters<'a> {
 
 /// Parses seconds, or a duration with units, as the commands do.
 fn milliseconds(text: &str) -> Option<u64> {
-    if text.len() > MAX_TIME_BYTES {
-        return None;
-    }
-    let unit = if text.parse::<f64>().is_ok() { "s" } else { "" };
-
-    // To humantime, `10M` is ten months.
-    let time = humantime::parse_duration(&(text.to_ascii_lowercase() + unit)).ok()?;
-    time.as_millis().try_into().ok()
+    duration::parse_or_seconds(text)?.as_millis().try_into().ok()
 }
 
 fn ttl_s(text: &str) -> Option<i64> {

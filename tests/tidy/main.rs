@@ -24,6 +24,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/proto.rs", &[]),
     ("src/text.rs", &[]),
     ("src/escape.rs", &[]),
+    ("src/duration.rs", &[]),
     ("src/raft", &["raft", "types", "prng"]),
     ("src/gossip", &["gossip", "types", "prng"]),
     ("src/storage", &["storage", "types", "proto", "prng"]),
@@ -32,7 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/backup", &["backup", "store", "storage", "types", "proto", "prng"]),
     (
         "src/service",
-        &["service", "backup", "replica", "store", "storage", "raft", "types", "proto"],
+        &["service", "backup", "replica", "store", "storage", "raft", "types", "proto", "duration"],
     ),
     (
         "sim/src",
@@ -50,7 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "types", "proto", "escape", "backup",
         ],
     ),
-    ("src/cli", &["cli", "text", "escape", "server", "backup"]),
+    ("src/cli", &["cli", "text", "escape", "duration", "server", "backup"]),
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.
@@ -126,6 +127,12 @@ const BANS: &[Ban] = &[
         within: &["src"],
         except: &["src/replica/node/status.rs"],
         why: "only the log changes the store; read it through `Replica::reader`",
+    },
+    Ban {
+        names: &["parse_duration"],
+        within: &["src"],
+        except: &["src/duration.rs"],
+        why: "humantime can panic; use `duration::parse`",
     },
     Ban {
         names: &["glommio"],

@@ -30,6 +30,7 @@ use crate::cli::exit::{CliError, Exit, tell};
 use crate::cli::input::moment::show_time;
 use crate::cli::input::values;
 use crate::cli::process::signals::Signals;
+use crate::duration;
 
 /// The longest time between two polls of the archiver.
 const TICK: Duration = Duration::from_millis(50);
@@ -70,7 +71,7 @@ fn optional_retention(text: &str) -> Result<Retention, String> {
 /// Parses a retention, in milliseconds.
 pub(crate) fn retention(text: &str) -> Result<u64, String> {
     // `1M` is read as a minute, which would delete the archive of someone who means a month.
-    let time = values::duration(text).filter(|it| *it >= MIN_RETENTION && !text.contains('M'));
+    let time = duration::parse(text).filter(|it| *it >= MIN_RETENTION && !text.contains('M'));
     let time = time.and_then(|it| it.as_millis().try_into().ok());
     time.ok_or_else(|| format!("{text:?} is not a retention time; write 36h, 7d or 3months"))
 }

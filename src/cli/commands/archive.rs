@@ -18,8 +18,8 @@ use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{Archive, ThisMachine, for_client, messages};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::moment::{self, rfc_3339, show_time};
-use crate::cli::input::values;
 use crate::cli::output::{Format, Printer, escape};
+use crate::duration;
 
 /// The most deletes of one revision that get a line each.
 const MAX_LISTED_DELETES: usize = 10;
@@ -88,7 +88,7 @@ pub(crate) struct StatusArgs {
 }
 
 fn age(text: &str) -> Result<Duration, String> {
-    values::duration(text).ok_or_else(|| format!("{text:?} is not a time; write 90s, 5m or 1h"))
+    duration::parse(text).ok_or_else(|| format!("{text:?} is not a time; write 90s, 5m or 1h"))
 }
 
 /// The options of `mokv archive prune`.

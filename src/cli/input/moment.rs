@@ -4,8 +4,8 @@ use chrono::{
     DateTime, FixedOffset, Local, LocalResult, NaiveDate, NaiveDateTime, NaiveTime, TimeZone, Utc,
 };
 
-use super::values;
 pub(crate) use crate::backup::archive::Moment;
+use crate::duration;
 
 const EXAMPLES: &str = "write a revision, `20m ago`, `14:05`, `2026-12-27 14:05` or RFC 3339";
 
@@ -48,7 +48,7 @@ fn parse_at<Z: TimeZone>(typed: &str, now: &DateTime<Z>) -> Result<Moment, Strin
     let unix_ms = if text == "now" {
         now.timestamp_millis()
     } else if let Some(age) = text.strip_suffix("ago") {
-        now.timestamp_millis() - values::duration(age).ok_or_else(invalid)?.as_millis() as i64
+        now.timestamp_millis() - duration::parse(age).ok_or_else(invalid)?.as_millis() as i64
     } else {
         let found = match split_zone(&text) {
             (text, Some(zone)) => calendar_ms(text, &now.with_timezone(&zone)),

@@ -6,11 +6,9 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mokv_client::Keys;
 
+use crate::duration;
 use crate::server::data_dir::has_data;
 use crate::server::data_dir::was_member;
-
-/// The longest duration. A `grpc-timeout` can carry it, and no deadline overflows.
-const MAX_DURATION: Duration = Duration::from_secs(60 << 32);
 
 /// Parses a number of bytes, or a size with a decimal (`MB`, `M`) or binary (`MiB`, `Mi`) unit.
 pub(crate) fn size(text: &str) -> Result<usize, String> {
@@ -23,20 +21,19 @@ pub(crate) fn size(text: &str) -> Result<usize, String> {
 
 /// Parses a time limit, which needs a unit and is not zero.
 pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
-    let limit = duration(text).filter(|limit| !limit.is_zero());
+    let limit = duration::parse(text).filter(|limit| !limit.is_zero());
     limit.ok_or_else(|| format!("{text:?} is not a time; write 500ms, 1.5s or 1m30s"))
 }
 
 /// Parses a time to wait: a number of seconds, or a duration with units. It may be zero.
 pub(crate) fn wait(text: &str) -> Result<Duration, String> {
-    let unit = if text.parse::<f64>().is_ok() { "s" } else { "" };
-    duration(&format!("{text}{unit}"))
+    duration::parse_or_seconds(text)
         .ok_or_else(|| format!("{text:?} is not a time; write 0, 500ms or 1m30s"))
 }
 
 /// Parses a time to live: a number of seconds, or a duration of whole seconds with units.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
-    let ttl = text.parse().ok().map(Duration::from_secs).or_else(|| duration(text));
+    let ttl = text.parse().ok().map(Duration::from_secs).or_else(|| duration::parse(text));
     ttl.filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0).ok_or_else(|| {
         format!("{text:?} is not a time to live; give whole seconds, or write 90s or 1h")
     })
@@ -53,17 +50,12 @@ pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
 /// Parses a number of milliseconds, or a duration with units.
 pub(crate) fn milliseconds(text: &str) -> Result<u64, String> {
     // Rounding could give 0, which some settings read as "never".
-    let whole = || duration(text).filter(|time| time.subsec_nanos().is_multiple_of(1_000_000));
+    let whole =
+        || duration::parse(text).filter(|time| time.subsec_nanos().is_multiple_of(1_000_000));
     let ms = text.parse().ok().or_else(|| whole()?.as_millis().try_into().ok());
     ms.ok_or_else(|| {
         format!("{text:?} is not a time; give whole milliseconds, or write 1.5s or 10m")
     })
-}
-
-/// Parses a duration with units.
-pub(crate) fn duration(text: &str) -> Option<Duration> {
-    // To humantime, `10M` is ten months.
-    humantime::parse_duration(&text.to_ascii_lowercase()).ok().filter(|time| *time <= MAX_DURATION)
 }
 
 /// Splits a list at its commas. Drops spaces and empty items.
@@ -164,6 +156,31 @@ mod tests {
         assert_eq!((milliseconds("250"), milliseconds("0s")), (Ok(250), Ok(0)));
         assert!(milliseconds("500us").is_err());
         assert!(time_limit("5").is_err() && time_limit("0s").is_err());
+    }
+
+    #[test]
+    fn a_duration_beyond_the_limit_is_refused_without_a_panic() {
+        for bad in [
+            "18446744073709551615s1000ms",
+            "18446744073709551615.5s 0.5S",
+            "18 446 744 073 709 551 615 s 1000000µs",
+            "9223372036854775807s9223372036854775808s500ms500ms",
+            "4294967296m1ns",
+        ] {
+            assert_eq!(duration::parse(bad), None, "{bad}");
+            assert!(wait(bad).is_err() && ttl(bad).is_err() && milliseconds(bad).is_err(), "{bad}");
+        }
+
+        for (text, seconds) in [
+            ("4294967296m", 60 << 32),
+            ("86400000000000ns", 86_400),
+            ("1 hour 30 minutes 15 seconds ", 5415),
+            ("500ms500000µs", 1),
+            ("90", 90),
+            ("0", 0),
+        ] {
+            assert_eq!(wait(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::url::{MAX_URLS, Url};
 use crate::cli::config::layer::{Given, Layer};
 use crate::cli::config::resolve::{Resolved, resolve_for_etcd};
 use crate::cli::input::values;
+use crate::duration;
 use crate::server::preflight::Check;
 use crate::server::{
     Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, Network, Retention, Scheme,
@@ -345,7 +346,7 @@ impl Translation<'_> {
 fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, String> {
     let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
     if text.trim_end_matches(char::is_alphabetic) == "0"
-        || values::duration(text).is_some_and(|it| it.is_zero())
+        || duration::parse(text).is_some_and(|it| it.is_zero())
     {
         return Ok(None);
     }
