@@ -117,6 +117,7 @@ impl HttpConnector for Agent {
 impl HttpService for Agent {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let ((head, body), agent) = (request.into_parts(), self.clone());
+        let uri = head.uri.clone();
         let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
         let sent = tokio::task::spawn_blocking(move || agent.send(request)).await;
         // Each request of an archive can be repeated, which this kind of error allows.
@@ -126,7 +127,11 @@ impl HttpService for Agent {
             ureq::Error::BadUri(_) => {
                 HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other("invalid URL"))
             }
-            error => HttpError::new(HttpErrorKind::Request, error),
+            error => {
+                let route = self.proxies.describe(&uri).map(|proxy| format!(" (through {proxy})"));
+                let text = format!("{error}{}", route.unwrap_or_default());
+                HttpError::new(HttpErrorKind::Request, io::Error::other(text))
+            }
         })
     }
 }

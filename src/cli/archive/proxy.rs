@@ -32,6 +32,8 @@ pub(super) struct Proxies {
     matcher: Arc<Matcher>,
     /// Matches the wildcards of `no_proxy`, such as `*.corp.test` and `10.*`. It is a placeholder too.
     wildcards: Proxy,
+    /// The proxies with an unescaped `/`, `?` or `#` in a password. Credentials pass for their host and port.
+    misread: Vec<Uri>,
     /// The configured services for credentials.
     services: Vec<Authority>,
 }
@@ -41,6 +43,7 @@ impl Proxies {
     pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Proxies {
         let value = |name: &str| variable(name).filter(|text| !text.trim().is_empty());
         let (mut http, mut https) = (None, None);
+        let mut misread = Vec::new();
         for (name, is_for_http) in VARIABLES {
             let Some(url) = value(name) else { continue };
             let is_web = |proxy: &Proxy| {
@@ -50,6 +53,11 @@ impl Proxies {
                 tell(&format!("mokv: warning: {name} is ignored; write http://HOST:PORT"));
                 continue;
             };
+            let authority = proxy.uri().authority().map_or("", |authority| authority.as_str());
+            if url.matches('@').count() > authority.matches('@').count() {
+                misread.push(proxy.uri().clone());
+            }
+
             if name == "http_proxy" || is_for_http && http.is_none() {
                 http = Some(proxy.clone());
             }
@@ -63,12 +71,22 @@ impl Proxies {
         let wildcards =
             entries.fold(Proxy::builder(ProxyProtocol::Http), |all, entry| all.no_proxy(entry));
         let wildcards = wildcards.build().expect("the default address is valid");
-        Proxies { http, https, matcher: matcher.into(), wildcards, services: Vec::new() }
+        Proxies { misread, http, https, matcher: matcher.into(), wildcards, services: Vec::new() }
     }
 
     /// Exempts the host and port of a URL.
     pub(super) fn bypass(&mut self, url: &str) {
         self.services.extend(url.parse::<Uri>().ok().and_then(|uri| uri.into_parts().authority));
+    }
+
+    /// Names the proxy for a request, without its credentials.
+    pub(super) fn describe(&self, uri: &Uri) -> Option<String> {
+        let proxy = self.choose(uri)?;
+
+        Some(match self.misread.contains(proxy.uri()) {
+            true => "a proxy; write a /, ? or # in its password as %2F, %3F or %23".to_owned(),
+            false => format!("the proxy {}:{}", proxy.host(), proxy.port()),
+        })
     }
 
     /// Returns the proxy for a request, or `None` for a direct connection.
@@ -106,6 +124,23 @@ mod tests {
         ] {
             let found = ["http://s3.test", "https://s3.test"].map(|url| route(variables, url));
             assert_eq!(found, expected, "{variables}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_proxy_has_no_credentials() {
+        let unnamed = "a proxy; write a /, ? or # in its password as %2F, %3F or %23";
+        for (url, expected) in [
+            ("", None),
+            ("a", Some("the proxy a:80")),
+            ("http://user:p%40ss@a:3128/", Some("the proxy a:3128")),
+            ("https://user:p@ss@[::1]", Some("the proxy [::1]:443")),
+            ("http://user:12/34@a:3128", Some(unnamed)),
+            ("http://user:p@ss#word@a:3128", Some(unnamed)),
+        ] {
+            let proxies = Proxies::new(|name| (name == "https_proxy").then(|| url.to_owned()));
+            let name = proxies.describe(&Uri::from_static("https://bucket.test"));
+            assert_eq!(name.as_deref(), expected, "{url}");
         }
     }
 

@@ -31,6 +31,9 @@ async fn the_proxy_gets_the_requests_for_a_bucket_and_none_for_local_credentials
             ];
             let ran = archive.run(&format!("archive status {scheme}://shop")).await;
             ran.says(1, "403");
+            if is_proxied {
+                ran.says(1, &proxy.url.replace("http://", "through the proxy "));
+            }
             let asked = [&service, &proxy, &bucket].map(|mock| !mock.requests().is_empty());
             assert_eq!(asked, [true, is_proxied, !is_proxied], "{scheme}, {exceptions}: {ran:?}");
         }
