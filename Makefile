@@ -207,7 +207,7 @@ doc-tests: ## Run the examples in the documentation
 
 scenarios: ## Run the simulator's scenarios and tests, and the searches of Raft and membership; TESTS selects by name
 	$(call step,$@)
-	$(CARGO) test $(CHECKED) --exclude mokv --exclude mokv-client --lib --bin sim --test searches -- $(TESTS)
+	$(CARGO) test $(CHECKED) --exclude mokv --exclude mokv-client --exclude mokv-test-support --lib --bin sim --test searches -- $(TESTS)
 
 SEEDS ?= 50
 sim: binaries ## Run SEEDS (50) seeds of the simulated cluster, with a minute of faults each

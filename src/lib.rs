@@ -19,13 +19,14 @@ pub mod rpc;
 pub mod runtime;
 pub mod server;
 pub mod service;
+// The crate in tests/support depends on this one and is not published, so two of its files are shared.
 #[cfg(test)]
 #[path = "../tests/support/skip.rs"]
-mod skip;
+pub mod skip;
 pub mod storage;
 pub mod store;
 pub mod text;
 pub mod types;
 #[cfg(test)]
 #[path = "../tests/support/version_1.rs"]
-mod version_1;
+pub mod version_1;

@@ -10,11 +10,11 @@ use ::mokv::proto::etcdserverpb::{
 };
 use ::mokv::rpc::tls::TlsConfig;
 use ::mokv::rpc::tls::certificates;
+use mokv_test_support::grpc::Answer;
+use mokv_test_support::ports::free_ports;
 use prost::Message;
 
 use crate::Result;
-use crate::grpc::Answer;
-use crate::ports::free_ports;
 use crate::store::{self, Server, Store};
 
 /// Returns the program in `ETCD`, which `make bench` sets to the newest, or else the installed one.

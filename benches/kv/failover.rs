@@ -16,6 +16,7 @@ use ::mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use ::mokv::proto::mokv::v1::pipeline_call::Request;
 use ::mokv::proto::mokv::v1::pipeline_result::Response;
 use ::mokv::proto::mokv::v1::{PipelineCall, PipelineRequest, PipelineResponse};
+use mokv_test_support::binary;
 use prost::Message;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
@@ -25,7 +26,7 @@ use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::PIPELINE;
 use crate::parts::auth;
 use crate::store::{self, Store};
-use crate::{Result, binary, etcd, load, mokv};
+use crate::{Result, etcd, load, mokv};
 
 const MOKV: &str = "mökv";
 const SECURE: &str = "mökv with TLS, a user and two executors";

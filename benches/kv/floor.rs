@@ -21,11 +21,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
 
+use mokv_test_support::ports::free_ports;
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::http2::{self, DATA, END_STREAM, FRAME_PREFIX, MESSAGE_PREFIX, PREFACE};
-use crate::ports::free_ports;
 use crate::store::{self, Server, Store};
 use crate::{Result, keys};
 

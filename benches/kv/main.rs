@@ -29,15 +29,6 @@ mod store;
 mod valkey;
 mod watch;
 
-#[path = "../../tests/support/binary.rs"]
-mod binary;
-#[path = "../../tests/support/grpc.rs"]
-mod grpc;
-#[path = "../../tests/support/ports.rs"]
-mod ports;
-#[path = "../../tests/support/process.rs"]
-mod process;
-
 use std::error::Error;
 use std::fs::{self, File};
 use std::num::NonZeroUsize;

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use ::mokv::proto::api::{GetResponse, GetServersResponse};
 use ::mokv::rpc::tls::certificates;
+use mokv_test_support::grpc::Answer;
+use mokv_test_support::ports::free_ports;
 
 use crate::Result;
-use crate::grpc::Answer;
-use crate::ports::free_ports;
 use crate::store::{self, Store};
 
 /// Starts three members of `binary` with empty directories in `data`, and waits until all vote.

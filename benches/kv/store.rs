@@ -10,6 +10,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mokv::rpc::tls::certificates;
+use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::process::Process;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use prost::Message;
@@ -19,9 +21,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
-use crate::grpc::{self, Answer, Call};
 use crate::http2::Endpoint;
-use crate::process::Process;
 use crate::{Result, floor, keys};
 
 /// The time limit for the start of a member, with all its keys.

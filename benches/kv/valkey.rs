@@ -6,12 +6,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::keys::{self, KEYS, VALUE, Workload};
-use crate::ports::free_ports;
-use crate::process::Process;
 use crate::{Result, load, store};
 
 /// The most commands in flight on a connection.

@@ -4,12 +4,11 @@ use std::process::Command;
 use std::{env, fs};
 
 use mokv_client::{Client, Options};
-
-use crate::binary::mokv;
-use crate::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
-use crate::process::Process;
-use crate::seccomp::without_io_uring;
-use crate::{poll, skip};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::process::Process;
+use mokv_test_support::seccomp::without_io_uring;
+use mokv_test_support::{poll, skip};
 
 const FALLBACK: &str = "using epoll";
 

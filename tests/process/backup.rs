@@ -8,17 +8,14 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use mokv_client::mvccpb::KeyValue;
 use mokv_client::{Client, WatchError};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::{self, at, command};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::keys::{overwrite, write_all};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
 use rustix::process::Signal;
 use tokio::process::Command;
-
-use crate::binary::mokv;
-use crate::cli::{self, at, command};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::large::overwrite;
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::releases::client_of;
-use crate::snapshot::write_all;
 
 const KEYS: u64 = 20_000;
 

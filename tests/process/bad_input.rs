@@ -5,15 +5,15 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::memory::status_bytes;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::wire::{self, GetRequest, SetRequest};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use crate::cluster::Cluster;
-use crate::grpc::{self, Answer, Call};
-use crate::room::status_bytes;
-use crate::wire::{self, GetRequest, SetRequest};
 
 const MAX_KEY_BYTES: usize = 4 << 10;
 const MAX_VALUE_BYTES: usize = 1 << 20;
@@ -167,16 +167,6 @@ async fn serves_on(mut cluster: Cluster) {
         let metrics = http_get(&cluster.nodes[number].metrics_addr, "/metrics").await;
         assert!(metrics.contains("mokv_build_info"), "{metrics}");
     }
-}
-
-pub(crate) async fn http_get(addr: &str, path: &str) -> String {
-    let mut socket = TcpStream::connect(addr).await.expect("the port is open");
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
-    socket.write_all(request.as_bytes()).await.expect("the server reads");
-    let mut answer = String::new();
-    let read = timeout(CLOSE_LIMIT, socket.read_to_string(&mut answer)).await;
-    read.expect("the server answers in time").expect("the answer is text");
-    answer
 }
 
 async fn call(

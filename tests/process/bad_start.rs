@@ -4,14 +4,13 @@ use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
 use tokio::process::Command;
 use tokio::time::timeout;
-
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
 
 /// The time limit for a server that cannot start to exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(10);

@@ -7,14 +7,13 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use mokv_client::{Certificate, ClientTlsConfig, Identity};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::within;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::http_get;
 use rcgen::{CertificateParams, Issuer, KeyPair};
-
-use crate::bad_input::http_get;
-use crate::binary::mokv;
-use crate::cli::within;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::process::Process;
 
 const AS_APP: &str = "--cacert tls/app/ca.crt --cert tls/app/tls.crt --key tls/app/tls.key";
 

@@ -3,11 +3,10 @@
 use std::process::Output;
 
 use mokv_client::Error;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::at;
+use mokv_test_support::cluster::Cluster;
 use tokio::process::Command;
-
-use crate::binary::mokv;
-use crate::cli::at;
-use crate::cluster::Cluster;
 
 /// The exit code for a member that does not serve.
 const UNAVAILABLE: i32 = 4;

@@ -18,12 +18,11 @@ use mokv_client::{
     Cache, Client, Compare, DeleteRangeRequest, Error, Event, KeyValue, Keys, Options, PutRequest,
     RangeRequest, SortOrder, SortTarget, TxnRequest, WatchCreateRequest, WatchError,
 };
+use mokv_test_support::cli::at;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::cli::at;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 

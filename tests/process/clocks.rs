@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use crate::bad_input::http_get;
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::process::Process;
-use crate::{cli, skip};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::{cli, skip};
 
 /// A library that sets the wall clock of its process back by ten minutes.
 const LATE_CLOCK: &str = "

@@ -3,11 +3,10 @@
 use std::fs;
 
 use mokv_client::{PutRequest, RangeRequest};
-
-use crate::cli::{self, at, command};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll;
-use crate::site::Site;
+use mokv_test_support::cli::{self, at, command};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll;
+use mokv_test_support::site::Site;
 
 /// The exit code for a failed command.
 const FAILED: i32 = 1;

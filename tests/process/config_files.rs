@@ -3,10 +3,9 @@
 use std::fs;
 
 use bytes::Bytes;
-
-use crate::cluster::Cluster;
-use crate::poll::{self, ensure};
-use crate::wire::{self, GetRequest, GetResponse, SetRequest};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::wire::{self, GetRequest, GetResponse, SetRequest};
 
 #[tokio::test]
 async fn three_files_make_one_cluster_that_serves_every_call_everywhere() {
@@ -66,7 +65,7 @@ async fn the_first_member_may_lose_its_disk_without_making_a_second_cluster() {
     fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it has a data directory");
     cluster.start_node(0);
     cluster.wait_for_voters(&[0, 1, 2]).await;
-    poll::until("it belongs to the old cluster", crate::cluster::READY_LIMIT, async || {
+    poll::until("it belongs to the old cluster", READY_LIMIT, async || {
         let status = cluster.status(0).await.map_err(|error| error.to_string())?;
         ensure(status.cluster_id == cluster_id, status.cluster_id)
     })

@@ -5,14 +5,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mokv_client::{Client, Error, PutRequest, TxnRequest};
+use mokv_test_support::cli::{self, at, command};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout;
-
-use crate::cli::{self, at, command};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
 
 const LOST: Option<i32> = Some(75);
 /// Prints the lock, and exits with the code on its input.

@@ -5,14 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::machine::until_logged;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::wire::{self, StaleGetRequest};
+use mokv_test_support::workload::{Ledger, Writers, verify};
 use nix::libc::{O_DSYNC, O_SYNC};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::etcd_flags::until_logged;
-use crate::poll::{self, ensure};
-use crate::wire::{self, StaleGetRequest};
-use crate::workload::{Ledger, Writers, verify};
 
 /// The number of crashes in each test.
 const ROUNDS: usize = 3;

@@ -8,16 +8,15 @@ use mokv::proto::authpb::{Permission, permission};
 use mokv::proto::etcdserverpb as pb;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_client::{Client, Credentials, WatchError};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::{self, at, command};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::{skip, wire};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
-
-use crate::binary::mokv;
-use crate::cli::{self, at, command};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::grpc::{self, Call};
-use crate::{skip, wire};
 
 const ROOT_PASSWORD: &str = "secret:of-root";
 const ANN_PASSWORD: &str = "secret-of-ann";

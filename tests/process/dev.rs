@@ -2,19 +2,17 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Output;
 use std::time::Duration;
 
 use mokv_client::{Client, Options};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::exits_with;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
-use tokio::process::Command;
-
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
 
 /// The number of ports from the base port on that three nodes use.
 const SPAN: usize = 30;
@@ -38,13 +36,13 @@ async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
     let mut dev = start();
     wait_until_ready(&mut dev, &endpoints).await;
     for (endpoint, value) in endpoints.iter().zip(["hello", "good morning", "farewell"]) {
-        run(&["set", "greeting", value, "--endpoints", endpoint], 0).await;
+        exits_with(&["set", "greeting", value, "--endpoints", endpoint], 0).await;
         for other in &endpoints {
-            let read = run(&["get", "greeting", "--endpoints", other], 0).await;
+            let read = exits_with(&["get", "greeting", "--endpoints", other], 0).await;
             assert_eq!(String::from_utf8_lossy(&read.stdout).trim_end(), value);
         }
     }
-    run(&["get", "never-set", "--endpoints", &endpoints[0]], NOT_FOUND).await;
+    exits_with(&["get", "never-set", "--endpoints", &endpoints[0]], NOT_FOUND).await;
 
     for number in 1..=3 {
         let lost = process_of(&directory, number).expect("a running node has a lock");
@@ -64,7 +62,7 @@ async fn dev_survives_the_loss_of_any_node_and_keeps_its_data_between_runs() {
 
     let mut dev = start();
     wait_until_ready(&mut dev, &endpoints).await;
-    let read = run(&["get", "greeting", "--endpoints", &endpoints[2]], 0).await;
+    let read = exits_with(&["get", "greeting", "--endpoints", &endpoints[2]], 0).await;
     assert_eq!(String::from_utf8_lossy(&read.stdout).trim_end(), "farewell");
 
     dev.kill();
@@ -90,14 +88,15 @@ async fn dev_with_tls_serves_those_who_trust_its_authority() {
     let endpoint = format!("127.0.0.1:{clients}");
     assert!(dev.output().contains(&format!("https://{endpoint}/ui")), "{}", dev.output());
     let cacert = directory.join("tls/ca.crt").display().to_string();
-    run(&["set", "greeting", "hello", "--endpoints", &endpoint, "--cacert", &cacert], 0).await;
-    run(&["get", "greeting", "--endpoints", &endpoint, "--timeout", "1s"], 4).await;
+    exits_with(&["set", "greeting", "hello", "--endpoints", &endpoint, "--cacert", &cacert], 0)
+        .await;
+    exits_with(&["get", "greeting", "--endpoints", &endpoint, "--timeout", "1s"], 4).await;
 }
 
 #[tokio::test]
 async fn a_client_without_a_cluster_is_told_so() {
     let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
-    let answer = run(&["get", "key", "--endpoints", &addr, "--timeout", "1s"], 4).await;
+    let answer = exits_with(&["get", "key", "--endpoints", &addr, "--timeout", "1s"], 4).await;
     let error = String::from_utf8_lossy(&answer.stderr).into_owned();
     assert!(error.contains(&addr), "{error}");
 }
@@ -140,14 +139,4 @@ async fn wait_for_silence(endpoints: &[String], limit: Duration) {
         Ok::<_, String>(())
     })
     .await;
-}
-
-/// Runs `mokv` and checks that it exits with `code`.
-pub(crate) async fn run(arguments: &[&str], code: i32) -> Output {
-    let mut command = Command::new(mokv());
-    let output = command.args(arguments).kill_on_drop(true).output();
-    let output = output.await.expect("mokv can be started");
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "mokv {arguments:?}: {error}");
-    output
 }

@@ -3,10 +3,9 @@
 use std::fs;
 
 use mokv_client::{Client, Options};
-
-use crate::cli::at;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
+use mokv_test_support::cli::at;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
 
 /// Starts a member without the seeds in its config file, and with more lines.
 fn start_with(cluster: &mut Cluster, number: usize, lines: &str) {

@@ -3,99 +3,27 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::process::Command;
 
-use mokv::rpc::tls::certificates::Authority;
-use mokv_client::{Client, ClientTlsConfig, Identity, Options};
+use mokv_client::Identity;
+use mokv_test_support::cluster::{READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::files::flip;
+use mokv_test_support::machine::{Machine, client, until_logged, until_ready};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::site::Site;
+use mokv_test_support::tls::trusting;
+use mokv_test_support::{cli, poll, version_1};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustix::process::Signal;
 use serde_json::json;
-use tempfile::TempDir;
-
-use crate::bad_input::http_get;
-use crate::binary::mokv;
-use crate::cli;
-use crate::cluster::{READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
-use crate::site::Site;
-use crate::tls::trusting;
-use crate::version_1;
-
-/// A working directory that has the program under the name `etcd`.
-pub(crate) struct Machine(TempDir);
-
-impl Machine {
-    pub(crate) fn new() -> Machine {
-        let dir = tempfile::tempdir().expect("a directory");
-        symlink(fs::canonicalize(mokv()).expect("it exists"), dir.path().join("etcd"))
-            .expect("a link");
-        Machine(dir)
-    }
-
-    /// Writes `NAME.crt`, `NAME.key` and `NAME-ca.crt`, and returns the new CA.
-    pub(crate) fn sign(&self, name: &str, host: &str) -> Authority {
-        let authority = Authority::new(&format!("{name} CA")).expect("a key");
-        let (cert, key) = authority.sign(name, &[host]).expect("a valid host");
-        for (end, text) in [(".crt", cert), (".key", key), ("-ca.crt", authority.pem())] {
-            fs::write(self.0.path().join(format!("{name}{end}")), text).expect("a file");
-        }
-        authority
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        self.0.path()
-    }
-
-    /// Starts a server with the flags of etcd.
-    pub(crate) fn start(&self, name: &str, flags: &str) -> Process {
-        let mut command = Command::new(self.path().join("etcd"));
-        // The settings of mökv are variables here.
-        let (variables, flags): (Vec<_>, Vec<_>) =
-            flags.split_whitespace().partition(|word| word.starts_with("MOKV_"));
-        command.args(flags).envs(variables.iter().filter_map(|word| word.split_once('=')));
-        self.spawn(command.env("ETCD_NAME", name).env("NOTIFY_SOCKET", self.path().join("notify")))
-    }
-
-    /// Starts a server with the flags of `mokv serve`.
-    pub(crate) fn serve(&self, flags: &str) -> Process {
-        let program = fs::canonicalize(mokv()).expect("it exists");
-        self.spawn(Command::new(program).args(flags.split_whitespace()))
-    }
-
-    pub(crate) fn spawn(&self, command: &mut Command) -> Process {
-        let log = tempfile::Builder::new().tempfile_in(self.path()).expect("a file");
-        let (_, log) = log.keep().expect("kept");
-        Process::spawn(command.current_dir(self.path()), &log).expect("it starts")
-    }
-}
-
-pub(crate) async fn until_ready(server: &Process) {
-    until_logged(server, "ready to serve client requests").await;
-}
-
-pub(crate) async fn until_logged(server: &Process, text: &str) {
-    poll::until(text, READY_LIMIT, async || {
-        let output = server.output();
-        ensure(output.contains(text), output)
-    })
-    .await;
-}
-
-pub(crate) fn client(port: u16, tls: Option<ClientTlsConfig>) -> Client {
-    let options = Options { tls, timeout: READY_LIMIT, ..Options::default() };
-    Client::new([format!("127.0.0.1:{port}")], options).expect("a valid address")
-}
 
 #[tokio::test]
 async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
     let machine = Machine::new();
     let authority = machine.sign("server", "127.0.0.1");
-    let systemd = UnixDatagram::bind(machine.0.path().join("notify")).expect("a socket");
+    let systemd = UnixDatagram::bind(machine.path().join("notify")).expect("a socket");
     systemd.set_read_timeout(Some(READY_LIMIT)).expect("a timeout");
     let [first, second, metrics] = free_ports(3)[..] else { panic!("three ports") };
     let flags = format!(
@@ -129,7 +57,7 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
         socket.read_to_string(&mut answer).expect("it answers");
         assert!(answer.starts_with("HTTP/1.1 404"), "{request}: {answer}");
     }
-    let ca = machine.0.path().join("server-ca.crt");
+    let ca = machine.path().join("server-ca.crt");
     let anonymous = format!("get key --timeout 1s --cacert {}", ca.display());
     for (addr, line) in
         [(metrics, "get key --timeout 1s"), (format!("127.0.0.1:{first}"), &anonymous)]
@@ -143,7 +71,7 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
     let server = machine.start("one", &flags);
     until_ready(&server).await;
     assert_eq!(client(second, Some(tls)).get("key").await.expect("it was kept").value, "value");
-    assert!(machine.0.path().join("one.etcd").is_dir());
+    assert!(machine.path().join("one.etcd").is_dir());
 }
 
 #[tokio::test]
@@ -177,7 +105,7 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
     assert_eq!(last.servers().await.expect("the members").len(), 4);
 
     // Its flags still say that the cluster is new.
-    crate::healing::flip(&machine.0.path().join("m0.etcd/member/mokv/wal-0000000000000001"), 20);
+    flip(&machine.path().join("m0.etcd/member/mokv/wal-0000000000000001"), 20);
     servers[0] = start(0, 3, "new");
     until_ready(&servers[0]).await;
     assert!(servers[0].output().contains("set the damaged data aside"));

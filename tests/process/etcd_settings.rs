@@ -4,13 +4,13 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 
 use jsonwebtoken::{EncodingKey, Header};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::machine::until_logged;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::site::{Site, base64};
 use serde_json::{Value, json};
-
-use crate::bad_input::http_get;
-use crate::cluster::READY_LIMIT;
-use crate::etcd_flags::until_logged;
-use crate::poll::{self, ensure};
-use crate::site::{Site, base64};
 
 #[tokio::test]
 async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
@@ -143,8 +143,7 @@ async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off()
     let [Some(Ok(with)), Some(Ok(without))] = lines else { panic!("{lines:?}") };
     assert!(with["msg"] == with["message"] && with["ts"].is_string() && without["msg"].is_null());
 
-    let mut command =
-        std::process::Command::new(fs::canonicalize(crate::binary::mokv()).expect("it exists"));
+    let mut command = std::process::Command::new(fs::canonicalize(mokv()).expect("it exists"));
     let server =
         site.machine.spawn(command.env("ETCD_DATA_DIR", "d").args(["--data-dir", "/dev/null/d"]));
     until_logged(&server, "ignored: ETCD_DATA_DIR").await;

@@ -2,12 +2,11 @@
 
 use std::fs;
 
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::{self, Ran, at, command};
+use mokv_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-
-use crate::binary::mokv;
-use crate::cli::{self, Ran, at, command};
-use crate::cluster::Cluster;
 
 fn json_of(ran: Ran) -> Value {
     serde_json::from_str(&ran.ok()).expect("it is JSON")

@@ -11,18 +11,16 @@ use mokv::proto::etcdserverpb as pb;
 use mokv::service::Method;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_client::{Client, Credentials, Error, Options, RangeRequest, Watch};
+use mokv_test_support::auth::{self, PASSWORD};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT, client_of};
+use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::pipelined;
 use prost::Message;
 use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::auth::{self, PASSWORD};
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::grpc::{self, Call};
-use crate::pipelines::pipelined;
-use crate::poll::{self, ensure};
-use crate::releases::client_of;
 
 /// Each has its own connection, so all executors get some.
 const CLIENTS: usize = 16;

@@ -6,15 +6,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::environment::setting;
+use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::wire;
 use prost::Message;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
-
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::grpc::{self, Answer, Call};
-use crate::large::setting;
-use crate::poll::{self, ensure};
-use crate::wire;
 
 const CLIENTS_A_MEMBER: usize = 4;
 /// The number of puts that show that the cluster serves.

@@ -12,15 +12,13 @@ use http::Request;
 use mokv_client::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mokv_client::etcdserverpb::request_op::Request as OneOf;
 use mokv_client::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::grpc::framed;
+use mokv_test_support::keys::write_all;
+use mokv_test_support::memory::resident_bytes;
+use mokv_test_support::{skip, wire};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpSocket;
-
-use crate::cluster::Cluster;
-use crate::grpc::framed;
-use crate::room::resident_bytes;
-use crate::skip;
-use crate::snapshot::write_all;
-use crate::wire;
 
 /// The time for which each flood lasts.
 const FLOOD: Duration = Duration::from_secs(5);

@@ -10,13 +10,12 @@ use mokv::replica::PeerMessage;
 use mokv::rpc::tls::certificates::Authority;
 use mokv::types::Term;
 use mokv_client::{Identity, Status};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::tls::{Files, trusting};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::tls::{Files, trusting};
 
 /// The codes with which a member answers the first frame of a link.
 const ACCEPTED: u8 = 0;

@@ -1,21 +1,13 @@
 //! Starts servers in the directories of a frozen etcd. `tests/import/record` describes those.
 
 use std::fs;
-use std::process::Command;
 
-use crate::cluster::READY_LIMIT;
-use crate::poll::{self, ensure};
-use crate::site::Site;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::fixtures::unpack_frozen;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::Site;
 
 const GUARD: &str = "ffffffffffffffff-0000000000000000.wal";
-
-/// Puts the directories of one recorded state over those of the site.
-pub(crate) fn unpack(site: &Site, state: &str) {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/frozen.tar.gz");
-    let mut tar = Command::new("tar");
-    tar.args(["--strip-components=1", "-xozf", archive, state]).current_dir(site.machine.path());
-    assert!(tar.status().expect("tar is installed").success());
-}
 
 async fn doctor(site: &Site, name: char) -> String {
     let urls =
@@ -26,7 +18,7 @@ async fn doctor(site: &Site, name: char) -> String {
 #[tokio::test]
 async fn frozen_members_found_one_cluster_whatever_their_flags_list() {
     let mut site = Site::new();
-    unpack(&site, "frozen");
+    unpack_frozen(&site, "frozen");
     let logs = site.machine.path().join("b.wal");
     fs::rename(site.dir('b').join("member/wal"), &logs).expect("it was unpacked");
     site.start('b', "b", "--wal-dir b.wal");
@@ -57,7 +49,7 @@ async fn frozen_members_found_one_cluster_whatever_their_flags_list() {
 #[tokio::test]
 async fn doctor_reports_the_address_and_the_needs_of_a_migration() {
     let site = Site::new();
-    unpack(&site, "frozen");
+    unpack_frozen(&site, "frozen");
     let line = format!(
         "doctor etcd --name b --listen-client-urls http://{} --listen-peer-urls unix://b:2 \
          --initial-advertise-peer-urls unix://old --enable-v2",
@@ -75,7 +67,7 @@ async fn a_database_is_not_frozen_if_the_log_lifts_its_alarm() {
     let site = Site::new();
     for (state, expected) in [("frozen", "used by etcd, frozen"), ("thawed", "is refused, unless")]
     {
-        unpack(&site, state);
+        unpack_frozen(&site, state);
         let database = fs::File::open(site.dir('b').join("member/snap/db")).expect("it exists");
         assert!(mokv::backup::StoredCluster::read(database).expect("it is intact").is_frozen());
         let said = doctor(&site, 'b').await;
@@ -86,7 +78,7 @@ async fn a_database_is_not_frozen_if_the_log_lifts_its_alarm() {
 #[tokio::test]
 async fn a_sole_member_of_etcd_3_4_moves_after_a_second_freeze() {
     let mut site = Site::new();
-    unpack(&site, "sole");
+    unpack_frozen(&site, "sole");
     for value in ["frozen", "later"] {
         site.start('a', "abc", "");
         site.until_ready("a").await;

@@ -7,13 +7,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use mokv_client::Error;
+use mokv_test_support::cli;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT, client_of};
+use mokv_test_support::files::flip;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
 use rustix::process::Signal;
-
-use crate::bad_input::http_get;
-use crate::cli;
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::releases::client_of;
 
 const KEY: &str = "the key of the test";
 const VALUE: &str = "a value that only this test writes";
@@ -173,13 +172,6 @@ async fn healed(cluster: &mut Cluster, number: usize, old: &str) -> String {
     cluster.wait_for_voters(&cluster.running()).await;
     has_value(cluster, number).await;
     id
-}
-
-pub(crate) fn flip(path: &Path, offset: u64) {
-    let file = File::options().read(true).write(true).open(path).expect("it exists");
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, offset).expect("it has that byte");
-    file.write_all_at(&[byte[0] ^ 1], offset).expect("it is writable");
 }
 
 /// Flips a bit of the value in the store of a child process. The length before the key tells the

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cluster::Cluster;
-use crate::large::{overwrite, resident_mib, setting};
-use crate::room::disk_bytes;
-use crate::snapshot::write_all;
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::environment::setting;
+use mokv_test_support::files::disk_bytes;
+use mokv_test_support::keys::{overwrite, write_all};
+use mokv_test_support::memory::resident_mib;
 
 /// The number of keys, unless `MOKV_IDLE_KEYS` is set.
 const KEYS: u64 = 3_000_000;

@@ -1,19 +1,18 @@
 //! Tests the import of etcd's snapshots. `tests/import/record` made them, and has etcd's answers.
 
 use std::fs::{self, File};
-use std::io::{Cursor, Read};
+use std::io::Cursor;
 use std::path::Path;
 
-use flate2::read::GzDecoder;
 use mokv::backup::{Backup, Error, Kind, Target};
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::{self, Ran, at, command};
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::fixtures::{fixture, start_from};
+use mokv_test_support::skip;
 use serde_json::{Value, json};
-
-use crate::binary::mokv;
-use crate::cli::{self, Ran, at, command};
-use crate::cluster::Cluster;
-use crate::skip;
 
 const PAGE_BYTES: usize = 4096;
 const HASH_BYTES: usize = 32;
@@ -298,13 +297,6 @@ fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, Er
     backup.restore(&Target::unlimited(Kind::Mokv), |_, _, _| {})?.1.collect()
 }
 
-pub(crate) fn fixture(name: &str) -> Vec<u8> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../import/{name}.gz"));
-    let mut bytes = Vec::new();
-    GzDecoder::new(File::open(path).expect(name)).read_to_end(&mut bytes).expect(name);
-    bytes
-}
-
 async fn snapshot(dir: &Path, line: &str) -> Ran {
     cli::run(command(&format!("snapshot {line}")).current_dir(dir), b"").await
 }
@@ -315,18 +307,6 @@ async fn refused(dir: &Path, flags: &str, cause: &str) {
         snapshot(dir, &format!("{line}{flags}")).await.says(1, cause);
     }
     assert_eq!(fs::read_dir(dir).expect("it exists").count(), 1, "{cause}");
-}
-
-/// Restores a fixture, and starts its member.
-pub(crate) async fn start_from(name: &str, flags: &str) -> Cluster {
-    let mut cluster = Cluster::empty();
-    let dir = cluster.directory().to_owned();
-    fs::write(dir.join("db"), fixture(&format!("{name}.db"))).expect("the directory is writable");
-    cluster.add_node();
-    snapshot(&dir, &format!("restore db --config-file node-0.yaml{flags}")).await.ok();
-    cluster.start_node(0);
-    cluster.wait_until_ready().await;
-    cluster
 }
 
 /// Returns the login, path and body of each call, and etcd's answer.
@@ -358,7 +338,7 @@ fn compare(name: &str, cluster: &Cluster) {
     }
 }
 
-pub(crate) fn call(addr: &str, login: &Value, path: &str, body: &Value) -> Value {
+fn call(addr: &str, login: &Value, path: &str, body: &Value) -> Value {
     let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
     let mut request = config.new_agent().post(format!("http://{addr}/v3/{path}"));
     if !login.is_null() {

@@ -1,34 +1,26 @@
 //! Checks that snapshots and lists of many gigabytes neither delay writes nor cause an election.
 
-use std::env;
 use std::fs::{self, File};
 use std::io::{Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::str::FromStr;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use mokv_client::Client;
-use mokv_client::etcdserverpb::request_op::Request;
-use mokv_client::etcdserverpb::response_op::Response;
-use mokv_client::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::environment::setting;
+use mokv_test_support::keys::{delete_all, overwrite, write_all};
+use mokv_test_support::memory::resident_mib;
 use rustix::process::{Pid, Signal, kill_process_group};
-
-use crate::binary::mokv;
-use crate::cluster::Cluster;
-use crate::room::resident_bytes;
-use crate::snapshot::{key, value_of, write_all};
 
 /// The number of keys, unless `MOKV_LARGE_KEYS` is set.
 const KEYS: u64 = 10_000_000;
 /// The minutes for which the keys are overwritten, unless `MOKV_LARGE_MINUTES` is set.
 const MINUTES: u64 = 10;
-/// The number of concurrent writers.
-const WRITERS: u64 = 500;
 /// The pause of the disk probe after each write.
 const PROBE_PAUSE: Duration = Duration::from_millis(10);
 /// The number of times that writes are measured, alone and during lists in turn.
@@ -46,9 +38,7 @@ const FILLER_BYTES: usize = 64 << 10;
 const FILLER_PAUSE: Duration = Duration::from_millis(8);
 /// The limit to the slowest write in the median run, in addition to the slowest one of the disk.
 const SLOWEST: Duration = Duration::from_millis(50);
-/// An ordinary load, in overwrites per second.
-const STEADY_RATE: f64 = 3_000.0;
-/// The most memory of a member under that load: the items, and the log of a snapshot and a half.
+/// The most memory of a member under the load of [`overwrite`]: the items, and the log of a snapshot and a half.
 const MAX_STEADY_MIB: u64 = 256;
 
 #[tokio::test]
@@ -164,19 +154,6 @@ async fn fill_log(client: &Client, time: Duration) {
     }
 }
 
-/// Deletes all keys in one transaction. Returns their number.
-pub(crate) async fn delete_all(client: &Client) -> u64 {
-    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
-    let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-    let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
-    let request = TxnRequest { success, ..TxnRequest::default() };
-    let response = client.txn(request).await.expect("the cluster takes deletes");
-    match response.responses[0].response {
-        Some(Response::ResponseDeleteRange(ref deleted)) => deleted.deleted as u64,
-        ref other => panic!("a delete is answered with {other:?}"),
-    }
-}
-
 /// A client that lists all keys of the leader in a loop.
 struct Lists {
     shell: Child,
@@ -246,42 +223,6 @@ fn at(took: &[Duration], share: f64) -> Duration {
     took[(share * (took.len() - 1) as f64) as usize]
 }
 
-/// Returns the resident memory of each member.
-pub(crate) fn resident_mib(cluster: &Cluster) -> Vec<u64> {
-    cluster.nodes.iter().map(|node| resident_bytes(node.id()) >> 20).collect()
-}
-
-/// Overwrites keys for `time` under an ordinary load. Returns how long each write took since it was
-/// due, in ascending order.
-pub(crate) async fn overwrite(client: &Client, keys: u64, time: Duration) -> Vec<Duration> {
-    let began = Instant::now();
-    let writers = (0..WRITERS).map(|writer| {
-        let client = client.clone();
-        tokio::spawn(async move {
-            let mut took = Vec::new();
-            for turn in 0.. {
-                let number = turn * WRITERS + writer;
-                let due = began + Duration::from_secs_f64(number as f64 / STEADY_RATE);
-                if due >= began + time {
-                    break;
-                }
-                tokio::time::sleep_until(due.into()).await;
-                // An odd factor makes the order of the keys look random to the store.
-                let i = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
-                client.set(key(i), value_of(number)).await.expect("the cluster takes writes");
-                took.push(due.elapsed());
-            }
-            took
-        })
-    });
-    let mut all = Vec::new();
-    for writer in writers.collect::<Vec<_>>() {
-        all.extend(writer.await.expect("every write succeeds"));
-    }
-    all.sort_unstable();
-    all
-}
-
 /// Returns the index of the newest snapshot of each member.
 async fn snapshots(cluster: &Cluster) -> Vec<u64> {
     let mut ends = Vec::new();
@@ -289,11 +230,4 @@ async fn snapshots(cluster: &Cluster) -> Vec<u64> {
         ends.push(cluster.status(number).await.expect("it answers").snapshot_index);
     }
     ends
-}
-
-/// Returns the number in an environment variable, or `usual` if it is unset.
-pub(crate) fn setting<T: FromStr>(name: &str, usual: T) -> T {
-    let number =
-        |text: String| text.parse().ok().unwrap_or_else(|| panic!("{name}={text}: no number"));
-    env::var(name).map_or(usual, number)
 }

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll;
-use crate::wire::{self, GetRequest, SetRequest};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll;
+use mokv_test_support::wire::{self, GetRequest, SetRequest};
 
 const KEY: &str = "a-key-that-is-nobodys-business";
 const VALUE: &str = "a-value\nthat-is-nobodys-business";

@@ -6,16 +6,15 @@ use std::path::Path;
 use std::process::Stdio;
 
 use bytes::Bytes;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::skip;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
-
-use crate::binary::mokv;
-use crate::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::skip;
 
 /// Runs `script` in a shell, with a server's command line as its arguments and the data directory
 /// as `$DATA`. Waits until the server has taken a write.

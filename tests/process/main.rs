@@ -64,10 +64,8 @@ mod bad_start;
 mod certificates;
 mod chaos;
 mod check;
-mod cli;
 mod client_crate;
 mod clocks;
-mod cluster;
 mod commands;
 mod config_files;
 mod coordination;
@@ -99,7 +97,6 @@ mod on_call;
 mod pause;
 mod pipelines;
 mod placement;
-mod poll;
 mod proxies;
 mod recovery;
 mod releases;
@@ -109,27 +106,9 @@ mod same_flags;
 mod serving;
 mod settings;
 mod shutdown;
-mod site;
 mod snapshot;
 mod tls;
 mod tools;
 mod typed_input;
 mod undo;
 mod users;
-#[path = "../support/version_1.rs"]
-mod version_1;
-mod wire;
-mod workload;
-
-#[path = "../support/binary.rs"]
-mod binary;
-#[path = "../support/grpc.rs"]
-mod grpc;
-#[path = "../support/ports.rs"]
-mod ports;
-#[path = "../support/process.rs"]
-mod process;
-#[path = "../support/seccomp.rs"]
-mod seccomp;
-#[path = "../support/skip.rs"]
-mod skip;

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use mokv::proto::etcdserverpb as pb;
 use mokv_client::{Client, Error, Options};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::exits_with;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::wire;
+use mokv_test_support::workload::{Ledger, Writers, value_of, verify};
 use rustix::process::Signal;
-
-use crate::bad_input::http_get;
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::dev::run;
-use crate::poll::{self, ensure};
-use crate::process::Process;
-use crate::wire;
-use crate::workload::{Ledger, Writers, value_of, verify};
 
 const WRITERS: usize = 16;
 const READERS: usize = 8;
@@ -66,15 +65,15 @@ async fn three_members_become_five_and_three_again_under_load() {
 async fn leaving_needs_a_confirmation_and_enough_voters_that_stay() {
     let mut cluster = Cluster::start(3).await;
     let addr = cluster.nodes[1].rpc_addr.clone();
-    let asked = run(&["leave", "--endpoints", &addr], 2).await;
+    let asked = exits_with(&["leave", "--endpoints", &addr], 2).await;
     let error = String::from_utf8_lossy(&asked.stderr).into_owned();
     assert!(error.contains(&format!("mokv leave --yes --endpoints {addr}")), "{error}");
-    let refused = run(&["leave", "--yes", "--endpoints", &addr], 1).await;
+    let refused = exits_with(&["leave", "--yes", "--endpoints", &addr], 1).await;
     let error = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(error.contains("min-voters is 3") && error.contains("--force"), "{error}");
     cluster.wait_for_voters(&[0, 1, 2]).await;
 
-    run(&["leave", "--yes", "--force", "--endpoints", &addr], 0).await;
+    exits_with(&["leave", "--yes", "--force", "--endpoints", &addr], 0).await;
     let status = poll::until_exit(&mut cluster.take_process(1), STOP_LIMIT).await;
     assert!(status.success(), "{status}");
     cluster.wait_for_voters(&[0, 2]).await;
@@ -142,7 +141,7 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
     })
     .await;
     assert!(status.recovering && status.last_index > 0, "{status:?}");
-    let printed = run(&["status", "--output", "json", "--endpoints", &addr], 1).await.stdout;
+    let printed = exits_with(&["status", "--output", "json", "--endpoints", &addr], 1).await.stdout;
     let printed = String::from_utf8_lossy(&printed);
     assert!(printed.contains(r#""revision":null,"keys":null"#), "{printed}");
     let members = call("/etcdserverpb.Cluster/MemberList").await.expect("it answers");
@@ -179,7 +178,7 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
 async fn a_dead_member_is_removed_by_its_name() {
     let mut cluster = Cluster::start(3).await;
     let endpoints = &cluster.nodes[0].rpc_addr.clone();
-    let refused = run(&["remove", "node-2", "--force", "--endpoints", endpoints], 1).await;
+    let refused = exits_with(&["remove", "node-2", "--force", "--endpoints", endpoints], 1).await;
     let error = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(error.contains("the member is alive") && error.contains("mokv leave"), "{error}");
     cluster.kill(2);

@@ -11,14 +11,13 @@ use mokv_client::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use mokv_client::{Client, Error};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::environment::setting;
+use mokv_test_support::keys::{delete_all, key};
+use mokv_test_support::memory::status_bytes;
+use mokv_test_support::poll::{self, ensure};
 use tokio::task::JoinSet;
-
-use crate::binary::mokv;
-use crate::cluster::Cluster;
-use crate::large::{delete_all, setting};
-use crate::poll::{self, ensure};
-use crate::room::status_bytes;
-use crate::snapshot::key;
 
 const WRITERS: u64 = 8;
 /// The operations of one transaction.

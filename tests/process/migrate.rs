@@ -1,7 +1,7 @@
 //! Tests `mokv migrate` where no etcd answers. `make migrate` runs it on etcd.
 
-use crate::cli::at;
-use crate::cluster::Cluster;
+use mokv_test_support::cli::at;
+use mokv_test_support::cluster::Cluster;
 
 #[tokio::test]
 async fn a_member_that_runs_mokv_or_is_down_is_neither_frozen_nor_thawed() {

@@ -4,15 +4,14 @@
 use std::fs;
 use std::process::Stdio;
 
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
-
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::skip;
 
 const UNSHARE: &str = "unshare --map-root-user --pid --fork --kill-child --mount-proc";
 

@@ -6,16 +6,15 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::machine::{Machine, client, until_logged, until_ready};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::{cli, poll, skip};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
-
-use crate::bad_input::http_get;
-use crate::binary::mokv;
-use crate::cluster::{READY_LIMIT, STOP_LIMIT};
-use crate::etcd_flags::{Machine, client, until_logged, until_ready};
-use crate::ports::free_ports;
-use crate::process::Process;
-use crate::{cli, poll, skip};
 
 const UNSHARE: &str = "unshare --map-root-user --mount";
 
@@ -23,19 +22,17 @@ fn own_hosts_file() -> skip::Requirement {
     skip::succeeds("mount namespaces", &format!("{UNSHARE} mount --bind /dev/null /etc/hosts"))
 }
 
-impl Machine {
-    /// Starts `mokv` with only the names in the file `NAME.hosts`.
-    fn start_with_names(&self, name: &str, hosts: &str, arguments: &str) -> Process {
-        fs::write(self.path().join(format!("{name}.hosts")), hosts).expect("a file");
-        fs::write(self.path().join("nsswitch"), "hosts: files\n").expect("a file");
-        let script = format!(
-            "mount --bind {name}.hosts /etc/hosts; [ ! -e /etc/nsswitch.conf ] || \
-             mount --bind nsswitch /etc/nsswitch.conf; exec \"$0\" {arguments} --data-dir {name}"
-        );
-        let mut command = Command::new("env");
-        command.args(UNSHARE.split(' ')).args(["sh", "-ec", &script]);
-        self.spawn(command.arg(fs::canonicalize(mokv()).expect("it exists")))
-    }
+/// Starts `mokv` with only the names in the file `NAME.hosts`.
+fn start_with_names(machine: &Machine, name: &str, hosts: &str, arguments: &str) -> Process {
+    fs::write(machine.path().join(format!("{name}.hosts")), hosts).expect("a file");
+    fs::write(machine.path().join("nsswitch"), "hosts: files\n").expect("a file");
+    let script = format!(
+        "mount --bind {name}.hosts /etc/hosts; [ ! -e /etc/nsswitch.conf ] || \
+         mount --bind nsswitch /etc/nsswitch.conf; exec \"$0\" {arguments} --data-dir {name}"
+    );
+    let mut command = Command::new("env");
+    command.args(UNSHARE.split(' ')).args(["sh", "-ec", &script]);
+    machine.spawn(command.arg(fs::canonicalize(mokv()).expect("it exists")))
 }
 
 #[tokio::test]
@@ -58,7 +55,7 @@ async fn a_cluster_forms_although_each_machine_maps_its_own_name_to_loopback() {
                      --metrics-port {metrics} --bootstrap-expect 2 --start-join-addrs n1:{peer},n2:{peer}"
                 ),
             };
-            machine.start_with_names(&format!("n{own}"), &(line(1) + &line(2)), &arguments)
+            start_with_names(&machine, &format!("n{own}"), &(line(1) + &line(2)), &arguments)
         };
         for server in &[start(1), start(2)] {
             until_ready(server).await;
@@ -77,14 +74,14 @@ async fn a_member_serves_without_its_own_name_or_waits_for_it() {
         "etcd --listen-client-urls http://127.0.0.1:{rpc} --listen-peer-urls http://127.0.0.1:{peer} \
          --initial-advertise-peer-urls http://kv:{peer}"
     );
-    let mut waiting = machine.start_with_names("kv", "", &native);
+    let mut waiting = start_with_names(&machine, "kv", "", &native);
     until_logged(&waiting, "waiting for DNS").await;
     fs::write(machine.path().join("kv.hosts"), "127.0.0.1 kv\n").expect("a file");
     until_ready(&waiting).await;
     client(rpc, None).set("key", "kept").await.expect("a write");
     waiting.kill();
     for arguments in [of_etcd, format!("{native} --listen-ip 127.0.0.1")] {
-        let server = machine.start_with_names("kv", "", &arguments);
+        let server = start_with_names(&machine, "kv", "", &arguments);
         until_ready(&server).await;
         assert_eq!(cli::at(&format!("127.0.0.1:{rpc}"), "get key").await.ok().trim(), "kept");
     }

@@ -6,6 +6,16 @@ use std::time::{Duration, Instant};
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use mokv_client::{Client, Credentials, Options};
+use mokv_test_support::auth::{self, PASSWORD};
+use mokv_test_support::cli;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::grpc::{self, Call, framed};
+use mokv_test_support::keys::{key, write_all};
+use mokv_test_support::machine::{self, Machine, until_logged};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::wire::{self, GetRequest, SetRequest};
 use prost::Message;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -13,17 +23,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::interval;
-
-use crate::auth::{self, PASSWORD};
-use crate::bad_input::http_get;
-use crate::cli;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::etcd_flags::{self, Machine, until_logged};
-use crate::grpc::{self, Call, framed};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::snapshot::{key, write_all};
-use crate::wire::{GetRequest, SetRequest};
 
 const KEYS: u64 = 1_000_000;
 const CLIENTS: u64 = 200;
@@ -254,14 +253,14 @@ async fn slow_calls_have_keys_only_under_the_flags_of_etcd_and_changes_of_users_
              --warning-unary-request-duration 1ms --warning-apply-duration=1h {more}"
         );
         let server = machine.start("one", &flags);
-        let client = etcd_flags::client(ports[0], None);
+        let client = machine::client(ports[0], None);
         poll::until("it serves", READY_LIMIT, async || client.set("first", "").await).await;
         for number in 0..20 {
             client.set(format!("huge/{number}"), vec![0; 1 << 20]).await.expect("it is written");
         }
         let range =
             RangeRequest { key: "huge/".into(), range_end: "huge0".into(), ..Default::default() };
-        crate::wire::call(&addr, "/etcdserverpb.KV/Range", &range).await.expect("it answers");
+        wire::call(&addr, "/etcdserverpb.KV/Range", &range).await.expect("it answers");
         auth::add_users(&addr).await;
         auth::enable(&addr).await;
         let stranger = client.with_credentials(Credentials::new("mallory\n", "guess"));

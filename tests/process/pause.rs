@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use mokv_client::{Client, Options};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll;
+use mokv_test_support::wire::{self, GetRequest, GetResponse};
 use rustix::process::Signal;
-
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll;
-use crate::wire::{self, GetRequest, GetResponse};
 
 const ROUNDS: usize = 5;
 const OK: u32 = 0;

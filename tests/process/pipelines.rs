@@ -6,24 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mokv::proto::etcdserverpb::AuthUserRevokeRoleRequest;
 use mokv::service::Method;
 use mokv_client::{Client, Credentials, Error, Keys, RangeRequest, TxnRequest};
+use mokv_test_support::auth::{self, PASSWORD};
+use mokv_test_support::cli::{self, at};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::{metric, pipelined};
+use mokv_test_support::skip;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
-
-use crate::auth::{self, PASSWORD};
-use crate::bad_input::http_get;
-use crate::cli::{self, at};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::skip;
-
-async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
-    let page = http_get(&cluster.nodes[member].metrics_addr, "/metrics").await;
-    page.lines().find_map(|it| it.strip_prefix(name)?.trim().parse().ok()).expect(name)
-}
-
-pub(crate) async fn pipelined(cluster: &Cluster, member: usize) -> u64 {
-    metric(cluster, member, "mokv_rpc_pipelined_total").await
-}
 
 /// Writes a key in concurrent calls, and returns their results without repeats.
 async fn burst(client: &Client, key: &'static str) -> Vec<&'static str> {

@@ -4,11 +4,11 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::bad_input::http_get;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::dev::run;
-use crate::poll::{self, ensure};
-use crate::workload::{Ledger, Writers, verify};
+use mokv_test_support::cli::exits_with;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::workload::{Ledger, Writers, verify};
 use rustix::process::Signal;
 
 /// Starts the voters 0 to 2, and the non-voters 3 and 4.
@@ -25,7 +25,8 @@ async fn with_non_voters() -> Cluster {
 
 /// Runs a command at one member, and returns all that it prints.
 async fn command(cluster: &Cluster, at: usize, words: &[&str], code: i32) -> String {
-    let output = run(&[words, &["--endpoints", &cluster.nodes[at].rpc_addr]].concat(), code).await;
+    let output =
+        exits_with(&[words, &["--endpoints", &cluster.nodes[at].rpc_addr]].concat(), code).await;
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
@@ -45,7 +46,7 @@ async fn a_non_voter_is_ready_shows_its_role_and_serves_the_clients_that_name_it
 
 #[tokio::test]
 async fn a_non_voter_refuses_to_bootstrap() {
-    let output = run(&["config", "--non-voter", "--bootstrap"], 2).await;
+    let output = exits_with(&["config", "--non-voter", "--bootstrap"], 2).await;
     assert!(String::from_utf8_lossy(&output.stderr).contains("a non-voter cannot bootstrap"));
 }
 

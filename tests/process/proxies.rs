@@ -17,15 +17,14 @@ use mokv::rpc::tls::certificates::Authority;
 use mokv_client::{
     Client, Options, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchError,
 };
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::pipelined;
+use mokv_test_support::tls::{Files, trusting};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
-
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::pipelines::pipelined;
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
-use crate::tls::{Files, trusting};
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/proxies.md");
 const KEY: &str = "rust";

@@ -3,14 +3,13 @@
 use std::fs;
 use std::process::Command;
 
+use mokv_test_support::cli;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::machine::until_logged;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::{Site, base64, url};
 use rustix::process::Signal;
 use serde_json::json;
-
-use crate::cli;
-use crate::cluster::READY_LIMIT;
-use crate::etcd_flags::until_logged;
-use crate::poll::{self, ensure};
-use crate::site::{Site, base64, url};
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 

@@ -2,17 +2,14 @@
 
 use std::fs;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Error};
-
-use crate::cli;
-use crate::cluster::Cluster;
-use crate::large::delete_all;
-use crate::poll;
-use crate::skip;
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::files::{ballast_of, disk_bytes};
+use mokv_test_support::keys::delete_all;
+use mokv_test_support::memory::resident_bytes;
+use mokv_test_support::{cli, poll, skip};
 
 /// The number of writes of one client, each in its own log entry.
 const WRITES: u64 = 20_000;
@@ -170,36 +167,9 @@ async fn wait_for_room(client: &Client) {
     .await;
 }
 
-/// Returns the path of the other file on a member's volume, which only the member has mounted.
-pub(crate) fn ballast_of(cluster: &Cluster, number: usize) -> PathBuf {
-    let data_dir = &cluster.nodes[number].data_dir;
-    let root = PathBuf::from(format!("/proc/{}/root", cluster.nodes[number].id()));
-    root.join(data_dir.strip_prefix("/").expect("it is absolute")).join("ballast")
-}
-
 async fn write(client: &Client, count: u64) {
     for _ in 0..count {
         // On a busy machine the leader may change. The failed write may still be applied.
         while client.set("k", "8 bytes.").await.is_err() {}
     }
-}
-
-/// Returns the resident memory of a process.
-pub(crate) fn resident_bytes(pid: u32) -> u64 {
-    status_bytes(pid, "VmRSS:")
-}
-
-/// Returns a size in the status of a process.
-pub(crate) fn status_bytes(pid: u32, field: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let resident = status.lines().find_map(|line| line.strip_prefix(field));
-    let kib = resident.and_then(|text| text.trim().strip_suffix(" kB")).expect("Linux tells it");
-    kib.parse::<u64>().expect("a number") << 10
-}
-
-/// Returns the disk space of the files in a directory.
-pub(crate) fn disk_bytes(directory: &Path) -> u64 {
-    let files = fs::read_dir(directory).expect("the directory exists");
-    let blocks = files.filter_map(|file| file.and_then(|file| file.metadata()).ok());
-    blocks.map(|file| 512 * file.blocks()).sum()
 }

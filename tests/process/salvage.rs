@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 
-use crate::binary::mokv;
-use crate::cluster::{Cluster, STOP_LIMIT};
-use crate::poll;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, STOP_LIMIT};
+use mokv_test_support::poll;
 
 #[tokio::test]
 async fn the_intact_keys_of_a_damaged_last_copy_are_salvaged() {

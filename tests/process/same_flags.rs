@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
 
 #[tokio::test]
 async fn servers_that_expect_each_other_form_one_cluster_once_all_run() {

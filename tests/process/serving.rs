@@ -2,15 +2,14 @@
 
 use std::fs;
 
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::files::ballast_of;
+use mokv_test_support::machine::until_logged;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::site::{Site, base64};
+use mokv_test_support::{cli, skip};
 use serde_json::{Value, json};
-
-use crate::bad_input::http_get;
-use crate::cli;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::room::ballast_of;
-use crate::site::{Site, base64};
-use crate::skip;
 
 /// The message on which etcd's Go client repeats any call on another endpoint.
 const ELSEWHERE: &str = "there is no connection available";
@@ -62,7 +61,7 @@ async fn a_server_that_is_not_admitted_sends_its_clients_away() {
     site.until_exit('c').await;
     fs::remove_dir_all(site.dir('c')).expect("it exists");
     site.start('c', "abc", "--initial-cluster-state existing");
-    crate::etcd_flags::until_logged(&site.servers[&'c'], "entered a cluster").await;
+    until_logged(&site.servers[&'c'], "entered a cluster").await;
     sends_away(&site.addr('c'), "has not joined a cluster").await;
     for order in ["cab", "acb"] {
         let endpoints = Vec::from_iter(order.chars().map(|name| site.addr(name))).join(",");

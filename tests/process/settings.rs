@@ -6,15 +6,14 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use mokv_test_support::cli;
+use mokv_test_support::cluster::{READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::machine::{Machine, until_ready};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-
-use crate::cli;
-use crate::cluster::{READY_LIMIT, STOP_LIMIT};
-use crate::etcd_flags::{Machine, until_ready};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
 
 /// A cluster of one.
 struct Server {

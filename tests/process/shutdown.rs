@@ -6,13 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::Request;
+use mokv_test_support::cluster::{Cluster, STOP_LIMIT};
+use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::{grpc, poll};
 use rustix::process::Signal;
 use tokio::net::TcpStream;
-
-use crate::cluster::{Cluster, STOP_LIMIT};
-use crate::grpc;
-use crate::poll;
-use crate::workload::{Ledger, Writers, verify};
 
 /// Far below the ten seconds that a draining server gives its clients.
 const AT_ONCE: Duration = Duration::from_secs(2);

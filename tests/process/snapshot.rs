@@ -1,25 +1,16 @@
 //! Tests a million keys: the log is truncated after a snapshot, and a new member installs it.
 
 use std::fs;
-use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mokv_client::etcdserverpb::request_op::Request;
-use mokv_client::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use mokv_client::{Client, Error, Status};
-
-use crate::cluster::Cluster;
-use crate::poll::{self, ensure};
-use crate::wire;
+use mokv_client::Status;
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::keys::{key, value_of, write_all};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::wire;
 
 const KEYS: u64 = 1_000_000;
-const VALUE_BYTES: usize = 64;
-/// The transactions in flight while the keys are written, and the keys in each.
-const WRITERS: u64 = 32;
-const BATCH: u64 = 32;
-/// The most tries of a write whose outcome was lost in an election.
-const MAX_REPEATS: usize = 10;
 /// The time limit to take, send and install a snapshot of a million keys on a small machine.
 const BULK_LIMIT: Duration = Duration::from_secs(120);
 
@@ -73,58 +64,12 @@ async fn a_million_keys_survive_truncation_a_fresh_member_and_a_restart() {
     }
 }
 
-pub(crate) fn key(i: u64) -> String {
-    format!("key-{i:012}")
-}
-
-pub(crate) fn value_of(i: u64) -> Vec<u8> {
-    format!("{i:0VALUE_BYTES$}").into_bytes()
-}
-
 /// Returns the name of the oldest segment of a member's log.
 fn oldest_segment(data_dir: &Path) -> String {
     let entries = fs::read_dir(data_dir).expect("a member has a data directory");
     let names = entries.map(|entry| entry.expect("it can be listed").file_name());
     let names = names.map(|name| name.to_string_lossy().into_owned());
     names.filter(|name| name.starts_with("wal-")).min().expect("a member has a log")
-}
-
-/// Writes `keys` keys, and returns the number of repeated transactions.
-pub(crate) async fn write_all(client: &Client, keys: u64) -> usize {
-    let writer = |number: u64| {
-        let client = client.clone();
-        tokio::spawn(async move {
-            let mut repeated = 0;
-            for first in (number * BATCH..keys).step_by((WRITERS * BATCH) as usize) {
-                repeated += write_until_acknowledged(&client, first..keys.min(first + BATCH)).await;
-            }
-            repeated
-        })
-    };
-    let mut repeated = 0;
-    for task in (0..WRITERS).map(writer).collect::<Vec<_>>() {
-        repeated += task.await.expect("every write succeeds in the end");
-    }
-    repeated
-}
-
-/// Writes keys in one transaction until it is acknowledged. Returns the number of repetitions.
-async fn write_until_acknowledged(client: &Client, keys: Range<u64>) -> usize {
-    let put = |i| {
-        let (key, value) = (key(i).into(), value_of(i).into());
-        let put = PutRequest { key, value, ..PutRequest::default() };
-        RequestOp { request: Some(Request::RequestPut(put)) }
-    };
-    let success = keys.clone().map(put).collect();
-    let request = TxnRequest { success, ..TxnRequest::default() };
-    for repeated in 0..MAX_REPEATS {
-        match client.txn(request.clone()).await {
-            Ok(_) => return repeated,
-            Err(Error::OutcomeUnknown { .. } | Error::Unavailable { .. }) => {}
-            Err(other) => panic!("keys {keys:?}: {other}"),
-        }
-    }
-    panic!("keys {keys:?} were not acknowledged in {MAX_REPEATS} tries");
 }
 
 async fn wait_for_status(

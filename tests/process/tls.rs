@@ -1,77 +1,20 @@
 //! Clusters with TLS: the way there from plaintext, new certificates under load, and strangers.
 
 use std::fs;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use mokv::rpc::tls::certificates::{Authority, gossip_key};
-use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
+use mokv_client::{Client, Identity, Options};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::tls::{Files, PEER_NAME, trusting};
+use mokv_test_support::workload::{self, Writers};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use rustix::process::Signal;
 
-use crate::bad_input::http_get;
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::workload::{self, Writers};
-
-/// The DNS name of all members.
-const PEER_NAME: &str = "peer.mokv";
 /// The log line of a server that uses changed files.
 const RELOADED: &str = "read the changed certificates and keys";
-
-/// The files of all members. They share one certificate.
-pub(crate) struct Files {
-    dir: PathBuf,
-}
-
-impl Files {
-    pub(crate) fn new(cluster: &Cluster, authority: &Authority) -> Files {
-        let files = Files { dir: cluster.directory().join("tls") };
-        fs::create_dir_all(&files.dir).expect("the test's directory is writable");
-        files.trust(&[authority]);
-        files.sign(authority);
-        files.write("gossip.key", &gossip_key());
-        files
-    }
-
-    fn write(&self, name: &str, text: &str) {
-        fs::write(self.dir.join(name), text).expect("the test's directory is writable");
-    }
-
-    fn trust(&self, authorities: &[&Authority]) {
-        let pems: Vec<String> = authorities.iter().map(|authority| authority.pem()).collect();
-        self.write("ca.crt", &pems.concat());
-    }
-
-    fn sign(&self, authority: &Authority) {
-        self.sign_for(authority, &["127.0.0.1"]);
-    }
-
-    /// Replaces the members' certificate with one for these hosts.
-    pub(crate) fn sign_for(&self, authority: &Authority, hosts: &[&str]) {
-        let names = [hosts, &[PEER_NAME]].concat();
-        let (cert, key) = authority.sign("member", &names).expect("valid names");
-        self.write("tls.crt", &cert);
-        self.write("tls.key", &key);
-    }
-
-    /// Returns the lines of a config file.
-    pub(crate) fn settings(&self) -> String {
-        let file = |name: &str| self.dir.join(name).display().to_string();
-        format!(
-            "tls-cert-file: {}\ntls-key-file: {}\ntls-trusted-ca-file: {}\ntls-gossip-key-file: {}\n",
-            file("tls.crt"),
-            file("tls.key"),
-            file("ca.crt"),
-            file("gossip.key")
-        )
-    }
-}
-
-pub(crate) fn trusting(authorities: &[&Authority]) -> ClientTlsConfig {
-    let pems = authorities.iter().map(|authority| Certificate::from_pem(authority.pem()));
-    ClientTlsConfig::new().ca_certificates(pems)
-}
 
 /// Restarts the members one after the other, each with these lines in its config file.
 async fn restart_with(cluster: &mut Cluster, settings: &str) {

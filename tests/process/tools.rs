@@ -2,14 +2,13 @@
 
 use std::fs;
 
+use mokv_test_support::cli;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::machine::until_logged;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::site::{Site, url};
 use serde_json::{Value, json};
-
-use crate::bad_input::http_get;
-use crate::cli;
-use crate::cluster::READY_LIMIT;
-use crate::etcd_flags::until_logged;
-use crate::poll::{self, ensure};
-use crate::site::{Site, url};
 
 const EXISTING: &str = "--initial-cluster-state existing";
 

@@ -4,10 +4,9 @@ use std::fs;
 
 use mokv::rpc::tls::certificates::Authority;
 use mokv_client::Identity;
-
-use crate::cli::{at, command, run};
-use crate::cluster::Cluster;
-use crate::tls::{Files, trusting};
+use mokv_test_support::cli::{at, command, run};
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::tls::{Files, trusting};
 
 #[tokio::test]
 async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it_holds_data() {

@@ -4,12 +4,11 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
 use mokv_client::{Client, DeleteRangeRequest, Keys, PutRequest, TxnRequest};
+use mokv_test_support::cli::{self, Ran, command};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
-
-use crate::cli::{self, Ran, command};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -275,8 +274,7 @@ async fn a_revision_without_a_change_is_an_error_unless_a_prefix_explains_it() {
     let mut file = std::fs::File::create(&path).expect("it is writable");
     save(&mut store, ClusterId(1), SnapshotMeta::default(), Kind::Mokv, &mut file)
         .expect("it fits");
-    let undo =
-        async |flags: &str| crate::cli::at(addr, &format!("undo --yes --revision {flags}")).await;
+    let undo = async |flags: &str| cli::at(addr, &format!("undo --yes --revision {flags}")).await;
     undo(&format!("3 --from {}", path.display())).await.says(1, "found no change in revision 3");
     let revision = cluster.client().set("a", "v").await.expect("it serves");
     undo(&format!("{revision} --prefix b")).await.says(0, "changed no key with this prefix");

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::cli::{self, Ran};
-use crate::cluster::Cluster;
+use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cluster::Cluster;
 
 const POLICY: &str = "\
 enabled: true

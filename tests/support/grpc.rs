@@ -9,28 +9,28 @@ use tokio::net::TcpStream;
 
 /// A call to make.
 #[derive(Clone, Debug)]
-pub(crate) struct Call<'a> {
+pub struct Call<'a> {
     /// The path, such as `/api.KV/Get`.
-    pub(crate) path: &'a str,
+    pub path: &'a str,
     /// The headers in addition to those of every gRPC call.
-    pub(crate) headers: &'a [(&'static str, &'a str)],
+    pub headers: &'a [(&'static str, &'a str)],
     /// The body, with the five-byte prefix of its message.
-    pub(crate) body: Bytes,
+    pub body: Bytes,
 }
 
 /// The response.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub struct Answer {
     /// The `grpc-status`; `None` when the stream ended without one.
-    pub(crate) status: Option<u32>,
+    pub status: Option<u32>,
     /// The `grpc-message`, still percent-encoded.
-    pub(crate) message: String,
+    pub message: String,
     /// All data of the response, prefixes included.
-    pub(crate) body: Bytes,
+    pub body: Bytes,
 }
 
 /// Returns a message with its five-byte prefix.
-pub(crate) fn framed(message: &[u8]) -> Bytes {
+pub fn framed(message: &[u8]) -> Bytes {
     let mut body = BytesMut::with_capacity(5 + message.len());
     body.put_u8(0);
     body.put_u32(u32::try_from(message.len()).expect("a message is smaller than 4 GiB"));
@@ -39,7 +39,7 @@ pub(crate) fn framed(message: &[u8]) -> Bytes {
 }
 
 /// Makes a call on a new connection.
-pub(crate) async fn call(addr: &str, call: &Call<'_>) -> io::Result<Answer> {
+pub async fn call(addr: &str, call: &Call<'_>) -> io::Result<Answer> {
     let socket = TcpStream::connect(addr).await?;
     let (sender, connection) = client::handshake(socket).await.map_err(io::Error::other)?;
     let driver = tokio::spawn(connection);
@@ -49,7 +49,7 @@ pub(crate) async fn call(addr: &str, call: &Call<'_>) -> io::Result<Answer> {
 }
 
 /// Makes a call on an open connection.
-pub(crate) async fn exchange(
+pub async fn exchange(
     sender: client::SendRequest<Bytes>,
     addr: &str,
     call: &Call<'_>,

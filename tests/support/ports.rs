@@ -10,7 +10,7 @@ const FIRST: u16 = 12_000;
 const LAST: u16 = 31_999;
 
 /// Returns ports without a listener on TCP and UDP. Each port is returned only once per process.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
+pub fn free_ports(count: usize) -> Vec<u16> {
     static TAKEN: Mutex<u16> = Mutex::new(0);
     // The lock keeps other threads out of a range of ports, which `mokv dev` needs.
     let mut taken = TAKEN.lock().expect("no thread panics with the lock");

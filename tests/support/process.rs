@@ -9,14 +9,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// A program, running or ended, whose output goes to a file.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub struct Process {
     child: Child,
     log: PathBuf,
 }
 
 impl Process {
     /// Starts `command` with its standard output and error appended to the file `log`.
-    pub(crate) fn spawn(command: &mut Command, log: &Path) -> io::Result<Process> {
+    pub fn spawn(command: &mut Command, log: &Path) -> io::Result<Process> {
         let output = OpenOptions::new().create(true).append(true).open(log)?;
         // A server would warn of this variable of the tests.
         command.env_remove("MOKV_BINARY");
@@ -26,19 +26,19 @@ impl Process {
     }
 
     /// Returns the process id.
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns everything that the process has printed so far.
-    pub(crate) fn output(&self) -> String {
+    pub fn output(&self) -> String {
         fs::read(&self.log)
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_else(|error| format!("({} cannot be read: {error})", self.log.display()))
     }
 
     /// Sends a signal to the process, unless it has ended.
-    pub(crate) fn signal(&mut self, signal: Signal) {
+    pub fn signal(&mut self, signal: Signal) {
         if self.exit_status().is_none() {
             let id = Pid::from_child(&self.child);
             kill_process(id, signal).expect("a child that was not waited for can be signalled");
@@ -46,13 +46,13 @@ impl Process {
     }
 
     /// Ends the process at once, as `kill -9` does, and waits for its end.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.child.wait().expect("a child can be waited for");
     }
 
     /// Returns the exit status, or `None` while the process runs.
-    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("a child can be waited for")
     }
 }

@@ -12,7 +12,7 @@ const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
 
 /// Calls `work` on a thread where io_uring fails, as under the default profiles of Docker and containerd.
 /// Processes that it starts inherit that.
-pub(crate) fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let confined = || {
         deny().expect("the kernel takes seccomp filters");
         work()

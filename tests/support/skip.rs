@@ -7,7 +7,6 @@
 //! Rust's test harness cannot skip at run time, so it counts such a test as passed. The reason goes
 //! to stderr, and to the file that `SKIPPED_TESTS` names. `make test` prints that file at its end,
 //! and `.ci/run` as root fails unless it is empty.
-#![allow(dead_code, reason = "each test program uses only some of the requirements")]
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -21,9 +20,10 @@ use rustix::process::{Resource, getrlimit};
 const MIN_MEMLOCK_BYTES: u64 = 8 << 20;
 
 /// The result of probing the machine. The error names what is missing.
-pub(crate) type Requirement = Result<(), String>;
+pub type Requirement = Result<(), String>;
 
 /// Returns from the test, and reports it as skipped, at the first [`Requirement`] that is not met.
+#[macro_export]
 macro_rules! unless {
     ($($requirement:expr),+ $(,)?) => {
         $(if let Err(reason) = $requirement {
@@ -31,10 +31,10 @@ macro_rules! unless {
         })+
     };
 }
-pub(crate) use unless;
+pub use unless;
 
 /// Reports the test of this thread as skipped.
-pub(crate) fn report(reason: &str) {
+pub fn report(reason: &str) {
     let line = format!("{}: {reason}\n", thread::current().name().unwrap_or("a test"));
     // The harness would capture `eprint!`.
     io::stderr().write_all(format!("SKIPPED {line}").as_bytes()).expect("stderr is writable");
@@ -46,7 +46,7 @@ pub(crate) fn report(reason: &str) {
 }
 
 /// Requires that a shell command succeeds. `what` names the capability that the command probes.
-pub(crate) fn succeeds(what: &str, script: &str) -> Requirement {
+pub fn succeeds(what: &str, script: &str) -> Requirement {
     let output = Command::new("sh").args(["-ec", script]).output().expect("sh can be started");
     if output.status.success() {
         return Ok(());
@@ -58,20 +58,21 @@ pub(crate) fn succeeds(what: &str, script: &str) -> Requirement {
 }
 
 /// Requires root.
-pub(crate) fn root() -> Requirement {
+pub fn root() -> Requirement {
     rustix::process::geteuid().is_root().then_some(()).ok_or_else(|| "needs root".to_owned())
 }
 
 /// Requires that `unshare --map-root-user --mount` can mount file systems.
-pub(crate) fn mounts() -> Requirement {
+pub fn mounts() -> Requirement {
     succeeds("user namespaces", "unshare --map-root-user --mount mount -t tmpfs tmpfs /tmp")
 }
 
 /// A small filesystem, in the mount namespace of a child. It requires [`mounts`].
-pub(crate) struct Volume(Child);
+pub struct Volume(Child);
 
 impl Volume {
-    pub(crate) fn new(size_bytes: usize) -> Volume {
+    /// Mounts an empty tmpfs.
+    pub fn new(size_bytes: usize) -> Volume {
         let script =
             format!("mount -t tmpfs -o size={size_bytes} tmpfs /tmp; cd /tmp; echo; read end");
         let mut command = Command::new("unshare");
@@ -82,7 +83,8 @@ impl Volume {
         volume
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    /// Returns the path at which processes outside the namespace reach a file.
+    pub fn path(&self, name: &str) -> PathBuf {
         format!("/proc/{}/cwd/{name}", self.0.id()).into()
     }
 }
@@ -95,13 +97,13 @@ impl Drop for Volume {
 }
 
 /// Requires io_uring, with enough locked memory.
-pub(crate) fn io_uring() -> Requirement {
+pub fn io_uring() -> Requirement {
     io_uring::IoUring::new(1).map_err(|error| format!("needs io_uring ({error})"))?;
     at_least(MIN_MEMLOCK_BYTES, getrlimit(Resource::Memlock).current, "bytes of locked memory")
 }
 
 /// Requires that this process may raise its limit of open files to `count`.
-pub(crate) fn open_files(count: u64) -> Requirement {
+pub fn open_files(count: u64) -> Requirement {
     at_least(count, getrlimit(Resource::Nofile).maximum, "open files")
 }
 

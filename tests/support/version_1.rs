@@ -4,10 +4,10 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{KeyPair, SigningKey};
 
 /// The number of fields from the serial number to the key. Extensions are the next.
-pub(crate) const FIELDS: usize = 6;
+pub const FIELDS: usize = 6;
 
 /// Signs the `count` fields that follow the version of a certificate. Returns the result in PEM.
-pub(crate) fn sign(certificate: &rcgen::Certificate, count: usize, issuer: &KeyPair) -> String {
+pub fn sign(certificate: &rcgen::Certificate, count: usize, issuer: &KeyPair) -> String {
     let split = |der: &[u8]| {
         yasna::parse_der(der, |it| it.collect_sequence_of(|it| it.read_der())).expect("a sequence")
     };

@@ -1,10 +1,10 @@
 //! Runs a command with io_uring denied, as in a default container: `without-io-uring make test`.
 
-mod seccomp;
-
 use std::env;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
+
+use mokv_test_support::seccomp;
 
 fn main() -> ExitCode {
     let mut arguments = env::args_os().skip(1);

@@ -12,17 +12,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ::mokv::prng::Prng;
+use mokv_test_support::binary;
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
 use prost::Message;
 
 use super::{Bench, MOKV, Part};
+use crate::Result;
 use crate::http2::{self, Endpoint};
 use crate::keys::{self, Workload};
 use crate::load::{self, Load, quantile_ms};
-use crate::ports::free_ports;
-use crate::process::Process;
 use crate::report::number;
 use crate::store::{self, Store};
-use crate::{Result, binary};
 
 pub(super) const PART: Part = Part {
     name: "archive",

@@ -6,16 +6,18 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use mokv_test_support::grpc;
+use mokv_test_support::ports::free_ports;
+
 use super::{Bench, ETCD, MOKV, Part, STORES};
 use crate::channel::Channel;
 use crate::disk::{Disk, Flush};
 use crate::keys::Workload::{self, Get, Put};
 use crate::link::{self, FAR, Link, Speed};
 use crate::load::{self, Arrivals, Load, quantile_ms};
-use crate::ports::free_ports;
 use crate::report::{cell, number};
 use crate::store::{self, Server, Store};
-use crate::{Result, etcd, grpc, keys, mokv};
+use crate::{Result, etcd, keys, mokv};
 
 pub(super) const PART: Part =
     Part { name: "cloud", rows: || ROWS.map(|row| row.name.into()).into(), run };

@@ -4,13 +4,14 @@
 use std::fs;
 use std::process::Command;
 
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
+
 use super::{Bench, MOKV, Part};
 use crate::Result;
 use crate::http2::Endpoint;
 use crate::keys::{RANGE, VALUE, Workload};
 use crate::load::{self, Load};
-use crate::ports::free_ports;
-use crate::process::Process;
 use crate::report::{Target, cell, number};
 use crate::store;
 

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mokv::proto::etcdserverpb::{CompactionRequest, PutResponse};
+use mokv_test_support::binary;
 use prost::Message;
 use rustix::process::Signal;
 
@@ -16,7 +17,7 @@ use crate::http2::Connection;
 use crate::keys::{self, PUT};
 use crate::report::{Target, cell};
 use crate::store::{self, POLL_INTERVAL, Store};
-use crate::{Result, binary, load};
+use crate::{Result, load};
 
 pub(super) const PART: Part = Part { name: "migrate", rows: || ROWS.map(String::from).into(), run };
 

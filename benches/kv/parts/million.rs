@@ -5,12 +5,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::Command;
 use std::time::Duration;
 
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
+
 use super::{Bench, Part, STORES};
 use crate::Result;
 use crate::keys::{self, PAYLOAD_BYTES, VALUE, Workload};
 use crate::load::{self, Load, quantile_ms};
-use crate::ports::free_ports;
-use crate::process::Process;
 use crate::report::{Target, cell, number};
 use crate::store::{self, Store};
 

@@ -28,12 +28,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use mokv_test_support::binary;
 use serde_json::json;
 
 use crate::keys::{self, KEYS};
 use crate::report::Report;
 use crate::store::{self, Store};
-use crate::{Options, Result, binary, etcd, floor, machine, mokv};
+use crate::{Options, Result, etcd, floor, machine, mokv};
 
 const MOKV: &str = "mökv";
 const ETCD: &str = "etcd";

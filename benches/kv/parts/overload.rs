@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use mokv_test_support::grpc;
 use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -19,7 +20,7 @@ use super::{Bench, Part};
 use crate::channel::Channel;
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
-use crate::{Result, grpc, keys, store};
+use crate::{Result, keys, store};
 
 pub(super) const PART: Part =
     Part { name: "overload", rows: || ROWS.map(|(name, _)| name.into()).into(), run };

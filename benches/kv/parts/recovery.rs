@@ -4,11 +4,11 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use mokv::proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
+use mokv_test_support::ports::free_ports;
 use prost::Message;
 
 use super::large::{Data, OVERWRITE_RATE};
 use super::{Bench, ETCD, MOKV, Part};
-use crate::ports::free_ports;
 use crate::report::{Target, cell, number};
 use crate::store::{self, POLL_INTERVAL, Server, Store};
 use crate::{Result, keys, link, load};

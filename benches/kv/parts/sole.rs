@@ -6,16 +6,17 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Keys, Options, RangeRequest};
+use mokv_test_support::binary;
+use mokv_test_support::ports::free_ports;
 use prost::Message;
 
 use super::{Bench, ETCD, MOKV, Part};
 use crate::disk::{Disk, Flush};
 use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, Workload};
-use crate::ports::free_ports;
 use crate::report::{Target, cell, number};
 use crate::store::{self, Server};
-use crate::{Result, binary, http2, load};
+use crate::{Result, http2, load};
 
 pub(super) const SLOW_DISK: Part = Part {
     name: "slow-disk",

@@ -11,12 +11,13 @@ pub(crate) mod watchers;
 use std::path::Path;
 use std::time::Duration;
 
+use mokv_test_support::binary;
 use prost::Message;
 
 use crate::load;
 use crate::report::median;
 use crate::store::Store;
-use crate::{Result, binary, etcd, http2, machine, mokv};
+use crate::{Result, etcd, http2, machine, mokv};
 
 /// The number of watchers or leases on both stores.
 const COUNT: usize = 10_000;

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::{fs, io};
 
+use mokv_test_support::cluster::Cluster;
+
 use super::fixture;
 use super::mock::Mock;
-use crate::cluster::Cluster;
 
 const PAGE_ITEMS: usize = 4;
 

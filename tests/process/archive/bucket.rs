@@ -4,9 +4,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use mokv_test_support::cluster::Cluster;
+
 use super::fixture;
 use super::mock::Mock;
-use crate::cluster::Cluster;
 
 /// Returns the listing of the folder in a query.
 fn listing(root: &Path, query: &str) -> io::Result<String> {

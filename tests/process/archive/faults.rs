@@ -15,12 +15,12 @@ use std::time::Duration;
 use mokv::prng::Prng;
 use mokv::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart};
 use mokv_client::{Client, Compare, DeleteRangeRequest, KeyValue, Keys, PutRequest, TxnRequest};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
 
 use super::{Archive, state, stop};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
 
 const RESTORES: usize = 100;
 const SECRET: &str = "the-secret-of-the-bucket";

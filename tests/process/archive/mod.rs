@@ -17,17 +17,17 @@ use std::time::Duration;
 
 use mokv::rpc::tls::certificates::Authority;
 use mokv_client::{Client, Credentials, KeyValue, Keys, PutRequest, RangeRequest, TxnRequest};
+use mokv_test_support::auth;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::http_get;
+use mokv_test_support::tls::{Files, trusting};
 use rustix::process::Signal;
 use serde_json::Value;
-
-use crate::auth;
-use crate::binary::mokv;
-use crate::cli::{self, Ran};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::process::Process;
-use crate::tls::{Files, trusting};
 
 /// The location of an archive, the variables that lead to it, and the executable that uses it.
 #[derive(Clone)]
@@ -137,7 +137,7 @@ async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored
     archive.until_has(1, filled).await;
     client.delete_prefix("app/").await.expect("it serves");
     let last = client.set("later", "v").await.expect("it serves");
-    let metrics = crate::bad_input::http_get(&format!("127.0.0.1:{port}"), "/metrics").await;
+    let metrics = http_get(&format!("127.0.0.1:{port}"), "/metrics").await;
     assert!(metrics.contains("mokv_archive_bases_total 1") && metrics.contains("_lag_seconds "));
     stop(&mut archiver).await;
 

@@ -4,12 +4,12 @@ use std::ffi::{OsStr, OsString};
 use std::process::Command;
 use std::sync::Arc;
 
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::workload::{Writers, verify};
 use rustix::process::Signal;
 
 use super::{Archive, state, stop};
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::poll::{self, ensure};
-use crate::workload::{Writers, verify};
 
 /// The writes between two steps of an upgrade.
 const ACKS: usize = 300;

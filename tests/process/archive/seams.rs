@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mokv_client::{Credentials, PutRequest, TxnRequest};
+use mokv_test_support::auth;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
 
 use super::{Archive, fixture, stop};
-use crate::auth;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
 
 /// Returns `tests/archives/2`, whose seam precedes revision 4, and its base at revision 5. The name of that
 /// base now says that it has no history.

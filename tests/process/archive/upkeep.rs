@@ -2,13 +2,13 @@
 
 use std::fs;
 
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
+use mokv_test_support::scrape::http_get;
 use serde_json::Value;
 
 use super::{Archive, fixture, state, stop};
-use crate::bad_input::http_get;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
 
 /// `tests/archives/2` has a retention of 90 days, and these revisions:
 ///

@@ -10,6 +10,7 @@ use mokv::prng::Prng;
 use mokv::types::Revision;
 use mokv_client::{Client, Deleted, Error};
 use mokv_sim::history::{Call, History, Key, Return, Value};
+use mokv_test_support::poll;
 use tokio::task::JoinSet;
 
 use super::RECOVERY_LIMIT;
@@ -17,7 +18,6 @@ use super::faults::{self, Fault};
 use super::leases::{self, Leases};
 use super::security::{self, Endpoint};
 use super::watches::{self, Watches};
-use crate::poll;
 
 /// The number of concurrent calls of each client of a member. Lists, large values and one call of each
 /// burst are unary, so about half of all calls go through a pipeline.

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv_client::{Client, Options, Status};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::poll;
 use rustix::process::Signal;
 
 use super::clients::{FaultEvent, Recording};
 use super::network::{self, Link};
 use super::security::{Endpoint, administrator};
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::poll;
 
 /// The time limit for every member to be a voter again. After it, the fault is skipped.
 const WHOLE_LIMIT: Duration = Duration::from_secs(15);

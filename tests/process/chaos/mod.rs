@@ -37,14 +37,14 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv_sim::checker;
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::environment::{setting, temporary_directory};
+use mokv_test_support::skip;
 use tokio::task::LocalSet;
 
 use self::clients::{Clients, Recorded, Recording};
 use self::faults::{Fault, Nemesis};
 use self::watches::Response;
-use crate::cluster::Cluster;
-use crate::large::setting;
-use crate::skip;
 
 /// The seed of the first round, unless `MOKV_CHAOS_SEED` is set.
 const SEED: u64 = 1;
@@ -141,7 +141,7 @@ fn isolated(test: &str) -> Command {
 #[ignore = "runs within namespaces of its own, which the tests above make"]
 async fn in_namespaces() {
     network::open();
-    let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("../chaos");
+    let directory = temporary_directory().join("../chaos");
     let end = Instant::now() + Duration::from_secs(60 * setting("MOKV_CHAOS_MINUTES", 0));
     let mut effects: BTreeMap<Fault, usize> = Fault::ALL.map(|fault| (fault, 0)).into();
     let mut recoveries = 0;

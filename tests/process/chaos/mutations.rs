@@ -1,7 +1,8 @@
 //! Checks that the faults and checks of a round find deliberate bugs in servers.
 
+use mokv_test_support::cluster::Cluster;
+
 use super::{FAILURE, WRONG_ANSWER, rounds};
-use crate::cluster::Cluster;
 
 /// The mutations of a server built for tests. The faults and checks here must find each of them.
 const MUTATIONS: &[&str] = &[

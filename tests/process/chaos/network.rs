@@ -8,10 +8,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::skip::{self, Requirement};
+
 use super::Setup;
 use super::security::{self, Endpoint, Security};
-use crate::cluster::Cluster;
-use crate::skip::{self, Requirement};
 
 /// The members have the addresses from 1 on in this network, which is reserved for tests (RFC
 /// 2544).

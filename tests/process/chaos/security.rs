@@ -17,6 +17,11 @@ use mokv::proto::etcdserverpb as pb;
 use mokv::rpc::tls::certificates::Authority;
 use mokv::service::Method;
 use mokv_client::{Client, ClientTlsConfig, Credentials, Error, Identity, Options};
+use mokv_test_support::auth::{self, BAD_TOKEN, PASSWORD};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::grpc::{self, Answer, Call};
+use mokv_test_support::tls::{Files, trusting};
+use mokv_test_support::{poll, wire};
 use prost::Message;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -25,11 +30,6 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 use super::{WRONG_ANSWER, network};
-use crate::auth::{self, BAD_TOKEN, PASSWORD};
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::grpc::{self, Answer, Call};
-use crate::tls::{Files, trusting};
-use crate::{poll, wire};
 
 const USER: &str = "alice";
 /// The common name in the certificate of the nemesis.

@@ -1,17 +1,16 @@
 //! Writes the largest values over links of 10 Mbit/s, each of which needs a second for one, and over
 //! links that drop full-size packets. Also tests the warning about a path that drops UDP.
 
-use std::path::PathBuf;
-
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::run;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::environment::temporary_directory;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::{skip, wire};
 use tempfile::TempDir;
 
 use super::Setup;
 use super::network::{self, Link};
-use crate::cli::run;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::releases::client_of;
-use crate::skip;
 
 #[test]
 fn large_values_on_thin_links_cause_no_failure_and_no_election() {
@@ -30,16 +29,16 @@ async fn in_namespaces() {
     }
     for node in &cluster.nodes {
         let value = vec![0; mokv_client::MAX_VALUE_BYTES].into();
-        let request = crate::wire::SetRequest { key: node.name.clone(), value };
-        let answer = crate::wire::call(&node.rpc_addr, "/api.KV/Set", &request).await;
-        crate::wire::decode::<()>(&answer.expect("it answers"));
+        let request = wire::SetRequest { key: node.name.clone(), value };
+        let answer = wire::call(&node.rpc_addr, "/api.KV/Set", &request).await;
+        wire::decode::<()>(&answer.expect("it answers"));
     }
     client.set("last", "small").await.expect("it is written");
     assert_eq!(cluster.status(leader).await.expect("it answers").term, term);
 
     let follower = &cluster.nodes[(leader + 2) % 3];
     let report = format!("{} has a slow link to ", follower.name);
-    let mut command = tokio::process::Command::new(crate::binary::mokv());
+    let mut command = tokio::process::Command::new(mokv());
     let told = run(command.args(["status", "--endpoints", &follower.rpc_addr]), b"").await.stderr;
     assert!(told.contains(&report), "{told}");
     assert!(follower.output().contains("slow link to a peer"));
@@ -108,8 +107,7 @@ async fn without_udp() {
 
 async fn start() -> (Cluster, TempDir) {
     network::open();
-    let logs =
-        tempfile::tempdir_in(PathBuf::from(env!("CARGO_TARGET_TMPDIR"))).expect("it is writable");
+    let logs = tempfile::tempdir_in(temporary_directory()).expect("it is writable");
     let setup = Setup { size: 3, executors: 1, is_secure: false };
     (network::start_cluster(setup, logs.path()).await.0.patient(), logs)
 }

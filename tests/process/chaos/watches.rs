@@ -17,13 +17,13 @@ use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv::proto::mvccpb::{self, event::EventType};
 use mokv_sim::history::{Call, History, Return, Value};
+use mokv_test_support::grpc;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
 use super::clients::{Recording, value_of};
 use super::leases;
 use super::security::{self, Endpoint};
-use crate::grpc;
 
 const ALL_KEYS: Range<&str> = "a".."z";
 /// The keys of each watcher. Those of leases rarely change, so their watcher resumes from progress.

@@ -5,56 +5,30 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use bytes::Bytes;
-use mokv_client::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use mokv_client::etcdserverpb::kv_client::KvClient;
 use mokv_client::etcdserverpb::lease_client::LeaseClient;
 use mokv_client::etcdserverpb::request_op::Request;
-use mokv_client::etcdserverpb::{
-    self as pb, CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest,
-};
+use mokv_client::etcdserverpb::{self as pb, CompactionRequest, DeleteRangeRequest, RangeRequest};
 use mokv_client::{Client, prefix_end};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, STOP_LIMIT, client_of};
+use mokv_test_support::files::count_snapshots;
+use mokv_test_support::fixtures::start_from;
+use mokv_test_support::{auth, poll};
 use rustix::process::Signal;
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use super::{FIRST, FIRST_IMPORT, PREVIOUS, client_of, fixtures, locks, members, releases, run};
-use crate::binary::mokv;
-use crate::cluster::{Cluster, STOP_LIMIT};
-use crate::{auth, import, poll};
+use super::contents::{
+    Contents, EXPECTED, fill_log, if_missing, list, put, tar, unpack, url, write_leases,
+};
+use super::{FIRST, FIRST_IMPORT, PREVIOUS, locks, members, releases, run};
 
 /// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
 const BACKUP: &str = "backup.mokv";
-const EXPECTED: &str = "expected.json";
-
-/// Everything that a client can read.
-#[derive(Default, Deserialize, Serialize)]
-pub(super) struct Contents {
-    /// The revision of the last write.
-    revision: u64,
-    /// The answer to `api.KV/List`.
-    listed: Vec<String>,
-    /// All keys at each revision that is not compacted.
-    history: BTreeMap<u64, Vec<String>>,
-    /// The leases, with their keys.
-    #[serde(default)]
-    leases: Vec<String>,
-    /// Access control is on, with the users of [`auth::add_users`].
-    #[serde(default)]
-    has_users: bool,
-    /// The leases in the queue of each lock. The first one holds it.
-    #[serde(default)]
-    locks: BTreeMap<String, Vec<i64>>,
-    /// The members that were added and have not started. Backups do not have them.
-    #[serde(default)]
-    reserved: Vec<String>,
-}
 
 #[tokio::test]
 async fn released_data_directories_open_and_take_writes() {
@@ -233,23 +207,6 @@ async fn compare(cluster: &Cluster, expected: &Contents) {
     }
 }
 
-/// Returns a stopped cluster of one member with the files of an archive.
-pub(super) fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
-    println!("{name} of {release}");
-    let mut cluster = Cluster::empty();
-    cluster.add_node();
-    run(&mut tar(&cluster, "-xozf", release, name));
-    let expected = fs::read(cluster.directory().join(EXPECTED)).expect("it was unpacked");
-    (cluster, serde_json::from_slice(&expected).expect("it was recorded"))
-}
-
-fn tar(cluster: &Cluster, mode: &str, release: &str, name: &str) -> Command {
-    let mut command = Command::new("tar");
-    command.arg(mode).arg(fixtures().join(format!("{release}/{name}.tar.gz")));
-    command.current_dir(cluster.directory());
-    command
-}
-
 fn snapshot(cluster: &Cluster, verb: &str) -> Command {
     let mut command = Command::new(mokv());
     command.args(["snapshot", verb]).arg(cluster.directory().join(BACKUP));
@@ -260,17 +217,6 @@ async fn start(cluster: &mut Cluster) -> Client {
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     client_of(cluster, 0)
-}
-
-/// Returns a sorted line for each key, with its value and revision.
-async fn list(client: &Client) -> Vec<String> {
-    let mut items = client.list().await.expect("the server serves");
-    let mut lines = Vec::new();
-    while let Some(item) = items.next().await.expect("the list is whole") {
-        lines.push(format!("{} = {} at {}", item.key, item.value.escape_ascii(), item.revision));
-    }
-    lines.sort_unstable();
-    lines
 }
 
 /// Returns a line for each key at `revision`, or `None` if that is compacted.
@@ -364,7 +310,7 @@ pub(super) async fn record(release: &str) {
 
 /// Writes an archive with the data directory that an import made, and with a backup of it.
 pub(super) async fn record_import() {
-    let mut cluster = import::start_from("repeated", "").await;
+    let mut cluster = start_from("repeated", "").await;
     let revision = client_of(&cluster, 0).set("new", "value").await.expect("it takes writes");
     let contents = Contents { revision, leases: leases(&cluster).await, ..Contents::default() };
     write_expected(&cluster, contents, true).await;
@@ -457,33 +403,6 @@ async fn write_transactions(client: &Client, round: usize) -> u64 {
     revision.cast_unsigned()
 }
 
-/// Makes three leases with a key each: one is renewed, one revoked, and one expires.
-pub(super) async fn write_leases(cluster: &Cluster, round: i64) {
-    let (client, mut leases) = (
-        client_of(cluster, 0),
-        LeaseClient::connect(url(cluster)).await.expect("the server serves"),
-    );
-    let [renewed, revoked, expiring] = [1, 2, 3].map(|number| 3 * round + number);
-    for (id, ttl) in [(renewed, 3600), (revoked, 3600), (expiring, 2)] {
-        leases.lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("the id is new");
-        let put =
-            PutRequest { key: format!("leased/{id}").into(), lease: id, ..PutRequest::default() };
-        client
-            .txn(if_missing("missing", vec![Request::RequestPut(put)], vec![]))
-            .await
-            .expect("the lease exists");
-    }
-    let renewal = futures_lite::stream::once(pb::LeaseKeepAliveRequest { id: renewed });
-    let mut responses =
-        leases.lease_keep_alive(renewal).await.expect("the server serves").into_inner();
-    assert_eq!(responses.message().await.expect("it is renewed").map(|it| it.ttl), Some(3600));
-    leases.lease_revoke(pb::LeaseRevokeRequest { id: revoked }).await.expect("the lease exists");
-    poll::until("the lease expires", STOP_LIMIT, async || {
-        poll::ensure(!list(&client).await.concat().contains(&format!("leased/{expiring}")), ())
-    })
-    .await;
-}
-
 /// Returns a sorted line for each lease.
 async fn leases(cluster: &Cluster) -> Vec<String> {
     let mut client = LeaseClient::connect(url(cluster)).await.expect("the server serves");
@@ -505,46 +424,8 @@ async fn leases(cluster: &Cluster) -> Vec<String> {
     lines
 }
 
-/// Adds 1 MiB to the log, and nothing to the keys or their history.
-pub(super) async fn fill_log(client: &Client, has_history: bool) {
-    let value = Bytes::from(vec![0; 1 << 20]);
-    if has_history {
-        let request = if_missing("missing", vec![], vec![put("filler", value)]);
-        client.txn(request).await.expect("the server takes transactions");
-    } else {
-        client.set("filler", value).await.expect("the server takes writes");
-        client.delete("filler").await.expect("the server takes writes");
-    }
-}
-
 async fn compact(cluster: &Cluster, revision: u64) {
     let client = KvClient::connect(url(cluster)).await;
     let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
     client.expect("the server serves").compact(request).await.expect("the revision exists");
-}
-
-fn url(cluster: &Cluster) -> String {
-    format!("http://{}", cluster.nodes[0].rpc_addr)
-}
-
-pub(crate) fn count_snapshots(data_dir: &Path) -> usize {
-    let entries = fs::read_dir(data_dir).expect("the server made it").flatten();
-    let names = entries.map(|entry| entry.file_name().display().to_string());
-    names.filter(|name| name.starts_with("snapshot-") && !name.contains('.')).count()
-}
-
-fn put(key: &str, value: Bytes) -> Request {
-    Request::RequestPut(PutRequest { key: key.to_owned().into(), value, ..PutRequest::default() })
-}
-
-fn if_missing(key: &'static str, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
-    let is_missing = Compare {
-        target: CompareTarget::Mod.into(),
-        key: key.into(),
-        target_union: Some(TargetUnion::ModRevision(0)),
-        ..Compare::default()
-    };
-    let [success, failure] = [success, failure]
-        .map(|requests| requests.into_iter().map(|it| RequestOp { request: Some(it) }).collect());
-    TxnRequest { compare: vec![is_missing], success, failure }
 }

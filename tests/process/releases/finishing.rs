@@ -6,15 +6,16 @@ use mokv::service::Method;
 use mokv::storage::snapshot_format;
 use mokv::types::Format;
 use mokv_client::etcdserverpb::SnapshotResponse;
+use mokv_test_support::auth;
+use mokv_test_support::cli::{self, at};
+use mokv_test_support::cluster::{Cluster, client_of};
+use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::poll::ensure;
 use prost::Message;
 
-use super::data::unpack;
-use super::{PREVIOUS, client_of};
-use crate::auth;
-use crate::cli::at;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::grpc::{self, Call};
-use crate::poll::{self, ensure};
+use super::PREVIOUS;
+use super::contents::unpack;
+use super::reports::wait_for_way_back;
 
 #[tokio::test]
 async fn the_way_back_is_open_until_all_members_answer_a_finish() {
@@ -53,7 +54,7 @@ async fn a_restored_cluster_has_the_format_of_its_backup_and_a_new_one_the_lates
     let (mut cluster, _) = unpack(PREVIOUS, "backup");
     let (file, config) = (cluster.directory().join("backup.mokv"), &cluster.nodes[0].config);
     let line = format!("snapshot restore {} --config-file {}", file.display(), config.display());
-    crate::cli::run(&mut crate::cli::command(&line), b"").await.ok();
+    cli::run(&mut cli::command(&line), b"").await.ok();
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     wait_for_way_back(&cluster, true).await;
@@ -88,17 +89,6 @@ async fn a_client_gets_the_backup_format_that_it_states_or_that_of_the_previous_
         });
         assert_eq!(sent, expected, "{headers:?}: {}", answer.message);
     }
-}
-
-/// Waits until `mokv status` says of each member that the way back is open, or that it is closed.
-pub(super) async fn wait_for_way_back(cluster: &Cluster, is_open: bool) {
-    let end = if is_open { " open" } else { " closed" };
-    poll::until(&format!("the way back is{end}"), READY_LIMIT, async || {
-        let ran = at(&cluster.nodes[0].rpc_addr, "status").await;
-        let agreeing = ran.stdout.lines().filter(|line| line.trim_end().ends_with(end)).count();
-        ensure(ran.code == Some(0) && agreeing == cluster.nodes.len(), ran)
-    })
-    .await;
 }
 
 /// Returns the only member of a cluster of the previous release, started with these further settings.

@@ -9,12 +9,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::environment::root;
+use mokv_test_support::poll::{self, ensure};
 use serde_json::Value;
 
-use super::{UNRELEASED, client_of, fixtures, releases, root, run};
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
+use super::{UNRELEASED, fixtures, releases, run};
 
 const FILE: &str = "interfaces.txt";
 const SCHEMA: &str = "deploy/mokv/values.schema.json";

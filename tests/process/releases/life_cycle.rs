@@ -8,16 +8,15 @@ mod produce;
 use std::env;
 use std::process::Command;
 
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::site::{Site, base64, url};
+use mokv_test_support::{cli, poll};
 use serde_json::{Value, json};
 use strum::VariantArray;
 
-use super::states::doctor;
+use super::reports::doctor;
 use super::{PREVIOUS, V0_4, V0_5, V0_6, V0_7, executable, fixtures, has_way_back, run};
-use crate::binary::mokv;
-use crate::cli;
-use crate::cluster::READY_LIMIT;
-use crate::poll;
-use crate::site::{Site, base64, url};
 
 const FILE: &str = "life-cycle.tar.gz";
 const FORCE: &str = "--force-new-cluster";

@@ -7,11 +7,10 @@ use mokv::service::Method;
 use mokv_client::etcdserverpb::RangeRequest;
 use mokv_client::etcdserverpb::range_request::SortTarget;
 use mokv_client::{Client, prefix_end};
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::poll::{self, ensure};
 use prost::Message;
-
-use crate::cluster::READY_LIMIT;
-use crate::grpc::{self, Call};
-use crate::poll::{self, ensure};
 
 /// Makes a call, with a token unless that is empty. Returns the response, or the text of the error.
 pub(super) async fn call<M: Message + Default>(

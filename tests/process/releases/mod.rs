@@ -3,12 +3,14 @@
 //! `tests/releases/COMMIT/` has what the binary of that release wrote and answered. [`record`]
 //! makes these files once; they never change afterwards.
 
-pub(crate) mod data;
+mod contents;
+mod data;
 mod finishing;
 mod interfaces;
 mod life_cycle;
 mod locks;
 mod members;
+mod reports;
 mod rolling;
 mod states;
 
@@ -18,10 +20,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mokv_client::{Client, Options};
-
-use crate::binary::mokv;
-use crate::cluster::Cluster;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::environment::root;
 
 /// The first release. It has single keys, without history or backups.
 const FIRST: &str = "45b0ea4";
@@ -72,10 +72,6 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     }
 }
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the package is in tests/")
-}
-
 /// Returns whether an upgrade from this release can be undone in place.
 fn has_way_back(release: &str) -> bool {
     release == PREVIOUS || SAME_FORMATS.contains(&release)
@@ -98,12 +94,6 @@ fn releases() -> Vec<String> {
     let releases: Vec<_> = directories.map(|it| it.file_name().display().to_string()).collect();
     assert!(!releases.is_empty(), "there are no fixtures");
     releases
-}
-
-/// Returns a client that calls only this member.
-pub(crate) fn client_of(cluster: &Cluster, number: usize) -> Client {
-    let options = Options { discover: false, ..cluster.options.clone() };
-    Client::new([&cluster.nodes[number].rpc_addr], options).expect("the address is well formed")
 }
 
 /// Runs a command that must succeed. Returns what it prints.

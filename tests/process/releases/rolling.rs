@@ -18,15 +18,16 @@ use mokv::storage::snapshot_format;
 use mokv::types::Format;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_client::{Client, Credentials, Error, KeepAlive, prefix_end};
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::files::count_snapshots;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::workload::{Ledger, Writers, verify};
+use mokv_test_support::{auth, wire};
 use rustix::process::Signal;
 
-use super::data::{count_snapshots, fill_log, write_leases};
-use super::{SAME_FORMATS, client_of, executable, locks, run};
-use crate::binary::mokv;
-use crate::cluster::{Cluster, READY_LIMIT};
-use crate::poll::{self, ensure};
-use crate::workload::{Ledger, Writers, verify};
-use crate::{auth, wire};
+use super::contents::{fill_log, write_leases};
+use super::{SAME_FORMATS, executable, locks, run};
 
 const WRITERS: usize = 4;
 /// The writes between two steps.

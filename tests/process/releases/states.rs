@@ -6,13 +6,13 @@
 use std::fs;
 use std::process::Command;
 
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::{Site, url};
 use serde_json::json;
 
+use super::reports::doctor;
 use super::{PREVIOUS, fixtures, run};
-use crate::cluster::READY_LIMIT;
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
-use crate::site::{Site, url};
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -129,12 +129,4 @@ fn unpack(state: &str) -> Site {
     tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(PREVIOUS).join("states.tar.gz"));
     run(tar.arg(state).current_dir(site.machine.path()));
     site
-}
-
-pub(super) async fn doctor(site: &Site) -> String {
-    let [peer, metrics] = free_ports(2)[..] else { panic!("two ports") };
-    let client = site.addr('a').replace("127.0.0.1:", "");
-    let ports =
-        format!("--rpc-port {client} --metrics-port {metrics} --bind-addr 127.0.0.1:{peer}");
-    site.run(&format!("doctor --data-dir a.etcd {ports}")).await.stdout
 }

@@ -23,11 +23,12 @@ use ::mokv::prng::Prng;
 use ::mokv::storage::SnapshotPart;
 use ::mokv::types::{ClusterId, Format, HistoryStart, Revision, SnapshotMeta};
 use bytes::Bytes;
+use mokv_test_support::binary;
 
 use self::memory::{Memory, segment_of};
 use super::{Bench, MOKV, WEEK};
+use crate::Result;
 use crate::report::number;
-use crate::{Result, binary};
 
 const DAY_S: u64 = 24 * 3600;
 /// A week, and an hour that is not merged yet.

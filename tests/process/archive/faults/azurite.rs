@@ -6,14 +6,14 @@ use std::time::SystemTime;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use mokv::prng::Prng;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::ports::free_ports;
 use ring::hmac;
 use serde_json::json;
 
 use super::{Observed, SECRET, Service, Site, certify, state, stop};
 use crate::archive::mock::Mock;
-use crate::cluster::READY_LIMIT;
-use crate::poll::{self, ensure};
-use crate::ports::free_ports;
 
 fn sign(text: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), text.as_bytes());

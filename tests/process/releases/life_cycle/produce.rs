@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use mokv::storage::{Disk, FileName, SEGMENT_BYTES, Storage, read_identity};
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::files::flip;
+use mokv_test_support::fixtures::unpack_frozen;
+use mokv_test_support::machine::until_logged;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::Site;
 use serde_json::json;
 
 use super::{FORCE, Origin, State, VALUE, shell, start, write};
-use crate::cluster::READY_LIMIT;
-use crate::etcd_flags::until_logged;
-use crate::frozen;
-use crate::healing::flip;
-use crate::poll::{self, ensure};
 use crate::releases::{PREVIOUS, executable};
-use crate::site::Site;
 
 /// The most tries to kill a server in a state that lasts for milliseconds.
 const MAX_TRIES: usize = 20;
@@ -41,7 +41,7 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
     }
     if origin == Origin::Migrated {
         // `a` has missed the freeze, so it joins once the others serve.
-        frozen::unpack(&site, "frozen");
+        unpack_frozen(&site, "frozen");
         "bc".chars().for_each(|name| site.start(name, "abc", ""));
         site.until_ready("bc").await;
         site.start('a', "abc", "");

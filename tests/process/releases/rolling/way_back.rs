@@ -7,20 +7,20 @@ use std::path::PathBuf;
 
 use mokv::storage::FileName;
 use mokv::types::Format;
+use mokv_test_support::auth::PASSWORD;
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::{self, Ran};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::files::flip;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::workload::{Writers, verify};
 use rustix::process::Signal;
 use tokio::process::Command;
 
 use super::{Load, release, released, restart, store_format, under_load};
-use crate::auth::PASSWORD;
-use crate::binary::mokv;
-use crate::cli::{self, Ran};
-use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
-use crate::healing::flip;
-use crate::poll::{self, ensure};
-use crate::releases::data::fill_log;
-use crate::releases::finishing::wait_for_way_back;
+use crate::releases::contents::fill_log;
+use crate::releases::reports::wait_for_way_back;
 use crate::releases::{PREVIOUS, has_way_back};
-use crate::workload::{Writers, verify};
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]

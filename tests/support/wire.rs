@@ -10,51 +10,51 @@ use crate::grpc::{self, Answer, Call};
 
 /// `api.SetRequest`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct SetRequest {
+pub struct SetRequest {
     #[prost(string, tag = "1")]
-    pub(crate) key: String,
+    pub key: String,
     #[prost(bytes = "bytes", tag = "2")]
-    pub(crate) value: Bytes,
+    pub value: Bytes,
 }
 
 /// `api.GetRequest`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct GetRequest {
+pub struct GetRequest {
     #[prost(string, tag = "1")]
-    pub(crate) key: String,
+    pub key: String,
 }
 
 /// `api.GetRequest` of a read that may be stale.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct StaleGetRequest {
+pub struct StaleGetRequest {
     #[prost(string, tag = "1")]
-    pub(crate) key: String,
+    pub key: String,
     #[prost(bool, tag = "2")]
-    pub(crate) stale: bool,
+    pub stale: bool,
 }
 
 /// `api.GetResponse`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct GetResponse {
+pub struct GetResponse {
     #[prost(string, tag = "1")]
-    pub(crate) key: String,
+    pub key: String,
     #[prost(bytes = "bytes", tag = "2")]
-    pub(crate) value: Bytes,
+    pub value: Bytes,
     #[prost(uint64, tag = "3")]
-    pub(crate) revision: u64,
+    pub revision: u64,
 }
 
 /// The value of a key and the revision of the write that made it.
-pub(crate) type Items = BTreeMap<String, (Bytes, u64)>;
+pub type Items = BTreeMap<String, (Bytes, u64)>;
 
 /// Makes a call with one message and no extra headers.
-pub(crate) async fn call(addr: &str, path: &str, message: &impl Message) -> io::Result<Answer> {
+pub async fn call(addr: &str, path: &str, message: &impl Message) -> io::Result<Answer> {
     let body = grpc::framed(&message.encode_to_vec());
     grpc::call(addr, &Call { path, headers: &[], body }).await
 }
 
 /// Returns all keys that the member at `addr` lists, or an error if the list does not end with OK.
-pub(crate) async fn list(addr: &str) -> Result<Items, String> {
+pub async fn list(addr: &str) -> Result<Items, String> {
     let answer = call(addr, "/api.KV/List", &()).await.map_err(|error| error.to_string())?;
     if answer.status != Some(0) {
         return Err(format!("list ended with {:?}: {}", answer.status, answer.message));
@@ -73,7 +73,7 @@ pub(crate) async fn list(addr: &str) -> Result<Items, String> {
 }
 
 /// Decodes the only message of a response that must have the status OK.
-pub(crate) fn decode<M: Message + Default>(answer: &Answer) -> M {
+pub fn decode<M: Message + Default>(answer: &Answer) -> M {
     assert_eq!(answer.status, Some(0), "{}", answer.message);
     M::decode(&answer.body[5..]).expect("a response decodes")
 }

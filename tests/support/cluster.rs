@@ -14,14 +14,15 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::binary::mokv;
+use crate::environment::temporary_directory;
 use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::process::Process;
 
 /// The time limit for a server to start, join, catch up on a small log and serve.
-pub(crate) const READY_LIMIT: Duration = Duration::from_secs(30);
+pub const READY_LIMIT: Duration = Duration::from_secs(30);
 /// The time limit for a server to stop. The server gives its clients ten seconds of it.
-pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(15);
+pub const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The lines at the end of each log that a failed test prints.
 const LOG_TAIL_LINES: usize = 60;
 
@@ -29,33 +30,33 @@ static ONE_CLUSTER_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// A member: its addresses and files, and its process while it runs.
 #[derive(Debug)]
-pub(crate) struct Node {
-    pub(crate) name: String,
+pub struct Node {
+    pub name: String,
     /// `host:port` for clients.
-    pub(crate) rpc_addr: String,
+    pub rpc_addr: String,
     /// `host:port` for gossip and peers.
-    pub(crate) gossip_addr: String,
-    pub(crate) metrics_addr: String,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) config: PathBuf,
-    pub(crate) log: PathBuf,
+    pub gossip_addr: String,
+    pub metrics_addr: String,
+    pub data_dir: PathBuf,
+    pub config: PathBuf,
+    pub log: PathBuf,
     /// The network namespace in which it runs, if not that of the test.
-    pub(crate) namespace: Option<String>,
+    pub namespace: Option<String>,
     process: Option<Process>,
 }
 
 /// Members that know each other, in one temporary directory.
 #[derive(Debug)]
-pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
+pub struct Cluster {
+    pub nodes: Vec<Node>,
     /// The size of the tmpfs that each data directory is on, or `None` without a tmpfs.
     volume_mib: Option<u64>,
     /// Lines for the config files of new members.
-    pub(crate) settings: String,
+    pub settings: String,
     /// The executable of the members that start next.
-    pub(crate) binary: OsString,
+    pub binary: OsString,
     /// The options of all clients.
-    pub(crate) options: Options,
+    pub options: Options,
     // Dropped after the nodes, because the servers use the directory.
     directory: Option<TempDir>,
     _alone: Option<MutexGuard<'static, ()>>,
@@ -63,19 +64,19 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts `size` members and waits until all of them serve and vote.
-    pub(crate) async fn start(size: usize) -> Cluster {
+    pub async fn start(size: usize) -> Cluster {
         Cluster::start_on(size, None).await
     }
 
     /// Starts `size` members like [`Cluster::start`], each with its own volume of `volume_mib`.
-    pub(crate) async fn start_on(size: usize, volume_mib: Option<u64>) -> Cluster {
+    pub async fn start_on(size: usize, volume_mib: Option<u64>) -> Cluster {
         let mut cluster = Cluster::empty();
         cluster.volume_mib = volume_mib;
         cluster.grow(size).await
     }
 
     /// Starts `size` members and waits until all of them serve and vote.
-    pub(crate) async fn grow(mut self, size: usize) -> Cluster {
+    pub async fn grow(mut self, size: usize) -> Cluster {
         for _ in 0..size {
             let node = self.add_node();
             self.start_node(node);
@@ -87,11 +88,11 @@ impl Cluster {
 
     /// Returns a cluster without members. Waits until no other test has one, unless
     /// `CONCURRENT_CLUSTERS` is set.
-    pub(crate) fn empty() -> Cluster {
+    pub fn empty() -> Cluster {
         let alone = std::env::var_os("CONCURRENT_CLUSTERS")
             .is_none()
             .then(|| ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
-        let directory = TempDir::with_prefix_in("cluster-", env!("CARGO_TARGET_TMPDIR"))
+        let directory = TempDir::with_prefix_in("cluster-", temporary_directory())
             .expect("the target directory is writable");
         Cluster {
             nodes: Vec::new(),
@@ -105,13 +106,13 @@ impl Cluster {
     }
 
     /// Returns the directory with the files of all members.
-    pub(crate) fn directory(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         self.directory.as_ref().expect("it is taken only by drop").path()
     }
 
     /// Writes the config file of a new member, in the format of the Go program, and returns its
     /// number. The first member bootstraps. Each other one joins through all members before it.
-    pub(crate) fn add_node(&mut self) -> usize {
+    pub fn add_node(&mut self) -> usize {
         let number = self.nodes.len();
         let name = format!("node-{number}");
         let [rpc, gossip, metrics] = free_ports(3)[..] else {
@@ -150,7 +151,7 @@ impl Cluster {
     }
 
     /// Starts a member that does not run.
-    pub(crate) fn start_node(&mut self, number: usize) {
+    pub fn start_node(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         assert!(node.process.is_none(), "{} runs already", node.name);
         let mut command = match (self.volume_mib, &node.namespace) {
@@ -167,12 +168,12 @@ impl Cluster {
     }
 
     /// Kills a member as `kill -9` does.
-    pub(crate) fn kill(&mut self, number: usize) {
+    pub fn kill(&mut self, number: usize) {
         self.nodes[number].process.take().expect("it runs").kill();
     }
 
     /// Kills all members as `kill -9` does, with as little time in between as possible.
-    pub(crate) fn kill_all(&mut self) {
+    pub fn kill_all(&mut self) {
         for process in self.nodes.iter_mut().filter_map(|node| node.process.as_mut()) {
             process.signal(Signal::KILL);
         }
@@ -182,58 +183,58 @@ impl Cluster {
     }
 
     /// Sends a signal to a member that runs.
-    pub(crate) fn signal(&mut self, number: usize, signal: Signal) {
+    pub fn signal(&mut self, number: usize, signal: Signal) {
         self.nodes[number].process.as_mut().expect("it runs").signal(signal);
     }
 
     /// Sends a signal to a member, and waits until it has ended.
-    pub(crate) async fn stop(&mut self, number: usize, signal: Signal) {
+    pub async fn stop(&mut self, number: usize, signal: Signal) {
         self.signal(number, signal);
         poll::until_exit(&mut self.take_process(number), STOP_LIMIT).await;
     }
 
     /// Returns the process of a member. The cluster no longer stops it.
-    pub(crate) fn take_process(&mut self, number: usize) -> Process {
+    pub fn take_process(&mut self, number: usize) -> Process {
         self.nodes[number].process.take().expect("it runs")
     }
 
     /// Returns whether a member has a process that has not ended.
-    pub(crate) fn is_running(&mut self, number: usize) -> bool {
+    pub fn is_running(&mut self, number: usize) -> bool {
         let process = self.nodes[number].process.as_mut();
         process.is_some_and(|process| process.exit_status().is_none())
     }
 
     /// Returns the exit status of a member, if it has ended.
-    pub(crate) fn exit_status(&mut self, number: usize) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self, number: usize) -> Option<ExitStatus> {
         self.nodes[number].process.as_mut().and_then(Process::exit_status)
     }
 
     /// Returns the numbers of the members whose process was not taken or killed.
-    pub(crate) fn running(&self) -> Vec<usize> {
+    pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|number| self.nodes[*number].process.is_some()).collect()
     }
 
     /// Lets clients wait for calls whose duration depends on the speed of the machine.
-    pub(crate) fn patient(mut self) -> Cluster {
+    pub fn patient(mut self) -> Cluster {
         self.options.timeout = Duration::from_secs(120);
         self.options.try_timeout = self.options.timeout;
         self
     }
 
     /// Returns a client with the addresses of all running members.
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         let endpoints =
             self.running().into_iter().map(|number| self.nodes[number].rpc_addr.clone());
         Client::new(endpoints, self.options.clone()).expect("the addresses are well formed")
     }
 
     /// Returns the status of a member.
-    pub(crate) async fn status(&self, number: usize) -> Result<Status, mokv_client::Error> {
+    pub async fn status(&self, number: usize) -> Result<Status, mokv_client::Error> {
         self.client().status(&self.nodes[number].rpc_addr).await
     }
 
     /// Waits until every running member reports that it serves.
-    pub(crate) async fn wait_until_ready(&mut self) {
+    pub async fn wait_until_ready(&mut self) {
         let client = self.client();
         for number in self.running() {
             let addr = self.nodes[number].rpc_addr.clone();
@@ -250,7 +251,7 @@ impl Cluster {
     }
 
     /// Waits until each of these members reports that they are the voters, without a learner.
-    pub(crate) async fn wait_for_voters(&self, numbers: &[usize]) {
+    pub async fn wait_for_voters(&self, numbers: &[usize]) {
         let expected: Vec<&str> =
             numbers.iter().map(|number| self.nodes[*number].name.as_str()).collect();
         let what = format!("the members are {expected:?} and all vote");
@@ -268,13 +269,13 @@ impl Cluster {
     }
 
     /// Returns the members of the cluster, as the one at `addr` knows them.
-    pub(crate) async fn servers_of(&self, addr: &str) -> Result<Vec<Server>, String> {
+    pub async fn servers_of(&self, addr: &str) -> Result<Vec<Server>, String> {
         let client = Client::new([addr], self.options.clone()).expect("the address is well formed");
         client.servers().await.map_err(|error| error.to_string())
     }
 
     /// Waits until a running member is the leader, and returns its number.
-    pub(crate) async fn leader(&self) -> usize {
+    pub async fn leader(&self) -> usize {
         let client = self.client();
         poll::until("there is a leader", READY_LIMIT, async || {
             let mut seen = String::new();
@@ -307,12 +308,12 @@ fn on_volume(directory: &Path, volume_mib: u64) -> Command {
 
 impl Node {
     /// Returns the process id of a member that runs.
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.process.as_ref().expect("it runs").id()
     }
 
     /// Returns everything that the member has printed.
-    pub(crate) fn output(&self) -> String {
+    pub fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 }
@@ -332,4 +333,10 @@ impl Drop for Cluster {
         let kept = self.directory.take().expect("it is taken only here").keep();
         println!("==== everything is kept in {}", kept.display());
     }
+}
+
+/// Returns a client that calls only this member.
+pub fn client_of(cluster: &Cluster, number: usize) -> Client {
+    let options = Options { discover: false, ..cluster.options.clone() };
+    Client::new([&cluster.nodes[number].rpc_addr], options).expect("the address is well formed")
 }

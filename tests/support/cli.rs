@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -11,50 +11,50 @@ use crate::binary::mokv;
 
 /// The result of a command.
 #[derive(Debug)]
-pub(crate) struct Ran {
-    pub(crate) code: Option<i32>,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+pub struct Ran {
+    pub code: Option<i32>,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 impl Ran {
     /// Asserts that the command succeeded. Returns its output.
     #[track_caller]
-    pub(crate) fn ok(self) -> String {
+    pub fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "{self:?}");
         self.stdout
     }
 
     /// Asserts the exit code, and a part of stderr.
     #[track_caller]
-    pub(crate) fn says(&self, code: i32, text: &str) {
+    pub fn says(&self, code: i32, text: &str) {
         assert!(self.code == Some(code) && self.stderr.contains(text), "no {text:?} in {self:?}");
     }
 }
 
 /// Returns a command with the words of `line`, and without the variables of the test.
-pub(crate) fn command(line: &str) -> Command {
+pub fn command(line: &str) -> Command {
     command_of(&mokv(), line.split(' '))
 }
 
 /// Returns such a command for any executable.
-pub(crate) fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>>) -> Command {
+pub fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>>) -> Command {
     let mut command = Command::new(binary);
     command.args(words).env_clear().kill_on_drop(true);
     command
 }
 
 /// Runs `line` with these endpoints.
-pub(crate) async fn at(endpoints: &str, line: &str) -> Ran {
+pub async fn at(endpoints: &str, line: &str) -> Ran {
     run(command(line).args(["--endpoints", endpoints]), b"").await
 }
 
 /// Runs `line` in a directory.
-pub(crate) async fn within(dir: &Path, line: &str) -> Ran {
+pub async fn within(dir: &Path, line: &str) -> Ran {
     run(command(line).current_dir(dir), b"").await
 }
 
-pub(crate) async fn run(command: &mut Command, input: &[u8]) -> Ran {
+pub async fn run(command: &mut Command, input: &[u8]) -> Ran {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("mokv can be started");
     child.stdin.take().expect("it is a pipe").write_all(input).await.expect("mokv reads it");
@@ -62,4 +62,14 @@ pub(crate) async fn run(command: &mut Command, input: &[u8]) -> Ran {
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
     Ran { code: output.status.code(), stdout, stderr }
+}
+
+/// Runs `mokv` and checks that it exits with `code`.
+pub async fn exits_with(arguments: &[&str], code: i32) -> Output {
+    let mut command = Command::new(mokv());
+    let output = command.args(arguments).kill_on_drop(true).output();
+    let output = output.await.expect("mokv can be started");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "mokv {arguments:?}: {error}");
+    output
 }

@@ -10,7 +10,7 @@ use crate::process::Process;
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `probe` until it returns `Ok`. Panics with its last error when `limit` has passed.
-pub(crate) async fn until<T, E: Debug>(
+pub async fn until<T, E: Debug>(
     what: &str,
     limit: Duration,
     mut probe: impl AsyncFnMut() -> Result<T, E>,
@@ -28,12 +28,12 @@ pub(crate) async fn until<T, E: Debug>(
 }
 
 /// Returns `Ok` if the condition holds, or else an `Err` with what was seen.
-pub(crate) fn ensure<E>(holds: bool, seen: E) -> Result<(), E> {
+pub fn ensure<E>(holds: bool, seen: E) -> Result<(), E> {
     if holds { Ok(()) } else { Err(seen) }
 }
 
 /// Waits for the end of a process.
-pub(crate) async fn until_exit(process: &mut Process, limit: Duration) -> ExitStatus {
+pub async fn until_exit(process: &mut Process, limit: Duration) -> ExitStatus {
     let end = Instant::now() + limit;
     loop {
         if let Some(status) = process.exit_status() {

@@ -31,7 +31,7 @@ const FAILED_PAUSE: Duration = Duration::from_millis(5);
 
 /// The outcomes of the writes so far.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub struct Ledger {
     /// The revision of each acknowledged write.
     acked: BTreeMap<String, u64>,
     /// Writes that may or may not have happened.
@@ -39,7 +39,7 @@ pub(crate) struct Ledger {
     /// Writes that did not happen.
     refused: BTreeSet<String>,
     /// The number of revisions that the test made without writers.
-    pub(crate) other_revisions: u64,
+    pub other_revisions: u64,
     /// Errors that no write should return.
     faults: Vec<String>,
     /// A moment, and the time of the first acknowledgement of a write that began after it.
@@ -48,7 +48,7 @@ pub(crate) struct Ledger {
 
 /// Writers that run in the background of a test.
 #[derive(Debug)]
-pub(crate) struct Writers {
+pub struct Writers {
     ledger: Arc<Mutex<Ledger>>,
     stopping: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
@@ -57,7 +57,7 @@ pub(crate) struct Writers {
 impl Writers {
     /// Starts `count` writers, each with one write in flight. Each call on a cluster needs a
     /// different `label`, because no key may be written twice.
-    pub(crate) fn start(
+    pub fn start(
         ledger: &Arc<Mutex<Ledger>>,
         client: &Client,
         label: &str,
@@ -80,7 +80,7 @@ impl Writers {
     }
 
     /// Waits until `count` more writes have been acknowledged.
-    pub(crate) async fn wait_for_acks(&self, count: usize) {
+    pub async fn wait_for_acks(&self, count: usize) {
         let start = self.lock().acked.len();
         poll::until(&format!("{count} more writes"), PROGRESS_LIMIT, async || {
             let acked = self.lock().acked.len() - start;
@@ -90,7 +90,7 @@ impl Writers {
     }
 
     /// Returns the time from `moment` to the first acknowledgement of a write that began after it.
-    pub(crate) async fn time_to_resume(&self, moment: Instant) -> Duration {
+    pub async fn time_to_resume(&self, moment: Instant) -> Duration {
         self.lock().resumed = Some((moment, None));
         poll::until("writes resume", PROGRESS_LIMIT, async || {
             let resumed = self.lock().resumed;
@@ -101,7 +101,7 @@ impl Writers {
     }
 
     /// Stops the writers after their current write.
-    pub(crate) async fn stop(self) {
+    pub async fn stop(self) {
         self.stopping.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await.expect("no writer panics");
@@ -124,12 +124,12 @@ async fn write_once(ledger: &Mutex<Ledger>, client: &Client, key: String) {
 }
 
 /// Returns the value that is written to `key`.
-pub(crate) fn value_of(key: &str) -> Bytes {
+pub fn value_of(key: &str) -> Bytes {
     Bytes::from(format!("the value of {key}"))
 }
 
 /// Compares the data of every running member with the ledger. No writer may run.
-pub(crate) async fn verify(ledger: &Mutex<Ledger>, cluster: &Cluster) {
+pub async fn verify(ledger: &Mutex<Ledger>, cluster: &Cluster) {
     // The lock cannot be held while the check waits, so the ledger is taken out. No writer needs
     // it.
     let held = std::mem::take(&mut *ledger.lock().expect("nobody panics with the ledger"));
@@ -163,12 +163,12 @@ impl Ledger {
     }
 
     /// Returns a key whose write was acknowledged.
-    pub(crate) fn any_acked(&self) -> String {
+    pub fn any_acked(&self) -> String {
         self.acked.keys().next().expect("some write was acknowledged").clone()
     }
 
     /// Returns the number of writes that were refused or whose outcome is unknown.
-    pub(crate) fn failures(&self) -> usize {
+    pub fn failures(&self) -> usize {
         self.refused.len() + self.unknown.len()
     }
 

@@ -10,33 +10,33 @@ use serde_json::{Value, json};
 
 use crate::cli::{self, Ran};
 use crate::cluster::{READY_LIMIT, STOP_LIMIT};
-use crate::etcd_flags::{Machine, until_ready};
+use crate::machine::{Machine, until_ready};
 use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::process::Process;
 
 /// The name of each server is one letter. Its peer URL is a Unix socket.
-pub(crate) struct Site {
-    pub(crate) servers: BTreeMap<char, Process>,
+pub struct Site {
+    pub servers: BTreeMap<char, Process>,
     ports: Vec<u16>,
-    pub(crate) machine: Machine,
+    pub machine: Machine,
 }
 
-pub(crate) fn url(name: char) -> String {
+pub fn url(name: char) -> String {
     format!("unix://{name}:2")
 }
 
-pub(crate) fn base64(bytes: impl AsRef<[u8]>) -> String {
+pub fn base64(bytes: impl AsRef<[u8]>) -> String {
     BASE64.encode(bytes)
 }
 
 impl Site {
-    pub(crate) fn new() -> Site {
+    pub fn new() -> Site {
         Site { servers: BTreeMap::new(), ports: free_ports(4), machine: Machine::new() }
     }
 
     /// Starts a new cluster, and waits until it serves.
-    pub(crate) async fn found(names: &str, flags: &str) -> Site {
+    pub async fn found(names: &str, flags: &str) -> Site {
         let mut site = Site::new();
         names.chars().for_each(|name| site.start(name, names, flags));
         site.until_ready(names).await;
@@ -44,7 +44,7 @@ impl Site {
     }
 
     /// Makes an executable that of the next starts, and links it as `mokv` in the directory of the servers.
-    pub(crate) fn install(&self, executable: &OsStr) {
+    pub fn install(&self, executable: &OsStr) {
         let target = std::fs::canonicalize(executable).expect("it exists");
         for link in ["etcd", "mokv"].map(|name| self.machine.path().join(name)) {
             let _ = std::fs::remove_file(&link);
@@ -53,7 +53,7 @@ impl Site {
     }
 
     /// Starts a server whose `--initial-cluster` has `members`. Kills its earlier process.
-    pub(crate) fn start(&mut self, name: char, members: &str, flags: &str) {
+    pub fn start(&mut self, name: char, members: &str, flags: &str) {
         self.servers.remove(&name);
         let members =
             Vec::from_iter(members.chars().map(|it| format!("{it}={}", url(it)))).join(",");
@@ -64,39 +64,39 @@ impl Site {
         self.servers.insert(name, self.machine.start(&name.to_string(), &flags));
     }
 
-    pub(crate) async fn until_ready(&self, names: &str) {
+    pub async fn until_ready(&self, names: &str) {
         for name in names.chars() {
             until_ready(&self.servers[&name]).await;
         }
     }
 
     /// Waits for the end of a server, and returns its exit code and its log.
-    pub(crate) async fn until_exit(&mut self, name: char) -> (Option<i32>, String) {
+    pub async fn until_exit(&mut self, name: char) -> (Option<i32>, String) {
         let mut server = self.servers.remove(&name).expect("it was started");
         (poll::until_exit(&mut server, STOP_LIMIT).await.code(), server.output())
     }
 
-    pub(crate) fn addr(&self, name: char) -> String {
+    pub fn addr(&self, name: char) -> String {
         format!("127.0.0.1:{}", self.ports[usize::from(name as u8 - b'a')])
     }
 
-    pub(crate) fn dir(&self, name: char) -> PathBuf {
+    pub fn dir(&self, name: char) -> PathBuf {
         self.machine.path().join(format!("{name}.etcd"))
     }
 
     /// Returns the folder that has the files of a server.
-    pub(crate) fn home(&self, name: char) -> PathBuf {
+    pub fn home(&self, name: char) -> PathBuf {
         mokv::server::data_dir::home_of(&self.dir(name))
     }
 
     /// Returns the name of an archive of a server.
-    pub(crate) fn archive(&self, name: char, prefix: &str) -> Option<String> {
+    pub fn archive(&self, name: char, prefix: &str) -> Option<String> {
         let entries = self.home(name).read_dir().ok()?.flatten();
         entries.map(|it| it.file_name().display().to_string()).find(|it| it.starts_with(prefix))
     }
 
     /// Writes what `etcdutl` has restored for the members `a`, `b` and `c`, with its old times.
-    pub(crate) fn unpack_etcdutl(&self) {
+    pub fn unpack_etcdutl(&self) {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/etcdutl.tar.gz");
         let mut tar = std::process::Command::new("tar");
         let status = tar.args(["-xzf", archive]).current_dir(self.machine.path()).status();
@@ -104,12 +104,12 @@ impl Site {
     }
 
     /// Runs a command of `mokv` in the directory of the servers.
-    pub(crate) async fn run(&self, line: &str) -> Ran {
+    pub async fn run(&self, line: &str) -> Ran {
         cli::run(cli::command(line).current_dir(self.machine.path()), b"").await
     }
 
     /// Returns the body of a call of the gateway.
-    pub(crate) fn post(&self, name: char, path: &str, token: &str, body: &Value) -> String {
+    pub fn post(&self, name: char, path: &str, token: &str, body: &Value) -> String {
         let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
         let request = config.new_agent().post(format!("http://{}/v3/{path}", self.addr(name)));
         let request =
@@ -118,24 +118,24 @@ impl Site {
         response.body_mut().with_config().read_to_string().expect("it is text")
     }
 
-    pub(crate) fn call(&self, name: char, path: &str, body: &Value) -> Value {
+    pub fn call(&self, name: char, path: &str, body: &Value) -> Value {
         self.post(name, path, "", body).parse().expect("it is JSON")
     }
 
     /// Makes a call that must succeed.
     #[track_caller]
-    pub(crate) fn ok(&self, name: char, path: &str, body: &Value) -> Value {
+    pub fn ok(&self, name: char, path: &str, body: &Value) -> Value {
         let response = self.call(name, path, body);
         assert!(response["header"].is_object(), "{path}: {response}");
         response
     }
 
-    pub(crate) fn put(&self, name: char, key: &str, value: &str) {
+    pub fn put(&self, name: char, key: &str, value: &str) {
         self.ok(name, "kv/put", &json!({ "key": base64(key), "value": base64(value) }));
     }
 
     /// Returns the value of a key at a revision, or the error.
-    pub(crate) fn get(&self, name: char, key: &str, revision: u64) -> String {
+    pub fn get(&self, name: char, key: &str, revision: u64) -> String {
         let response =
             self.call(name, "kv/range", &json!({ "key": base64(key), "revision": revision }));
         match response["kvs"][0]["value"].as_str() {
@@ -145,7 +145,7 @@ impl Site {
     }
 
     /// Saves a snapshot as any client of etcd gets it.
-    pub(crate) fn save(&self, name: char, file: &str) {
+    pub fn save(&self, name: char, file: &str) {
         let blob = |line: &str| {
             let message: Value = line.parse().expect("it is JSON");
             BASE64.decode(message["result"]["blob"].as_str().expect(line)).expect("base64")
@@ -156,18 +156,18 @@ impl Site {
         std::fs::write(self.machine.path().join(file), bytes).expect("the directory is writable");
     }
 
-    pub(crate) fn members(&self, name: char) -> Vec<Value> {
+    pub fn members(&self, name: char) -> Vec<Value> {
         let mut response = self.ok(name, "cluster/member/list", &json!({ "linearizable": true }));
         serde_json::from_value(response["members"].take()).expect("it is a list")
     }
 
     /// Returns the entry of a member in the list of the server `via`.
-    pub(crate) fn member(&self, via: char, name: char) -> Value {
+    pub fn member(&self, via: char, name: char) -> Value {
         self.members(via).into_iter().find(|it| it["peerURLs"][0] == url(name)).unwrap_or_default()
     }
 
     /// Waits until exactly these servers are the members, and all vote.
-    pub(crate) async fn until_voters(&self, names: &str) {
+    pub async fn until_voters(&self, names: &str) {
         self.until_ready(names).await;
         let first = names.chars().next().expect("there is one");
         poll::until("all vote", READY_LIMIT, async || {

@@ -1,0 +1,133 @@
+//! Unpacks the recorded data of a release, and writes and lists such data.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
+
+use bytes::Bytes;
+use mokv_client::Client;
+use mokv_client::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use mokv_client::etcdserverpb::lease_client::LeaseClient;
+use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::{self as pb, Compare, PutRequest, RequestOp, TxnRequest};
+use mokv_test_support::cluster::{Cluster, STOP_LIMIT, client_of};
+use mokv_test_support::poll;
+use serde::{Deserialize, Serialize};
+
+use super::{fixtures, run};
+
+pub(super) const EXPECTED: &str = "expected.json";
+
+/// Everything that a client can read.
+#[derive(Default, Deserialize, Serialize)]
+pub(super) struct Contents {
+    /// The revision of the last write.
+    pub(super) revision: u64,
+    /// The answer to `api.KV/List`.
+    pub(super) listed: Vec<String>,
+    /// All keys at each revision that is not compacted.
+    pub(super) history: BTreeMap<u64, Vec<String>>,
+    /// The leases, with their keys.
+    #[serde(default)]
+    pub(super) leases: Vec<String>,
+    /// Access control is on, with the users of `auth::add_users`.
+    #[serde(default)]
+    pub(super) has_users: bool,
+    /// The leases in the queue of each lock. The first one holds it.
+    #[serde(default)]
+    pub(super) locks: BTreeMap<String, Vec<i64>>,
+    /// The members that were added and have not started. Backups do not have them.
+    #[serde(default)]
+    pub(super) reserved: Vec<String>,
+}
+
+/// Returns a stopped cluster of one member with the files of an archive.
+pub(super) fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
+    println!("{name} of {release}");
+    let mut cluster = Cluster::empty();
+    cluster.add_node();
+    run(&mut tar(&cluster, "-xozf", release, name));
+    let expected = fs::read(cluster.directory().join(EXPECTED)).expect("it was unpacked");
+    (cluster, serde_json::from_slice(&expected).expect("it was recorded"))
+}
+
+pub(super) fn tar(cluster: &Cluster, mode: &str, release: &str, name: &str) -> Command {
+    let mut command = Command::new("tar");
+    command.arg(mode).arg(fixtures().join(format!("{release}/{name}.tar.gz")));
+    command.current_dir(cluster.directory());
+    command
+}
+
+/// Returns a sorted line for each key, with its value and revision.
+pub(super) async fn list(client: &Client) -> Vec<String> {
+    let mut items = client.list().await.expect("the server serves");
+    let mut lines = Vec::new();
+    while let Some(item) = items.next().await.expect("the list is whole") {
+        lines.push(format!("{} = {} at {}", item.key, item.value.escape_ascii(), item.revision));
+    }
+    lines.sort_unstable();
+    lines
+}
+
+/// Makes three leases with a key each: one is renewed, one revoked, and one expires.
+pub(super) async fn write_leases(cluster: &Cluster, round: i64) {
+    let (client, mut leases) = (
+        client_of(cluster, 0),
+        LeaseClient::connect(url(cluster)).await.expect("the server serves"),
+    );
+    let [renewed, revoked, expiring] = [1, 2, 3].map(|number| 3 * round + number);
+    for (id, ttl) in [(renewed, 3600), (revoked, 3600), (expiring, 2)] {
+        leases.lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("the id is new");
+        let put =
+            PutRequest { key: format!("leased/{id}").into(), lease: id, ..PutRequest::default() };
+        client
+            .txn(if_missing("missing", vec![Request::RequestPut(put)], vec![]))
+            .await
+            .expect("the lease exists");
+    }
+    let renewal = futures_lite::stream::once(pb::LeaseKeepAliveRequest { id: renewed });
+    let mut responses =
+        leases.lease_keep_alive(renewal).await.expect("the server serves").into_inner();
+    assert_eq!(responses.message().await.expect("it is renewed").map(|it| it.ttl), Some(3600));
+    leases.lease_revoke(pb::LeaseRevokeRequest { id: revoked }).await.expect("the lease exists");
+    poll::until("the lease expires", STOP_LIMIT, async || {
+        poll::ensure(!list(&client).await.concat().contains(&format!("leased/{expiring}")), ())
+    })
+    .await;
+}
+
+/// Adds 1 MiB to the log, and nothing to the keys or their history.
+pub(super) async fn fill_log(client: &Client, has_history: bool) {
+    let value = Bytes::from(vec![0; 1 << 20]);
+    if has_history {
+        let request = if_missing("missing", vec![], vec![put("filler", value)]);
+        client.txn(request).await.expect("the server takes transactions");
+    } else {
+        client.set("filler", value).await.expect("the server takes writes");
+        client.delete("filler").await.expect("the server takes writes");
+    }
+}
+
+pub(super) fn url(cluster: &Cluster) -> String {
+    format!("http://{}", cluster.nodes[0].rpc_addr)
+}
+
+pub(super) fn put(key: &str, value: Bytes) -> Request {
+    Request::RequestPut(PutRequest { key: key.to_owned().into(), value, ..PutRequest::default() })
+}
+
+pub(super) fn if_missing(
+    key: &'static str,
+    success: Vec<Request>,
+    failure: Vec<Request>,
+) -> TxnRequest {
+    let is_missing = Compare {
+        target: CompareTarget::Mod.into(),
+        key: key.into(),
+        target_union: Some(TargetUnion::ModRevision(0)),
+        ..Compare::default()
+    };
+    let [success, failure] = [success, failure]
+        .map(|requests| requests.into_iter().map(|it| RequestOp { request: Some(it) }).collect());
+    TxnRequest { compare: vec![is_missing], success, failure }
+}
