@@ -45,6 +45,11 @@ programs = $(CARGO) build $(1) --bin mokv --bin sim --example quickstart && \
 # The same for the process tests. They run without cargo, whose lock a build in the background may have.
 process_program = mkdir -p $(2) && $(CARGO) test $(1) --test process --no-run --message-format json-render-diagnostics | \
 	sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | xargs -I {} cp --remove-destination {} $(2)/process
+# Fails if a pattern of this file selects no process test, as after a test is renamed: $(call check_patterns,DIRECTORY)
+check_patterns = @tests=$$($(1)/process --list --format terse | sed 's/: test$$//'); for pattern in $(PATTERNS); do \
+	[[ $$tests == *"$$pattern"* ]] || { echo "no process test matches $$pattern; correct it in the Makefile" >&2; exit 1; }; done
+# The lists of process tests, and the modules that single commands name.
+PATTERNS = $(MAIN_JOB) $(ALONE) $(SHARDED) $(LONG) $(LONGEST) $(shell grep '[$$](PROCESS)' Makefile | grep -oE '\w+::[a-z0-9_:]*')
 # Begins a command that calls the functions of tests/tools.sh.
 with_tools := tools=$(abspath $(TOOLS)); source tests/tools.sh;
 
@@ -178,6 +183,7 @@ quick-binaries: ## Build the unoptimised server, simulator and process tests, in
 	$(need_compilers)
 	$(call programs,$(PLAIN),$(QUICK))
 	$(call process_program,$(PLAIN),$(QUICK))
+	$(call check_patterns,$(QUICK))
 
 # `make sim` begins at seed 0.
 quick-sim: quick-binaries ## Run four seeds of the simulated cluster
@@ -218,6 +224,7 @@ PROCESS := $(BUILT)/process
 process-tests: ## Build target/checked/process, the tests of real server processes
 	$(call step,$@)
 	$(call process_program,$(CHECKED),$(BUILT))
+	$(call check_patterns,$(BUILT))
 
 # These measure time or need all cores. The others mostly wait, so they share the machine.
 ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: executors:: flood:: large:: machine:: memory:: \
@@ -285,14 +292,14 @@ process-long: server process-tests ## Run the long tests of memory, floods, rest
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
-LONGEST := $(addprefix --skip ,snapshot:: chaos:: executors:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
+LONGEST := snapshot:: chaos:: executors:: healing:: memory:: releases:: machine:: salvage:: typed_input::
 # Of two executors, the first also serves clients. Of four, it does not.
 process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make process` does not give them
 	$(call step,$@)
 	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
 	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
-	MOKV_SHARDS=4 $(TOGETHER) $(LONGEST)
-	MOKV_SHARDS=4 $(ONE_BY_ONE) $(LONGEST)
+	MOKV_SHARDS=4 $(TOGETHER) $(addprefix --skip ,$(LONGEST))
+	MOKV_SHARDS=4 $(ONE_BY_ONE) $(addprefix --skip ,$(LONGEST))
 	MOKV_IO=epoll $(PROCESS) snapshot::
 
 monitoring: server ## Check metrics, alerts and dashboard with promtool and a real cluster
