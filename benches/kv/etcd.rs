@@ -22,6 +22,12 @@ pub(crate) fn program() -> OsString {
     env::var_os("ETCD").unwrap_or_else(|| "etcd".into())
 }
 
+/// Returns the flag that gives HTTP its own port, as etcd advises for production. On a shared port
+/// with TLS, etcd serves gRPC through Go's slower HTTP server.
+pub(crate) fn http_port_flag() -> String {
+    format!("--listen-client-http-urls=http://127.0.0.1:{}", free_ports(1)[0])
+}
+
 /// Starts three members with empty directories in `data`, and waits for a leader. With TLS, they
 /// have another port for it.
 pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
@@ -41,6 +47,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         command
             .args(["--name", &format!("e{i}"), "--log-level", "error", "--logger", "zap"])
             .arg("--quota-backend-bytes=6442450944")
+            .arg(http_port_flag())
             .arg("--data-dir")
             .arg(data.join(format!("e{i}")))
             .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])

@@ -4,6 +4,7 @@
 //!
 //! - Both stores get the same bytes from the same load generator.
 //! - Both use their defaults: puts are durable on a majority, and reads are linearizable.
+//! - etcd has a separate port for HTTP, which makes its gRPC over TLS faster.
 //! - With TLS, their members authenticate each other, too.
 //! - Writes are checked against the store's revision, and reads by the size of the responses. A
 //!   single failed call ends its part.

@@ -241,7 +241,9 @@ impl<'a> Bench<'a> {
         let listed = urls.iter().enumerate().map(|(member, url)| format!("m{member}={url}"));
 
         let mut command = Command::new(self.program(name));
-        if name != ETCD {
+        if name == ETCD {
+            command.arg(etcd::http_port_flag());
+        } else {
             command.arg("etcd").env("MOKV_SHARDS", "1");
         }
         command

@@ -16,7 +16,7 @@ use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, Workload};
 use crate::report::{Target, cell, number};
 use crate::store::{self, Server};
-use crate::{Result, http2, load};
+use crate::{Result, etcd, http2, load};
 
 pub(super) const SLOW_DISK: Part = Part {
     name: "slow-disk",
@@ -143,6 +143,7 @@ fn start(bench: &Bench<'_>, name: &str, data: &Path, flags: &[String]) -> Result
     if name == ETCD {
         let urls = [("listen-client", &addr), ("advertise-client", &addr), ("listen-peer", &peer)];
         command.args(urls.map(|(flag, addr)| format!("--{flag}-urls=http://{addr}")));
+        command.arg(etcd::http_port_flag());
     } else {
         command.args(["serve", "--bootstrap", "--shards=1", "--bind-addr", &peer]).args(flags);
         command.args([format!("--rpc-port={}", ports[0]), format!("--metrics-port={}", ports[2])]);
