@@ -5,7 +5,7 @@ pub(crate) mod auth;
 mod cloud;
 mod cores;
 mod event;
-mod io;
+mod flags;
 mod kubernetes;
 mod large;
 mod limit;
@@ -55,7 +55,8 @@ const PARTS: &[Part] = &[
     table::PART,
     pipeline::PART,
     rates::EVERYDAY,
-    io::PART,
+    flags::IO,
+    flags::EXECUTORS,
     limit::PART,
     event::PART,
     shards::PART,
