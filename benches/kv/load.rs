@@ -20,7 +20,7 @@ use crate::store::Store;
 /// The time by which work may exceed its planned duration. A lost response would be awaited for ever.
 const GRACE: Duration = Duration::from_secs(120);
 /// The warm-up takes this part of the duration of a measurement.
-const WARM_UP_DIVISOR: u32 = 10;
+pub(crate) const WARM_UP_DIVISOR: u32 = 10;
 /// The most calls in flight on a connection of an open loop. mökv allows 1,024 streams.
 const MAX_BACKLOG: usize = 1000;
 /// The most by which the timer is late on an idle machine. It rounds to milliseconds twice.
@@ -99,12 +99,18 @@ impl Load {
             let clients = self.clients(self.connect(endpoints).await?, revisions.into());
             let measured = closed_loop(clients, duration, || Ok([store.cpu()?])).await?;
             let written = keys::revisions(&endpoints[0], 0).await?.0 - before;
-            let answered = if self.workload.writes() { measured.calls } else { 0 };
-            if written != answered as i64 {
-                return Err(format!("{answered} writes were answered, {written} applied").into());
-            }
+            self.check_writes(measured.calls, written)?;
             Ok(measured)
         })
+    }
+
+    /// Checks that `calls` answered calls account for the `written` revisions of the store.
+    pub(crate) fn check_writes(self, calls: usize, written: i64) -> Result<()> {
+        let answered = if self.workload.writes() { calls } else { 0 };
+        if written != answered as i64 {
+            return Err(format!("{answered} writes were answered, {written} applied").into());
+        }
+        Ok(())
     }
 
     /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the

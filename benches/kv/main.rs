@@ -47,7 +47,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart, secure-shards, cores, large, recovery, kubernetes, archive, slow-disk, cloud, scale and migrate]
+    /// Parts and rows to measure [default: all but ghz, restart, secure-shards, cores, large, recovery, kubernetes, archive, slow-disk, cloud, overload, scale and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]

@@ -6,6 +6,7 @@ mod cloud;
 mod cores;
 mod event;
 mod flags;
+mod ghz;
 mod kubernetes;
 mod large;
 mod limit;
@@ -53,6 +54,7 @@ struct Part {
 
 const PARTS: &[Part] = &[
     table::PART,
+    ghz::PART,
     pipeline::PART,
     rates::EVERYDAY,
     flags::IO,
@@ -79,7 +81,8 @@ const PARTS: &[Part] = &[
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 12] = [
+const OPTIONAL: [&str; 13] = [
+    "ghz",
     "restart",
     "secure-shards",
     "cores",
