@@ -3,16 +3,15 @@
 import os
 import re
 import subprocess
-import time
 import unittest
-import urllib.request
 
 import contract_pb2 as pb
 import contract_pb2_grpc
 import grpc
 
 import dashboard
-from cluster import Cluster, free_ports
+from cluster import DIRECT, Cluster
+from sandbox import HOST, Sandbox, until
 from test_files import ALERTS
 
 METRICS_DOC = dashboard.ROOT / "docs/metrics.md"
@@ -21,7 +20,7 @@ PUBLISH_DEADLINE_S = 10
 
 
 def scrape(url):
-    with urllib.request.urlopen(url, timeout=5) as answer:
+    with DIRECT.open(url, timeout=5) as answer:
         return answer.read().decode()
 
 
@@ -38,19 +37,11 @@ def names(text):
 class Live(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Cluster(os.environ["MOKV"])
-        try:
-            cls.cluster.wait_until_ready()
-            cls.load()
-            cls.wait_until_published()
-            cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver(), cls.scrape_with_tls()]
-        except BaseException:
-            cls.cluster.stop()
-            raise
-
-    @classmethod
-    def tearDownClass(cls):
-        cls.cluster.stop()
+        cls.box = cls.enterClassContext(Sandbox())
+        cls.cluster = Cluster(cls.box).launch()
+        cls.load()
+        cls.scrapes = until("all members count a read", cls.published_scrapes, PUBLISH_DEADLINE_S)
+        cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver(), cls.scrape_with_tls()]
 
     @classmethod
     def load(cls):
@@ -67,43 +58,32 @@ class Live(unittest.TestCase):
                 client.Get(pb.GetRequest(key="key-0"), timeout=10)
 
     @classmethod
-    def wait_until_published(cls):
+    def published_scrapes(cls):
         """Executors publish what they count a few times a second, so a scrape may come too early."""
-        deadline = time.monotonic() + PUBLISH_DEADLINE_S
-        while True:
-            cls.scrapes = [scrape(url) for url in cls.cluster.metrics_urls]
-            done = [samples(text).get('mokv_rpc_requests_total{code="OK",method="Get"}') for text in cls.scrapes]
-            if all(done):
-                return
-            if time.monotonic() > deadline:
-                raise AssertionError(f"no reads are counted: {done}")
+        scrapes = [scrape(url) for url in cls.cluster.metrics_urls.values()]
+        done = [samples(text).get('mokv_rpc_requests_total{code="OK",method="Get"}') for text in scrapes]
+        return scrapes if all(done) else None
 
     @classmethod
     def scrape_an_archiver(cls):
-        address = f"127.0.0.1:{free_ports(1)[0]}"
-        command = [cls.cluster.binary, "archive", "run", cls.cluster.directory / "archive"]
-        command += [f"--metrics-addr={address}", f"--endpoints={cls.cluster.addresses[0]}"]
-        with subprocess.Popen(command, stderr=subprocess.PIPE) as archiver:
-            try:
-                # It listens before it prints its first line.
-                archiver.stderr.readline()
-                return scrape(f"http://{address}/metrics")
-            finally:
-                archiver.kill()
+        address = cls.box.address()
+        options = [f"--metrics-addr={address}", f"--endpoints={cls.cluster.addresses[0]}"]
+        cls.box.start("archiver", [os.environ["MOKV"], "archive", "run", "archive", *options])
+        # It listens before it prints its first line.
+        cls.box.until("the archiver listens", cls.box.log("archiver").read_text)
+        return scrape(f"http://{address}/metrics")
 
     @classmethod
     def scrape_with_tls(cls):
-        free = free_ports(50)
-        base = next(port for port in free if port + 1 in free and port + 2 in free)
-        command = [cls.cluster.binary, "dev", "--tls", "--nodes=1", f"--data-dir={cls.cluster.directory}/tls"]
-        command += [f"--base-port={base}", f"--metrics-base-port={base + 2}"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
-            try:
-                # It proposes commands once the member is ready.
-                next(line for line in server.stdout if "greeting" in line)
-                return scrape(f"http://127.0.0.1:{base + 2}/metrics")
-            finally:
-                server.terminate()
+        base = cls.box.port(3)
+        ports = [f"--base-port={base}", f"--metrics-base-port={base + 2}"]
+        cls.box.start("dev", [os.environ["MOKV"], "dev", "--tls", "--nodes=1", "--data-dir=tls", *ports])
+        try:
+            # It proposes commands once the member is ready.
+            cls.box.until("`mokv dev` is ready", lambda: "greeting" in cls.box.log("dev").read_text())
+            return scrape(f"http://{HOST}:{base + 2}/metrics")
+        finally:
+            cls.box.terminate("dev")
 
     def test_promtool_finds_no_fault_with_a_scrape(self):
         for text in self.all_scrapes:

@@ -5,7 +5,6 @@ import json
 import os
 import re
 import resource
-import signal
 import socket
 import subprocess
 import unittest
@@ -16,7 +15,7 @@ from urllib.parse import quote
 
 from cluster import Cluster
 from manual import DOCS, scripts
-from sandbox import HOST, flags, sandbox
+from sandbox import HOST, Sandbox
 from store import Store
 
 MAX_REQUEST_BYTES = 3 << 19
@@ -60,16 +59,15 @@ def metric(url: str, name: str) -> float:
 
 class ThreeMembers(unittest.TestCase):
     def setUp(self) -> None:
-        self.cluster = Cluster(os.environ["MOKV"])
-        self.addCleanup(self.cluster.stop)
-        self.cluster.wait_until_ready()
+        self.box = self.enterContext(Sandbox())
+        self.cluster = Cluster(self.box).launch()
         self.address = self.cluster.addresses[1]
 
     def test_the_commands_of_the_manual_work(self) -> None:
         [command] = scripts("gateway.md", "Plain keys")
         command[-1] = command[-1].replace("curl", "curl -fsS").replace("localhost:8400", self.address)
-        (self.cluster.directory / "logo.png").write_bytes(b"\x89PNG\r\n")
-        self.assertRegex(subprocess.check_output(command, cwd=self.cluster.directory), b'(?s)Etag: "2".*hello$')
+        (self.box.directory / "logo.png").write_bytes(b"\x89PNG\r\n")
+        self.assertRegex(subprocess.check_output(command, cwd=self.box.directory), b'(?s)Etag: "2".*hello$')
         self.assertEqual(curl(f"{self.address}/kv/app/logo").body, b"\x89PNG\r\n")
 
     def test_the_examples_of_queries_print_what_the_manual_shows(self) -> None:
@@ -132,22 +130,20 @@ class ThreeMembers(unittest.TestCase):
 
     def test_the_metrics_port_has_no_keys(self) -> None:
         self.assertEqual(put(f"{self.address}/kv/a", b"secret").status, 204)
-        self.assertEqual(curl(self.cluster.metrics_urls[1].replace("metrics", "kv/a")).status, 404)
+        self.assertEqual(curl(self.cluster.metrics_urls["member-2"].replace("metrics", "kv/a")).status, 404)
 
 
 class Settings(unittest.TestCase):
     def setUp(self) -> None:
-        self.box = self.enterContext(sandbox("curl"))
+        self.box = self.enterContext(Sandbox())
 
     def start_as_etcd(self, name: str, *options: str, **variables: str) -> tuple[str, str]:
         """Returns the URLs for clients and for metrics."""
-        client, peer, metrics = (f"http://{HOST}:{next(self.box.ports)}" for _ in range(3))
-        urls = flags(listen_client_urls=client, advertise_client_urls=client, listen_metrics_urls=metrics)
-        urls += flags(listen_peer_urls=peer, initial_advertise_peer_urls=peer, initial_cluster=f"{name}={peer}")
+        metrics = f"http://{self.box.address()}"
         variables["MOKV_SHARDS"] = os.environ.get("MOKV_SHARDS", "1")
-        self.box.start(name, [os.environ["MOKV"], "etcd", f"--name={name}", *urls, *options], **variables)
-        self.box.until("the member is ready", lambda: curl(f"{client}/readyz").status == 200)
-        return client, metrics
+        etcd = [os.environ["MOKV"], "etcd", *options]
+        cluster = Cluster(self.box, [name], etcd, variables, listen_metrics_urls=metrics, data_dir=None).launch()
+        return cluster.urls[name], metrics
 
     def test_the_route_exists_only_beside_the_gateway(self) -> None:
         client, metrics = self.start_as_etcd("on")
@@ -202,9 +198,8 @@ class Settings(unittest.TestCase):
         with ThreadPoolExecutor() as pool:
             waits = [pool.submit(curl, f"{url}/kv/a?since=1&wait=1h", version) for version in VERSIONS]
             self.box.until("both wait", lambda: metric(metrics, "mokv_watchers") == len(waits))
-            self.box.processes["stopping"].terminate()
+            self.box.terminate("stopping")
             self.assertEqual({wait.result().error() for wait in waits}, {(503, "not_done")})
-        self.box.processes.pop("stopping").wait()
 
     def memory_of_idle_requests(self, name: str, request: str) -> float:
         """Returns the bytes for each of many open requests. They must outlast other writes, and end with their clients."""
@@ -244,9 +239,8 @@ class Settings(unittest.TestCase):
         url = f"https://{store.endpoints[leader]}/kv/a"
         tls = ["--cacert", self.box.ca, "--cert", store.certificate, "--key", store.key]
         self.assertEqual(put(url, b"1", *tls).status, 204)
-        for follower in set(store.members) - {leader}:
-            self.box.processes[follower].send_signal(signal.SIGSTOP)
-        self.assertEqual(put(url, b"2", *tls, "-H", "Grpc-Timeout: 200m").error(), (504, "unknown"))
+        with self.box.paused([name for name in store.members if name != leader]):
+            self.assertEqual(put(url, b"2", *tls, "-H", "Grpc-Timeout: 200m").error(), (504, "unknown"))
 
 
 if __name__ == "__main__":

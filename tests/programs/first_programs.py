@@ -9,6 +9,7 @@ from pathlib import Path
 
 from cluster import Cluster
 from manual import DOCS, scripts
+from sandbox import Sandbox
 
 # It includes downloads and a first build.
 LIMIT_S = 900
@@ -16,10 +17,9 @@ LIMIT_S = 900
 
 class FirstPrograms(unittest.TestCase):
     def setUp(self) -> None:
-        self.cluster = Cluster(os.environ["MOKV"])
-        self.addCleanup(self.cluster.stop)
-        self.cluster.wait_until_ready()
-        self.examples = self.cluster.directory / "examples"
+        self.box = self.enterContext(Sandbox())
+        self.cluster = Cluster(self.box).launch()
+        self.examples = self.box.directory / "examples"
         shutil.copytree(DOCS.parent / "examples", self.examples, ignore=shutil.ignore_patterns("node_modules", ".venv"))
 
     def output(self, directory: Path, *command: str) -> str:
@@ -29,7 +29,7 @@ class FirstPrograms(unittest.TestCase):
     def test_each_example_prints_what_the_manual_shows(self) -> None:
         shown = (DOCS / "clients.md").read_text().split("```text\n")[1].split("```")[0]
         [command] = scripts("../README.md", "Write a program")
-        printed = self.output(self.cluster.directory, *command)
+        printed = self.output(self.box.directory, *command)
         self.assertEqual(printed.count(shown), len(list(self.examples.iterdir())), printed)
 
     def test_protoc_generates_go_without_options(self) -> None:

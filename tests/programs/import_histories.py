@@ -7,6 +7,7 @@ import bisect
 import functools
 import json
 import random
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -59,9 +60,11 @@ def first_revision(store: Store) -> int:
 
 def etcdctl(store: Store, line: str) -> tuple[int, Any]:
     """Returns the exit status, and the response without its header."""
-    # The dial timeout of 2 s includes a login, whose hash takes longer on a busy machine.
-    command = [*store.etcdctl(), "--dial-timeout=30s", "-w", "json", *line.split()]
+    command = [*store.etcdctl(), "-w", "json", *line.split()]
     ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    # A timeout has the exit status of a refusal, and must not be compared as one.
+    if ran.returncode and re.search("deadline exceeded|timed out", ran.stderr):
+        raise Failed(f"{store.members[0]} does not answer `{line}` in time: {ran.stderr}")
     response = json.loads(ran.stdout) if ran.stdout.startswith("{") else {}
     response.pop("header", None)
     return ran.returncode, response

@@ -37,7 +37,7 @@ class Kubernetes:
     def __init__(self, box: Sandbox, store: Store, heartbeats: bool) -> None:
         """Waits until all components work. Nodes need to send `heartbeats` only if that is set."""
         self._box, self._heartbeats = box, heartbeats
-        self._port = port = next(box.ports)
+        self._port = port = box.port()
         certificate, key = box.sign("admin", group="system:masters")
         tls = ssl.create_default_context(cafile=box.ca)
         tls.load_cert_chain(certificate, key)

@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import manual
+from cluster import MEMBERS
 from import_keys import etcdutl
-from sandbox import HOST, WAIT_LIMIT_S, Failed, Sandbox, flags, sandbox
-from store import MEMBERS, Store
+from sandbox import WAIT_LIMIT_S, Failed, Sandbox, flags, sandbox
+from store import Store
 
 MOKV = [os.environ["MOKV"], "etcd"]
 FIRST, SECOND, THIRD = MEMBERS
@@ -44,26 +45,22 @@ class Cluster(Store):
 
     def __init__(self, box: Sandbox, *etcd: str) -> None:
         self.etcd = list(etcd)
-        self.flags: dict[str, list[str]] = {}
         self._keys = (b"/app/%d" % number for number in itertools.count())
-        super().__init__(box, etcd=True)
+        # etcd 3.4 lacks the first flag. With this interval, a killed member has only what `mokv migrate` has flushed.
+        super().__init__(box, etcd, listen_client_http_urls=None, backend_batch_interval="10m")
+        self.flags = {name: command[len(etcd) :] for name, command in self.commands.items()}
         self.call("Lease", "LeaseGrant", ID=LEASE, TTL=3600)
         self.call("KV", "Put", key=b"leased", lease=LEASE)
 
-    def _etcd(self, name: str) -> list[str]:
-        # etcd 3.4 lacks that flag. With this interval, a killed member has only what `mokv migrate` has flushed.
-        kept = [it for it in super()._etcd(name)[1:] if not it.startswith("--listen-client-http-urls")]
-        self.flags[name] = [*kept, "--backend-batch-interval=10m"]
-        return self.etcd + self.flags[name]
-
     def switch(self, program: list[str], members: Sequence[str] = MEMBERS) -> None:
-        for name in set(members) & set(self._running()):
+        for name in set(members) & set(self.running()):
             self._box.kill(name)
         for name in members:
-            self._box.start(name, program + self.flags[name])
+            self.commands[name] = program + self.flags[name]
+            self.start(name)
 
     def wait_for_voters(self) -> None:
-        self._box.until("all members vote", self._all_vote)
+        self.wait_until_ready(limit_s=WAIT_LIMIT_S)
 
     def mokv(self, *words: str) -> list[str]:
         """Returns a command that knows only the first member."""
@@ -156,7 +153,7 @@ class Cluster(Store):
 
 def check_refusals(box: Sandbox) -> None:
     cluster = Cluster(box, os.environ["ETCD"])
-    learner = {"peerURLs": [f"https://{HOST}:{next(box.ports)}"], "isLearner": True}
+    learner = {"peerURLs": [f"https://{box.address()}"], "isLearner": True}
     added = box.until("etcd adds a learner", lambda: cluster.call("Cluster", "MemberAdd", **learner)).member.ID
     long_key, full = b"k" * 5000, {"memberID": 1, "alarm": "NOSPACE"}
     cluster.call("KV", "Put", key=long_key)
@@ -230,7 +227,7 @@ def check_missing_flags(box: Sandbox) -> None:
     run(check, text="has keys of the v2 API")
 
     def with_unlisted_listener(kept: list[str]) -> list[str]:
-        flag, url = "--listen-peer-urls=", f"https://{HOST}:{next(box.ports)}"
+        flag, url = "--listen-peer-urls=", f"https://{box.address()}"
         return [it.replace(flag, f"{flag}{url},") for it in kept]
 
     cluster.move_with_flags(with_unlisted_listener)
@@ -239,7 +236,7 @@ def check_missing_flags(box: Sandbox) -> None:
 
 def check_outdated_flags(box: Sandbox) -> None:
     cluster = Cluster(box, os.environ["ETCD_3_6"])
-    cluster.move_with_flags(lambda kept: [*kept, f"--initial-advertise-peer-urls=https://{HOST}:{next(box.ports)}"])
+    cluster.move_with_flags(lambda kept: [*kept, f"--initial-advertise-peer-urls=https://{box.address()}"])
     print("etcd 3.6 migrates with outdated --initial-* flags")
 
 

@@ -11,13 +11,12 @@ import os
 import re
 import subprocess
 import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from sandbox import HOST, Failed, Sandbox, flags, sandbox
+from cluster import MEMBERS, Cluster
+from sandbox import WAIT_LIMIT_S, Failed, Sandbox, sandbox
 
-MEMBERS = ["member-1", "member-2", "member-3"]
 MEASURE_S = 8
 SCRAPE_INTERVAL_S = 15
 MINUTES = 30
@@ -28,33 +27,16 @@ SAMPLE = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
 GAUGE = re.compile(r"^# TYPE (\w+) gauge$", re.MULTILINE)
 
 
-class Cluster:
+class Monitored(Cluster):
     def __init__(self, box: Sandbox) -> None:
-        self.box = box
-        self.urls = {name: f"http://{HOST}:{next(box.ports)}" for name in MEMBERS}
-        peers = {name: f"http://{HOST}:{next(box.ports)}" for name in MEMBERS}
         etcd = box.directory / "etcd"
         etcd.symlink_to(os.environ["MOKV"])
-        for name, url in self.urls.items():
-            options = flags(
-                name=name,
-                listen_client_urls=url,
-                advertise_client_urls=url,
-                listen_peer_urls=peers[name],
-                initial_advertise_peer_urls=peers[name],
-                initial_cluster=",".join(f"{peer}={address}" for peer, address in peers.items()),
-            )
-            # On epoll a durable write is a system call, which strace can delay.
-            box.start(name, [str(etcd), *options], MOKV_IO="epoll")
-        box.until("all members serve", lambda: all(self.put(name) for name in MEMBERS))
-
-    def fetch(self, member: str, path: str, body: bytes | None = None) -> str:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(self.urls[member] + path, body, timeout=MEASURE_S) as response:
-            return str(response.read().decode())
+        # On epoll a durable write is a system call, which strace can delay.
+        super().__init__(box, etcd=[str(etcd)], variables={"MOKV_IO": "epoll"}, data_dir=None)
+        self.launch(self.put, WAIT_LIMIT_S)
 
     def put(self, member: str) -> str:
-        return self.fetch(member, "/v3/kv/put", b'{"key": "a2V5"}')
+        return self.fetch(member, "/v3/kv/put", b'{"key": "a2V5"}', MEASURE_S)
 
     def has_leader(self, member: str) -> bool:
         return "\netcd_server_has_leader 1" in self.fetch(member, "/metrics")
@@ -62,7 +44,7 @@ class Cluster:
     def series(self, member: str) -> dict[str, str]:
         """Measures a member under writes, and returns its series in promtool's notation."""
         target, steps = f'job="{JOB}",instance="{member}"', MINUTES * 60 // SCRAPE_INTERVAL_S
-        if member not in self.box.processes:
+        if member not in self._box.processes:
             return {f"up{{{target}}}": f"0x{steps}"}
         before = {(name, labels): float(value) for name, labels, value in SAMPLE.findall(self.fetch(member, "/metrics"))}
         began = time.monotonic()
@@ -89,7 +71,7 @@ class Cluster:
         }
         inputs = [{"series": name, "values": values} for name, values in series]
         test = {"interval": f"{SCRAPE_INTERVAL_S}s", "input_series": inputs, "promql_expr_test": [check]}
-        file = self.box.write("test.yaml", json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
+        file = self._box.write("test.yaml", json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
         ran = subprocess.run([os.environ["PROMTOOL"], "test", "rules", file], capture_output=True, text=True, check=False)
         if ran.returncode:
             raise Failed(f"{state}: {ran.stdout}{ran.stderr}")
@@ -100,7 +82,7 @@ def main() -> None:
     with sandbox("mixin-alerts") as box:
         rules = subprocess.check_output(["jsonnet", "--exec", RULES], cwd=Path(os.environ["MIXIN"]), text=True)
         box.write("rules.yaml", rules)
-        cluster = Cluster(box)
+        cluster = Monitored(box)
         cluster.expect("healthy", set())
 
         processes = [f"--attach={box.processes[name].pid}" for name in MEMBERS]

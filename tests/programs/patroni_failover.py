@@ -24,8 +24,8 @@ class Database:
     """One Patroni and its PostgreSQL."""
 
     def __init__(self, box: Sandbox, store: Store, name: str) -> None:
-        self._box, self.name, self._port = box, name, next(box.ports)
-        address, api = f"{HOST}:{self._port}", f"{HOST}:{next(box.ports)}"
+        self._box, self.name, self._port = box, name, box.port()
+        address, api = f"{HOST}:{self._port}", box.address()
         tls = {"protocol": "https", "cacert": box.ca, "cert": store.certificate, "key": store.key}
         users = {"superuser": "postgres", "replication": "replicator"}
         config = {

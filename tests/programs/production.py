@@ -6,10 +6,10 @@ import re
 import shutil
 import ssl
 import urllib.parse
-import urllib.request
 from pathlib import Path
 
 import user_commands
+from cluster import DIRECT, ETCDCTL_TIMEOUTS
 from manual import DOCS
 from sandbox import Failed, Sandbox, sandbox
 from tutorial import run
@@ -128,16 +128,15 @@ def renew_under_load(box: Sandbox, text: str) -> None:
 
 
 def query(expression: str) -> list[object]:
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
-        f"http://127.0.0.1:9090/api/v1/query?query={urllib.parse.quote(expression)}", timeout=10
-    ) as response:
+    url = f"http://127.0.0.1:9090/api/v1/query?query={urllib.parse.quote(expression)}"
+    with DIRECT.open(url, timeout=10) as response:
         return json.load(response)["data"]["result"]
 
 
 def check_other_programs(box: Sandbox) -> None:
     url = "https://10.0.0.1:8400"
     files = '--cacert "$MOKV_CACERT" --cert "$MOKV_CERT" --key "$MOKV_KEY"'
-    etcdctl = f"'{os.environ['ETCDCTL']}' --endpoints {url} {files} --dial-timeout 30s"
+    etcdctl = f"'{os.environ['ETCDCTL']}' --endpoints {url} {files} {' '.join(ETCDCTL_TIMEOUTS)}"
     succeed(box, f'{etcdctl} --user "app:$(cat app.password)" put app/k v')
     succeed(box, f"curl --fail --silent --show-error {files} {url}/version")
     program = f"""

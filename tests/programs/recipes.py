@@ -23,18 +23,16 @@ PROMPT_S = 25
 class PasswordStore(Store):
     """Its clients need no certificate."""
 
-    def _mokv(self, name: str) -> list[str]:
-        return [*(it for it in super()._mokv(name) if "client-cert-auth" not in it), "--bcrypt-cost=4"]
-
-    def start(self, name: str) -> None:
-        self._box.start(name, self._commands[name], MOKV_SHARDS=os.environ.get("MOKV_SHARDS", "1"))
+    def __init__(self, box: Sandbox) -> None:
+        shards = {"MOKV_SHARDS": os.environ.get("MOKV_SHARDS", "1")}
+        super().__init__(box, variables=shards, tls_client_cert_auth=None, bcrypt_cost=4)
 
     def restore(self, file: str, *options: str) -> None:
         """Stops all members, and leaves only the first with data."""
         self.stop()
         for name in self.members:
             shutil.rmtree(self._box.directory / name)
-        program, *settings = self._commands[self.members[0]]
+        program, *settings = self.commands[self.members[0]]
         command = [program, "snapshot", "restore", file, *settings, *options]
         subprocess.run(command, cwd=self._box.directory, check=True)
 
@@ -42,7 +40,7 @@ class PasswordStore(Store):
 class Application:
     def __init__(self, box: Sandbox) -> None:
         self.box, self.store = box, PasswordStore(box)
-        self.urls = {name: f"https://{address}" for name, address in self.store.endpoints.items()}
+        self.urls = self.store.urls
         self.as_root = ["--cacert", box.ca, "-u", f"root:{PASSWORD}"]
         self.services: dict[str, str] = {}
         self.config = ""

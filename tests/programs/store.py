@@ -13,10 +13,9 @@ import grpc
 from etcd import rpc_pb2, rpc_pb2_grpc
 from google.protobuf.json_format import MessageToDict
 
-from sandbox import HOST, Failed, Sandbox, flags
+from cluster import CALL_LIMIT_S, ETCDCTL_TIMEOUTS, MEMBERS, Cluster
+from sandbox import HOST, WAIT_LIMIT_S, Failed, Sandbox, flags
 
-MEMBERS = ["member-1", "member-2", "member-3"]
-CALL_LIMIT_S = 10
 PROGRESS_INTERVAL_S = 0.05
 CHANNEL_OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 256 << 20)]
 
@@ -30,74 +29,51 @@ class Usage(NamedTuple):
     anonymous_mib: float
 
 
-class Store:
+class Store(Cluster):
+    scheme = "https"
+
     def __init__(
         self,
         box: Sandbox,
-        etcd: bool = False,
+        etcd: bool | Sequence[str] = False,
         members: Sequence[str] = MEMBERS,
         restore: Callable[[list[str]], None] | None = None,
+        **options: Any,
     ) -> None:
-        """Starts all members. Before that, `restore` gets the options of the first one."""
-        self._box, self.members = box, members
+        """Starts all members. Before that, `restore` gets the flags of the first one. `etcd=True` runs $ETCD."""
         self.certificate, self.key = box.sign("client")
-        self._member_files = box.sign("member", f"IP:{HOST},DNS:peer.mokv")
+        certificate, key = box.sign("member", f"IP:{HOST},DNS:peer.mokv")
+        self._tls = {"cert_file": certificate, "key_file": key, "trusted_ca_file": box.ca, "client_cert_auth": "true"}
         self._gossip_key = box.write("gossip.key", base64.b64encode(secrets.token_bytes(32)).decode())
-        self.endpoints = {name: f"{HOST}:{next(box.ports)}" for name in self.members}
-        self._peers = {name: f"{HOST}:{next(box.ports)}" for name in self.members}
-        self._commands = {name: self._etcd(name) if etcd else self._mokv(name) for name in self.members}
+        super().__init__(box, members, [os.environ["ETCD"]] if etcd is True else etcd or (), **options)
+
         if restore:
-            restore(self._commands[members[0]][1:])
-        for name in self.members:
-            self.start(name)
-        box.until("all members vote", self._all_vote)
+            restore(self.commands[members[0]][1:])
+        self.launch(limit_s=WAIT_LIMIT_S)
 
-    def _mokv(self, name: str) -> list[str]:
-        return [os.environ["MOKV"]] + flags(
-            node_name=name,
-            data_dir=name,
-            bind_addr=self._peers[name],
-            rpc_port=self.endpoints[name].split(":")[1],
-            metrics_port=next(self._box.ports),
-            start_join_addrs=",".join(self._peers.values()),
-            bootstrap_expect=len(self.members),
-            tls_cert_file=self._member_files[0],
-            tls_key_file=self._member_files[1],
-            tls_trusted_ca_file=self._box.ca,
-            tls_gossip_key_file=self._gossip_key,
-            tls_client_cert_auth="true",
-        )
+    def _mokv(self, name: str) -> dict[str, object]:
+        return {
+            **self._identity(name),
+            "start_join_addrs": ",".join(self._peers.values()),
+            "bootstrap_expect": len(self.members),
+            "tls_gossip_key_file": self._gossip_key,
+            **{f"tls_{flag}": value for flag, value in self._tls.items()},
+        }
 
-    def _etcd(self, name: str) -> list[str]:
-        certificate, key = self._member_files
-        tls = {"cert_file": certificate, "key_file": key, "trusted_ca_file": self._box.ca, "client_cert_auth": "true"}
-        return [os.environ["ETCD"]] + flags(
-            name=name,
-            data_dir=name,
-            listen_client_urls=f"https://{self.endpoints[name]}",
-            advertise_client_urls=f"https://{self.endpoints[name]}",
+    def _etcd(self, name: str) -> dict[str, object]:
+        return {
+            **super()._etcd(name),
             # Without a port for HTTP, etcd serves gRPC over TLS through Go's slower HTTP server.
-            listen_client_http_urls=f"https://{HOST}:{next(self._box.ports)}",
-            listen_peer_urls=f"https://{self._peers[name]}",
-            initial_advertise_peer_urls=f"https://{self._peers[name]}",
-            initial_cluster=",".join(f"{peer}=https://{address}" for peer, address in self._peers.items()),
-            log_level="error",
-            **tls,
-            **{f"peer_{flag}": value for flag, value in tls.items()},
-        )
-
-    def start(self, name: str) -> None:
-        self._box.start(name, self._commands[name])
-
-    def stop(self) -> None:
-        for name in self._running():
-            self._box.kill(name)
+            "listen_client_http_urls": f"https://{self._box.address()}",
+            "log_level": "error",
+            **self._tls,
+            **{f"peer_{flag}": value for flag, value in self._tls.items()},
+        }
 
     def etcdctl(self) -> list[str]:
         """Returns the start of a command that calls the first member."""
-        endpoint = f"https://{self.endpoints[self.members[0]]}"
-        options = flags(endpoints=endpoint, cacert=self._box.ca, cert=self.certificate, key=self.key)
-        return [os.environ["ETCDCTL"], *options]
+        options = flags(endpoints=self.urls[self.members[0]], cacert=self._box.ca, cert=self.certificate, key=self.key)
+        return [os.environ["ETCDCTL"], *options, *ETCDCTL_TIMEOUTS]
 
     def save(self, name: str) -> Path:
         """Saves a snapshot with etcdctl."""
@@ -107,16 +83,13 @@ class Store:
             raise Failed(f"etcdctl cannot save {name}: {ran.stderr}")
         return file
 
-    def _running(self) -> list[str]:
-        return [name for name in self.members if name in self._box.processes]
-
     def _connect(self, member: str) -> grpc.Channel:
         files = [Path(path).read_bytes() for path in (self._box.ca, self.key, self.certificate)]
         return grpc.secure_channel(self.endpoints[member], grpc.ssl_channel_credentials(*files), CHANNEL_OPTIONS)
 
     def call(self, service: str, method: str, member: str | None = None, **fields: object) -> Any:
         """Calls etcd's API on a member, by default on the first that runs."""
-        member = member or self._running()[0]
+        member = member or self.running()[0]
         with self._connect(member) as channel:
             call = getattr(getattr(rpc_pb2_grpc, f"{service}Stub")(channel), method)
             request = rpc_pb2.DESCRIPTOR.services_by_name[service].methods_by_name[method].input_type.name
@@ -137,7 +110,7 @@ class Store:
                 if created.is_set():
                     yield rpc_pb2.WatchRequest(progress_request={})
 
-        with self._connect(self._running()[0]) as channel:
+        with self._connect(self.running()[0]) as channel:
             try:
                 for response in rpc_pb2_grpc.WatchStub(channel).Watch(requests(), timeout=CALL_LIMIT_S):
                     if response.canceled:
@@ -151,14 +124,14 @@ class Store:
                 ended.set()
         return found
 
-    def _all_vote(self) -> bool:
-        lists = [self.call("Cluster", "MemberList", name, linearizable=True).members for name in self.members]
-        voters = [sum("isLearner" not in MessageToDict(member) for member in seen) for seen in lists]
-        return set(voters) == {len(self.members)}
+    def _is_ready(self, name: str) -> bool:
+        """Returns true if the member lists all members as voters."""
+        listed = self.call("Cluster", "MemberList", name, linearizable=True).members
+        return sum("isLearner" not in MessageToDict(member) for member in listed) == len(self.members)
 
     def _leader(self) -> str | None:
         """Returns the leader if it runs and all running members follow it."""
-        statuses = {name: self.call("Maintenance", "Status", name) for name in self._running()}
+        statuses = {name: self.call("Maintenance", "Status", name) for name in self.running()}
         leaders = {status.leader for status in statuses.values()}
         return next((name for name, status in statuses.items() if leaders == {status.header.member_id}), None)
 

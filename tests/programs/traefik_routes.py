@@ -7,8 +7,9 @@ from http import HTTPStatus
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from cluster import MEMBERS
 from sandbox import HOST, Failed, Sandbox, sandbox
-from store import MEMBERS, Store
+from store import Store
 
 ROUTER = b"traefik/http/routers/web/"
 URL = b"traefik/http/services/web/loadbalancer/servers/0/url"
@@ -48,7 +49,7 @@ def fetch(port: int) -> str:
 
 
 def test(box: Sandbox) -> None:
-    store, port = Store(box), next(box.ports)
+    store, port = Store(box), box.port()
 
     def put(key: bytes, value: bytes) -> None:
         box.until("the key is written", lambda: store.call("KV", "Put", key=key, value=value))

@@ -5,7 +5,6 @@ import re
 import subprocess
 from pathlib import Path
 
-from cluster import free_ports
 from manual import DOCS
 from sandbox import HOST, Failed, Sandbox, flags, sandbox
 
@@ -51,16 +50,20 @@ def check(box: Sandbox, command: str, shown: str) -> None:
         box.until("the leader is gone", lambda: "killed by signal 9" in box.log("dev").read_text())
 
 
-def main() -> None:
-    free = free_ports(200)
-    base = next(port for port in free if all(port + offset + kind in free for offset in OFFSETS for kind in range(3)))
+def read_steps(base: int) -> list[tuple[str, str]]:
+    """Returns each command and its output, with the ports from `base` on."""
     page = (DOCS / "tutorial.md").read_text()
     for offset in OFFSETS:
         page = page.replace(f"{HOST}:{8400 + offset}", f"{HOST}:{base + offset}")
-    (start, banner), *steps = STEP.findall(page)
-    assert 1 + len(steps) == page.count("\n$ "), "a command of the tutorial was not parsed"
+    steps = STEP.findall(page)
+    assert len(steps) == page.count("\n$ "), "a command of the tutorial was not parsed"
+    return steps
 
+
+def main() -> None:
     with sandbox("tutorial") as box:
+        base = box.port(OFFSETS[-1] + 3)
+        (start, banner), *steps = read_steps(base)
         (box.directory / "mokv").symlink_to(Path(os.environ["MOKV"]))
         box.write("variables", "")
         box.start("dev", [*f"./{start}".split(), *flags(base_port=base, metrics_base_port=base + 2)])
@@ -69,10 +72,7 @@ def main() -> None:
             for command, shown in steps:
                 check(box, command, shown)
         finally:
-            # SIGTERM lets it stop its members before their directories are deleted.
-            box.processes["dev"].terminate()
-            box.processes["dev"].wait(COMMAND_LIMIT_S)
-            box.kill("dev")
+            box.terminate("dev")
     print(f"{1 + len(steps)} commands print what the tutorial shows")
 
 

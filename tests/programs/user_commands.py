@@ -7,7 +7,8 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sandbox import HOST, Failed, Sandbox, flags
+from cluster import ETCDCTL_TIMEOUTS, Cluster
+from sandbox import WAIT_LIMIT_S, Failed, Sandbox
 
 COMMANDS = """\
 user add root:old
@@ -45,24 +46,22 @@ users:
 """
 
 
-def call(program: str, url: str, line: str, code: int | None = 0) -> str:
-    timeouts = ["--timeout=30s"] if program == "MOKV" else ["--command-timeout=30s", "--dial-timeout=30s"]
+def call(program: str, url: str, line: str, code: int = 0) -> str:
+    timeouts = ["--timeout=30s"] if program == "MOKV" else ETCDCTL_TIMEOUTS
     command = [os.environ[program], f"--endpoints={url}", *timeouts, *shlex.split(line)]
     done = subprocess.run(command, input="typed\n", capture_output=True, text=True, env={}, check=False)
-    if code is not None and done.returncode != code:
+    if done.returncode != code:
         raise Failed(f"{program} {line}: exit {done.returncode}: {done.stdout}{done.stderr}")
     return done.stderr if code else done.stdout
 
 
 @contextmanager
-def serving(box: Sandbox, server: str) -> Iterator[str]:
-    url, peer = (f"http://{HOST}:{next(box.ports)}" for _ in range(2))
-    options = flags(listen_client_urls=url, advertise_client_urls=url, listen_peer_urls=peer, bcrypt_cost=4)
-    options += flags(initial_advertise_peer_urls=peer, initial_cluster=f"default={peer}", data_dir=url.split(":")[2])
-    box.start(server, [os.environ[server], *(["etcd"] if server == "MOKV" else []), *options])
-    box.until(f"{server} serves", lambda: call("ETCDCTL", url, "put k v", code=None))
-    yield url
-    box.kill(server)
+def serving(box: Sandbox, server: str, name: str) -> Iterator[str]:
+    cluster = Cluster(box, [name], [os.environ[server], *(["etcd"] if server == "MOKV" else [])], bcrypt_cost=4)
+    # etcd 3.4 has no /readyz.
+    cluster.launch(lambda _: cluster.fetch(name, "/v3/kv/put", b'{"key": "aw==", "value": "dg=="}'), WAIT_LIMIT_S)
+    yield cluster.urls[name]
+    cluster.stop()
 
 
 def transcript(program: str, url: str) -> list[object]:
@@ -90,10 +89,10 @@ def check_apply(box: Sandbox, url: str) -> None:
 
 
 def check(box: Sandbox) -> None:
-    with serving(box, "ETCD") as url:
+    with serving(box, "ETCD", "users-expected") as url:
         expected = transcript("ETCDCTL", url)
     for server in ["MOKV", "ETCD", "ETCD_3_4"]:
-        with serving(box, server) as url:
+        with serving(box, server, f"users-{server}") as url:
             for found, wanted in zip(transcript("MOKV", url), expected, strict=True):
                 assert found == wanted, (server, found, wanted)
             check_apply(box, url)

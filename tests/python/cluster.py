@@ -1,127 +1,115 @@
-"""A cluster of real processes on loopback, configured with the files of the Go program."""
+"""Starts members of mökv or etcd in a sandbox, in plaintext. `Store` in tests/programs adds TLS and a gRPC client."""
 
-import contextlib
-import itertools
 import os
-import pathlib
-import shutil
-import signal
-import socket
-import subprocess
-import tempfile
-import time
+import urllib.request
+from collections.abc import Callable, Mapping, Sequence
+from typing import Self
 
-import grpc
-from grpc_health.v1 import health_pb2, health_pb2_grpc
+from sandbox import HOST, WAIT_LIMIT_S, Sandbox, flags
 
-START_DEADLINE_S = 30
-STOP_DEADLINE_S = 15
+MEMBERS = ["member-1", "member-2", "member-3"]
+CALL_LIMIT_S = 10
+START_LIMIT_S = 30
+# These choose the executors and the back end for a whole run.
+INHERITED = {name: os.environ[name] for name in ("MOKV_SHARDS", "MOKV_IO") if name in os.environ}
+# Opens URLs without the user's proxies.
+DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+# The defaults are 2 s and 5 s. A login counts against both, and its hash and flush can take longer on a busy machine.
+ETCDCTL_TIMEOUTS = flags(dial_timeout=f"{WAIT_LIMIT_S}s", command_timeout=f"{WAIT_LIMIT_S}s")
 
 
 class Cluster:
-    """`size` members; the first bootstraps and the others are told where it is."""
+    """A member's name is also that of its process, its log and its data directory."""
 
-    def __init__(self, binary, size=3):
-        self.directory = pathlib.Path(tempfile.mkdtemp(prefix="mokv-conformance-"))
-        self.binary = binary
-        self.processes = []
-        self.addresses = []
-        self.metrics_urls = []
-        ports = free_ports(3 * size)
-        seed = f"127.0.0.1:{ports[1]}"
-        for number in range(size):
-            rpc, gossip, metrics = ports[3 * number : 3 * number + 3]
-            self.config(number).write_text(
-                f"data-dir: {self.directory}/node-{number}\n"
-                f"node-name: node-{number}\n"
-                f"bind-addr: 127.0.0.1:{gossip}\n"
-                f"rpc-port: {rpc}\n"
-                f"metrics-port: {metrics}\n"
-                + (f"start-join-addrs:\n  - {seed}\n" if number else "bootstrap: true\n")
-            )
-            self.processes.append(self.start(number))
-            self.addresses.append(f"127.0.0.1:{rpc}")
-            self.metrics_urls.append(f"http://127.0.0.1:{metrics}/metrics")
+    scheme = "http"
 
-    def start(self, number):
-        """Starts the process of a member that has none."""
-        with open(self.log(number), "ab") as log:
-            command = [self.binary, f"--config-file={self.config(number)}"]
-            return subprocess.Popen(command, stdout=log, stderr=log)
+    def __init__(
+        self,
+        box: Sandbox,
+        members: Sequence[str] = MEMBERS,
+        etcd: Sequence[str] = (),
+        variables: Mapping[str, str] | None = None,
+        **options: object,
+    ) -> None:
+        """Chooses the ports and the commands, and starts nothing.
 
-    def kill(self, number):
-        """Kills a member, as a power cut would."""
-        self.processes[number].kill()
-        self.processes[number].wait()
+        `etcd` is a command that takes etcd's flags. Without it, the members run $MOKV with its own settings.
+        `options` add flags or replace them, and `None` removes one.
+        """
+        self._box, self.members = box, members
+        self._variables = {**INHERITED, **(variables or {})}
+        self.endpoints = {name: box.address() for name in members}
+        self.urls = {name: f"{self.scheme}://{address}" for name, address in self.endpoints.items()}
+        self._peers = {name: box.address() for name in members}
+        self.metrics_urls: dict[str, str] = {}
 
-    def restart(self, number):
-        """Starts a member that was killed."""
-        self.processes[number] = self.start(number)
+        program, settings = (etcd, self._etcd) if etcd else ([os.environ["MOKV"]], self._mokv)
+        self.commands = {name: [*program, *flags(**settings(name) | options)] for name in members}
 
-    @contextlib.contextmanager
-    def paused(self):
-        """Stops every member from running for a while; their connections stay."""
-        for process in self.processes:
-            process.send_signal(signal.SIGSTOP)
-        try:
-            yield
-        finally:
-            for process in self.processes:
-                process.send_signal(signal.SIGCONT)
+    @property
+    def addresses(self) -> list[str]:
+        return list(self.endpoints.values())
 
-    def config(self, number):
-        return self.directory / f"node-{number}.yaml"
+    def _identity(self, name: str) -> dict[str, object]:
+        """Returns the name, the directory and the ports of a member, as settings of mökv."""
+        metrics_port = self._box.port()
+        self.metrics_urls[name] = f"http://{HOST}:{metrics_port}/metrics"
+        return {
+            "node_name": name,
+            "data_dir": name,
+            "bind_addr": self._peers[name],
+            "rpc_port": self.endpoints[name].split(":")[1],
+            "metrics_port": metrics_port,
+        }
 
-    def log(self, number):
-        return self.directory / f"node-{number}.log"
+    def _mokv(self, name: str) -> dict[str, object]:
+        """Writes a file like those of the Go program: the first member bootstraps, and the others join it."""
+        first = self.members[0]
+        text = "".join(f"{key.replace('_', '-')}: {value}\n" for key, value in self._identity(name).items())
+        text += "bootstrap: true\n" if name == first else f"start-join-addrs:\n  - {self._peers[first]}\n"
+        return {"config_file": self._box.write(f"{name}.yaml", text)}
 
-    def wait_until_ready(self):
-        """Returns once every member answers health checks with SERVING."""
-        deadline = time.monotonic() + START_DEADLINE_S
-        for number, address in enumerate(self.addresses):
-            while not serving(address):
-                if self.processes[number].poll() is not None:
-                    raise AssertionError(f"node {number} ended:\n{self.log(number).read_text()}")
-                if time.monotonic() > deadline:
-                    raise AssertionError(f"node {number} is not ready:\n{self.log(number).read_text()}")
-                time.sleep(0.05)
+    def _etcd(self, name: str) -> dict[str, object]:
+        peers = {peer: f"{self.scheme}://{address}" for peer, address in self._peers.items()}
+        return {
+            "name": name,
+            "data_dir": name,
+            "listen_client_urls": self.urls[name],
+            "advertise_client_urls": self.urls[name],
+            "listen_peer_urls": peers[name],
+            "initial_advertise_peer_urls": peers[name],
+            "initial_cluster": ",".join(f"{peer}={url}" for peer, url in peers.items()),
+        }
 
-    def stop(self):
-        """Stops every member and removes what they wrote."""
-        for process in self.processes:
-            process.terminate()
-        for process in self.processes:
-            try:
-                process.wait(STOP_DEADLINE_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        shutil.rmtree(self.directory)
+    def start(self, name: str) -> None:
+        self._box.start(name, self.commands[name], **self._variables)
 
+    def launch(self, is_ready: Callable[[str], object] | None = None, limit_s: float = START_LIMIT_S) -> Self:
+        """Starts all members, and waits until they are ready."""
+        for name in self.members:
+            self.start(name)
+        self.wait_until_ready(is_ready, limit_s)
+        return self
 
-def serving(address):
-    """Whether the member at `address` says that it serves."""
-    with grpc.insecure_channel(address) as channel:
-        try:
-            answer = health_pb2_grpc.HealthStub(channel).Check(
-                health_pb2.HealthCheckRequest(), timeout=1
-            )
-        except grpc.RpcError:
-            return False
-        return answer.status == health_pb2.HealthCheckResponse.SERVING
+    def wait_until_ready(self, is_ready: Callable[[str], object] | None = None, limit_s: float = START_LIMIT_S) -> None:
+        """Waits until `is_ready` is true for the name of each member."""
+        self._box.until(
+            lambda: "all members are ready" + "".join(f"\n{name}:\n{self._box.tail(name)}" for name in self.members),
+            lambda: all(map(is_ready or self._is_ready, self.members)),
+            limit_s,
+        )
 
+    def _is_ready(self, name: str) -> object:
+        return self.fetch(name, "/readyz")
 
-def free_ports(count):
-    """Ports below those of outgoing connections on which nothing listens, neither TCP nor UDP."""
-    candidates = range(12_000 + os.getpid() * 97 % 15_000, 32_000)
-    return list(itertools.islice(filter(is_free, candidates), count))
+    def fetch(self, member: str, path: str, body: bytes | None = None, limit_s: float = CALL_LIMIT_S) -> str:
+        """Returns a response from the client port. Raises an `OSError` if its status is a failure."""
+        with DIRECT.open(self.urls[member] + path, body, timeout=limit_s) as response:
+            return str(response.read().decode())
 
+    def running(self) -> list[str]:
+        return [name for name in self.members if name in self._box.processes]
 
-def is_free(port):
-    with socket.socket(type=socket.SOCK_STREAM) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-        try:
-            tcp.bind(("127.0.0.1", port))
-            udp.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
+    def stop(self) -> None:
+        for name in self.running():
+            self._box.kill(name)

@@ -18,25 +18,18 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 )
 
 from cluster import Cluster
+from sandbox import Sandbox
 
 HERE = pathlib.Path(__file__).parent
 CLIENTS_PAGE = HERE.parents[1] / "docs" / "clients.md"
 TIMEOUT_S = 10
-cluster = None
+box = cluster = None
 
 
 def setUpModule():
-    global cluster
-    cluster = Cluster(os.environ["MOKV"])
-    try:
-        cluster.wait_until_ready()
-    except BaseException:
-        cluster.stop()
-        raise
-
-
-def tearDownModule():
-    cluster.stop()
+    global box, cluster
+    box = unittest.enterModuleContext(Sandbox())
+    cluster = Cluster(box).launch()
 
 
 class Conformance(unittest.TestCase):
@@ -125,19 +118,19 @@ class ClientsPage(Conformance):
 
     def test_reads_go_on_while_each_member_is_killed_and_comes_back(self):
         self.client.Set(pb.SetRequest(key="kept", value=b"v"))
-        for number in range(len(cluster.addresses)):
-            with self.subTest(killed=number):
-                cluster.kill(number)
+        for name in cluster.members:
+            with self.subTest(killed=name):
+                box.kill(name)
                 for _ in range(100):
                     self.assertEqual(self.client.Get(pb.GetRequest(key="kept")).value, b"v")
-                cluster.restart(number)
+                cluster.start(name)
                 cluster.wait_until_ready()
 
     def test_a_refusal_says_that_nothing_was_done_and_a_deadline_does_not(self):
         with self.assertRaises(grpc.RpcError) as refused:
             self.client.Set(pb.SetRequest(value=b"no key"))
         self.assertTrue(self.example["is_not_done"](refused.exception))
-        with cluster.paused(), self.assertRaises(grpc.RpcError) as late:
+        with box.paused(cluster.members), self.assertRaises(grpc.RpcError) as late:
             self.client.Set(pb.SetRequest(key="late", value=b"v"), timeout=0.1)
         self.assertEqual(late.exception.code(), grpc.StatusCode.DEADLINE_EXCEEDED)
         self.assertFalse(self.example["is_not_done"](late.exception))

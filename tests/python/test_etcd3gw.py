@@ -1,7 +1,6 @@
 """Watches with etcd3gw, OpenStack's client of the JSON gateway. It decodes each HTTP chunk by itself."""
 
 import base64
-import os
 import queue
 import unittest
 
@@ -9,6 +8,7 @@ import etcd3gw
 from etcd3gw.watch import Watcher
 
 from cluster import Cluster
+from sandbox import Sandbox
 
 KEYS = 2000
 
@@ -19,9 +19,7 @@ def encoded(text):
 
 class Etcd3gw(unittest.TestCase):
     def test_a_watch_gets_every_event_of_large_revisions(self):
-        cluster = Cluster(os.environ["MOKV"], size=1)
-        self.addCleanup(cluster.stop)
-        cluster.wait_until_ready()
+        cluster = Cluster(self.enterContext(Sandbox()), ["member"]).launch()
         host, port = cluster.addresses[0].split(":")
         client = etcd3gw.client(host=host, port=int(port), api_path="/v3/")
         for batch in range(KEYS // 100):

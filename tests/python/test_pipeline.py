@@ -8,6 +8,7 @@ import tempfile
 import unittest
 
 from cluster import Cluster
+from sandbox import Sandbox
 
 ROOT = pathlib.Path(__file__).parents[2]
 SECTION = (ROOT / "docs/clients.md").read_text().split("\n## Pipelines\n")[1]
@@ -19,9 +20,7 @@ def block(language):
 
 class Example(unittest.TestCase):
     def test_the_example_prints_what_the_page_shows(self):
-        cluster = Cluster(os.environ["MOKV"])
-        self.addCleanup(cluster.stop)
-        cluster.wait_until_ready()
+        cluster = Cluster(self.enterContext(Sandbox())).launch()
         with tempfile.TemporaryDirectory() as directory:
             os.symlink(ROOT / "proto", f"{directory}/proto")
             subprocess.run(block("sh").replace("python3", sys.executable), shell=True, cwd=directory, check=True)
