@@ -13,12 +13,14 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
 
 import fusepy
+
+from sandbox import until
 
 MKFS = {
     "ext4": ["mkfs.ext4", "-q", "-b4096", "-Ohas_journal", "-Elazy_itable_init=0,lazy_journal_init=0"],
@@ -30,21 +32,12 @@ SECTOR_BYTES = 512
 SUPERBLOCK_BYTES = 4096
 # An answer that does not wait for its flush overtakes it, and each write gives its file a new time.
 FLUSH_S = 0.005
-WAIT_LIMIT_S = 120
 # The offset and the length of a write, whose data follows. A flush has no data.
 EVENT = struct.Struct("<QI")
 
 
 def run(*command: object) -> str:
     return subprocess.check_output([str(word) for word in command], text=True).strip()
-
-
-def until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_LIMIT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"timed out after {WAIT_LIMIT_S} s waiting until {what}")
-        time.sleep(0.05)
 
 
 def unmount(path: Path) -> None:

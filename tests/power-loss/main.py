@@ -24,23 +24,20 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from device import MKFS, WAIT_LIMIT_S, Device, mounted, run, until
+from cluster import Cluster
+from device import MKFS, Device, mounted, run
+from sandbox import WAIT_LIMIT_S, Failed, Sandbox
 
 WORK = Path(os.environ["WORK"])
-IMAGES, MOUNT, LOG = WORK / "images", WORK / "mount", WORK / "server.log"
+IMAGES, MOUNT = WORK / "images", WORK / "mount"
 DATA = MOUNT / "data"
-# The suite has a network namespace of its own.
-PORT = 8400
+SERVER = "server"
 BACK_ENDS = ["uring", "epoll"]
 WRITERS = 8
 LONE_PUTS = 40
 # Every eighth put of a writer is large. So these fill several segments, which snapshots retire.
 PUTS, LARGE_BYTES = 160, 1_000_000
 CONTROL_PUTS, CONTROL_CUTS = 24, 30
-
-
-class Failed(Exception):
-    """A check failed."""
 
 
 class Lost(Failed):
@@ -60,46 +57,49 @@ def value(number: int, size: int) -> bytes:
     return b"%08d" % number * (size // 8)
 
 
-def call(method: str, **fields: bytes) -> dict:
-    with closing(HTTPConnection("127.0.0.1", PORT, timeout=WAIT_LIMIT_S)) as connection:
-        body = json.dumps({name: b64encode(it).decode() for name, it in fields.items()})
-        connection.request("POST", f"/v3/kv/{method}", body)
-        response = connection.getresponse()
-        if response.status != 200:
-            raise ConnectionError(f"{method} failed: {response.read()!r}")
-        return json.load(response)
+class Member(Cluster):
+    """A sole voter, which keeps its ports through all starts."""
 
+    def __init__(self, box: Sandbox, io: str) -> None:
+        super().__init__(box, [SERVER], io=io, data_dir=DATA, history_bytes=8 << 20)
 
-@contextmanager
-def member(io: str, **variables: str) -> Iterator[None]:
-    """Runs a member that has taken a write, and kills it at the end."""
+    def call(self, method: str, **fields: bytes) -> dict:
+        with closing(HTTPConnection(self.endpoints[SERVER], timeout=WAIT_LIMIT_S)) as connection:
+            body = json.dumps({name: b64encode(it).decode() for name, it in fields.items()})
+            connection.request("POST", f"/v3/kv/{method}", body)
+            response = connection.getresponse()
+            if response.status != 200:
+                raise ConnectionError(f"{method} failed: {response.read()!r}")
+            return json.load(response)
 
-    def serves() -> bool:
-        if process.poll() is not None:
-            reason = LOG.read_text().strip().rpartition("\n")[2]
-            raise (Lost if "damaged" in reason else Failed)(f"the member exited with {process.returncode}: {reason}")
+    def _is_ready(self, name: str) -> object:
+        return self.call("put", key=b"started")
+
+    @contextmanager
+    def serving(self, **variables: str) -> Iterator[None]:
+        """Starts the member, waits until it has taken a write, and kills it at the end."""
+        self._box.log(SERVER).unlink(missing_ok=True)
+        self._box.start(SERVER, ["setpriv", "--pdeathsig=KILL", *self.commands[SERVER]], **variables)
         try:
-            return bool(call("put", key=b"started"))
-        except ConnectionError:
-            return False
-
-    command = ["setpriv", "--pdeathsig=KILL", os.environ["MOKV"], "serve", "--bootstrap", "--node-name=one"]
-    command += [f"--io={io}", f"--data-dir={DATA}", f"--rpc-port={PORT}", f"--history-bytes={8 << 20}"]
-    with LOG.open("w") as log, subprocess.Popen(command, env=variables, stdout=log, stderr=log) as process:
-        try:
-            until("the member serves", serves)
+            self.wait_until_ready(limit_s=WAIT_LIMIT_S)
+        except Failed:
+            status, reason = self._box.processes[SERVER].poll(), self._box.tail(SERVER).rpartition("\n")[2]
+            if status is not None and "damaged" in reason:
+                raise Lost(f"the member exited with {status}: {reason}") from None
+            raise
+        else:
             yield
         finally:
-            process.kill()
+            self.stop()
 
 
 class Recording:
     """The life of a member from its first start: lone puts, and then `count` puts of each writer."""
 
-    def __init__(self, device: Device, io: str, count: int, **variables: str) -> None:
-        self.device, self.io, self.numbers = device, io, itertools.count()
+    def __init__(self, device: Device, member: Member, count: int, **variables: str) -> None:
+        self.device, self.member, self.numbers = device, member, itertools.count()
         self.puts: list[Put] = []
-        with device.recording(MOUNT), member(io, **variables), ThreadPoolExecutor(WRITERS) as pool:
+        with device.recording(MOUNT), member.serving(**variables), ThreadPoolExecutor(WRITERS) as pool:
             first_files = set(DATA.iterdir())
             # The times in which files were created, renamed or removed.
             self.changes = [range(device.now())]
@@ -119,7 +119,7 @@ class Recording:
     def put(self, name: str, size: int) -> None:
         key, number = f"put/{name}".encode(), next(self.numbers)
         sent, files = self.device.now(), set(DATA.iterdir())
-        call("put", key=key, value=value(number, size))
+        self.member.call("put", key=key, value=value(number, size))
         self.puts.append(Put(key, number, size, sent, self.device.now()))
         if files != set(DATA.iterdir()):
             self.changes.append(range(sent, self.device.now()))
@@ -142,7 +142,7 @@ class Recording:
             with mounted(image, MOUNT):
                 shutil.rmtree(WORK / "data", ignore_errors=True)
                 try:
-                    with member(self.io):
+                    with self.member.serving():
                         self.verify(moment)
                 except Failed:
                     shutil.copytree(DATA, WORK / "data")
@@ -151,7 +151,7 @@ class Recording:
 
     def verify(self, moment: int) -> None:
         """Checks that each key has its last acknowledged value, or a later one that was sent before the cut."""
-        pairs = call("range", key=b"put/", range_end=b"put0").get("kvs", [])
+        pairs = self.member.call("range", key=b"put/", range_end=b"put0").get("kvs", [])
         found = {b64decode(pair["key"]): b64decode(pair.get("value", "")) for pair in pairs}
         least = {put.key: put.number for put in self.puts if put.acknowledged <= moment}
         allowed = [put for put in self.puts if put.sent <= moment and put.number >= least.get(put.key, 0)]
@@ -169,10 +169,11 @@ def control(name: str, recording: Recording, random: Random, **device_options: f
         raise Failed(f"{name} loses nothing, so this suite proves nothing")
 
 
-def test(filesystem: str, io: str, cuts: int, random: Random) -> None:
+def test(box: Sandbox, filesystem: str, io: str, cuts: int, random: Random) -> None:
     print(f"{filesystem}, {io}")
+    member = Member(box, io)
     with TemporaryDirectory(dir=IMAGES) as directory:
-        recording = Recording(Device(Path(directory), filesystem), io, PUTS)
+        recording = Recording(Device(Path(directory), filesystem), member, PUTS)
         if not recording.has_retired_log:
             raise Failed("no snapshot has retired the first segment; raise PUTS")
         cuts = recording.check(cuts, random)
@@ -184,7 +185,8 @@ def test(filesystem: str, io: str, cuts: int, random: Random) -> None:
         print("  SKIPPED control: a server without the sync flag needs dynamic linking")
         return
     with TemporaryDirectory(dir=IMAGES) as directory:
-        recording = Recording(Device(Path(directory), filesystem), io, CONTROL_PUTS, LD_PRELOAD=f"{WORK}/no_sync.so")
+        device = Device(Path(directory), filesystem)
+        recording = Recording(device, member, CONTROL_PUTS, LD_PRELOAD=f"{WORK}/no_sync.so")
         control("a server without the sync flag", recording, random)
 
 
@@ -203,7 +205,8 @@ def main() -> None:
     run("ip", "link", "set", "lo", "up")
     try:
         for filesystem, io in itertools.product(options.filesystems, options.io):
-            test(filesystem, io, options.cuts, Random())
+            with Sandbox(WORK) as box:
+                test(box, filesystem, io, options.cuts, Random())
     except (Failed, ConnectionError, TimeoutError) as problem:
         sys.exit(f"FAILED: {problem}\nthe last log, and the data of a failed cut, are in {WORK}")
     print("passed")

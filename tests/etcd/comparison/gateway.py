@@ -8,7 +8,9 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 from random_requests import Requests
-from servers import DEADLINE_S, Server, wait_until
+from servers import DEADLINE_S, Server
+
+from sandbox import until
 
 PATHS = {
     "Range": "kv/range",
@@ -81,7 +83,7 @@ def has_numeric_versions(server: Server) -> bool:
 
 def compare_status(server: Server) -> None:
     # etcd decides on its versions after its start.
-    wait_until(lambda: has_numeric_versions(server))
+    until("the versions are known", lambda: has_numeric_versions(server), DEADLINE_S)
     for path in ("/health", "/health?serializable=true", "/livez", "/readyz", "/unknown"):
         fetch(server, path, "", method="GET")
     fetch(server, "/version", "", "etcdserver", "etcdcluster", "storage", method="GET")

@@ -3,8 +3,10 @@
 import time
 
 from etcd import rpc_pb2 as pb
-from servers import Server, Stream, wait_until
+from servers import DEADLINE_S, Server, Stream
 from watches import ALL_KEYS, Watches
+
+from sandbox import until
 
 
 def compare_grants(server: Server) -> None:
@@ -40,7 +42,7 @@ def compare_expiry(server: Server) -> None:
     server.call("Put", key=b"detached")
     renewals, watches = Stream(server, "LeaseKeepAlive"), Watches(server)
     watches.create(**ALL_KEYS, prev_kv=True)
-    wait_until(lambda: server.begin("LeaseTimeToLive", ID=1).result().TTL < 2)
+    until("the lease has aged", lambda: server.begin("LeaseTimeToLive", ID=1).result().TTL < 2, DEADLINE_S)
     renewed = time.monotonic()
     renewals.requests.put(pb.LeaseKeepAliveRequest(ID=1))
     server.record("renewal", renewals.next())

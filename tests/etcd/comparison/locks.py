@@ -3,7 +3,9 @@
 from typing import Any
 
 from etcd import election_pb2
-from servers import DEADLINE_S, Server, comparable, outcome, wait_until
+from servers import DEADLINE_S, Server, comparable, outcome
+
+from sandbox import until
 
 
 def grant(server: Server, *leases: int) -> None:
@@ -25,7 +27,7 @@ def is_queued(server: Server, lease: int) -> bool:
 def enqueue(server: Server, method: str, lease: int, **fields: Any) -> Any:
     """Returns the future of a call that waits behind others."""
     future = server.begin(method, name=b"name", lease=lease, **fields)
-    wait_until(lambda: is_queued(server, lease))
+    until("the call is queued", lambda: is_queued(server, lease), DEADLINE_S)
     return future
 
 
@@ -50,7 +52,7 @@ def compare_lock_queue(server: Server) -> None:
     held = server.call("Lock", name=b"name", lease=5)
     second, cancelled, third, expired = (enqueue(server, "Lock", lease) for lease in (4, 3, 2, 1))
     cancelled.cancel()
-    wait_until(lambda: not is_queued(server, 3))
+    until("the call has left the queue", lambda: not is_queued(server, 3), DEADLINE_S)
     server.record_keys()
     server.record("done before the unlock", (second.done(), third.done()))
     server.call("Unlock", key=held.key)
@@ -78,7 +80,7 @@ def compare_election(server: Server) -> None:
     observe()
     cancelled, second = (enqueue(server, "Campaign", lease, value=b"later") for lease in (3, 2))
     cancelled.cancel()
-    wait_until(lambda: not is_queued(server, 3))
+    until("the call has left the queue", lambda: not is_queued(server, 3), DEADLINE_S)
     for value in (b"same", b"same", b""):
         server.call("Proclaim", leader=first, value=value)
         observe()

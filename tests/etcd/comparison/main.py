@@ -2,7 +2,7 @@
 
 A scenario is a function whose name begins with `compare_`. $SEED (1) chooses the random requests.
 
-usage: main.py ETCD_BINARY MOKV_BINARY [REGEX_OF_SCENARIOS]
+usage: ETCD=BINARY MOKV=BINARY main.py [REGEX_OF_SCENARIOS]
 """
 
 import difflib
@@ -23,8 +23,8 @@ from servers import Server, running
 MAX_SHOWN = 20
 
 
-def play(scenario: Callable[[Server], None], name: str, binary: str) -> list[tuple[object, object]]:
-    with running(name, binary) as server:
+def play(scenario: Callable[[Server], None], name: str) -> list[tuple[object, object]]:
+    with running(name) as server:
         try:
             scenario(server)
         except Exception:  # noqa: BLE001 - an earlier difference often explains it
@@ -39,7 +39,7 @@ def show(theirs: tuple[object, object], ours: tuple[object, object]) -> None:
         print("   ", line[:400])
 
 
-def main(etcd: str, mokv: str, selected: str = "") -> bool:
+def main(selected: str = "") -> bool:
     total = different = 0
     for module in (keys, watches, leases, locks, gateway):
         for function, scenario in vars(module).items():
@@ -47,7 +47,7 @@ def main(etcd: str, mokv: str, selected: str = "") -> bool:
             if not function.startswith("compare_") or not re.search(selected, name):
                 continue
             with ThreadPoolExecutor() as pool:
-                theirs, ours = pool.map(play, [scenario] * 2, ["etcd", "mokv"], [etcd, mokv])
+                theirs, ours = pool.map(play, [scenario] * 2, ["etcd", "mokv"])
             differences = [(a, b) for a, b in itertools.zip_longest(theirs, ours, fillvalue=("", "")) if a != b]
             if differences:
                 print(f"== {name}: {len(differences)} differences (- etcd, + mökv)")

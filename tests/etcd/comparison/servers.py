@@ -3,10 +3,7 @@
 import contextlib
 import os
 import queue
-import subprocess
-import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -15,6 +12,9 @@ from etcd import election_pb2, lock_pb2, rpc_pb2
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from cluster import Cluster
+from sandbox import Sandbox
+
 DEADLINE_S = 30
 METHODS = {
     method.name: method
@@ -22,13 +22,6 @@ METHODS = {
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
 
 
 def comparable(response: Any) -> Any:
@@ -122,32 +115,18 @@ class Stream:
 
 
 @contextlib.contextmanager
-def running(name: str, binary: str) -> Iterator[Server]:
+def running(name: str) -> Iterator[Server]:
     """Runs a new cluster of one member."""
-    port = int(os.environ["FIRST_PORT"]) + (5 if name == "etcd" else 0)
-    client, peer = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
-    flags = {
-        "mokv": ["--bootstrap", f"--rpc-port={port}", f"--bind-addr={peer}", f"--metrics-port={port + 2}"],
-        "etcd": [
-            f"--listen-client-urls=http://{client}",
-            f"--advertise-client-urls=http://{client}",
-            f"--listen-peer-urls=http://{peer}",
-            f"--initial-advertise-peer-urls=http://{peer}",
-            f"--initial-cluster=default=http://{peer}",
-            "--unsafe-no-fsync",
-        ],
-    }[name]
+    etcd = [os.environ["ETCD"], "--unsafe-no-fsync"] if name == "etcd" else []
     options = [
         ("grpc.max_receive_message_length", -1),
         ("grpc.initial_reconnect_backoff_ms", 100),
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_http_proxy", 0),
     ]
-    with contextlib.ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory())
-        flags += [f"--data-dir={directory}", "--log-level=error", "--watch-progress-notify-interval=200ms"]
-        process = stack.enter_context(subprocess.Popen([binary, *flags]))
-        stack.callback(process.kill)
-        server = Server(name, client, stack.enter_context(grpc.insecure_channel(client, options)))
-        wait_until(lambda: isinstance(server.ask("Range", key=b"ready"), Message))
-        yield server
+    with Sandbox() as box:
+        cluster = Cluster(box, [name], etcd, log_level="error", watch_progress_notify_interval="200ms")
+        with grpc.insecure_channel(cluster.endpoints[name], options) as channel:
+            server = Server(name, cluster.endpoints[name], channel)
+            cluster.launch(lambda _: isinstance(server.ask("Range", key=b"ready"), Message))
+            yield server

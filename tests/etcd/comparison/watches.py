@@ -8,7 +8,9 @@ from typing import Any
 
 from etcd import rpc_pb2 as pb
 from random_requests import Requests
-from servers import DEADLINE_S, Server, Stream, wait_until
+from servers import DEADLINE_S, Server, Stream
+
+from sandbox import until
 
 NO_WATCH = -1
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
@@ -63,7 +65,7 @@ class Watches(Stream):
         """Records all events up to a new revision, which tells the answer from those to earlier requests."""
         while (revision := self.server.call("Put", key=b"mark").header.revision) < self.last_start:
             pass
-        wait_until(lambda: self.has_reached(revision))
+        until("the watches have all events", lambda: self.has_reached(revision), DEADLINE_S)
         for watch_id in sorted(self.events):
             self.server.record(("events", watch_id), self.events.pop(watch_id))
 
