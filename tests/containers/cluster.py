@@ -3,16 +3,15 @@
 import json
 import platform
 import subprocess
-import time
 
 from docker import DEPLOY, IMAGE, LABEL, PROJECT, confined, docker, inspect
+from sandbox import until
 
 PORT = 8400
 PEER_PORT = 8401
 # Resolves to all members, as the name of a headless service does.
 SHARED_NAME = "mokv"
 DEADLINE_S = 40
-POLL_S = 0.05
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 # The image's binary is static, so it runs here as well.
 CLIENT = DEPLOY.parents[1] / "target" / "image" / ARCHITECTURES[platform.machine()] / "mokv"
@@ -124,8 +123,4 @@ def client(*arguments, endpoints):
 
 def wait_until(is_so, describe):
     """Returns once `is_so()`; fails at the deadline, saying what was waited for."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not is_so():
-        if time.monotonic() > deadline:
-            raise AssertionError(f"waited {DEADLINE_S} s in vain until {describe()}")
-        time.sleep(POLL_S)
+    until(describe, is_so, DEADLINE_S)

@@ -23,6 +23,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import sandbox
+from sandbox import Late as Late
+
 HERE = Path(__file__).parent
 PROGRAMS = Path(os.environ["KUBERNETES"])
 WORK = Path(os.environ["WORK"])
@@ -55,22 +58,13 @@ TOKENS = {user: secrets.token_hex() for user in USERS}
 Image = tuple[dict[str, Any], dict[str, bytes]]
 
 
-class Late(Exception):
-    """A condition did not become true in time."""
-
-
 class Failed(Exception):
     """A command failed; the text has its output."""
 
 
 def until(what: str, limit_s: float, condition: Callable[[], Any]) -> Any:
     """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + limit_s
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise Late(f"{what}: not within {limit_s:g} s")
-        time.sleep(0.1)
-    return result
+    return sandbox.until(what, condition, limit_s)
 
 
 def start_network() -> None:
