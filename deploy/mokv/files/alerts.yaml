@@ -86,8 +86,8 @@ groups:
         annotations:
           summary: the disk of mökv {{ $labels.instance }} takes {{ $value | humanizeDuration }} (p99) for a durable write
           description: >-
-            Means: on the leader, every write waits for this disk; after a stall of 1.2 s the leader
-            gives way to a faster majority.
+            Means: writes slow down if a majority needs this disk, or if it cannot keep up
+            (docs/failures.md#one-slow-disk).
             Look at: what else uses the disk, the limits of its storage class, and its health.
             Do: give the server a faster disk of its own; hand leadership to a server with a good one.
           runbook: docs/runbook.md#mokvslowfsync
