@@ -9,7 +9,8 @@ use mokv::gossip::State;
 use mokv::replica::Unready;
 use mokv::types::{Configuration, NodeId};
 
-/// The limit for a healed cluster to converge, in µs.
+/// The limit for a healed cluster to converge, in µs. A rare seed misses a deadline of this phase despite progress:
+/// with a memory limit of 8 KiB and flushes of a second, a follower catches up by about one entry a second.
 const AGREE_US: u64 = 90_000_000;
 /// The interval between two checks, in µs.
 const LOOK_US: u64 = 500_000;

@@ -5,6 +5,7 @@ use mokv_test_support::cluster::Cluster;
 use super::{FAILURE, WRONG_ANSWER, rounds};
 
 /// The mutations of a server built for tests. The faults and checks here must find each of them.
+/// They miss `accepts-own-death` and `newest-snapshot-removed`, which the simulator finds.
 const MUTATIONS: &[&str] = &[
     "commits-prior-term",
     "forgets-vote",
