@@ -20,7 +20,7 @@ from cluster import NAMESPACE, Failed, Late, helm, kubectl, until
 from load import Client, Load, Security, members, status, write_as
 from outages import Outages, Seen
 
-MANUAL = cluster.HERE.parent.parent / "docs/backup.md"
+MANUAL = cluster.HERE.parent.parent / "docs/restore.md"
 SET = "kv-mokv"
 PORT = 8400
 SETTLE_LIMIT_S = 180
@@ -518,7 +518,7 @@ def restore(release: Release) -> None:
         kubectl("delete", *(it for it in kubectl("get", "pvc", "--output=name").split() if f"/data-{SET}-" in it))
         watch.catch_up()
         old, watch.clusters = watch.clusters, set()
-        objects = textwrap.dedent(MANUAL.read_text().split("```yaml\n")[1].split("```")[0])
+        objects = textwrap.dedent(MANUAL.read_text().split("```yaml\n")[-1].split("```")[0])
         objects = objects.replace("IMAGE", "mokv:one").replace("BACKUP", f"{job}.mokv")
         kubectl("apply", "--filename=-", stdin=objects)
         phase = ["get", "pod/restore", "--output=jsonpath={.status.phase}"]
