@@ -122,7 +122,7 @@ impl<R> Requests<R> {
         } else if is_leader {
             Some(self.writes.share_bytes())
         } else {
-            Some(self.forwarding.window_bytes(timing, now_ms))
+            Some(self.forwarding.window_bytes(timing))
         }
     }
 

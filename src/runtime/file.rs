@@ -7,9 +7,7 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use bytes::{Buf, Bytes, BytesMut};
-use rustix::fs::{
-    Advice, AtFlags, FallocateFlags, OFlags, StatxFlags, fadvise, fallocate, fcntl_setfl, statx,
-};
+use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
 use super::ring::Request;
 use super::{private, unblock, uring};
@@ -78,12 +76,6 @@ impl File {
         }
         let (file, buffer) = lend();
         unblock(move || write_whole(&*file, &buffer, offset)).await
-    }
-
-    /// Extends the file to `len_bytes`, and reserves the space. The new part reads as zeros.
-    pub(crate) async fn allocate(&self, len_bytes: u64) -> io::Result<()> {
-        let file = Arc::clone(&self.file);
-        unblock(move || Ok(fallocate(&file, FallocateFlags::empty(), 0, len_bytes)?)).await
     }
 
     /// Makes the file's data and length durable.

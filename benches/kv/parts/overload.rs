@@ -84,7 +84,7 @@ fn measure(
     situation: &Situation,
     factor: f64,
 ) -> Result<()> {
-    let cluster = Cluster::start(bench, name)?;
+    let mut cluster = Cluster::start(bench, name)?;
     let (members, duration) = (cluster.store.members.clone(), bench.duration * LENGTH);
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
     store::call(&cluster.store.leader, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
@@ -92,9 +92,10 @@ fn measure(
     cluster.arrange(situation)?;
     let capacity = load::block_on(duration, capacity(&members, duration))?;
 
-    // A throttled volume or link is fast until its credit is spent, and the store must not rely on that speed.
+    // The closed loop has made mökv begin to zero its next segment, which would lower the capacity for a while.
     cluster.arrange(&Situation::default())?;
-    load::block_on(duration, burst(&members))?;
+    std::thread::sleep(DEADLINE);
+    cluster.store.resume()?;
     cluster.arrange(situation)?;
 
     let figures = load::block_on(duration, offer(&members, capacity, factor, duration))?;
@@ -115,22 +116,16 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
     sleep(DEADLINE / 2).await;
     writer.answered.set(0);
     sleep(duration).await;
-    match writer.answered.get() {
+    let answered = writer.answered.get();
+
+    // The log passes a quarter of its segment. The last puts end at the limited speed, which the cluster thus knows.
+    sleep(DEADLINE / 2).await;
+    drop(loops);
+    sleep(DEADLINE).await;
+    match answered {
         0 => Err("no put was answered".into()),
         answered => Ok(f64::from(answered) / duration.as_secs_f64()),
     }
-}
-
-/// Makes one round of the closed loop's puts.
-async fn burst(members: &[String]) -> Result<()> {
-    let writer = Writer::connect(members).await?;
-    let mut puts = JoinSet::new();
-    for number in 0..CLOSED_CALLS * members.len() {
-        let writer = Rc::clone(&writer);
-        puts.spawn_local(async move { writer.put(number).await });
-    }
-    puts.join_all().await;
-    Ok(())
 }
 
 /// Returns the [`FIGURES`] of one load.

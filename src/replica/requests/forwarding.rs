@@ -50,20 +50,14 @@ pub(super) struct Forwarding {
     doublings: u32,
     /// The share in the leader's last receipt.
     share_bytes: Option<u32>,
-    /// The time of that receipt.
-    shared_ms: u64,
     /// As the leader: the last proposal of each origin, the most recent first.
     last_received: VecDeque<BatchId>,
 }
 
 impl Forwarding {
     /// Returns this follower's share of the leader's window, and the bytes that are on their way at that rate.
-    pub(super) fn window_bytes(&self, timing: &Timing, now_ms: u64) -> usize {
-        let mut share_bytes = self.share_bytes.map_or(FIRST_BYTES as u64, u64::from);
-        // The window may have narrowed since. The receipt for the next batch will tell.
-        if now_ms > self.shared_ms + timing.round_trip_ms() + MAX_DELAY_MS {
-            share_bytes = share_bytes.min(FIRST_BYTES as u64);
-        }
+    pub(super) fn window_bytes(&self, timing: &Timing) -> usize {
+        let share_bytes = self.share_bytes.map_or(FIRST_BYTES as u64, u64::from);
         (share_bytes + share_bytes * timing.round_trip_ms() / MAX_DELAY_MS) as usize
     }
 
@@ -160,7 +154,6 @@ impl<R> Requests<R> {
     pub(crate) fn proposal_queued(&mut self, from: NodeId, receipt: Receipt, now_ms: u64) {
         let Receipt { number: id, share_bytes } = receipt;
         self.forwarding.share_bytes = Some(share_bytes.unwrap_or(u32::MAX).max(1));
-        self.forwarding.shared_ms = now_ms;
 
         self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {

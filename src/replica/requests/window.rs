@@ -9,9 +9,6 @@
 //!
 //! The base latency is that of a batch that waited for no others. So a long round trip or a slow sync
 //! widens the window, and only a lack of bandwidth narrows it.
-//!
-//! A full window hides a fall of the base latency, as after a stall. So while that latency is unusually high, the
-//! window drains now and then to probe it, as TCP's BBR does.
 
 use std::collections::VecDeque;
 
@@ -24,29 +21,15 @@ const MIN_BYTES: usize = 64 << 10;
 pub(super) const FIRST_BYTES: usize = 256 << 10;
 /// The largest window. The limits on full batches are lower.
 const MAX_BYTES: usize = 32 << 20;
-/// The most rounds between two probes. A probe wastes up to two.
-const MAX_PROBE_ROUNDS: u64 = 64;
 
 /// The batches on one path, which arrive in the order in which they were sent.
 #[derive(Debug)]
 pub(super) struct Window {
     limit_bytes: usize,
     base_ms: u64,
-    /// The lowest latency so far.
-    least_ms: u64,
-    probe: Probe,
     flights: VecDeque<Flight>,
     /// The size of all flights.
     len_bytes: usize,
-}
-
-#[derive(Debug, Default)]
-struct Probe {
-    is_running: bool,
-    /// The time from which a full window starts one.
-    due_ms: u64,
-    /// The last pause before one. It grows until the latency rises again.
-    rounds: u64,
 }
 
 #[derive(Debug)]
@@ -66,8 +49,6 @@ impl Window {
         Window {
             limit_bytes: FIRST_BYTES,
             base_ms: u64::MAX,
-            least_ms: u64::MAX,
-            probe: Probe::default(),
             flights: VecDeque::new(),
             len_bytes: 0,
         }
@@ -75,17 +56,13 @@ impl Window {
 
     /// Returns the size to which the next batch is cut, or `None` if it must wait.
     pub(super) fn batch_bytes(&self) -> Option<usize> {
-        (self.len_bytes < self.open_bytes()).then_some(self.open_bytes() / 4)
-    }
-
-    fn open_bytes(&self) -> usize {
-        if self.probe.is_running { MIN_BYTES } else { self.limit_bytes }
+        (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
     }
 
     /// Returns the bytes that each member should have queued or in flight on this path. A lone sender gets the
     /// whole window. With several, a queue forms and lowers their shares, so it stays short.
     pub(super) fn share_bytes(&self, queued_bytes: usize) -> usize {
-        self.open_bytes().pow(2) / (self.open_bytes() + queued_bytes)
+        self.limit_bytes * self.limit_bytes / (self.limit_bytes + queued_bytes)
     }
 
     /// Records a batch. `is_divisible` is false if it cannot be cut.
@@ -107,8 +84,6 @@ impl Window {
         while let Some(flight) = self.flights.pop_front_if(has_arrived) {
             self.len_bytes -= flight.len_bytes;
             let latency_ms = now_ms.saturating_sub(flight.sent_ms).max(1);
-            self.follow_probe(&flight, latency_ms, now_ms);
-
             self.base_ms = if flight.is_base { latency_ms } else { self.base_ms.min(latency_ms) };
             let target_ms = self.base_ms + MAX_DELAY_MS;
             let sample = (flight.total_bytes as u64 * target_ms / latency_ms) as usize;
@@ -120,28 +95,6 @@ impl Window {
             };
             self.limit_bytes = bytes.clamp(MIN_BYTES, MAX_BYTES);
         }
-    }
-
-    /// Starts or ends a probe when a flight arrives.
-    fn follow_probe(&mut self, flight: &Flight, latency_ms: u64, now_ms: u64) {
-        self.least_ms = self.least_ms.min(latency_ms);
-        let has_waited = flight.total_bytes - flight.len_bytes >= MIN_BYTES;
-        if has_waited {
-            self.probe.is_running |= now_ms >= self.probe.due_ms
-                && self.base_ms > 2 * self.least_ms + MAX_DELAY_MS
-                && flight.total_bytes >= self.limit_bytes / 2;
-            return;
-        }
-
-        let round_ms = latency_ms + MAX_DELAY_MS;
-        if std::mem::take(&mut self.probe.is_running) {
-            let scaled_bytes = self.limit_bytes as u64 * round_ms / (self.base_ms + MAX_DELAY_MS);
-            self.limit_bytes = self.limit_bytes.min(scaled_bytes as usize);
-            self.probe.rounds = (4 * self.probe.rounds).clamp(4, MAX_PROBE_ROUNDS);
-        } else if latency_ms > self.base_ms.saturating_add(MAX_DELAY_MS) {
-            self.probe.rounds = 0;
-        }
-        self.probe.due_ms = now_ms + self.probe.rounds * round_ms;
     }
 
     /// Returns the time at which the oldest batch in flight was sent.
@@ -212,20 +165,6 @@ mod tests {
             assert!(latency_ms < 2 * MAX_DELAY_MS, "{latency_ms}");
             now_ms += latency_ms;
             window.arrived(number, now_ms);
-        }
-    }
-
-    #[test]
-    fn a_full_window_narrows_again_after_a_time_of_high_latency() {
-        for value_bytes in [16 << 10, 256 << 10] {
-            let (window, flights) = (Window::new(), VecDeque::new());
-            let mut path =
-                Path { window, value_bytes, now_ms: 0, number: 0, free_at_ms: 0, flights };
-            let runs = [5, 400, 400, 400, 300, 200, 100, 5, 5, 5, 5, 5, 5]
-                .map(|base_ms| path.run(4_000, base_ms));
-
-            let (moved_bytes, longest_ms) = runs[runs.len() - 1];
-            assert!(moved_bytes >= 18_000_000 && longest_ms <= 3 * MAX_DELAY_MS, "{runs:?}");
         }
     }
 

@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
-use super::fill::fill;
 use super::std_disk::{StdDisk, classify_read, consume_range, is_durable};
 use crate::replica::DiskUse;
 use crate::runtime;
@@ -34,6 +33,9 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The longest such pause. It is short because the space may be needed.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
+/// The size of one write of zeros. Between two writes the executor does other work.
+const ZERO_CHUNK_BYTES: usize = 256 << 10;
+
 /// The data directory of one server. Only one executor writes it.
 pub(crate) struct DataDir {
     dir: PathBuf,
@@ -42,8 +44,6 @@ pub(crate) struct DataDir {
     open: RefCell<BTreeMap<FileName, Rc<runtime::File>>>,
     /// The size of the files, unless an op has ended since they were measured.
     data_bytes: Cell<Option<u64>>,
-    /// The size of all durable writes so far.
-    logged_bytes: Cell<u64>,
     /// Passes removed files to the thread that frees their blocks.
     removed: Sender<File>,
 }
@@ -58,8 +58,8 @@ impl DataDir {
         let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed);
         let needed = RefCell::new(needed.collect());
         let removed = start_freeing().map_err(failed("start a thread for", dir))?;
-        let (open, data_bytes, logged_bytes) = Default::default();
-        Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, logged_bytes, removed })
+        let (open, data_bytes) = Default::default();
+        Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, removed })
     }
 
     /// Checks that a restart would find the files that this server has written, and measures the
@@ -100,7 +100,6 @@ impl DataDir {
             DiskOp::Create { file, len_bytes } => self.create(*file, *len_bytes).await,
             DiskOp::Write(write) => self.write(write).await,
             DiskOp::WriteDurable(write) => {
-                self.logged_bytes.update(|bytes| bytes + write.padded_bytes as u64);
                 self.write(write).await?;
                 // A file without `O_DSYNC` needs a sync.
                 if is_durable(&write.file) { Ok(()) } else { self.sync(write.file).await }
@@ -186,7 +185,7 @@ impl DataDir {
         self.forget(&[file]);
         let made = runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
         let made = made.map_err(failed("create", &path))?;
-        if let Err(error) = fill(&made, len_bytes, &self.logged_bytes).await {
+        if let Err(error) = zero(&made, len_bytes).await {
             drop(made);
             self.remove(file).await?;
             return Err(failed("fill", &path)(error));
@@ -305,6 +304,14 @@ fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
 fn data_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
     files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
+}
+
+/// Writes zeros from the start of the file to `len_bytes`.
+async fn zero(file: &runtime::File, len_bytes: u64) -> io::Result<()> {
+    for offset in (0..len_bytes).step_by(ZERO_CHUNK_BYTES) {
+        file.write(offset, &[], ZERO_CHUNK_BYTES.min((len_bytes - offset) as usize)).await?;
+    }
+    Ok(())
 }
 
 fn is_needed(file: &FileName) -> bool {

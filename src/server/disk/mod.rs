@@ -29,7 +29,6 @@
 //! so the server recovers from the disk.
 
 mod data_dir;
-mod fill;
 mod std_disk;
 
 pub(super) use data_dir::{DataDir, failed, free_bytes, may_retry};

@@ -6,9 +6,6 @@
 //! ```
 //!
 //! Clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
-//!
-//! The replica's window comes from earlier writes, and a throttled link or disk may since have become far slower. So
-//! a burst begins with less, and doubles in each round, as TCP does after an idle time (RFC 2861).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,10 +14,6 @@ use std::net::IpAddr;
 const MIN_ROUND_MS: u64 = 10;
 /// A round was a stall or an election if it took this much longer than twice the usual time.
 const STALL_MS: u64 = 200;
-/// The window of a burst's first round.
-const BURST_BYTES: usize = 512 << 10;
-/// Applied writes lose half of their weight in a round and this time.
-const HALF_LIFE_MS: u64 = 100;
 
 /// The name and the size of a waiting or pending write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +35,6 @@ pub(crate) struct WriteQueue<T> {
     timed: Option<(Ticket, u64)>,
     /// The last times from an admission to its answer, newest first. They do not overlap, so a stall lengthens one.
     rounds_ms: [u64; 3],
-    /// The weighted size of the applied writes, at the time `halved_ms`.
-    applied_bytes: usize,
-    halved_ms: u64,
 }
 
 struct ClientWrites<T> {
@@ -64,8 +54,6 @@ impl<T> WriteQueue<T> {
             pending_bytes: 0,
             timed: None,
             rounds_ms: [0; 3],
-            applied_bytes: 0,
-            halved_ms: 0,
         }
     }
 
@@ -81,13 +69,6 @@ impl<T> WriteQueue<T> {
 
     pub(crate) fn pending_bytes(&self) -> usize {
         self.pending_bytes
-    }
-
-    /// Returns whether another write fits into the replica's window, and into the part of it that recent writes have used.
-    pub(crate) fn has_room(&self, window_bytes: usize, now_ms: u64) -> bool {
-        self.pending_bytes < window_bytes
-            && (self.pending_bytes < BURST_BYTES
-                || self.pending_bytes < BURST_BYTES + self.recent_bytes(now_ms))
     }
 
     pub(crate) fn push(&mut self, client: IpAddr, ticket: Ticket, write: T) {
@@ -134,14 +115,6 @@ impl<T> WriteQueue<T> {
     /// Notes that a pending write was applied, or has failed.
     pub(crate) fn finish(&mut self, ticket: Ticket, is_applied: bool, now_ms: u64) {
         self.pending_bytes -= ticket.bytes;
-        if now_ms >= self.halved_ms + self.half_life_ms() {
-            self.applied_bytes = self.recent_bytes(now_ms);
-            self.halved_ms = now_ms;
-        }
-        if is_applied {
-            self.applied_bytes += ticket.bytes;
-        }
-
         let Some((_, admitted_ms)) = self.timed.take_if(|(timed, _)| *timed == ticket) else {
             return;
         };
@@ -162,15 +135,6 @@ impl<T> WriteQueue<T> {
         let commits_go_on = self.rounds_ms[0].max(present_ms) <= 2 * round_ms + STALL_MS;
 
         commits_go_on && waited_ms >= round_ms / 2 && left_ms < 2 * round_ms
-    }
-
-    fn recent_bytes(&self, now_ms: u64) -> usize {
-        let halvings = now_ms.saturating_sub(self.halved_ms) / self.half_life_ms();
-        self.applied_bytes >> halvings.min(u64::from(usize::BITS) - 1)
-    }
-
-    fn half_life_ms(&self) -> u64 {
-        self.round_ms() + HALF_LIFE_MS
     }
 
     /// Returns the median of the last rounds.
@@ -207,25 +171,6 @@ mod tests {
             bytes[usize::from(number)] += ticket.bytes;
         }
         assert_eq!(bytes[1..], [20_000, 20_000]);
-    }
-
-    #[test]
-    fn a_burst_doubles_in_each_round_and_begins_anew_after_a_pause() {
-        let mut queue = WriteQueue::<()>::new();
-        let mut round_kib = |now_ms: u64| {
-            let mut tickets = Vec::new();
-            while queue.has_room(4 << 20, now_ms) {
-                let ticket = queue.ticket(1 << 10);
-                queue.admit(client(1), ticket, now_ms);
-                tickets.push(ticket);
-            }
-            tickets.iter().for_each(|ticket| queue.finish(*ticket, true, now_ms + 30));
-            tickets.len()
-        };
-
-        assert_eq!([0, 30, 60].map(&mut round_kib), [512, 1024, 2048]);
-        assert!((90..3_000).step_by(30).all(|now_ms| round_kib(now_ms) == 4096));
-        assert_eq!(round_kib(10_000), 512);
     }
 
     #[test]

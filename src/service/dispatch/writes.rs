@@ -42,10 +42,10 @@ impl Service {
             Write::EncodedTxn(user) => self.calls.open(id).envelope.txn_by(*user).len_bytes(),
         };
 
-        let has_room = self.has_room_for(bytes, now_ms);
+        let window_bytes = self.write_window_bytes();
         let queue = self.writes.of(bytes);
         let ticket = queue.ticket(bytes);
-        if !queue.has_waiting() && has_room {
+        if !queue.has_waiting() && queue.pending_bytes() < window_bytes {
             return self.admit_write(id, ticket, write, now_ms);
         }
 
@@ -60,7 +60,9 @@ impl Service {
     pub(super) fn fill_window(&mut self, now_ms: u64) -> bool {
         let mut has_admitted = false;
         for bytes in [SMALL_BYTES, MAX_COUNTED_BYTES] {
-            while self.writes.of(bytes).has_waiting() && self.has_room_for(bytes, now_ms) {
+            while self.writes.of(bytes).has_waiting()
+                && self.writes.of(bytes).pending_bytes() < self.write_window_bytes()
+            {
                 let (ticket, (id, write)) = self.writes.of(bytes).pop().expect("a write waits");
                 self.admit_write(id, ticket, write, now_ms);
                 has_admitted = true;
@@ -78,12 +80,9 @@ impl Service {
         }
     }
 
-    fn has_room_for(&mut self, bytes: usize, now_ms: u64) -> bool {
+    fn write_window_bytes(&self) -> usize {
         let max_bytes = self.shared.limits.pending_write_bytes;
-        let queue = self.writes.of(bytes);
-        self.replica
-            .write_window_bytes()
-            .is_none_or(|window_bytes| queue.has_room(window_bytes.min(max_bytes), now_ms))
+        self.replica.write_window_bytes().map_or(usize::MAX, |bytes| bytes.min(max_bytes))
     }
 
     /// Passes on a write whose turn has come, unless its client will be gone before the answer.
