@@ -303,10 +303,12 @@ def lose_volume(release: Release) -> None:
 def resize(release: Release) -> None:
     page, ids = "../deploy/mokv/README.md", ["get", "pods", *endpoints(), "--output=jsonpath={.items[*].metadata.uid}"]
     before = kubectl(*ids)
-    with release.step("larger volumes", most_down=0):
+    # The new StatefulSet lacks the annotation of an earlier `kubectl rollout restart`.
+    restarts = "restartedAt" in kubectl("get", f"statefulset/{SET}", "--output=jsonpath={.spec.template.metadata}")
+    with release.step("larger volumes", most_down=int(restarts)):
         charts.follow(page, "Larger volumes")
-    if kubectl(*ids) != before:
-        raise Wrong("pods were replaced")
+    if (kubectl(*ids) != before) != restarts:
+        raise Wrong("no pod was replaced" if restarts else "pods were replaced")
     with release.step("more memory"):
         charts.follow(page, "More memory")
         release.upgrade(storage="8Gi", resources_requests_memory="2Gi", resources_limits_memory="2Gi")
