@@ -83,8 +83,6 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
         (PREVIOUS, Origin::Imported) => vec![State::UsedByEtcd],
         (PREVIOUS, Origin::Ignored) => vec![State::Member],
         (PREVIOUS, _) | (V0_4, Origin::Migrated) | (_, Origin::Ignored) => Vec::new(),
-        // Only `make upgrade` covers this origin.
-        (V0_7, Origin::Upgraded) => Vec::new(),
         (_, Origin::Empty) => states(release, origin),
         (_, Origin::Adopted | Origin::Imported | Origin::Migrated) => vec![State::Member],
         (_, Origin::Upgraded) => vec![State::Forced],
