@@ -184,7 +184,9 @@ impl<R> Requests<R> {
         self.writes.notice_commit(delivered, now_ms);
         self.propose_renewals(false, format, cx, now_ms);
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
-        let pauses = self.writes.pauses_for_straggler(now_ms) && cx.raft.has_straggler();
+        let pauses = !self.writes.queue.is_empty()
+            && cx.raft.has_straggler()
+            && self.writes.pauses_for_straggler(now_ms);
         while cx.raft.accepts_proposals()
             && !pauses
             && cx.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES

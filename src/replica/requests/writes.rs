@@ -362,8 +362,7 @@ impl<R> Writes<R> {
     /// Returns whether this leader leaves its links to a straggler for the moment. It does so for half of the time,
     /// and only under a load that fills its window.
     pub(super) fn pauses_for_straggler(&self, now_ms: u64) -> bool {
-        !self.queue.is_empty()
-            && (now_ms / STRAGGLER_PAUSE_MS).is_multiple_of(2)
+        (now_ms / STRAGGLER_PAUSE_MS).is_multiple_of(2)
             && 2 * self.len_bytes() >= self.share_bytes()
     }
 
