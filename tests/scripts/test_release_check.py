@@ -28,10 +28,11 @@ interrupted:
 > @echo $@ >>ran; test -e fixed || exec bash suite
 """
 # Has release-check, the leader of its session, signalled. Its cleanup takes time, and forgets a process.
+# That process starts before the trap is set: a child that is signalled right after its fork runs the trap too.
 SUITE = """
-trap 'sleep 0.2; echo cleanup >>ran' EXIT
 exec 9>lock; flock 9
-sleep 600 &
+read -r < <(trap '' INT; echo; exec sleep 600)
+trap 'sleep 0.2; echo cleanup >>ran' EXIT
 read -r _ _ _ _ _ leader _ </proc/self/stat
 bash -c "kill -$SIGNAL $leader; exec sleep 600"
 """

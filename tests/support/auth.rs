@@ -72,14 +72,13 @@ pub async fn login(addr: &str, name: &str) -> String {
     pb::AuthenticateResponse::decode(response).expect("it decodes").token
 }
 
-/// Adds root, the user `nobody` without a role, and alice, who may use the keys below `app/`.
 pub async fn add_users(addr: &str) {
     for (method, message) in calls_that_add_users() {
         send_encoded(addr, method, "", &message).await;
     }
 }
 
-/// Returns the calls of [`add_users`].
+/// Returns the calls that add root, the user `nobody` without a role, and alice, who may use the keys below `app/`.
 pub fn calls_that_add_users() -> Vec<(Method, Vec<u8>)> {
     let role = pb::AuthRoleAddRequest { name: "app".into() };
     let mut calls = vec![(Method::RoleAdd, role.encode_to_vec())];
