@@ -19,12 +19,10 @@ import tarfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import sandbox
-from sandbox import Late as Late
+from sandbox import until
 
 HERE = Path(__file__).parent
 PROGRAMS = Path(os.environ["KUBERNETES"])
@@ -62,11 +60,6 @@ class Failed(Exception):
     """A command failed; the text has its output."""
 
 
-def until(what: str, limit_s: float, condition: Callable[[], Any]) -> Any:
-    """Returns the first true result of `condition`."""
-    return sandbox.until(what, condition, limit_s)
-
-
 def start_network() -> None:
     """Makes the directories, and the bridge between this machine and the nodes."""
     CONTROL.mkdir()
@@ -94,7 +87,7 @@ def start(*images: Image) -> None:
     for node in NODES:
         start_node(node)
     ready = "--output=jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}"
-    until("all nodes are ready", START_LIMIT_S, lambda: kubectl("get", "nodes", ready).count("True") == len(NODES))
+    until("all nodes are ready", lambda: kubectl("get", "nodes", ready).count("True") == len(NODES), START_LIMIT_S)
 
 
 def start_node(node: int) -> None:
@@ -198,7 +191,7 @@ def _start_control_plane() -> None:
         # Clients have to survive that the API server closes connections.
         "--goaway-chance=0.02",
     )
-    until("the API is ready", START_LIMIT_S, _is_api_ready)
+    until("the API is ready", _is_api_ready, START_LIMIT_S)
     for name in ["kube-controller-manager", "kube-scheduler"]:
         config = config_of(f"system:{name}")
         options = [f"--{use}kubeconfig={config}" for use in ["", "authentication-", "authorization-"]]

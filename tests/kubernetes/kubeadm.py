@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import cluster
-from cluster import CONTROL, HERE, HOST, NODES, PROGRAMS, START_LIMIT_S, URL, WORK, Failed, Late, run, until
+from cluster import CONTROL, HERE, HOST, NODES, PROGRAMS, START_LIMIT_S, URL, WORK, Failed, run
+from sandbox import Late, until
 
 VERSION = f"v{os.environ['KUBERNETES_VERSION']}"
 REPOSITORY = "mokv.test"
@@ -71,7 +72,7 @@ def start_nodes(*more_images: cluster.Image) -> None:
         names = f"echo {address(node)} node-{node} >>/etc/hosts; : >/etc/resolv.conf"
         script = f'cp -a /etc "$0"; rm -f "$0/resolv.conf"; mount --bind "$0" /etc; {names}; touch "$0/booted"'
         cluster.boot(node, "sh", "-ec", script, str(etc))
-        until(f"node {node} has booted", START_LIMIT_S, (etc / "booted").exists)
+        until(f"node {node} has booted", (etc / "booted").exists, START_LIMIT_S)
 
 
 def balance() -> None:
@@ -148,7 +149,7 @@ def voters(node: int) -> list[str]:
     tls = [f"--cacert={pki}/ca.crt", f"--cert={pki}/healthcheck-client.crt", f"--key={pki}/healthcheck-client.key"]
     kubectl = ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "--namespace=kube-system"]
     # The API has a static pod some time after its start.
-    until("the pod is listed", START_LIMIT_S, lambda: f"etcd-node-{node}" in on(node, *kubectl, "get", "pods"))
+    until("the pod is listed", lambda: f"etcd-node-{node}" in on(node, *kubectl, "get", "pods"), START_LIMIT_S)
     listed = on(node, *kubectl, "exec", f"etcd-node-{node}", "--", "etcdctl", *tls, "member", "list", "-w", "json")
     members = json.loads(listed)["members"]
     if any(member.get("isLearner") for member in members):
@@ -196,10 +197,10 @@ class Client:
     def check(self, nodes: list[int]) -> int:
         """Waits for more writes, and then finds all that were acknowledged through each node. Returns their number."""
         wanted = len(self.written) + WRITES_PER_STEP
-        until("the client writes", START_LIMIT_S, lambda: len(self.written) >= wanted)
+        until("the client writes", lambda: len(self.written) >= wanted, START_LIMIT_S)
         written = dict(self.written)
         for node in nodes:
-            items = until(f"node {node} lists", START_LIMIT_S, functools.partial(self._list, node))
+            items = until(f"node {node} lists", functools.partial(self._list, node), START_LIMIT_S)
             found = {item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in items}
             if lost := [name for name, version in written.items() if name not in found or version not in (None, found[name])]:
                 raise Failed(f"node {node} has lost {lost}")

@@ -16,7 +16,8 @@ import charts
 import cluster
 import kv_pb2
 import users
-from cluster import NAMESPACE, Failed, Late, helm, kubectl, until
+from cluster import NAMESPACE, Failed, helm, kubectl
+from sandbox import Late, until
 from load import Client, Load, Security, members, status, write_as
 from outages import Outages, Seen
 
@@ -54,7 +55,7 @@ class Watch:
     def catch_up(self) -> None:
         """Waits for a whole new round. Fails if the observer's thread has ended."""
         rounds = self._rounds
-        until("the observer makes a round", SETTLE_LIMIT_S, lambda: self._rounds >= rounds + 2)
+        until("the observer makes a round", lambda: self._rounds >= rounds + 2, SETTLE_LIMIT_S)
 
     def _run(self) -> None:
         outages = Outages()
@@ -109,7 +110,7 @@ class Release:
 
     def settle(self) -> None:
         """Waits until the pods are those that are wanted, and the members are the pods, all voters."""
-        until("the release has settled", SETTLE_LIMIT_S, self._is_settled)
+        until("the release has settled", self._is_settled, SETTLE_LIMIT_S)
 
     def _is_settled(self) -> bool:
         found = cluster.get(f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{SET}")
@@ -203,7 +204,7 @@ def upgrade_without_hook(release: Release) -> None:
     """The same without the preStop hook. Kubernetes stops a second member, and the observer must see that."""
     with release.step("the same without the hook", most_down=None), pod_0_down(release, leaveOnScaleDown="false"):
         release.upgrade(podAnnotations_change="second")
-        until("two members are down at once", SETTLE_LIMIT_S, lambda: len(release.watch.most_down) >= 2)
+        until("two members are down at once", lambda: len(release.watch.most_down) >= 2, SETTLE_LIMIT_S)
     with release.step("the hook returns"):
         release.upgrade(leaveOnScaleDown="true")
 
@@ -228,14 +229,14 @@ def pod_0_down(release: Release, **values: str) -> Iterator[None]:
     kubectl("cordon", node)
     release.upgrade(podAnnotations_change="first", **values)
     phase = ["get", "pod", f"{SET}-0", "--ignore-not-found", "--output=jsonpath={.status.phase}"]
-    until("pod 0 is pending", SETTLE_LIMIT_S, lambda: kubectl(*phase) == "Pending")
+    until("pod 0 is pending", lambda: kubectl(*phase) == "Pending", SETTLE_LIMIT_S)
     yield
     kubectl("uncordon", node)
 
 
 def until_image_is_missing(pod: str) -> None:
     waiting = "--output=jsonpath={.status.containerStatuses[0].state.waiting.reason}"
-    until("the image is missing", SETTLE_LIMIT_S, lambda: "Image" in kubectl("get", "pod", f"{SET}-{pod}", waiting))
+    until("the image is missing", lambda: "Image" in kubectl("get", "pod", f"{SET}-{pod}", waiting), SETTLE_LIMIT_S)
 
 
 def restart(release: Release) -> None:
@@ -258,7 +259,7 @@ def scale_restarting(release: Release) -> None:
     with release.step("scale to 1 during a restart", most_down=None):
         kubectl("rollout", "restart", f"statefulset/{SET}")
         stopping = ["get", "pods", "--output=jsonpath={.items[*].metadata.deletionTimestamp}"]
-        until("a pod stops", SETTLE_LIMIT_S, lambda: kubectl(*stopping))
+        until("a pod stops", lambda: kubectl(*stopping), SETTLE_LIMIT_S)
         release.upgrade(replicas="1")
         release.watch.replicas = 1
     with release.step("scale to 3", most_down=None):
@@ -273,7 +274,7 @@ def scale_crashed(release: Release) -> None:
         cluster.crash_node(node)
         release.upgrade(replicas="1")
         release.watch.replicas = 1
-        until("pod 0 is alone", SETTLE_LIMIT_S, lambda: members(endpoints()[f"{SET}-0"]) == [(f"{SET}-0", True)])
+        until("pod 0 is alone", lambda: members(endpoints()[f"{SET}-0"]) == [(f"{SET}-0", True)], SETTLE_LIMIT_S)
         cluster.start_node(node)
     with release.step("scale to 3", most_down=None):
         release.upgrade(replicas="3")
@@ -322,13 +323,13 @@ def lose_majority(release: Release) -> None:
     """Pods 0 and 2 lose their volumes at once. The manual's commands recover from pod 1."""
     load, watch, lost = release.load, release.watch, [f"{SET}-0", f"{SET}-2"]
     with release.step("lost majority", most_down=None):
-        until("the clients have written", SETTLE_LIMIT_S, lambda: len(load.written) >= MIN_BACKED_UP_KEYS)
+        until("the clients have written", lambda: len(load.written) >= MIN_BACKED_UP_KEYS, SETTLE_LIMIT_S)
         load.stop()
         load.check(endpoints()[f"{SET}-1"])
         kubectl("delete", "pvc", *(f"data-{pod}" for pod in lost), "--wait=false")
         kubectl("delete", "pod", *lost, "--grace-period=1")
         survivor = endpoints()[f"{SET}-1"]
-        until("the majority is lost", SETTLE_LIMIT_S, lambda: (it := status(survivor)) and not it.leader)
+        until("the majority is lost", lambda: (it := status(survivor)) and not it.leader, SETTLE_LIMIT_S)
         watch.catch_up()
         watch.clusters = set()
         said = charts.follow("lost-majority.md", "With the Helm chart")
@@ -438,7 +439,7 @@ def rotate(release: Release) -> None:
         with release.step(name):
             # The kubelet reads the secrets of a changed pod at once.
             kubectl("annotate", "pods", "--all", "--overwrite", f"rotation={done}")
-            until("all members use the new files", SETTLE_LIMIT_S, lambda done=done: has_reloaded(done))
+            until("all members use the new files", lambda done=done: has_reloaded(done), SETTLE_LIMIT_S)
             release.load.reconnect()
 
 
@@ -492,7 +493,7 @@ def until_archived(release: Release) -> None:
         except Failed:
             return False
 
-    until("the archive has a new write", SETTLE_LIMIT_S, has_it)
+    until("the archive has a new write", has_it, SETTLE_LIMIT_S)
 
 
 def check_rights() -> None:
@@ -507,12 +508,12 @@ def restore(release: Release) -> None:
     """Waits for a scheduled backup, deletes the volumes of all members, and restores it as the manual says."""
     load, watch, later = release.load, release.watch, f"{users.PREFIX}after-the-backup"
     with release.step("scheduled backup"):
-        until("the clients have written", SETTLE_LIMIT_S, lambda: len(load.written) >= MIN_BACKED_UP_KEYS)
+        until("the clients have written", lambda: len(load.written) >= MIN_BACKED_UP_KEYS, SETTLE_LIMIT_S)
         load.stop()
         enable_backups(release, backup_schedule="* * * * *")
         jobs = ["get", "jobs", f"--field-selector=metadata.name!={SET}-auth"]
         done = "--output=jsonpath={.items[?(@.status.succeeded==1)].metadata.name}"
-        job = until("the CronJob saves a backup", SETTLE_LIMIT_S, lambda: kubectl(*jobs, done).split())[0]
+        job = until("the CronJob saves a backup", lambda: kubectl(*jobs, done).split(), SETTLE_LIMIT_S)[0]
         kubectl("patch", f"cronjob/{SET}-backup", '--patch={"spec": {"suspend": true}}')
         revision = Client(load).call("Set", kv_pb2.SetRequest(key=later)).revision
     with release.step("restore", most_down=None):
@@ -524,7 +525,7 @@ def restore(release: Release) -> None:
         objects = objects.replace("IMAGE", "mokv:one").replace("BACKUP", f"{job}.mokv")
         kubectl("apply", "--filename=-", stdin=objects)
         phase = ["get", "pod/restore", "--output=jsonpath={.status.phase}"]
-        until("the restore ends", SETTLE_LIMIT_S, lambda: kubectl(*phase) in {"Succeeded", "Failed"})
+        until("the restore ends", lambda: kubectl(*phase) in {"Succeeded", "Failed"}, SETTLE_LIMIT_S)
         if "restored" not in (said := kubectl("logs", "restore")):
             raise Wrong(f"the restore failed: {said}")
         kubectl("delete", "pod/restore")
@@ -565,7 +566,7 @@ def check_network_policy(release: Release) -> None:
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": app, "labels": {"app": app}}, "spec": spec}
         kubectl("apply", "--filename=-", stdin=json.dumps(pod))
         phase = ["get", "pod", app, "--output=jsonpath={.status.phase}"]
-        ended = until("the client ends", SETTLE_LIMIT_S, lambda: {"Succeeded", "Failed"} & {kubectl(*phase)})
+        ended = until("the client ends", lambda: {"Succeeded", "Failed"} & {kubectl(*phase)}, SETTLE_LIMIT_S)
         if ended != {expected}:
             raise Wrong(f"a client with the label app={app}: {ended}")
     print("network policies are enforced")

@@ -13,8 +13,9 @@ from pathlib import Path
 import cluster
 import kubeadm
 import manual
-from cluster import CONTROL, NODES, START_LIMIT_S, Failed, Late, run, until
+from cluster import CONTROL, NODES, START_LIMIT_S, Failed, run
 from kubeadm import REPOSITORY, on
+from sandbox import Late, until
 
 # kubeadm chooses etcd's flags by the tag.
 ETCD_TAG = "3.7.0-0"
@@ -95,7 +96,7 @@ def main() -> None:
     freeze, switch, edit_manifest = manual.scripts("migrate.md", "kubeadm")
     before, client.longest_s = api_servers(), 0
     kubectl("rollout", "restart", "deployment/web")
-    until("the rollout has begun", START_LIMIT_S, is_rolling_out)
+    until("the rollout has begun", is_rolling_out, START_LIMIT_S)
     if (listed := on(1, *freeze)).count("frozen") != len(NODES):
         raise Failed(f"not all members are frozen:\n{listed}")
     if not is_rolling_out():
@@ -113,7 +114,7 @@ def main() -> None:
 
     for node in NODES:
         on(node, f"IMAGE={IMAGE}", *edit_manifest)
-        until(f"node {node} has the new pod", ROLLOUT_LIMIT_S, functools.partial(has_new_pod, node))
+        until(f"node {node} has the new pod", functools.partial(has_new_pod, node), ROLLOUT_LIMIT_S)
         print(f"node {node} has the new manifest, and all have {client.check(NODES)} writes", flush=True)
     check_members()
     print(f"{len(set(before) - set(api_servers()))} API servers have restarted meanwhile")

@@ -18,8 +18,9 @@ from etcd import rpc_pb2, rpc_pb2_grpc
 
 import cluster
 import manual
-from cluster import CONTROL, PROGRAMS, START_LIMIT_S, Failed, Late, kubectl, run, until
+from cluster import CONTROL, PROGRAMS, START_LIMIT_S, Failed, kubectl, run
 from load import ATTEMPT_LIMIT_S, PERIOD_S, connect, members
+from sandbox import Late, until
 
 PODS = ["etcd-0", "etcd-1", "etcd-2"]
 DOMAIN = "etcd-headless.default.svc.cluster.local"
@@ -98,7 +99,7 @@ class Client:
 
     def wait_for_writes(self) -> None:
         wanted = len(self.written) + WRITES_PER_STEP
-        until("the client writes", START_LIMIT_S, lambda: len(self.written) >= wanted)
+        until("the client writes", lambda: len(self.written) >= wanted, START_LIMIT_S)
 
     def check(self, host: str) -> None:
         """Finds every acknowledged write, with its revision."""
@@ -136,12 +137,12 @@ def main() -> None:
 
     client.longest_gap_s = 0
     print(run(*freeze), end="", flush=True)
-    until("no frozen pod is ready", START_LIMIT_S, lambda: "true" not in of_pods("status.containerStatuses[0].ready"))
+    until("no frozen pod is ready", lambda: "true" not in of_pods("status.containerStatuses[0].ready"), START_LIMIT_S)
     client.check(SERVICE_IP)
     run(*switch)
     client.wait_for_writes()
     voters = [(pod, True) for pod in PODS]
-    until("all pods vote", START_LIMIT_S, lambda: members(f"{SERVICE_IP}:2379") == voters)
+    until("all pods vote", lambda: members(f"{SERVICE_IP}:2379") == voters, START_LIMIT_S)
     for host in of_pods("status.podIP"):
         client.check(host)
     print(kubectl("exec", PODS[0], "--", "mokv", "status", "--endpoints=127.0.0.1:2379"), end="")
