@@ -190,9 +190,11 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // A build that records a profile writes it when it exits.
+        // A build that records a profile writes it when it exits, which a paused server cannot do.
         if env::var_os("LLVM_PROFILE_FILE").is_some() {
-            self.servers.iter_mut().for_each(|server| server.process.signal(Signal::TERM));
+            for signal in [Signal::CONT, Signal::TERM] {
+                self.servers.iter_mut().for_each(|server| server.process.signal(signal));
+            }
             let end = Instant::now() + START_LIMIT;
             while self.servers.iter_mut().any(|server| server.process.exit_status().is_none())
                 && Instant::now() < end
