@@ -34,8 +34,11 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
     );
     let mut server = machine.start("one", &flags);
     until_ready(&server).await;
-    let mut notice = [0; 7];
-    systemd.recv(&mut notice).expect("systemd is notified");
+    // A slow start first extends its timeout.
+    let mut notice = *b"EXTEND_";
+    while &notice == b"EXTEND_" {
+        systemd.recv(&mut notice).expect("systemd is notified");
+    }
     assert_eq!(&notice, b"READY=1");
     assert!(
         server.output().contains("ignored: --experimental-initial-corrupt-check, --snapshot-count")
