@@ -129,7 +129,8 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
 
 #[tokio::test]
 async fn a_quota_refuses_values_and_shows_in_the_status() {
-    let server = Server::start("--quota-bytes 35000").await;
+    // Each executor limits its own log lines.
+    let server = Server::start("--quota-bytes 35000 --shards 1").await;
     assert_eq!(
         server.post("maintenance/status", "Host: localhost", &json!({}))["dbSizeQuota"],
         "35000"
