@@ -155,7 +155,7 @@ impl Ledger {
             Err(Error::OutcomeUnknown { .. }) => {
                 self.unknown.insert(key);
             }
-            Err(Error::Unavailable { .. }) => {
+            Err(Error::Unavailable { .. } | Error::DeadlineExceeded { .. }) => {
                 self.refused.insert(key);
             }
             Err(other) => self.faults.push(format!("{key}: {other:?}")),
