@@ -78,7 +78,11 @@ pub async fn add_users(addr: &str) {
     }
 }
 
-/// Returns the calls that add root, the user `nobody` without a role, and alice, who may use the keys below `app/`.
+/// Returns the calls that add three users:
+///
+/// - `root` has the root role.
+/// - `alice` may read and write the keys with the prefix `app/`.
+/// - `nobody` has no role.
 pub fn calls_that_add_users() -> Vec<(Method, Vec<u8>)> {
     let role = pb::AuthRoleAddRequest { name: "app".into() };
     let mut calls = vec![(Method::RoleAdd, role.encode_to_vec())];
