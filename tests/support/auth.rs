@@ -78,11 +78,8 @@ pub async fn add_users(addr: &str) {
     }
 }
 
-/// Returns the calls that add three users:
-///
-/// - `root` has the root role.
-/// - `alice` may read and write the keys with the prefix `app/`.
-/// - `nobody` has no role.
+/// Returns the calls that add an administrator, a user with read-write access to the prefix `app/`,
+/// and a user without a role.
 pub fn calls_that_add_users() -> Vec<(Method, Vec<u8>)> {
     let role = pb::AuthRoleAddRequest { name: "app".into() };
     let mut calls = vec![(Method::RoleAdd, role.encode_to_vec())];
