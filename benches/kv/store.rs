@@ -102,14 +102,18 @@ impl Store {
         }
     }
 
+    fn signal(&mut self, signal: Signal) {
+        self.servers.iter_mut().for_each(|server| server.process.signal(signal));
+    }
+
     /// Stops all servers until [`Store::resume`], so that they disturb no measurement.
     pub(crate) fn pause(&mut self) {
-        self.servers.iter_mut().for_each(|server| server.process.signal(Signal::STOP));
+        self.signal(Signal::STOP);
     }
 
     /// Continues all servers, and waits until each serves. They may elect another leader.
     pub(crate) fn resume(&mut self) -> Result<()> {
-        self.servers.iter_mut().for_each(|server| server.process.signal(Signal::CONT));
+        self.signal(Signal::CONT);
         self.settle()?;
         for member in self.members.iter().filter(|_| self.name != floor::NAME) {
             retry(|| call(member, keys::RANGE, &request(&["any"])))?;
@@ -192,9 +196,8 @@ impl Drop for Store {
     fn drop(&mut self) {
         // A build that records a profile writes it when it exits, which a paused server cannot do.
         if env::var_os("LLVM_PROFILE_FILE").is_some() {
-            for signal in [Signal::CONT, Signal::TERM] {
-                self.servers.iter_mut().for_each(|server| server.process.signal(signal));
-            }
+            self.signal(Signal::CONT);
+            self.signal(Signal::TERM);
             let end = Instant::now() + START_LIMIT;
             while self.servers.iter_mut().any(|server| server.process.exit_status().is_none())
                 && Instant::now() < end
