@@ -118,7 +118,7 @@ clear-skipped:
 interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-FULL := interop package lower-bounds sim process-long process-matrix monitoring install-test upgrade x509 chart-units \
+FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
@@ -234,6 +234,9 @@ SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: 
 # These flood a server, restart it fifty times, or fill it with a million keys or to its memory limit. `make process-long` runs them.
 LONG := executors::fifty flood::no_flood flood::no_number_of_large large::a_delete_of_a_million memory::a_sole_voter \
 	memory::a_store_that_is_full memory::the_gaps memory::the_limit_holds on_call::top room::full_memory room::overwrites snapshot::a_million
+# These take up to minutes each. `make process` keeps the faults on io_uring, the data of every release, and the states of the latest.
+LONG += chaos::clusters_under_faults_stay_linearizable_on_epoll releases::data::released_data_directories_are_saved \
+	releases::life_cycle::recorded_states_of_release_ room::small_writes
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
 ONE_BY_ONE := $(PROCESS) $(ALONE)
 
@@ -288,7 +291,7 @@ chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas;
 
 ##@ Further parts of `make interop-full`
 
-process-long: server process-tests ## Run the long tests of memory, floods, restarts and large data that `make process` leaves out
+process-long: server process-tests ## Run the long tests of memory, floods, faults, old releases and large data that `make process` leaves out
 	$(call step,$@)
 	$(PROCESS) $(LONG)
 
