@@ -33,11 +33,9 @@
 //! gRPC, the framing of peer links and their flow control. The executors of a server share its
 //! thread, and only the channels between them have delays. Tokens do not expire.
 
-pub mod checker;
 mod clock;
 mod closing;
 pub mod disk;
-pub mod history;
 mod host;
 mod invariants;
 mod keyring;
@@ -62,6 +60,7 @@ mod workload;
 mod world;
 
 pub use invariants::{Counts, Seen};
+pub use mokv_checker::{checker, history};
 pub use run::{Outcome, hunt, run};
 pub use violation::{Property, Violation};
 pub use world::Tally;

@@ -42,6 +42,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "prng",
         ],
     ),
+    ("sim/checker/src", &["types", "prng"]),
     ("src/runtime", &["runtime"]),
     ("src/rpc", &["rpc", "text", "runtime", "service", "types", "proto", "prng"]),
     (
@@ -66,6 +67,7 @@ const PURE: &[&str] = &[
     "src/backup",
     "src/service",
     "sim/src",
+    "sim/checker/src",
 ];
 
 /// Names that may not appear in the code of some paths. Comments and tests may have them.
@@ -241,7 +243,7 @@ fn the_parts_of_a_module_import_each_other_in_no_circle() {
     let directories =
         sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"));
     // A folder of the simulator spreads one type over several files, so only its top level is checked.
-    for directory in directories.chain(["client/src/", "sim/src/"]) {
+    for directory in directories.chain(["client/src/", "sim/src/", "sim/checker/src/"]) {
         let prefix = in_crate(directory).replace('/', "::");
         let mut parts: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
         for source in &sources {
@@ -252,6 +254,10 @@ fn the_parts_of_a_module_import_each_other_in_no_circle() {
                 .entry(part)
                 .or_default()
                 .extend(imports.filter(|it| !it.is_empty() && it != part));
+        }
+        if directory == "sim/src/" {
+            // The simulator re-exports these modules of `mokv-checker`, which cannot import it.
+            parts.extend(["checker", "history"].map(|part| (part, BTreeSet::new())));
         }
         // Removes the parts that import only removed ones. An import through `mod.rs` remains.
         let mut removed = BTreeSet::new();

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv::types::Revision;
+use mokv_checker::history::{Call, History, Key, Return, Value};
 use mokv_client::{Client, Deleted, Error};
-use mokv_sim::history::{Call, History, Key, Return, Value};
 use mokv_test_support::poll;
 use tokio::task::JoinSet;
 

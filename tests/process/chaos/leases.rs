@@ -12,9 +12,9 @@ use std::time::Duration;
 use mokv::prng::Prng;
 use mokv::service::Method;
 use mokv::types::Revision;
+use mokv_checker::history::{Call, History, Operation, Return, Value};
 use mokv_client::Error;
 use mokv_client::etcdserverpb::{self as pb, request_op::Request};
-use mokv_sim::history::{Call, History, Operation, Return, Value};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 

@@ -1,4 +1,4 @@
-//! Runs clusters of real processes under faults, and checks them with the simulator's checker.
+//! Runs clusters of real processes under faults, and checks them for linearizability.
 //!
 //! ```text
 //!   seed ──> faults, up to three at a time; then all are healed        faults
@@ -8,7 +8,7 @@
 //!            watchers and holders of leases move between members        watches, leases
 //!              |
 //!              v
-//!            checker: an order of all calls explains all responses     mokv_sim::checker
+//!            checker: an order of all calls explains all responses     mokv_checker::checker
 //!            the events match the writes; leases end, and not early     watches, leases
 //!            target/chaos/SEED-IO: report.html, history.jsonl, logs    report
 //! ```
@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
-use mokv_sim::checker;
+use mokv_checker::checker;
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::environment::{setting, temporary_directory};
 use mokv_test_support::skip;

@@ -5,7 +5,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
-use mokv_sim::history::Return;
+use mokv_checker::history::Return;
 use plotters::coord::Shift;
 use plotters::prelude::*;
 

@@ -16,7 +16,7 @@ use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv::proto::mvccpb::{self, event::EventType};
-use mokv_sim::history::{Call, History, Return, Value};
+use mokv_checker::history::{Call, History, Return, Value};
 use mokv_test_support::grpc;
 use prost::Message;
 use tokio::time::{sleep, timeout};
@@ -254,7 +254,7 @@ fn changes_of(id: usize, call: Call) -> (Vec<String>, Option<Value>) {
 
 mod tests {
     use mokv::types::Revision;
-    use mokv_sim::history::Key;
+    use mokv_checker::history::Key;
 
     use super::Response::{Compacted, Events, Progress};
     use super::*;
