@@ -42,14 +42,18 @@ endef
 # Cargo writes the programs of both builds to target/debug, so each keeps its own: $(call programs,FLAGS,DIRECTORY)
 programs = $(CARGO) build $(1) --bin mokv --bin sim --example quickstart && \
 	mkdir -p $(2) && cp --remove-destination target/debug/{mokv,sim} $(2)
-# The same for the process tests. They run without cargo, whose lock a build in the background may have.
-process_program = mkdir -p $(2) && $(CARGO) test $(1) --test process --no-run --message-format json-render-diagnostics | \
-	sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | xargs -I {} cp --remove-destination {} $(2)/process
-# Fails if a pattern of this file selects no process test, as after a test is renamed: $(call check_patterns,DIRECTORY)
-check_patterns = @tests=$$($(1)/process --list --format terse | sed 's/: test$$//'); for pattern in $(PATTERNS); do \
-	[[ $$tests == *"$$pattern"* ]] || { echo "no process test matches $$pattern; correct it in the Makefile" >&2; exit 1; }; done
-# The lists of process tests, and the modules that single commands name.
-PATTERNS = $(MAIN_JOB) $(ALONE) $(SHARDED) $(LONG) $(LONGEST) $(shell grep '[$$](PROCESS)' Makefile | grep -oE '\w+::[a-z0-9_:]*')
+# The same for tests of real servers. They run without cargo, whose lock a build in the background may have:
+# $(call test_programs,FLAGS,DIRECTORY,TARGET...)
+test_programs = mkdir -p $(2) && $(CARGO) test $(1) $(addprefix --test ,$(3)) --no-run --message-format json-render-diagnostics | \
+	sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | while read -r file; do \
+	name=$${file\#\#*/}; cp --remove-destination "$$file" $(2)/$${name%-*}; done
+# With PREBUILT=1, the suites use the programs that are in target/checked, and wait for no cargo: $(call built,TARGET)
+built = $(if $(PREBUILT),,$(1))
+# These run tests with the arguments that follow, and fail if a pattern selects none. TIMED=1 prints the time of each test.
+# $(call run_tests,PROGRAM...)
+run_tests = tests/run-selected $(foreach program,$(1),"$(if $(TIMED),tests/run-timed )$(program)") --
+# $(call cargo_test,FLAGS)
+cargo_test = tests/run-selected "$(CARGO) test $(1)$(if $(TIMED), --config .cargo/timed.toml) --" --
 # Begins a command that calls the functions of tests/tools.sh.
 with_tools := tools=$(abspath $(TOOLS)); source tests/tools.sh;
 
@@ -78,7 +82,7 @@ build: ## Build target/release/mokv
 	$(need_compilers)
 	$(CARGO) build --release --locked --package mokv
 
-server: $(if $(MOKV_BINARY),,binaries)
+server: $(if $(MOKV_BINARY),,$(call built,binaries))
 release-server: $(if $(MOKV_BINARY),,build)
 
 # The tools of rustc's own LLVM; others may not read its profiles.
@@ -96,7 +100,7 @@ clean: ## Remove everything that was built, the downloaded tools too
 
 ##@ Test
 
-check: format-check lint unit ## After an edit: format, clippy, unit and tidy tests
+check: format-check lint unit ## Before a commit: format, clippy, unit and tidy tests
 	$(call step,check passed)
 
 define list_skipped
@@ -108,7 +112,7 @@ test: clear-skipped unit quick-sim quick-process ## Unit tests, a few seeds and 
 	$(call step,test passed)
 	$(list_skipped)
 
-test-all: test process sim scenarios doc-tests ## The same, and the other Rust tests on an optimised build
+test-all: test process process-long sim scenarios doc-tests ## The same, and the other Rust tests on an optimised build
 	$(call step,test-all passed)
 	$(list_skipped)
 
@@ -173,32 +177,25 @@ lower-bounds: ## Check that the client compiles with the oldest direct dependenc
 
 ##@ Parts of `make test`
 
-unit: ## Run unit, golden, property and tidy tests, unoptimised; TESTS selects by name
+unit: ## Run unit, golden, property and tidy tests, and those of the checker, unoptimised; TESTS selects by name
 	$(call step,$@)
 	$(need_compilers)
-	$(CARGO) test --locked --tests -- $(TESTS)
+	$(call cargo_test,--locked --tests) $(TESTS)
 
-quick-binaries: ## Build the unoptimised server, simulator and process tests, in target/quick
+quick-binaries: ## Build the unoptimised server, simulator and smoke tests, in target/quick
 	$(call step,$@)
 	$(need_compilers)
 	$(call programs,$(PLAIN),$(QUICK))
-	$(call process_program,$(PLAIN),$(QUICK))
-	$(call check_patterns,$(QUICK))
+	$(call test_programs,$(PLAIN),$(QUICK),smoke)
 
 # `make sim` begins at seed 0.
 quick-sim: quick-binaries ## Run four seeds of the simulated cluster
 	$(call step,$@)
 	$(QUICK)/sim --start 1000 --seeds 4 --minutes 1
 
-# A cluster serves, fails over, restarts and restores.
-MAIN_JOB := commands::a_key_is_written_only commands::keys_with_a_prefix commands::a_transaction_is_read \
-	coordination::keys_end_with_their_leases coordination::a_lock_and_its_queue dev::dev_survives \
-	crash::no_acknowledged_write_is_lost crash::every_acknowledged_write_is_there \
-	membership::a_restart_changes membership::a_member_that_lost_its_disk \
-	backup::the_data_of_a_lost_cluster recovery::a_restore_on_every_member
-quick-process: quick-binaries ## Run the tests of real clusters that serve, fail over, restart and restore
+quick-process: quick-binaries ## Run tests/smoke: real clusters serve, fail over, restart and restore
 	$(call step,$@)
-	MOKV_BINARY=$(CURDIR)/$(QUICK)/mokv $(QUICK)/process $(MAIN_JOB)
+	MOKV_BINARY=$(CURDIR)/$(QUICK)/mokv $(call run_tests,$(QUICK)/smoke) --test-threads 1
 
 ##@ Further parts of `make test-all`
 
@@ -213,49 +210,47 @@ doc-tests: ## Run the examples in the documentation
 
 scenarios: ## Run the simulator's scenarios and tests, and the searches of Raft and membership; TESTS selects by name
 	$(call step,$@)
-	$(CARGO) test $(CHECKED) --exclude mokv --exclude mokv-client --exclude mokv-test-support --lib --bin sim --test searches -- $(TESTS)
+	$(call cargo_test,$(CHECKED) $(addprefix --exclude ,mokv mokv-checker mokv-client mokv-test-support) --lib --bin sim --test searches) $(TESTS)
 
 SEEDS ?= 50
-sim: binaries ## Run SEEDS (50) seeds of the simulated cluster, with a minute of faults each
+sim: $(call built,binaries) ## Run SEEDS (50) seeds of the simulated cluster, with a minute of faults each
 	$(call step,$@)
 	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
 
-PROCESS := $(BUILT)/process
-process-tests: ## Build target/checked/process, the tests of real server processes
+process-tests: ## Build tests/smoke, tests/process and tests/long, in target/checked
 	$(call step,$@)
-	$(call process_program,$(CHECKED),$(BUILT))
-	$(call check_patterns,$(BUILT))
+	$(call test_programs,$(CHECKED),$(BUILT),smoke process long)
+
+PROCESS := $(call run_tests,$(BUILT)/smoke $(BUILT)/process)
+LONG_TESTS := $(call run_tests,$(BUILT)/long)
+ANY_PROCESS := $(call run_tests,$(BUILT)/smoke $(BUILT)/process $(BUILT)/long)
 
 # These measure time or need all cores. The others mostly wait, so they share the machine.
-ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: executors:: flood:: large:: machine:: memory:: \
-	on_call::top pause:: room::full room::overwrites serving:: shutdown::
+ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: executors:: flood:: machine:: memory:: \
+	pause:: room::full serving:: shutdown::
 # Of the others, these give each server four executors on epoll. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
-# These flood a server, restart it fifty times, or fill it with a million keys or to its memory limit. `make process-long` runs them.
-LONG := executors::fifty flood::no_flood flood::no_number_of_large large::a_delete_of_a_million memory::a_sole_voter \
-	memory::a_store_that_is_full memory::the_gaps memory::the_limit_holds on_call::top room::full_memory room::overwrites snapshot::a_million
-# These take up to minutes each. `make process` keeps the faults on io_uring, the data of every release, and the states of the latest.
-LONG += chaos::clusters_under_faults_stay_linearizable_on_epoll releases::data::released_data_directories_are_saved \
-	releases::life_cycle::recorded_states_of_release_ room::small_writes
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
-ONE_BY_ONE := $(PROCESS) $(ALONE)
+# With more threads, the time of a test would include its wait for another's cluster.
+ONE_BY_ONE := $(PROCESS) --test-threads 1 $(ALONE)
 
-# After `make test`, these have passed with one executor and the default back end.
-test-all: SKIP_PASSED := $(addprefix --skip ,$(MAIN_JOB))
-
-process: server process-tests ## Run the tests of real server processes, on io_uring where it is allowed and on epoll; TESTS selects by name
+process: server $(call built,process-tests) ## Run tests/smoke and tests/process, on io_uring where it is allowed and on epoll; TESTS selects by name, also in tests/long
 ifdef TESTS
-	$(PROCESS) $(TESTS)
+	$(ANY_PROCESS) $(TESTS)
 else
 	$(call step,$@: together)
-	$(TOGETHER) $(addprefix --skip ,$(SHARDED) $(LONG)) $(SKIP_PASSED)
+	$(TOGETHER) $(addprefix --skip ,$(SHARDED))
 	$(call step,$@: four executors on epoll)
 	MOKV_SHARDS=4 MOKV_IO=epoll $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
-	$(ONE_BY_ONE) $(addprefix --skip ,$(LONG)) $(SKIP_PASSED)
+	$(ONE_BY_ONE)
 	$(call step,$@: crashes on epoll)
-	MOKV_IO=epoll $(PROCESS) crash::
+	MOKV_IO=epoll $(PROCESS) --test-threads 1 crash::
 endif
+
+process-long: server $(call built,process-tests) ## Run tests/long: floods, full memory, fifty restarts and a million keys
+	$(call step,$@)
+	$(LONG_TESTS) --test-threads 1
 
 ##@ Parts of `make interop`
 
@@ -291,11 +286,7 @@ chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas;
 
 ##@ Further parts of `make interop-full`
 
-process-long: server process-tests ## Run the long tests of memory, floods, faults, old releases and large data that `make process` leaves out
-	$(call step,$@)
-	$(PROCESS) $(LONG)
-
-LONGEST := snapshot:: chaos:: executors:: healing:: memory:: releases:: machine:: salvage:: typed_input::
+LONGEST := chaos:: executors:: healing:: memory:: releases:: machine:: salvage:: typed_input::
 # Of two executors, the first also serves clients. Of four, it does not.
 process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make process` does not give them
 	$(call step,$@)
@@ -303,7 +294,8 @@ process-matrix: server process-tests ## Run the process tests with the executors
 	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
 	MOKV_SHARDS=4 $(TOGETHER) $(addprefix --skip ,$(LONGEST))
 	MOKV_SHARDS=4 $(ONE_BY_ONE) $(addprefix --skip ,$(LONGEST))
-	MOKV_IO=epoll $(PROCESS) snapshot::
+	MOKV_SHARDS=4 $(LONG_TESTS) --test-threads 1 $(addprefix --skip ,executors:: memory:: snapshot::)
+	MOKV_IO=epoll $(LONG_TESTS) snapshot::
 
 monitoring: server ## Check metrics, alerts and dashboard with promtool and a real cluster
 	$(call step,$@)
@@ -316,14 +308,14 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
 
-upgrade: server process-tests ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
+upgrade: server $(call built,process-tests) ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
 	tests/releases/run $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl
 x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's crypto/x509
 	mkdir -p $(dir $(CHAINS))
 	$(with_tools) install_go; go -C tests/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
-	MOKV_CHAINS=$(CHAINS) $(CARGO) test --locked --lib verdicts_agree_with_go -- --ignored --nocapture
+	MOKV_CHAINS=$(CHAINS) $(call cargo_test,--locked --lib) verdicts_agree_with_go --ignored --nocapture
 	rm $(CHAINS)
 
 kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
@@ -353,7 +345,7 @@ control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
 
 proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
 	$(call step,$@)
-	tests/etcd/proxies $(TOOLS) $(PROCESS)
+	tests/etcd/proxies $(TOOLS) $(BUILT)/long
 
 MINIO_VERSION := 2025.01.20.14.49.07
 archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
@@ -387,7 +379,7 @@ mutations: ## Check that the simulator finds each mistake of sim/mutations.toml,
 	$(MUTATIONS)
 
 model: ## Explore Raft exhaustively within larger bounds than `make scenarios` does (some minutes)
-	$(CARGO) test $(CHECKED) --test searches -- model:: --include-ignored --nocapture
+	$(call cargo_test,$(CHECKED) --test searches) model:: --include-ignored --nocapture
 
 FUZZ_SECONDS ?= 600
 # Begins with the inputs of fuzz/corpus.tar.gz, which earlier runs found, and adds to them in
@@ -458,10 +450,10 @@ failover: release-server ## Kill and freeze leaders of mökv, and of etcd or MOK
 	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
 
 idle: release-server process-tests ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
-	$(ON_RELEASE) $(PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
+	$(ON_RELEASE) $(ANY_PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
 
 large: release-server process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
-	$(ON_RELEASE) $(PROCESS) large --ignored --nocapture --test-threads 1
+	$(ON_RELEASE) $(LONG_TESTS) large:: --ignored --nocapture --test-threads 1
 
 ##@ Containers and Kubernetes
 

@@ -1,13 +1,12 @@
-//! Tests backups: one taken under load, and the recovery of a cluster that lost its majority.
+//! Tests backups: those taken under load, bumped restores, rotation and damage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::Bytes;
 use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use mokv_client::mvccpb::KeyValue;
 use mokv_client::{Client, WatchError};
+use mokv_test_support::backup::{all, run, start_from};
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
@@ -55,34 +54,6 @@ async fn a_backup_under_load_holds_one_revision_and_is_restored_elsewhere() {
         let restored = all(&client.expect("the address is well formed"), 0).await;
         assert!(restored == expected, "node-{number} differs from revision {revision}");
     }
-}
-
-#[tokio::test]
-async fn the_data_of_a_lost_cluster_is_recovered_from_one_member() {
-    let mut cluster = Cluster::start(3).await;
-    write_all(&cluster.client(), KEYS).await;
-    let expected = all(&cluster.client(), 0).await;
-    let leader = cluster.leader().await;
-    let status = cluster.status(leader).await.expect("it answers");
-    cluster.kill_all();
-
-    // Any two members have all acknowledged writes between them.
-    let mut survivors = Vec::new();
-    for node in &cluster.nodes[..2] {
-        let file = node.data_dir.with_extension("mokv").display().to_string();
-        let line = format!("snapshot save {file} --data-dir {}", node.data_dir.display());
-        let saved = cli::run(&mut command(&line), b"").await;
-        saved.says(0, "the log ends in term ");
-
-        let (_, end) = saved.stderr.split_once("the log ends").expect("it says so");
-        let numbers = end.split([' ', ',', ';']).filter_map(|word| word.parse::<u64>().ok());
-        survivors.push((Vec::from_iter(numbers), file));
-    }
-    let (end, file) = survivors.into_iter().max().expect("there are two");
-    assert!(end[0] >= status.term && end[1] >= status.commit_index, "{end:?} after {status:?}");
-
-    start_from(&mut cluster, &file, &[]).await;
-    assert!(all(&cluster.client(), 0).await == expected, "the restored data differs");
 }
 
 #[tokio::test]
@@ -271,20 +242,6 @@ async fn a_damaged_backup_is_refused() {
     }
 }
 
-/// Restores a backup as the first member, and starts all members with empty data directories.
-async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
-    for node in &cluster.nodes {
-        fs::remove_dir_all(&node.data_dir).expect("it was a member");
-    }
-    let config = cluster.nodes[0].config.display().to_string();
-    run(&[&["snapshot", "restore", file, "--config-file", &config], flags].concat()).await;
-    for number in 0..cluster.nodes.len() {
-        cluster.start_node(number);
-    }
-    cluster.wait_until_ready().await;
-    cluster.wait_for_voters(&cluster.running()).await;
-}
-
 async fn until_expired(client: &Client, key: &str) {
     poll::until("the key expires", READY_LIMIT, async || {
         let found = client.get(key).await;
@@ -295,18 +252,4 @@ async fn until_expired(client: &Client, key: &str) {
 
 fn backup_of(cluster: &Cluster) -> PathBuf {
     cluster.directory().join("1.mokv")
-}
-
-/// Returns all keys as they were at a revision, or are now if it is 0.
-async fn all(client: &Client, revision: i64) -> Vec<KeyValue> {
-    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
-    let request = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
-    client.range(request).await.expect("the revision is kept").kvs
-}
-
-/// Runs a command that must succeed. Returns what it prints.
-async fn run(args: &[&str]) -> String {
-    let output = Command::new(mokv()).args(args).output().await.expect("mokv can be started");
-    assert!(output.status.success(), "{args:?}: {output:?}");
-    String::from_utf8(output.stdout).expect("it prints text")
 }

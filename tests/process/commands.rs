@@ -1,66 +1,12 @@
-//! Tests the commands for keys on a real server.
+//! Tests `mokv export` and `mokv import` on a real server.
 
 use std::fs;
 
 use mokv_client::{PutRequest, RangeRequest};
-use mokv_test_support::cli::{self, at, command};
+use mokv_test_support::cli::{self, FAILED, at, command, on_first_member};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll;
 use mokv_test_support::site::Site;
-
-/// The exit code for a failed command.
-const FAILED: i32 = 1;
-/// The exit code for a key without a value.
-const NOT_FOUND: i32 = 3;
-
-#[tokio::test]
-async fn a_key_is_written_only_at_the_revision_that_was_read() {
-    let cluster = Cluster::start(1).await;
-    let run = async |args: &str| run(&cluster, args).await;
-    assert_eq!(run("set k 1 --if-revision 0").await, (Some(0), "OK\n".to_owned()));
-    assert_eq!(run("set k 2 --if-revision 0").await, (Some(FAILED), String::new()));
-    let revision = cluster.client().get("k").await.expect("it was written").revision;
-    assert_eq!(run(&format!("set k 3 --if-revision {revision}")).await.0, Some(0));
-    assert_eq!(run(&format!("set k 4 --if-revision {revision}")).await.0, Some(FAILED));
-    assert_eq!(run("get k").await, (Some(0), "3".to_owned()));
-    assert_eq!(run(&format!("get k --revision {revision}")).await, (Some(0), "1".to_owned()));
-    assert_eq!(run(&format!("get k --prefix --revision {revision}")).await.1, "k\t1\n");
-    assert_eq!(run(&format!("delete k --if-revision {revision}")).await.0, Some(FAILED));
-    let revision = cluster.client().get("k").await.expect("it was not removed").revision;
-    assert_eq!(run(&format!("delete k --if-revision {revision}")).await.0, Some(0));
-    assert_eq!(run("get k").await.0, Some(NOT_FOUND));
-}
-
-#[tokio::test]
-async fn keys_with_a_prefix_are_listed_and_removed() {
-    let cluster = Cluster::start(1).await;
-    let run = async |args: &str| run(&cluster, args).await;
-    let client = cluster.client();
-    for number in 0..300 {
-        client.set(format!("a{number:03}"), "v").await.expect("the server serves");
-    }
-    client.set("b", "v").await.expect("the server serves");
-    let (_, listed) = run("list --prefix a").await;
-    let expected: String = (0..300).map(|number| format!("a{number:03}\tv\n")).collect();
-    assert_eq!(listed, expected);
-    assert_eq!(run("ls a").await.1, expected);
-    assert_eq!(run("ls a --prefix b").await.0, Some(2));
-    assert_eq!(run("get --prefix a").await.1, expected);
-    assert_eq!(run("get --prefix a --stale").await.1, expected);
-    assert_eq!(run("get --prefix c").await, (Some(NOT_FOUND), String::new()));
-    assert_eq!(run("list --keys-only --limit 2").await.1, "a000\na001\n");
-    assert_eq!(run("list --limit 1").await.1, "a000\tv\n");
-    assert_eq!(run("delete --prefix a").await, (Some(0), "OK\n".to_owned()));
-    assert_eq!(run("list").await, (Some(0), "b\tv\n".to_owned()));
-    assert_eq!(run("delete b missing").await, (Some(0), "OK\nOK\n".to_owned()));
-    assert_eq!(run("get b").await, (Some(NOT_FOUND), String::new()));
-    for key in ["c", "d"] {
-        client.set(key, "v").await.expect("the server serves");
-    }
-    let all = at(&cluster.nodes[0].rpc_addr, "delete --prefix ").await;
-    all.says(0, "removed 2 keys; the empty prefix matches all keys");
-    assert_eq!(all.stdout, "OK\n");
-}
 
 #[tokio::test]
 async fn a_failed_export_or_backup_changes_no_file() {
@@ -93,20 +39,6 @@ async fn a_failed_export_or_backup_changes_no_file() {
         assert_eq!(fs::read_to_string(dir.join("link")).expect(line), exported, "{line}");
         assert_eq!(fs::read_dir(&dir).expect("readable").count(), 3, "{line}");
     }
-}
-
-#[tokio::test]
-async fn a_transaction_is_read_from_stdin() {
-    let cluster = Cluster::start(1).await;
-    let run = async |text: &str| {
-        let mut txn = command(&format!("txn --endpoints {}", cluster.nodes[0].rpc_addr));
-        cli::run(&mut txn, text.as_bytes()).await.ok()
-    };
-    let create = "mod(\"k\") = \"0\"\n\nput k 'the value'\n\nget k\n";
-    assert_eq!(run(create).await, "SUCCESS\nOK\n");
-    assert_eq!(run(create).await, "FAILURE\nk\tthe value\n");
-    // The log has no transaction that only reads.
-    assert_eq!(run("\nget k\n").await, "SUCCESS\nk\tthe value\n");
 }
 
 #[tokio::test]
@@ -156,7 +88,7 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
     let first = import("--if-absent", &(0..600).map(line).collect::<String>()).await;
     first.says(0, "skipped 300 keys");
     assert_eq!(first.stdout, "300\n");
-    let (client, before) = (cluster.client(), run(&cluster, "list").await.1);
+    let (client, before) = (cluster.client(), on_first_member(&cluster, "list").await.1);
     assert!(before.ends_with("299\t598\n"), "the first line of a key counts");
     let revision = client.get("299").await.expect("it was written").revision;
     client.delete_prefix("").await.expect("the server serves");
@@ -164,7 +96,7 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
     let export = format!("export --revision {revision}");
     let second = import("--if-absent -o json", &at(addr, &export).await.ok()).await.ok();
     assert_eq!(second, "{\"keys\":299,\"skipped\":1}\n");
-    assert_eq!(run(&cluster, "list").await.1, before.replace("598", "later"));
+    assert_eq!(on_first_member(&cluster, "list").await.1, before.replace("598", "later"));
     client.compact(last).await.expect("the server serves");
     at(addr, &export).await.says(FAILED, "compacted");
 }
@@ -175,7 +107,7 @@ async fn an_import_reads_an_export_of_consul_and_says_what_it_drops() {
     let export = r#"[{"key":"a/","flags":0,"value":""},{"key":"a/b","flags":7,"value":"ODA="}]"#;
     let mut import = command(&format!("import --endpoints {}", cluster.nodes[0].rpc_addr));
     cli::run(&mut import, export.as_bytes()).await.says(0, "dropped Consul's flags of a/b");
-    assert_eq!(run(&cluster, "list").await.1, "a/\t\na/b\t80\n");
+    assert_eq!(on_first_member(&cluster, "list").await.1, "a/\t\na/b\t80\n");
 }
 
 #[tokio::test]
@@ -224,10 +156,4 @@ async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
 
     refused.says(FAILED, "space exceeded");
     assert!(!refused.stderr.contains("max-request-bytes"), "{refused:?}");
-}
-
-/// Runs a command. Returns its exit code and what it prints.
-async fn run(cluster: &Cluster, args: &str) -> (Option<i32>, String) {
-    let ran = at(&cluster.nodes[0].rpc_addr, args).await;
-    (ran.code, ran.stdout)
 }

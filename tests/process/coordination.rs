@@ -4,84 +4,18 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
-use mokv_client::{Client, Error, PutRequest, TxnRequest};
+use mokv_client::{PutRequest, TxnRequest};
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
-use mokv_test_support::poll::{self, ensure};
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdout};
+use mokv_test_support::coordination::{Running, create, until_queued};
+use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
 const LOST: Option<i32> = Some(75);
-/// Prints the lock, and exits with the code on its input.
-const HOLDER: &str = "echo $MOKV_LOCK_KEY $MOKV_LOCK_REVISION; read code; exit $code";
 /// Survives SIGTERM, as does its child, which keeps the output open.
 const STUBBORN: &str =
     "trap '' TERM; sleep 60 & trap 'echo term' TERM; echo $MOKV_LOCK_KEY; wait; wait";
-
-/// A command whose output is read while it runs.
-struct Running {
-    child: Child,
-    lines: Lines<BufReader<ChildStdout>>,
-}
-
-impl Running {
-    /// Starts `line` with one member as its endpoint, and with a shell script unless that is empty.
-    fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> Running {
-        let mut command =
-            command(&format!("{line} --endpoints {}", cluster.nodes[member].rpc_addr));
-        if !script.is_empty() {
-            command.args(["--", "/bin/sh", "-c", script]);
-        }
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("mokv can be started");
-        let lines = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
-        Running { child, lines }
-    }
-
-    async fn next(&mut self) -> Option<String> {
-        timeout(READY_LIMIT, self.lines.next_line())
-            .await
-            .expect("output or its end comes")
-            .expect("it is text")
-    }
-
-    async fn line(&mut self) -> String {
-        self.next().await.expect("the command prints another line")
-    }
-
-    fn signal(&self, signal: Signal) {
-        let id = self.child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        kill_process(id.expect("it runs"), signal).expect("it is a child");
-    }
-
-    /// Waits until no process has the output open. Returns the exit code.
-    async fn code(mut self) -> Option<i32> {
-        assert_eq!(self.next().await, None);
-        self.child.wait().await.expect("it is a child").code()
-    }
-}
-
-async fn until_queued(endpoint: &str, count: usize) {
-    poll::until("the queue has its length", READY_LIMIT, async || {
-        let keys = at(endpoint, "list --prefix l/").await.ok();
-        ensure(keys.lines().count() == count, keys)
-    })
-    .await;
-}
-
-/// Creates a key exactly once. Returns the line of its event.
-async fn create(client: &Client, key: &str) -> String {
-    poll::until("the key is created", READY_LIMIT, async || {
-        client.set_if_revision(key, "v", 0).await?;
-        Ok::<_, Error>(format!("{}\tPUT\t{key}\tv", client.get(key).await?.revision))
-    })
-    .await
-}
 
 #[tokio::test]
 async fn a_watch_has_each_change_once_when_its_member_is_killed_or_frozen() {
@@ -113,61 +47,6 @@ async fn a_watch_has_each_change_once_when_its_member_is_killed_or_frozen() {
         cluster.start_node(leader);
         cluster.wait_until_ready().await;
     }
-}
-
-#[tokio::test]
-async fn keys_end_with_their_leases_unless_those_are_kept_alive() {
-    let cluster = Cluster::start(1).await;
-    let run = async |line: &str| at(&cluster.nodes[0].rpc_addr, line).await;
-    let id = run("lease grant 2").await.ok().trim().to_owned();
-    let mut keep_alive = Running::start(&cluster, 0, &format!("lease keep-alive {id}"), "");
-    assert_eq!(keep_alive.line().await, format!("{id}\t2"));
-    run(&format!("set kept v --lease {id}")).await.ok();
-    run("set kept w --ttl 1h --if-revision 0").await.says(1, "has a value");
-    run("set short v --ttl 1.5s").await.says(2, "whole seconds");
-    run("set short v --ttl 2s").await.ok();
-    let mut watch = Running::start(&cluster, 0, "watch short --revision 1 --prev-kv", "");
-    assert_eq!(watch.line().await, "3\tPUT\tshort\tv\t");
-    assert_eq!(watch.line().await, "4\tDELETE\tshort\t\tv");
-    assert_eq!(run("lease list").await.ok().trim(), id);
-    assert!(run(&format!("lease ttl {id} --keys")).await.ok().ends_with("\nkept\n"));
-    run(&format!("lease revoke {id}")).await.ok();
-    run("get kept").await.says(3, "no value");
-    for line in ["lease revoke", "lease ttl", "lease keep-alive --once", "set k v --lease"] {
-        run(&format!("{line} {id}")).await.says(3, &format!("no lease {id}"));
-    }
-    while keep_alive.next().await.is_some() {}
-    assert_eq!(keep_alive.code().await, Some(3));
-}
-
-#[tokio::test]
-async fn a_lock_and_its_queue_survive_a_killed_leader_and_fence_the_former_holder() {
-    let mut cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
-    let other = &cluster.nodes[(leader + 1) % 3].rpc_addr.clone();
-    let mut first = Running::start(&cluster, leader, "lock l --ttl 5", HOLDER);
-    let held = first.line().await;
-    let (key, revision) = held.split_once(' ').expect("two words");
-    let mut second = Running::start(&cluster, leader, "lock l --ttl 5", HOLDER);
-    until_queued(other, 2).await;
-    at(other, "set timer v --ttl 5").await.ok();
-    cluster.kill(leader);
-    // Without renewals, both leases would have expired before this key.
-    at(other, "watch timer --revision 1 --limit 2").await.ok();
-    let fenced = async || {
-        let text = format!("create(\"{key}\") = \"{revision}\"\n\nput k v\n");
-        cli::run(&mut command(&format!("txn --endpoints {other}")), text.as_bytes()).await.ok()
-    };
-    assert_eq!(fenced().await, "SUCCESS\nOK\n");
-    assert!(timeout(Duration::ZERO, second.next()).await.is_err(), "the second one still waits");
-    first.child.stdin.as_mut().expect("it is a pipe").write_all(b"7\n").await.expect("it reads");
-    assert_eq!(first.code().await, Some(7));
-    let number = |line: &str| line.rsplit(' ').next().and_then(|word| word.parse::<u64>().ok());
-    assert!(number(&second.line().await) > number(&held));
-    assert_eq!(fenced().await, "FAILURE\n");
-    second.signal(Signal::TERM);
-    assert_eq!(second.code().await, Some(128 + 15));
-    assert_eq!(at(other, "lease list").await.ok(), "");
 }
 
 #[tokio::test]

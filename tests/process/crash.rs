@@ -1,25 +1,13 @@
-//! Kills members with `kill -9` under load: no acknowledged write may be lost or applied twice.
+//! Tests how the log is written, and how a member starts and catches up after `kill -9`.
 
 use std::fs;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
-use mokv::prng::Prng;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::machine::until_logged;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::wire::{self, StaleGetRequest};
-use mokv_test_support::workload::{Ledger, Writers, verify};
 use nix::libc::{O_DSYNC, O_SYNC};
 use rustix::process::Signal;
-
-/// The number of crashes in each test.
-const ROUNDS: usize = 3;
-const WRITERS: usize = 64;
-/// The writes after a crash. Before a crash there are between this many and ten times as many.
-const ACKS: usize = 500;
-/// The time limit for writes to resume after the leader was killed.
-const RESUME_LIMIT: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 async fn the_log_is_open_with_o_dsync_and_without_o_sync() {
@@ -57,34 +45,6 @@ async fn a_server_starts_only_after_the_writes_of_its_predecessor_and_can_be_sto
     drop(written);
     cluster.wait_until_ready().await;
     assert_eq!(cluster.client().get("key").await.expect("it serves").value, "value");
-}
-
-#[tokio::test]
-async fn no_acknowledged_write_is_lost_or_applied_twice_when_leaders_are_killed() {
-    let mut prng = Prng::new(1);
-    let mut resumed = Vec::new();
-    let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
-    for round in 0..ROUNDS {
-        let client = cluster.client();
-        let writers = Writers::start(&ledger, &client, &format!("leader-{round}"), WRITERS);
-        writers.wait_for_acks(acks_before_crash(&mut prng)).await;
-        let leader = cluster.leader().await;
-        let moment = Instant::now();
-        cluster.kill(leader);
-        resumed.push(writers.time_to_resume(moment).await);
-        writers.wait_for_acks(ACKS).await;
-        cluster.start_node(leader);
-        cluster.wait_until_ready().await;
-        writers.stop().await;
-        verify(&ledger, &cluster).await;
-        let last = resumed.last().expect("one was just pushed");
-        println!("round {round}: writes resumed after {last:?}");
-    }
-    resumed.sort();
-    println!("writes resumed after the leader's death: {}", distribution(&resumed));
-    let slowest = resumed.last().expect("there was a round");
-    assert!(*slowest <= RESUME_LIMIT, "writes resumed only after {slowest:?}");
 }
 
 #[tokio::test]
@@ -139,35 +99,4 @@ async fn a_member_that_restarts_alone_does_not_say_that_a_key_has_no_value() {
         ensure(answer.status == Some(0), answer.message)
     })
     .await;
-}
-
-#[tokio::test]
-async fn every_acknowledged_write_is_there_after_all_members_are_killed_at_once() {
-    let mut prng = Prng::new(2);
-    let mut cluster = Cluster::start(3).await;
-    let ledger = Arc::new(Mutex::new(Ledger::default()));
-    for round in 0..ROUNDS {
-        let client = cluster.client();
-        let writers = Writers::start(&ledger, &client, &format!("all-{round}"), WRITERS);
-        writers.wait_for_acks(acks_before_crash(&mut prng)).await;
-        cluster.kill_all();
-        for number in 0..3 {
-            cluster.start_node(number);
-        }
-        cluster.wait_until_ready().await;
-        writers.wait_for_acks(ACKS).await;
-        writers.stop().await;
-        verify(&ledger, &cluster).await;
-        println!("round {round}: all members were killed");
-    }
-}
-
-/// Returns a random number of writes, so that each crash interrupts different work.
-fn acks_before_crash(prng: &mut Prng) -> usize {
-    ACKS + prng.below(9 * ACKS as u64) as usize
-}
-
-fn distribution(sorted: &[Duration]) -> String {
-    let at = |percent: usize| sorted[(sorted.len() - 1) * percent / 100];
-    format!("min {:?}, median {:?}, p90 {:?}, max {:?}", at(0), at(50), at(90), at(100))
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use mokv::proto::authpb::Permission;
@@ -10,29 +9,20 @@ use mokv::proto::authpb::permission::Type;
 use mokv::proto::etcdserverpb as pb;
 use mokv::service::Method;
 use mokv_client::etcdserverpb::WatchCreateRequest;
-use mokv_client::{Client, Credentials, Error, Options, RangeRequest, Watch};
+use mokv_client::{Client, Credentials, Error, Options, RangeRequest};
 use mokv_test_support::auth::{self, PASSWORD};
-use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT, client_of};
-use mokv_test_support::grpc::{self, Call};
-use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::restarts::{
+    BURST, KEYS, READERS, keys_below, restart_under_load, set_all, until_increased,
+};
 use mokv_test_support::scrape::pipelined;
-use prost::Message;
-use rustix::process::Signal;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Each has its own connection, so all executors get some.
 const CLIENTS: usize = 16;
-const KEYS: usize = 8;
 /// Small values, one that needs a budget, and one whose event no executor's queue takes.
 const VALUE_BYTES: [usize; 7] = [1, 10, 100, 20_000, 1, 600_000, 10];
-/// The concurrent gets of a connection. The first executor may answer a smaller batch itself.
-const BURST: usize = 64;
-/// The connections that send bursts to one member.
-const READERS: usize = 6;
-/// The time limit for a burst at a stopping member. A stranded call waits for the drain timeout of 10 s.
-const BURST_LIMIT: Duration = Duration::from_secs(8);
 
 /// A way to read one key.
 #[derive(Clone, Copy, Debug)]
@@ -125,94 +115,6 @@ async fn every_client_gets_each_event_and_each_value_under_access_control() {
 #[tokio::test]
 async fn a_rolling_restart_strands_no_call() {
     restart_under_load(4).await;
-}
-
-#[tokio::test]
-async fn fifty_restarts_strand_no_call() {
-    restart_under_load(50).await;
-}
-
-/// Restarts three members in turn. Each gets SIGTERM while it serves gets, puts and a watch.
-async fn restart_under_load(restarts: usize) {
-    let mut cluster = Cluster::empty().patient();
-    cluster.settings = "shards: 8\n".into();
-    let mut cluster = cluster.grow(3).await;
-    let keys = keys_below("app");
-    set_all(&cluster.client(), &keys, "first").await;
-
-    for number in (0..3).cycle().take(restarts) {
-        let client = client_of(&cluster, number);
-        let watch = client.watch_prefix("app/").await.expect("the member serves");
-        let watcher = tokio::spawn(watch_until(watch, "app/last"));
-
-        let served = Arc::<AtomicUsize>::default();
-        let mut callers = JoinSet::new();
-        for _ in 0..READERS {
-            callers.spawn(call_until_closed(
-                cluster.nodes[number].rpc_addr.clone(),
-                Arc::clone(&served),
-            ));
-        }
-        until_increased(&served, 3 * READERS * BURST).await;
-
-        let mut process = cluster.take_process(number);
-        process.signal(Signal::TERM);
-        let status = poll::until_exit(&mut process, STOP_LIMIT).await;
-        callers.join_all().await;
-        assert!(!process.output().contains("drain timeout"), "node-{number} did not drain");
-        assert_eq!(status.code(), Some(0));
-
-        cluster.start_node(number);
-        cluster.wait_until_ready().await;
-        client.set("app/last", "").await.expect("the member serves");
-        let watched = timeout(READY_LIMIT, watcher).await.expect("the watch resumes");
-        watched.expect("the watch has each event");
-    }
-}
-
-/// Sends bursts of gets with a put on one connection, and counts the successful calls. A [`Client`]
-/// would hide a stranded call by retrying it.
-async fn call_until_closed(addr: String, served: Arc<AtomicUsize>) {
-    let socket = TcpStream::connect(&addr).await.expect("the member listens");
-    socket.set_nodelay(true).expect("the socket is open");
-    let (sender, connection) = h2::client::handshake(socket).await.expect("it speaks HTTP/2");
-    tokio::spawn(connection);
-
-    loop {
-        let mut calls = JoinSet::new();
-        for (number, key) in keys_below("app").into_iter().cycle().take(BURST).enumerate() {
-            // All three requests have the key in their first field.
-            let method =
-                if number == 0 { Method::Put } else { [Method::Range, Method::Get][number % 2] };
-            let body = grpc::framed(&key.encode_to_vec());
-            let call = Call { path: method.path(), headers: &[], body };
-            let (sender, addr) = (sender.clone(), addr.clone());
-            calls.spawn(async move { grpc::exchange(sender, &addr, &call).await });
-        }
-        let answers = timeout(BURST_LIMIT, calls.join_all()).await.expect("no call is stranded");
-
-        let successes = answers.iter().flatten().filter(|answer| answer.status == Some(0));
-        served.fetch_add(successes.count(), Ordering::Relaxed);
-        if answers.iter().any(Result::is_err) {
-            return;
-        }
-    }
-}
-
-/// Checks that the events have consecutive revisions, up to that of `last_key`.
-async fn watch_until(mut watch: Watch, last_key: &str) {
-    let mut previous = None;
-    loop {
-        for event in watch.next().await.expect("the watch goes on") {
-            let kv = event.kv.expect("an event has a key");
-            if let Some(previous) = previous.replace(kv.mod_revision) {
-                assert_eq!(kv.mod_revision, previous + 1);
-            }
-            if kv.key == last_key {
-                return;
-            }
-        }
-    }
 }
 
 #[tokio::test]
@@ -345,31 +247,7 @@ fn as_user(client: &Client, user: &str) -> Client {
     client.with_credentials(Credentials::new(user, PASSWORD))
 }
 
-fn keys_below(prefix: &str) -> Vec<String> {
-    (0..KEYS).map(|number| format!("{prefix}/{number}")).collect()
-}
-
-/// Writes `keys` concurrently.
-async fn set_all(client: &Client, keys: &[String], value: &str) {
-    let mut sets = JoinSet::new();
-    for key in keys {
-        let (client, key, value) = (client.clone(), key.clone(), value.to_owned());
-        sets.spawn(async move { client.set(key, value).await.expect("the client may write") });
-    }
-    sets.join_all().await;
-}
-
 /// Returns the value, or `None` if permission was denied. Panics on any other error.
 fn unless_denied(result: Result<Bytes, Error>) -> Option<Bytes> {
     result.inspect_err(|error| assert!(error.is_permission_denied(), "{error}")).ok()
-}
-
-/// Waits until `calls` has counted `count` more.
-async fn until_increased(calls: &AtomicUsize, count: usize) {
-    let before = calls.load(Ordering::Relaxed);
-    poll::until("calls are answered", READY_LIMIT, async || {
-        let answered = calls.load(Ordering::Relaxed) - before;
-        ensure(answered >= count, answered)
-    })
-    .await;
 }

@@ -5,9 +5,11 @@
 //! one at a time, because some tests measure how long a failover takes. The Makefile names those,
 //! and runs the others concurrently.
 //!
+//! `make process` and CI run these tests. `tests/smoke` has the few that `make test` runs, and
+//! `tests/long` those that take too long for CI.
+//!
 //! | module         | what it tests                                                           |
 //! |----------------|-------------------------------------------------------------------------|
-//! | `dev`          | `mokv dev` and the commands that it proposes                            |
 //! | `config_files` | config files of the Go program form one cluster, never two              |
 //! | `check`        | `mokv check` tells a member that serves from one that does not          |
 //! | `endpoints`    | clients stay with the cluster of their endpoints; `mokv status`         |
@@ -21,18 +23,14 @@
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `everyday`     | `mokv incr`, `edit` and `ttl`, and the hints after common mistakes      |
 //! | `client_crate` | the calls and the examples of the client crate                          |
-//! | `proxies`      | clients behind nginx and HAProxy; only with `make proxies`              |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
-//! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
+//! | `crash`        | a member starts and catches up after `kill -9`                          |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
 //! | `failover`     | clients notice no lost leader, no pause and no busy machine             |
 //! | `pause`        | a leader that was paused serves no stale read                           |
-//! | `membership`   | members join and leave under load; a member loses its disk              |
-//! | `idle`         | no election in an hour with and without load; only with `make idle`     |
-//! | `large`        | snapshots of ten million keys delay no write; only with `make large`    |
-//! | `snapshot`     | a million keys: snapshot, truncation, catching up, restart              |
-//! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
+//! | `membership`   | members join and leave under load                                       |
+//! | `backup`       | a backup under load holds one revision; damaged ones are refused        |
 //! | `undo`         | a mistake is undone from the history, a backup or an archive            |
 //! | `archive`      | any moment of an archive is restored, also after faults and damage      |
 //! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
@@ -41,14 +39,14 @@
 //! | `salvage`      | the intact keys of a damaged last copy are saved                        |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
 //! | `serving`      | a member that cannot serve says so everywhere, and sends clients away   |
-//! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
+//! | `memory`       | deletes return memory; a replay stays within the limit                  |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
 //! | `auth`         | each method needs its right; users and tokens reach every member        |
 //! | `users`        | `mokv user`, `role` and `auth`, and the advice after a refusal          |
 //! | `certificates` | `mokv tls`; commands follow renewals; members report bad certificates   |
 //! | `file_modes`   | other users of the machine cannot read a member's files                 |
-//! | `on_call`      | `mokv top` and `du`, slow calls in the log, and the audit log           |
+//! | `on_call`      | slow calls in the log, and the audit log                                |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
@@ -71,7 +69,6 @@ mod config_files;
 mod coordination;
 mod crash;
 mod credentials;
-mod dev;
 mod endpoints;
 mod etcd_flags;
 mod etcd_settings;
@@ -83,9 +80,7 @@ mod flood;
 mod forged;
 mod frozen;
 mod healing;
-mod idle;
 mod import;
-mod large;
 mod logs;
 mod machine;
 mod membership;
@@ -97,7 +92,6 @@ mod on_call;
 mod pause;
 mod pipelines;
 mod placement;
-mod proxies;
 mod recovery;
 mod releases;
 mod room;
@@ -106,7 +100,6 @@ mod same_flags;
 mod serving;
 mod settings;
 mod shutdown;
-mod snapshot;
 mod tls;
 mod tools;
 mod typed_input;

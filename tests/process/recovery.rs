@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use mokv_test_support::backup::restore;
 use mokv_test_support::cli;
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::machine::until_logged;
@@ -13,39 +14,8 @@ use serde_json::json;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// Replaces the data of a server by a backup.
-async fn restore(site: &mut Site, name: char, file: &str, flags: &str) {
-    site.servers.remove(&name);
-    let _ = fs::remove_dir_all(site.dir(name));
-    let line = format!("snapshot restore {file} --data-dir {name}.etcd --node-name {name} {flags}");
-    site.run(line.trim_end()).await.ok();
-}
-
 fn cluster_id(site: &Site, name: char) -> String {
     site.ok(name, "kv/txn", &json!({}))["header"]["cluster_id"].to_string()
-}
-
-#[tokio::test]
-async fn a_restore_on_every_member_gives_one_cluster_however_late_they_start() {
-    let mut site = Site::found("d", "").await;
-    site.put('d', "saved", "yes");
-    site.save('d', "etcd.db");
-    site.put('d', "saved", "later");
-    site.save('d', "other.db");
-    for name in "abc".chars() {
-        restore(&mut site, name, if name == 'b' { "other.db" } else { "etcd.db" }, "").await;
-    }
-    site.start('a', "abc", "--initial-cluster-state existing");
-    until_logged(&site.servers[&'a'], "waiting for a majority").await;
-    site.start('b', "abc", "");
-    until_logged(&site.servers[&'a'], "the data of another backup").await;
-    restore(&mut site, 'b', "etcd.db", "").await;
-    site.start('b', "abc", "");
-    site.until_ready("ab").await;
-    site.put('b', "before", "c");
-    site.start('c', "abc", "");
-    site.until_voters("abc").await;
-    assert_eq!([site.get('c', "saved", 0), site.get('c', "before", 0)], ["yes", "c"]);
 }
 
 #[tokio::test]

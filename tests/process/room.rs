@@ -2,14 +2,14 @@
 
 use std::fs;
 use std::ops::Range;
-use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Error};
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::files::{ballast_of, disk_bytes};
 use mokv_test_support::keys::delete_all;
 use mokv_test_support::memory::resident_bytes;
-use mokv_test_support::{cli, poll, skip};
+use mokv_test_support::room::{VALUE_BYTES, fill, wait_for_room};
+use mokv_test_support::skip;
 
 /// The number of writes of one client, each in its own log entry.
 const WRITES: u64 = 20_000;
@@ -45,20 +45,6 @@ async fn small_writes_take_at_most_twice_the_size_of_their_records() {
 const VOLUME_MIB: u64 = 80;
 /// The size of another file on the volume, which is not the server's.
 const BALLAST_MIB: u64 = 32;
-const VALUE_BYTES: usize = 64 << 10;
-/// The memory limit in a container of 128 MiB.
-const SMALL_MEMORY: &str = "max-memory-bytes: 100663296\n";
-/// The time for which no value is taken once only keys need the memory.
-const FULL_TIME: Duration = Duration::from_secs(3);
-/// The clients that overwrite keys, which have half of that memory.
-const WRITERS: u64 = 32;
-const KEYS_OF_WRITER: u64 = 24;
-/// The overwrites of each client. All together need 256 MiB.
-const OVERWRITES: u64 = 128;
-/// The number of writes that may fail for other reasons than a full disk.
-const MAX_FAILURES: u32 = 8;
-/// The time limit for servers to use disk space that was freed.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn full_disks_refuse_only_values_until_there_is_space() {
@@ -91,66 +77,6 @@ async fn full_disks_refuse_only_values_until_there_is_space() {
     }
 }
 
-#[tokio::test]
-async fn full_memory_refuses_only_values_until_keys_are_deleted() {
-    let mut cluster = Cluster::empty();
-    cluster.settings = SMALL_MEMORY.to_owned();
-    let cluster = cluster.grow(3).await;
-    let client = cluster.client();
-    let (mut written, mut full_since) = (0, Instant::now());
-    // Snapshots make room for some more values.
-    while full_since.elapsed() < FULL_TIME {
-        let next = fill(&client, written, "memory").await;
-        if next > written {
-            (written, full_since) = (next, Instant::now());
-        }
-    }
-    assert!(written as usize * VALUE_BYTES > 64 << 20, "{written} values fill the memory");
-    cli::at(&cluster.nodes[0].rpc_addr, "status").await.says(1, "the memory is full");
-    delete_all(&client).await;
-    wait_for_room(&client).await;
-}
-
-#[tokio::test]
-async fn overwrites_wait_while_the_log_and_the_history_fill_the_memory() {
-    let mut cluster = Cluster::empty();
-    cluster.settings = SMALL_MEMORY.to_owned();
-    let cluster = cluster.grow(3).await;
-    let overwrite = |writer: u64| {
-        let client = cluster.client();
-        tokio::spawn(async move {
-            for number in 0..OVERWRITES {
-                let key = (writer + WRITERS * (number % KEYS_OF_WRITER)).to_string();
-                let began = Instant::now();
-                let result = client.set(key, vec![0; VALUE_BYTES]).await;
-                result.unwrap_or_else(|error| panic!("after {:?}: {error}", began.elapsed()));
-            }
-        })
-    };
-    for task in (0..WRITERS).map(overwrite).collect::<Vec<_>>() {
-        task.await.expect("all values are taken");
-    }
-}
-
-/// Sets keys from `first` on until a value is refused for lack of `what`, and returns that key.
-async fn fill(client: &Client, first: u64, what: &str) -> u64 {
-    let (mut key, mut failures) = (first, 0);
-    loop {
-        match client.set(key.to_string(), vec![0; VALUE_BYTES]).await {
-            Ok(_) => key += 1,
-            Err(Error::Other { code, message }) => {
-                assert!(code == "RESOURCE_EXHAUSTED" && message.contains(what), "{message}");
-                return key;
-            }
-            // On a busy machine the leader may change.
-            Err(error) => {
-                failures += 1;
-                assert!(failures < MAX_FAILURES, "value {key}: {error}");
-            }
-        }
-    }
-}
-
 /// Deletes keys. No delete may be refused for lack of disk space.
 async fn delete(client: &Client, keys: Range<u64>) {
     for key in keys {
@@ -158,13 +84,6 @@ async fn delete(client: &Client, keys: Range<u64>) {
             assert!(!matches!(error, Error::Other { .. }), "a delete is refused: {error}");
         }
     }
-}
-
-async fn wait_for_room(client: &Client) {
-    poll::until("values are taken again", RECOVERY_LIMIT, async || {
-        client.set("0", vec![0; VALUE_BYTES]).await
-    })
-    .await;
 }
 
 async fn write(client: &Client, count: u64) {

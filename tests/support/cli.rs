@@ -8,6 +8,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::binary::mokv;
+use crate::cluster::Cluster;
+
+/// The exit code for a failed command.
+pub const FAILED: i32 = 1;
+/// The exit code for a key without a value.
+pub const NOT_FOUND: i32 = 3;
 
 /// The result of a command.
 #[derive(Debug)]
@@ -47,6 +53,12 @@ pub fn command_of(binary: &OsStr, words: impl Iterator<Item: AsRef<OsStr>>) -> C
 /// Runs `line` with these endpoints.
 pub async fn at(endpoints: &str, line: &str) -> Ran {
     run(command(line).args(["--endpoints", endpoints]), b"").await
+}
+
+/// Runs `line` with the first member as its endpoint. Returns its exit code and what it prints.
+pub async fn on_first_member(cluster: &Cluster, line: &str) -> (Option<i32>, String) {
+    let ran = at(&cluster.nodes[0].rpc_addr, line).await;
+    (ran.code, ran.stdout)
 }
 
 /// Runs `line` in a directory.

@@ -7,15 +7,18 @@
 //! | [`machine::Machine`] | single servers with any flags                            |
 //! | [`process::Process`] | any program                                              |
 //!
-//! A function that two modules of `tests/process` need belongs here. Most functions panic on a failure.
+//! A function that two modules of `tests/smoke`, `tests/process` or `tests/long` need belongs here.
+//! Most functions panic on a failure.
 #![allow(missing_docs, reason = "the crate is not published")]
 #![allow(clippy::new_without_default, reason = "the constructors create directories")]
 #![allow(clippy::print_stdout, reason = "a failed test prints the logs of its servers")]
 
 pub mod auth;
+pub mod backup;
 pub mod binary;
 pub mod cli;
 pub mod cluster;
+pub mod coordination;
 pub mod environment;
 pub mod files;
 pub mod fixtures;
@@ -23,9 +26,12 @@ pub mod grpc;
 pub mod keys;
 pub mod machine;
 pub mod memory;
+pub mod memory_limit;
 pub mod poll;
 pub mod ports;
 pub mod process;
+pub mod restarts;
+pub mod room;
 pub mod scrape;
 pub mod seccomp;
 pub mod site;

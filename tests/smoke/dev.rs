@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mokv_client::{Client, Options};
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::exits_with;
+use mokv_test_support::cli::{NOT_FOUND, exits_with};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
@@ -16,8 +16,6 @@ use tokio::net::TcpStream;
 
 /// The number of ports from the base port on that three nodes use.
 const SPAN: usize = 30;
-/// The exit code of `mokv get` for a key without a value.
-const NOT_FOUND: i32 = 3;
 /// The time in which the kernel closes the io_uring files of a process that has ended.
 const STOPPED_LIMIT: Duration = Duration::from_secs(1);
 /// The time limit for the nodes to stop after `mokv dev` was killed.

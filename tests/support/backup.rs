@@ -1,0 +1,49 @@
+//! Restores backups, and reads the keys to compare.
+
+use std::fs;
+
+use bytes::Bytes;
+use mokv_client::Client;
+use mokv_client::etcdserverpb::RangeRequest;
+use mokv_client::mvccpb::KeyValue;
+use tokio::process::Command;
+
+use crate::binary::mokv;
+use crate::cluster::Cluster;
+use crate::site::Site;
+
+/// Restores a backup as the first member, and starts all members with empty data directories.
+pub async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
+    for node in &cluster.nodes {
+        fs::remove_dir_all(&node.data_dir).expect("it was a member");
+    }
+    let config = cluster.nodes[0].config.display().to_string();
+    run(&[&["snapshot", "restore", file, "--config-file", &config], flags].concat()).await;
+    for number in 0..cluster.nodes.len() {
+        cluster.start_node(number);
+    }
+    cluster.wait_until_ready().await;
+    cluster.wait_for_voters(&cluster.running()).await;
+}
+
+/// Returns all keys as they were at a revision, or are now if it is 0.
+pub async fn all(client: &Client, revision: i64) -> Vec<KeyValue> {
+    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let request = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
+    client.range(request).await.expect("the revision is kept").kvs
+}
+
+/// Runs a command that must succeed. Returns what it prints.
+pub async fn run(args: &[&str]) -> String {
+    let output = Command::new(mokv()).args(args).output().await.expect("mokv can be started");
+    assert!(output.status.success(), "{args:?}: {output:?}");
+    String::from_utf8(output.stdout).expect("it prints text")
+}
+
+/// Replaces the data of a server by a backup.
+pub async fn restore(site: &mut Site, name: char, file: &str, flags: &str) {
+    site.servers.remove(&name);
+    let _ = fs::remove_dir_all(site.dir(name));
+    let line = format!("snapshot restore {file} --data-dir {name}.etcd --node-name {name} {flags}");
+    site.run(line.trim_end()).await.ok();
+}

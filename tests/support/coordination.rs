@@ -1,0 +1,76 @@
+//! Runs commands that watch or wait, such as `mokv lock`, and reads their output meanwhile.
+
+use std::process::Stdio;
+
+use mokv_client::{Client, Error};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout};
+use tokio::time::timeout;
+
+use crate::cli::{at, command};
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+
+/// A command whose output is read while it runs.
+pub struct Running {
+    pub child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Running {
+    /// Starts `line` with one member as its endpoint, and with a shell script unless that is empty.
+    pub fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> Running {
+        let mut command =
+            command(&format!("{line} --endpoints {}", cluster.nodes[member].rpc_addr));
+        if !script.is_empty() {
+            command.args(["--", "/bin/sh", "-c", script]);
+        }
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("mokv can be started");
+        let lines = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
+        Running { child, lines }
+    }
+
+    pub async fn next(&mut self) -> Option<String> {
+        timeout(READY_LIMIT, self.lines.next_line())
+            .await
+            .expect("output or its end comes")
+            .expect("it is text")
+    }
+
+    pub async fn line(&mut self) -> String {
+        self.next().await.expect("the command prints another line")
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        let id = self.child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        kill_process(id.expect("it runs"), signal).expect("it is a child");
+    }
+
+    /// Waits until no process has the output open. Returns the exit code.
+    pub async fn code(mut self) -> Option<i32> {
+        assert_eq!(self.next().await, None);
+        self.child.wait().await.expect("it is a child").code()
+    }
+}
+
+pub async fn until_queued(endpoint: &str, count: usize) {
+    poll::until("the queue has its length", READY_LIMIT, async || {
+        let keys = at(endpoint, "list --prefix l/").await.ok();
+        ensure(keys.lines().count() == count, keys)
+    })
+    .await;
+}
+
+/// Creates a key exactly once. Returns the line of its event.
+pub async fn create(client: &Client, key: &str) -> String {
+    poll::until("the key is created", READY_LIMIT, async || {
+        client.set_if_revision(key, "v", 0).await?;
+        Ok::<_, Error>(format!("{}\tPUT\t{key}\tv", client.get(key).await?.revision))
+    })
+    .await
+}
