@@ -9,6 +9,7 @@ import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
 export const { MOKV = "", WORK = "" } = process.env;
+const { FIRST_PORT, PORT_COUNT } = process.env;
 /** The time after which a wait counts as hung. */
 export const PATIENCE_MS = 90_000;
 
@@ -27,10 +28,13 @@ export async function eventually(check) {
   }
 }
 
-/** Returns the first of two free ports. They are below those that the kernel gives to clients. */
+let takenPorts = 0;
+
+/** Returns the first of two free ports. It takes those that `run` has reserved in turn. */
 export async function freePorts() {
   for (;;) {
-    const port = 10_000 + 2 * Math.floor(Math.random() * 5_000);
+    const port = Number(FIRST_PORT) + (takenPorts % Number(PORT_COUNT));
+    takenPorts += 2;
     const servers = [port, port + 1].map((it) => createServer().listen(it, "127.0.0.1"));
     const results = await Promise.allSettled(servers.map((server) => once(server, "listening")));
     await Promise.all(servers.map((server) => new Promise((resolve) => server.close(resolve))));

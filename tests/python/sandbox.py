@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Self, TypeVar
 
 HOST = "127.0.0.1"
-# Above those that Linux gives to outgoing connections, and those of the tests in Rust and Go, which reserve none.
+# Above those that Linux gives to outgoing connections, and those of tests/support/ports.rs and tests/etcd/cluster.
 PORTS = range(61_000, 65_536)
 FIRST_PAUSE_S = 0.01
 MAX_PAUSE_S = 0.1
@@ -72,7 +72,7 @@ def until(
 
 
 @contextmanager
-def _reserved(port: int) -> Iterator[None]:
+def _reserved(port: int) -> Iterator[socket.socket]:
     """Keeps other sandboxes from a port, also while its server is down. Fails with EADDRINUSE unless it is free."""
     # Like a port, an abstract name belongs to the network namespace, and the kernel frees it with its process.
     with socket.socket(socket.AF_UNIX) as lock:
@@ -80,7 +80,7 @@ def _reserved(port: int) -> Iterator[None]:
         for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             with socket.socket(type=kind) as probe:
                 probe.bind((HOST, port))
-        yield
+        yield lock
 
 
 class Sandbox:
@@ -102,15 +102,18 @@ class Sandbox:
             if failure is None:
                 self.check_running()
 
-    def port(self, count: int = 1) -> int:
-        """Reserves `count` adjacent ports until the sandbox ends, and returns the first."""
+    def port(self, count: int = 1, inheritable: bool = False) -> int:
+        """Reserves `count` adjacent ports until the sandbox ends, and returns the first.
+
+        With `inheritable`, a program that replaces this process keeps the reservation.
+        """
         candidates = range(PORTS.start, PORTS.stop - count + 1)
         # In a random order, a client of an earlier test rarely meets a server of this one.
         for first in random.sample(candidates, len(candidates)):
             try:
                 with ExitStack() as locks:
                     for port in range(first, first + count):
-                        locks.enter_context(_reserved(port))
+                        locks.enter_context(_reserved(port)).set_inheritable(inheritable)
                     self._cleanup.push(locks.pop_all())
                 return first
             except OSError as error:

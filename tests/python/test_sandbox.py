@@ -20,6 +20,13 @@ class Harness(unittest.TestCase):
         other = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
         self.assertIn("too few ports are free", other.stderr)
 
+    def test_a_command_keeps_the_ports_that_it_was_started_with(self) -> None:
+        command = [sys.executable, "with_ports.py", "3", "sh", "-c", "echo $FIRST_PORT; read end"]
+        with subprocess.Popen(command, cwd=os.path.dirname(__file__), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+            first = int(other.stdout.readline())
+            with mock.patch("sandbox.PORTS", range(first, first + 3)), self.assertRaisesRegex(Failed, "too few ports"):
+                self.box.port()
+
     def test_a_port_with_a_socket_is_skipped(self) -> None:
         for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             with self.subTest(kind), socket.socket(type=kind) as other:

@@ -10,5 +10,6 @@ mod commands;
 mod coordination;
 mod crash;
 mod dev;
+mod harness;
 mod membership;
 mod recovery;

@@ -16,6 +16,7 @@
 pub mod auth;
 pub mod backup;
 pub mod binary;
+pub mod child;
 pub mod cli;
 pub mod cluster;
 pub mod coordination;

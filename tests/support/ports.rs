@@ -1,26 +1,62 @@
-//! Finds free ports for servers on loopback.
+//! Reserves ports for servers on loopback, so that concurrent test runs do not collide.
+//!
+//! A process locks a block of ports by binding an abstract Unix socket with the block's name. Like
+//! a port, that name belongs to the network namespace and needs no privilege, and the kernel frees
+//! it when the process ends. `tests/python/sandbox.py` locks its ports in the same way.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::process;
-use std::sync::Mutex;
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::sync::{Mutex, PoisonError};
 
 /// The ports are below those that Linux gives to outgoing connections (32768 and up), so that they
-/// are still free when a server restarts.
-const FIRST: u16 = 12_000;
-const LAST: u16 = 31_999;
+/// are still free when a server restarts. `tests/etcd/cluster` uses lower ones.
+const PORTS: Range<u16> = 16_000..32_700;
+/// The ports under one lock. A lock for each port would exceed the usual limit of open files.
+const BLOCK: u16 = 100;
 
-/// Returns ports without a listener on TCP and UDP. Each port is returned only once per process.
+/// The blocks of this process.
+struct Reserved {
+    locks: Vec<UnixListener>,
+    /// The ports of the latest block that no caller has got.
+    unused: Range<u16>,
+}
+
+/// Returns adjacent ports without a listener on TCP and UDP. No other test gets them for as long as
+/// this process lives, so they stay free while their server is down.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    static TAKEN: Mutex<u16> = Mutex::new(0);
-    // The lock keeps other threads out of a range of ports, which `mokv dev` needs.
-    let mut taken = TAKEN.lock().expect("no thread panics with the lock");
-    // Concurrent test runs begin at different ports.
-    let start = process::id().wrapping_mul(97) as u16;
-    let candidates = std::iter::repeat_with(|| {
-        *taken = taken.wrapping_add(1);
-        FIRST + start.wrapping_add(*taken) % (LAST - FIRST)
-    });
-    candidates.filter(|port| is_free(*port)).take(count).collect()
+    static RESERVED: Mutex<Reserved> = Mutex::new(Reserved { locks: Vec::new(), unused: 0..0 });
+    assert!(count <= BLOCK.into(), "a block has fewer than {count} ports");
+
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    loop {
+        if reserved.unused.len() < count {
+            let (lock, first) = lock_block();
+            reserved.locks.push(lock);
+            reserved.unused = first..first + BLOCK;
+        }
+
+        // A program that is no test may use some of them.
+        let ports = Vec::from_iter(reserved.unused.by_ref().take(count));
+        if ports.iter().all(|port| is_free(*port)) {
+            return ports;
+        }
+    }
+}
+
+/// Locks the lowest block that no process has. Returns the lock and the first port.
+fn lock_block() -> (UnixListener, u16) {
+    for first in PORTS.step_by(BLOCK.into()) {
+        let name = SocketAddr::from_abstract_name(format!("mokv-test-port-{first}"));
+        match UnixListener::bind_addr(&name.expect("the name is short")) {
+            Ok(lock) => return (lock, first),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+            Err(error) => panic!("cannot lock the ports from {first}: {error}"),
+        }
+    }
+    panic!("all ports in {PORTS:?} are reserved; run fewer tests at once");
 }
 
 fn is_free(port: u16) -> bool {

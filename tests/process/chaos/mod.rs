@@ -37,6 +37,7 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv_checker::checker;
+use mokv_test_support::child::ignored_test;
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::environment::{setting, temporary_directory};
 use mokv_test_support::skip;
@@ -128,13 +129,8 @@ fn rounds() -> Command {
 
 /// Returns the command that runs an ignored test in new namespaces.
 fn isolated(test: &str) -> Command {
-    let mut command = Command::new("unshare");
-    command
-        .args(["--map-root-user", "--net", "--mount", "--pid", "--fork"])
-        .args(["--kill-child", "--mount-proc"])
-        .arg(env::current_exe().expect("this program has a file"))
-        .args(["--exact", test, "--ignored", "--nocapture"]);
-    command
+    let unshare = "unshare --map-root-user --net --mount --pid --fork --kill-child --mount-proc";
+    ignored_test(&Vec::from_iter(unshare.split(' ')), test)
 }
 
 #[tokio::test]
