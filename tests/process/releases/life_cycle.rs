@@ -132,6 +132,9 @@ async fn the_way_back_is_closed_in_a_directory_that_the_previous_release_refuses
 async fn each_state_of_a_release_is_upgraded_and_downgraded() {
     let release = &env::var("RELEASE").expect("RELEASE names a commit");
     let only = env::var("ONLY").unwrap_or_default();
+    let is_selected = |origin| State::VARIANTS.iter().any(|it| name(origin, *it).contains(&only));
+    assert!(Origin::VARIANTS.iter().copied().any(is_selected), "ONLY={only} matches no state");
+
     for &origin in Origin::VARIANTS {
         let mut states = states(release, origin);
         states.retain(|state| name(origin, *state).contains(&only));
