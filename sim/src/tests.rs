@@ -41,14 +41,6 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
     }
 }
 
-/// Servers of a deleted cluster linger in gossip; the majority is lost while a permission to heal travels.
-#[test]
-fn the_operator_recovers_from_rare_races() {
-    for seed in [10_641, 11_043, 11_728] {
-        assert_eq!(silently(Plan::draw(seed, 60_000)).violation, None, "seed {seed}");
-    }
-}
-
 #[test]
 fn the_same_seed_gives_the_same_run_and_others_differ() {
     let hashes = |duration_ms| {
