@@ -8,7 +8,8 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    # .ci/run may take 50 minutes. The rest is for the toolchain and the cache.
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@1.95.0
@@ -22,6 +23,8 @@ jobs:
           path: ~/.cache/mokv-ci
           key: ci-${{ hashFiles('**/Cargo.lock', '.cargo/*', 'tests/tools.sh', '**/requirements.txt', '**/package-lock.json') }}-${{ steps.rust.outputs.cachekey }}
           restore-keys: ci-
+      # In a user namespace, root cannot enter a home that is closed to other users.
+      - run: chmod o+x "$HOME"
       # It installs Debian packages, and makes namespaces for the tests.
       - run: sudo --preserve-env=HOME,PATH .ci/run
       # The cache is saved without root.

@@ -40,4 +40,6 @@ jobs:
           targets: aarch64-unknown-linux-gnu
       - uses: mamba-org/setup-micromamba@v3
       - run: sudo apt-get update && sudo apt-get install --yes ipset leiningen
+      # In a user namespace, root cannot enter a home that is closed to other users.
+      - run: chmod o+x "$HOME"
       - run: sudo --preserve-env=HOME,PATH make setup ${{ matrix.targets }}
