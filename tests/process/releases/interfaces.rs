@@ -1,7 +1,8 @@
 //! Fails if a released command, flag, variable, JSON field, metric or Helm value is gone.
 //!
-//! `interfaces.txt` has one of them on each line. The functions that recorded it from the release
-//! also describe this build, which must have all of its lines.
+//! `tests/releases/interfaces.txt` has one of them on each line, from all releases. Recording a
+//! release only adds lines. The functions that record a release also describe this build, which
+//! must have all lines of the file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use mokv_test_support::environment::root;
 use mokv_test_support::poll::{self, ensure};
 use serde_json::Value;
 
-use super::{UNRELEASED, fixtures, releases, run};
+use super::{fixtures, run};
 
 const FILE: &str = "interfaces.txt";
 const SCHEMA: &str = "deploy/mokv/values.schema.json";
@@ -48,7 +49,7 @@ async fn released_json_fields_and_metrics_exist() {
     .await;
 }
 
-/// Writes the interfaces of a release.
+/// Adds the interfaces of a release to the file.
 pub(super) async fn record(release: &str) {
     let cluster = Cluster::start(2).await;
     let mut lines = usage("");
@@ -62,22 +63,26 @@ pub(super) async fn record(release: &str) {
     .await;
     let schema = run(Command::new("git").args(["show", &format!("{release}:{SCHEMA}")]));
     lines.extend(helm_values(&schema));
+
+    lines.extend(released());
     let text: String = lines.into_iter().map(|line| line + "\n").collect();
-    fs::write(fixtures().join(release).join(FILE), text).expect("the checkout is writable");
+    fs::write(fixtures().join(FILE), text).expect("the checkout is writable");
+}
+
+fn released() -> Lines {
+    let text = fs::read_to_string(fixtures().join(FILE)).expect("it is text");
+    text.lines().map(str::to_owned).collect()
 }
 
 /// Returns the released lines of these kinds that are not `present`.
 fn gone(kinds: &[&str], present: &Lines) -> Lines {
-    let mut released = Lines::new();
-    for release in releases().into_iter().filter(|release| release != UNRELEASED) {
-        let text = fs::read_to_string(fixtures().join(&release).join(FILE)).expect("it is text");
-        for kind in kinds {
-            let mut lines = text.lines().filter(|line| line.starts_with(kind)).peekable();
-            assert!(lines.peek().is_some(), "{release} has no line of the kind {kind}");
-            released.extend(lines.map(str::to_owned));
-        }
+    let mut lines = released();
+    for kind in kinds {
+        assert!(lines.iter().any(|line| line.starts_with(kind)), "no line has the kind {kind}");
     }
-    &released - present
+
+    lines.retain(|line| kinds.iter().any(|kind| line.starts_with(kind)));
+    &lines - present
 }
 
 /// Returns the flags and variables in the help of a command, and those of its subcommands.

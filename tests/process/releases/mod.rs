@@ -1,7 +1,8 @@
 //! Tests that the data and the interfaces of each release keep working.
 //!
 //! `tests/releases/COMMIT/` has what the binary of that release wrote and answered. [`record`]
-//! makes these files once; they never change afterwards.
+//! makes these files once; they never change afterwards. It also adds the release's interfaces to
+//! `tests/releases/interfaces.txt`.
 
 mod contents;
 mod data;
