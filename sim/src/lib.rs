@@ -18,7 +18,7 @@
 //!              v
 //!            liveness phase: a core commits, all agree, all keys are read      closing
 //!              v
-//!            checker: is the history linearizable?                             checker
+//!            checker: is the history linearizable?                             mokv_checker
 //!              v
 //!            operator: restores, forces and rolls back, under faults again     operator
 //! ```

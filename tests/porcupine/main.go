@@ -2,7 +2,7 @@
 //
 //	porcupine [-expect valid|invalid] [file or directory]...
 //
-// A history is JSON lines, one operation a line, as sim/src/history/json.rs writes them; without
+// A history is JSON lines, one operation a line, as sim/checker/src/history/json.rs writes them; without
 // arguments it is read from standard input. For each, it prints "valid" or "invalid" and the name.
 // With -expect, a history of the other kind is an error. Each key is a register with delete, and a
 // list is a read of every key; revisions and stale reads play no part.
