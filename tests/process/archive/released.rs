@@ -14,9 +14,13 @@ use super::{Archive, state, stop};
 /// The writes between two steps of an upgrade.
 const ACKS: usize = 300;
 
+fn released_binary() -> OsString {
+    std::env::var_os("RELEASED_BINARY").expect("`make upgrade` sets it")
+}
+
 /// Returns the executable of the release under test, if it has this version.
 fn released(version: &str) -> Option<OsString> {
-    let released = std::env::var_os("RELEASED_BINARY").expect("`make upgrade` sets it");
+    let released = released_binary();
     let found = Command::new(&released).arg("--version").output().expect("it starts").stdout;
     String::from_utf8_lossy(&found).contains(version).then_some(released)
 }
@@ -71,9 +75,11 @@ async fn a_running_or_paused_archiver_of_format_1_stops_and_costs_no_moment() {
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
-    let Some(released) = [" 0.5.0", " 0.6.0", " 0.7.0"].into_iter().find_map(released) else {
+    // These releases lack format 2. Each later one is tested without a change here.
+    if [" 0.1.0", " 0.2.0", " 0.3.0", " 0.4.0"].into_iter().find_map(released).is_some() {
         return;
-    };
+    }
+    let released = released_binary();
     for signal in [Signal::TERM, Signal::KILL] {
         let mut cluster = Cluster::empty();
         cluster.binary = released.clone();
