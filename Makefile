@@ -177,10 +177,12 @@ lower-bounds: ## Check that the client compiles with the oldest direct dependenc
 
 ##@ Parts of `make test`
 
+# The default members, and the checker.
+UNIT := $(PLAIN) $(addprefix --exclude mokv-,sim bench test-support smoke-tests process-tests long-tests)
 unit: ## Run unit, golden, property and tidy tests, and those of the checker, unoptimised; TESTS selects by name
 	$(call step,$@)
 	$(need_compilers)
-	$(call cargo_test,--locked --tests) $(TESTS)
+	$(call cargo_test,$(UNIT) --tests) $(TESTS)
 
 quick-binaries: ## Build the unoptimised server, simulator and smoke tests, in target/quick
 	$(call step,$@)
