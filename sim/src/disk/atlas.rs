@@ -19,7 +19,7 @@
 //! counts as damage for the same reason, whatever the disk held.
 //!
 //! A leader may still promote a damaged learner that had just caught up. So the rule counts damaged
-//! learners as voters.
+//! learners as voters. A voter whose id is on no disk counts as damaged too (`World::may_damage`).
 //!
 //! A machine that is only down counts as undamaged: it returns with all acknowledged data. If the
 //! policy removes dead voters, it may return too late. Then the damaged voters must be a minority

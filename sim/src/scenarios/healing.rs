@@ -261,3 +261,51 @@ fn a_damaged_learner_beside_a_damaged_voter_leaves_a_majority() {
     }
     assert_eq!(crate::closing::close(&mut cluster.world), Ok(()));
 }
+
+/// A server asks to heal under a new id, and draws another if it crashes before it has stored that. The learner with
+/// the first id never runs. A forced removal may give it a vote or not, and two voters with data are left either way.
+#[test]
+fn a_learner_that_never_starts_is_no_spare_whether_or_not_it_gets_a_vote() {
+    for gets_vote in [true, false] {
+        let mut cluster = Cluster::planned(4, |plan| plan.dead_after_ms = 3_000).settle();
+        cluster.write(0, 0);
+        let leader = cluster.leader();
+        let [damaged, leaving, other] = [1, 2, 3].map(|step| (leader + step) % 4);
+        let configuration = |it: &Cluster| it.replica(leader).raft().configuration().clone();
+        let remove = |cluster: &mut Cluster, id| {
+            cluster.world.watch.may_go(id);
+            let is_removed = (0..60).any(|_| {
+                cluster.run_for(250);
+                cluster.tell(leader, |replica, now_ms| replica.remove(id, true, now_ms)) == Ok(true)
+            });
+            assert!(is_removed);
+        };
+
+        cluster.stop(damaged);
+        cluster.world.hosts[damaged].disk.lose(FileName::HardState);
+        cluster.world.hosts[damaged].lied = Some(Answer::Detect);
+        cluster.world.is_damaged(damaged, true);
+        cluster.switch_on(damaged);
+        cluster.step_until(|it| !configuration(it).learners.is_empty());
+        cluster.stop(damaged);
+        let learner = *configuration(&cluster).learners.first().expect("there is one");
+        cluster.run_until("the old id is removed", |it| configuration(it).voters.len() == 3);
+        cluster.run_for(500);
+
+        if !gets_vote {
+            remove(&mut cluster, learner);
+        }
+        let id = cluster.id(leaving);
+        cluster.stop(leaving);
+        remove(&mut cluster, id);
+        cluster.run_for(1_000);
+        assert_eq!(configuration(&cluster).is_voter(learner), gets_vote);
+
+        // No cluster survives the loss of one of the two, so the nemesis must spare them.
+        cluster.world.note_replaced();
+        assert!(!cluster.world.may_damage(leader) && !cluster.world.may_damage(other));
+        cluster.stop(other);
+        cluster.run_for(5_000);
+        assert_eq!(cluster.world.leader(), None);
+    }
+}

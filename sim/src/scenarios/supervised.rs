@@ -55,6 +55,53 @@ fn a_refused_force_is_spent_and_says_so() {
     assert_eq!(cluster.served(0), Some(later));
 }
 
+/// Returns four stopped members with equal logs. If all are forced, each outranks those before it.
+fn stopped_by_rank() -> (Cluster, [usize; 4]) {
+    let mut cluster = Cluster::with_key(4, Founding::Together, 0);
+    (cluster.world.is_fragile, cluster.world.watch.is_unattended) = (true, true);
+    let mut machines = [0, 1, 2, 3];
+    machines.into_iter().for_each(|at| cluster.stop(at));
+    machines.sort_by_key(|at| cluster.id(*at));
+    (cluster, machines)
+}
+
+#[test]
+fn members_that_give_way_to_a_force_go_on_as_members_if_that_is_refused() {
+    let (mut cluster, [unforced, second, third, best]) = stopped_by_rank();
+
+    // The best one reaches two of the others, and they elect no leader.
+    for (one, other) in [(second, third), (unforced, second), (unforced, third), (unforced, best)] {
+        cluster.world.network.block((one, other));
+        cluster.world.network.block((other, one));
+    }
+    [unforced, second, third].into_iter().for_each(|at| cluster.start(at));
+    cluster.force(best);
+    cluster.run_for(700);
+
+    // These two are forced as well. It has then heard a majority without itself.
+    cluster.force(second);
+    cluster.force(third);
+    cluster.run_for(1_000);
+    cluster.world.network.heal();
+    assert_eq!(cluster.refused(best), Remedy::Unforce);
+
+    assert_eq!([0, 1, 2, 3].map(|at| cluster.served(at)), [SAVED; 4]);
+    assert_eq!(cluster.world.watch.counts[Seen::Force], 0);
+}
+
+#[test]
+fn a_member_that_gives_way_to_a_force_begins_no_cluster_if_the_other_falls_silent() {
+    let (mut cluster, [_, _, second, best]) = stopped_by_rank();
+    cluster.force(best);
+    cluster.force(second);
+    cluster.run_for(1_000);
+    cluster.cut_off(best, true);
+
+    assert_eq!(cluster.refused(second), Remedy::RejoinOrResume);
+    assert_eq!(cluster.served(best), SAVED);
+    assert_eq!(cluster.world.watch.counts[Seen::Force], 1);
+}
+
 #[test]
 fn emptied_members_join_a_survivor_that_is_being_forced_unless_they_serve_already() {
     for delay_ms in [0, 3_000, 8_000] {

@@ -7,6 +7,7 @@ use crate::host::Host;
 use crate::invariants::Seen;
 use crate::plan::{Fault, MAX_HOSTS, Plan};
 use crate::server::{Input, Server};
+use mokv::types::NodeId;
 
 /// The longest downtime of a process before it is started again, in µs.
 const DOWNTIME_US: u64 = 5_000_000;
@@ -140,11 +141,22 @@ impl World {
     /// Returns whether the data of a machine may be lost, with a good copy of everything remaining.
     pub(crate) fn may_damage(&self, at: usize) -> bool {
         let Some(id) = self.hosts[at].identity else { return false };
+
+        // A learner that was admitted to heal can get a vote, although its server has crashed before it stored that id.
+        let in_play = self.watch.configurations_in_play();
+        let has_no_disk = |id: &&NodeId| self.hosts.iter().all(|host| host.identity != Some(**id));
+        let mut atlas = self.atlas.clone();
+        in_play
+            .iter()
+            .flat_map(|it| &it.voters)
+            .filter(has_no_disk)
+            .for_each(|id| atlas.damaged(*id));
+
         self.hosts[at].lied.is_none()
             && !self.is_fragile
             && self.watch.is_followed(id)
             && self.watch.is_founded()
-            && self.atlas.permits(&self.watch.configurations_in_play(), id)
+            && atlas.permits(&in_play, id)
     }
 
     /// Returns whether a configuration that may be in force has the server of a machine.

@@ -1,7 +1,10 @@
 //! Asks the other members whether their cluster still works, before a new one is forced.
 //!
 //! Every answer counts, and later silence undoes none. The server answers as a member meanwhile, so emptied
-//! servers found no cluster. Of members that are forced together, the one with the latest log goes on.
+//! servers found no cluster.
+//!
+//! Of members that are forced together, the one with the latest log goes on. The others wait for its verdict, because
+//! it may yet find that the cluster works. If they had stopped for good by then, that cluster could lack its majority.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +26,8 @@ use crate::types::{
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
 pub(super) const WATCH_MS: u64 = 3_000;
+/// The silence after which a rival counts as forced. A supervisor restarts one that was refused within this time.
+const RIVAL_SILENCE_MS: u64 = 30_000;
 
 /// A member that is forced, unless the others object.
 #[derive(Debug)]
@@ -41,8 +46,19 @@ pub(super) struct Watching {
     pub(super) members: Vec<String>,
     /// The members that have answered, and are not being forced.
     running: BTreeSet<NodeId>,
+    rivals: Option<Rivals>,
     refusal: Option<Refusal>,
     end_ms: Option<u64>,
+}
+
+/// The members that are being forced too, and have all that this one has.
+#[derive(Debug, Default)]
+struct Rivals {
+    ids: BTreeSet<NodeId>,
+    /// The name of the last one that has answered.
+    name: String,
+    /// The time of the first judgement since that answer.
+    heard_ms: Option<u64>,
 }
 
 impl Watching {
@@ -86,6 +102,7 @@ impl Watching {
             is_displaced,
             members,
             running: BTreeSet::new(),
+            rivals: None,
             refusal: None,
             end_ms: None,
         }))
@@ -126,9 +143,11 @@ impl Watching {
         let Some(other) = server.as_member() else { return };
         let own = &self.state;
         let is_member = other.cluster == own.cluster;
-        if is_member && other.forcing.is_none() && !is_displaced {
+        let is_running = is_member && other.forcing.is_none() && !is_displaced;
+        if is_running {
             self.running.insert(server.id);
         }
+        let was_rival = self.rivals.as_ref().is_some_and(|it| it.ids.contains(&server.id));
 
         let Configuration { members, voters, .. } = &self.configuration;
         let name = &server.name;
@@ -139,9 +158,15 @@ impl Watching {
         let refusal = if other.replaces.contains(&own.cluster) {
             Refusal::outranked(name, "belongs to a cluster that was forced from this one")
         } else if is_member && rank(other) > rank(own) {
-            Refusal::outranked(name, "is being forced too, and has all that this one has")
+            let rivals = self.rivals.get_or_insert_default();
+            rivals.ids.insert(server.id);
+            rivals.name.clone_from(name);
+            rivals.heard_ms = None;
+            return;
         } else if is_member && (other.has_leader || has_majority) {
             Refusal::needless(name, "has a leader or can elect one, so the cluster works")
+        } else if is_running && was_rival {
+            Refusal::needless(name, "has all that this one has, and was not forced after all")
         } else if is_peer && other.has_leader && !own.replaces.contains(&other.cluster) {
             Refusal::needless(name, "serves another cluster, and this would be a second one")
         } else {
@@ -157,10 +182,12 @@ impl Watching {
     /// Refuses the force or decides on it, if that is due.
     pub(super) fn judge(&mut self, now_ms: u64) -> Result<(), Refusal> {
         let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
-        if let Some(refusal) = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce) {
+        let refusal = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce);
+        if let Some(refusal) = refusal.or_else(|| self.rivals.as_mut()?.refusal(now_ms)) {
             return Err(if self.is_displaced { refusal.of_copy() } else { refusal });
         }
-        if is_over {
+
+        if is_over && self.rivals.is_none() {
             self.state.replaces.push(self.state.cluster);
         }
         Ok(())
@@ -168,5 +195,15 @@ impl Watching {
 
     pub(super) fn is_decided(&self) -> bool {
         self.state.replaces.contains(&self.state.cluster)
+    }
+}
+
+impl Rivals {
+    /// Returns the refusal once they have been silent for long. One of them may then serve a new cluster behind a
+    /// partition, so this member must neither begin another nor go on in the old one.
+    fn refusal(&mut self, now_ms: u64) -> Option<Refusal> {
+        let is_silent = now_ms >= *self.heard_ms.get_or_insert(now_ms) + RIVAL_SILENCE_MS;
+        let finding = "is being forced too, and has all that this one has";
+        is_silent.then(|| Refusal::outranked(&self.name, finding))
     }
 }
