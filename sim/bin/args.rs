@@ -195,6 +195,7 @@ impl Overrides {
             non_voters: self.non_voters.unwrap_or(drawn.non_voters),
             has_priorities: self.priorities.map_or(drawn.has_priorities, |count| count > 0),
             speeds: self.speeds.unwrap_or(drawn.speeds),
+            has_real_limits: drawn.has_real_limits,
             procedures: self.procedures.clone().map_or(drawn.procedures, Vec::from),
         }
     }

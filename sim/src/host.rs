@@ -467,6 +467,10 @@ impl Host {
     fn config(&mut self, launch: &Launch, plan: &Plan, now_us: u64) -> replica::Config {
         let (addr, unix_ms) = (self.own_addr(), self.clock.wall_ms(now_us));
         let derived = self.settings(plan).config(launch, addr, unix_ms, || self.prng.next_u64());
+        if plan.has_real_limits {
+            return replica::Config { hash_seed: 1, traces: true, ..derived };
+        }
+
         replica::Config {
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
@@ -493,6 +497,10 @@ impl Host {
 
 /// Returns limits at which a few small keys need several turns and parts, and exhaust the budgets.
 fn limits(plan: &Plan) -> Limits {
+    if plan.has_real_limits {
+        return Limits::new(plan.max_memory_bytes, plan.executors);
+    }
+
     let part_bytes = plan.part_bytes;
     // A real window widens with the time of a commit.
     let is_narrow = plan.seed % 13 > 8 && plan.speeds.patience() == 1;

@@ -6,7 +6,7 @@
 //! [`Fault::Reordering`] and [`Fault::Loss`] Raft messages have weaker guarantees, because Raft
 //! must tolerate any network (Raft §5).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 
@@ -27,12 +27,22 @@ const MAX_DELAY_US: u64 = 1_500_000;
 /// The largest message that passes a path which drops full-size packets. A few bytes stand for many.
 const PACKET_BYTES: usize = 400;
 
+/// The speed of a path that a scenario has set. Unlike those of a plan, it counts each byte as one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PathSpeed {
+    pub(super) round_trip_us: u64,
+    /// 0: no limit.
+    pub(super) bytes_per_ms: u64,
+}
+
 /// The paths between all machines.
 #[derive(Debug)]
 pub(super) struct Network {
     prng: Prng,
     latency_us: (u64, u64),
     speeds: Speeds,
+    /// The exceptions to `speeds`.
+    path_speeds: BTreeMap<Path, PathSpeed>,
     loses: bool,
     repeats: bool,
     reorders: bool,
@@ -61,6 +71,7 @@ impl Network {
             prng: Prng::new(plan.seed ^ 0x6e65_7477),
             latency_us: plan.latency_us,
             speeds: plan.speeds,
+            path_speeds: BTreeMap::new(),
             loses: plan.has(Fault::Loss),
             repeats: plan.has(Fault::Duplication),
             reorders: plan.has(Fault::Reordering),
@@ -85,6 +96,12 @@ impl Network {
     #[cfg(test)]
     pub(super) fn set_round_trip(&mut self, round_trip_us: u64) {
         self.speeds = Speeds { hosts: u64::MAX, round_trip_us, ..self.speeds };
+    }
+
+    /// Changes the speed between two machines, in both directions.
+    #[cfg(test)]
+    pub(super) fn set_speed(&mut self, (from, to): Path, speed: PathSpeed) {
+        self.path_speeds.extend([((from, to), speed), ((to, from), speed)]);
     }
 
     pub(super) fn block(&mut self, path: Path) {
@@ -131,7 +148,18 @@ impl Network {
 
     /// Returns the time that a message between two servers takes beyond its drawn delay.
     pub(super) fn distance_us(&self, path: Path) -> u64 {
-        self.speeds.between(path).round_trip_us / 2
+        match self.path_speeds.get(&path) {
+            Some(speed) => speed.round_trip_us / 2,
+            None => self.speeds.between(path).round_trip_us / 2,
+        }
+    }
+
+    /// Returns the time for which a message occupies its path.
+    pub(super) fn transmit_us(&self, path: Path, len_bytes: usize) -> u64 {
+        match self.path_speeds.get(&path) {
+            Some(speed) => (1_000 * len_bytes as u64).checked_div(speed.bytes_per_ms).unwrap_or(0),
+            None => self.speeds.between(path).transmit_us(len_bytes),
+        }
     }
 
     /// Draws the time of a round trip between two servers.

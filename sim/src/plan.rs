@@ -248,6 +248,8 @@ pub struct Plan {
     pub has_priorities: bool,
     /// The slow machines.
     pub speeds: Speeds,
+    /// The servers have the sizes and limits of production, in place of the small ones above. Only scenarios set it.
+    pub has_real_limits: bool,
     /// The procedures of the operator, in order.
     pub procedures: Vec<Procedure>,
 }
@@ -402,6 +404,7 @@ impl Plan {
             non_voters: [0, 0, 0, 0, 0, 1, 1, 2][(seed / 3 % 8) as usize],
             has_priorities: seed % 13 > 9,
             speeds,
+            has_real_limits: false,
             procedures: Procedure::draw(seed),
         }
     }

@@ -6,6 +6,7 @@ mod archive;
 mod catch_up;
 mod cluster;
 mod crashes;
+mod flow;
 mod forwarding;
 mod founding;
 mod healing;

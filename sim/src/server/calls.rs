@@ -105,9 +105,8 @@ impl Server {
         let serving = self.mesh.layout.serving();
         let connection = rpc.connection.unwrap_or_else(|| turn.prng.next_u64());
         let executor = (serving.start + connection as usize % serving.len()) as u16;
-        let is_free =
-            |slot: &u32| self.calls.keys().all(|id| (id.executor, id.slot) != (executor, *slot));
-        let slot = (0..).find(is_free).expect("few slots are taken");
+        let mut taken = self.calls.keys().filter(|id| id.executor == executor).map(|id| id.slot);
+        let slot = (0..).find(|slot| taken.next() != Some(*slot)).expect("a slot is free");
         let id = CallId { executor, slot, generation: request.0 as u32 };
         turn.say(|| format!("opens call {}: {:?}", request.0, rpc.request.method()), self.id);
         turn.watch.asks(request, &rpc, self.service.replica());

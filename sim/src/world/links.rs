@@ -247,7 +247,7 @@ impl World {
             self.links.entry((host, peer)).and_modify(|link| link.state = State::Stuck { to });
             return;
         }
-        let transmit_us = self.plan.speeds.between(path).transmit_us(bytes.len());
+        let transmit_us = self.network.transmit_us(path, bytes.len());
         let deliveries = match kind {
             Kind::Ordered => vec![self.network.message(bytes)],
             Kind::Consensus | Kind::Urgent | Kind::Proposal => {

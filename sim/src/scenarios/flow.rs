@@ -1,0 +1,253 @@
+//! Scenarios in which writes must flow on any disk and over any link, with the limits of production.
+//!
+//! A seed draws the [`Surroundings`] of three members. Clients then offer a third of what the fastest majority can
+//! carry. Each put must succeed within [`FACTOR`] times its *physical limit*: the time that the round trips, two
+//! flushes and the bytes ahead of it would take if the servers held nothing back.
+//!
+//! `FLOW_SEEDS=100..200` runs other seeds, and `--nocapture` shows how close each comes to the bound.
+
+use std::ops::Range;
+
+use super::cluster::Cluster;
+use crate::disk::DiskPlan;
+use crate::network::PathSpeed;
+use crate::rpc::Rpc;
+use crate::workload::RequestId;
+use mokv::prng::Prng;
+use mokv::proto::etcdserverpb::PutRequest;
+use mokv::service::{Error, Request};
+use mokv::storage::SEGMENT_BYTES;
+
+/// The multiple of its physical limit within which a put must be answered. It is also the put's deadline.
+const FACTOR: u64 = 3;
+/// A shorter physical limit counts as this one, in ms. It leaves room for the timers of the servers.
+const MIN_LIMIT_MS: u64 = 20;
+/// The number of seeds.
+const SEEDS: u64 = 200;
+/// The duration of the load, in ms.
+const LOAD_MS: u64 = 6_000;
+/// The most puts of the load in a second. More small ones would only make the run longer.
+const MAX_RATE: u64 = 300;
+/// The interval at which a second client makes small puts, in ms.
+const QUIET_MS: u64 = 100;
+/// The memory limit of the Helm chart.
+const MEMORY_BYTES: usize = 384 << 20;
+
+#[derive(Clone, Copy, Debug)]
+struct Surroundings {
+    flush_ms: u64,
+    round_trip_ms: u64,
+    /// The bandwidth of each link.
+    bytes_per_ms: u64,
+    third: Third,
+    value_bytes: u64,
+    called: Called,
+    /// The load of each second arrives at once, and not at random times.
+    is_bursty: bool,
+}
+
+/// The way in which the member that no client calls differs from the two others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Third {
+    Equal,
+    /// Its round trips take 100 ms more.
+    Far,
+    /// Its links carry less than the load.
+    Thin,
+    /// Its flushes take 300 ms more.
+    Slow,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Called {
+    Leader,
+    Follower,
+    Both,
+}
+
+impl Surroundings {
+    fn draw(prng: &mut Prng) -> Surroundings {
+        Surroundings {
+            flush_ms: pick(&[1, 4, 20, 100, 200, 300, 500], prng),
+            round_trip_ms: pick(&[1, 10, 30, 70, 150, 200], prng),
+            bytes_per_ms: pick(&[2_000, 3_000, 6_000, 12_000, 12_000], prng),
+            third: pick(&[Third::Equal, Third::Far, Third::Thin, Third::Slow], prng),
+            value_bytes: pick(&[200, 4_000, 16_000, 100_000, 500_000, 1_000_000], prng),
+            called: pick(&[Called::Leader, Called::Follower, Called::Both], prng),
+            is_bursty: prng.below(2) == 0,
+        }
+    }
+
+    /// Gives the members their speeds. The last one is the third.
+    fn arrange(&self, cluster: &mut Cluster, [leader, follower, third]: [usize; 3]) {
+        let odd = |kind: Third, amount: u64| if self.third == kind { amount } else { 0 };
+        for (at, more_ms) in [(leader, 0), (follower, 0), (third, odd(Third::Slow, 300))] {
+            let flush_us = 1_000 * (self.flush_ms + more_ms);
+            cluster.world.hosts[at].disk.set_plan(DiskPlan { flush_us, ..DiskPlan::default() });
+        }
+
+        let usual = PathSpeed {
+            round_trip_us: 1_000 * self.round_trip_ms,
+            bytes_per_ms: self.bytes_per_ms,
+        };
+        let of_third = PathSpeed {
+            round_trip_us: usual.round_trip_us + odd(Third::Far, 100_000),
+            bytes_per_ms: usual.bytes_per_ms - odd(Third::Thin, usual.bytes_per_ms * 3 / 4),
+        };
+        cluster.world.network.set_speed((leader, follower), usual);
+        cluster.world.network.set_speed((leader, third), of_third);
+        cluster.world.network.set_speed((follower, third), of_third);
+    }
+
+    /// Returns the times of the load's puts in ms, in ascending order.
+    fn arrivals_ms(&self, prng: &mut Prng) -> Vec<u64> {
+        let load_bytes = LOAD_MS * self.bytes_per_ms / 3;
+        let count = (load_bytes / self.value_bytes).min(MAX_RATE * LOAD_MS / 1_000);
+        let mut arrivals_ms = Vec::from_iter((0..count).map(|number| match self.is_bursty {
+            true => number * LOAD_MS / count / 1_000 * 1_000,
+            false => prng.below(LOAD_MS),
+        }));
+        arrivals_ms.sort_unstable();
+        arrivals_ms
+    }
+
+    /// Returns the physical limit of a put that crosses `hops` links, and finds `backlog_bytes` on them, its own included.
+    fn limit_ms(&self, hops: u64, backlog_bytes: u64) -> u64 {
+        // A member passes a value on only once it has all of it.
+        let transfer_ms = (backlog_bytes + (hops - 1) * self.value_bytes) / self.bytes_per_ms;
+        (hops * self.round_trip_ms + 2 * self.flush_ms + transfer_ms).max(MIN_LIMIT_MS)
+    }
+}
+
+fn pick<T: Copy>(choices: &[T], prng: &mut Prng) -> T {
+    choices[prng.below(choices.len() as u64) as usize]
+}
+
+/// A put that has not ended.
+struct Put {
+    call: RequestId,
+    began_ms: u64,
+    limit_ms: u64,
+}
+
+/// The results of the puts of one seed.
+#[derive(Debug, Default)]
+struct Results {
+    answered: usize,
+    errors: Vec<Error>,
+    /// The greatest ratio of a put's latency to its physical limit.
+    worst_factor: f64,
+}
+
+fn put(cluster: &mut Cluster, at: usize, client: u8, value_bytes: u64, limit_ms: u64) -> RequestId {
+    let value = vec![client; value_bytes as usize].into();
+    let request = PutRequest { key: format!("flow/{client}").into(), value, ..Default::default() };
+    let mut rpc = Rpc::new(client, Request::Put(request));
+    rpc.head.timeout_ms = Some(FACTOR * limit_ms);
+    cluster.world.open(at, rpc)
+}
+
+/// Returns a cluster in these surroundings, with its leader and the follower that is called.
+fn prepare(seed: u64, surroundings: &Surroundings) -> (Cluster, [usize; 2]) {
+    let mut cluster = Cluster::planned(3, |plan| {
+        plan.seed = seed;
+        plan.has_real_limits = true;
+        plan.segment_bytes = SEGMENT_BYTES;
+        plan.max_memory_bytes = MEMORY_BYTES;
+        plan.has_long_logs = true;
+        plan.latency_us = (20, 60);
+        plan.executors = [1, 4][seed as usize % 2];
+    })
+    .settle();
+    let [leader, follower, third] = [0, 1, 2].map(|step| (cluster.leader() + step) % 3);
+
+    // The members learn their distances by gossip, and see a few small writes, but never the bandwidth.
+    surroundings.arrange(&mut cluster, [leader, follower, third]);
+    cluster.run_for(5_000);
+    for at in [leader, follower] {
+        cluster.write(at, 0);
+    }
+    assert_eq!(cluster.leader(), leader, "seed {seed}: {surroundings:?}");
+    (cluster, [leader, follower])
+}
+
+/// Offers the load of a seed beside a quiet client, until all puts have ended.
+fn offer(seed: u64, surroundings: &Surroundings, prng: &mut Prng) -> Results {
+    let (mut cluster, [leader, follower]) = prepare(seed, surroundings);
+    let mut arrivals_ms = surroundings.arrivals_ms(prng).into_iter().peekable();
+    let (mut open, mut results) = (Vec::new(), Results::default());
+    let mut backlog_bytes: u64 = 0;
+
+    for now_ms in 0.. {
+        // All puts of one moment may be ahead of each of them.
+        let due = std::iter::from_fn(|| arrivals_ms.next_if_eq(&now_ms)).count();
+        backlog_bytes = backlog_bytes.saturating_sub(surroundings.bytes_per_ms);
+        backlog_bytes += due as u64 * surroundings.value_bytes;
+
+        let is_quiet_due = now_ms < LOAD_MS && now_ms % QUIET_MS == 0;
+        let loads = std::iter::repeat_n((0, surroundings.value_bytes), due);
+        for (client, value_bytes) in loads.chain(is_quiet_due.then_some((1, 64))) {
+            let (at, hops) = match surroundings.called {
+                Called::Leader => (leader, 1),
+                Called::Follower => (follower, 2),
+                Called::Both => (pick(&[leader, follower], prng), 2),
+            };
+            let limit_ms = surroundings.limit_ms(hops, backlog_bytes);
+            let call = put(&mut cluster, at, client, value_bytes, limit_ms);
+            open.push(Put { call, began_ms: now_ms, limit_ms });
+        }
+
+        cluster.run_for(1);
+        let ended = Vec::from_iter(open.extract_if(.., |put| cluster.world.has_ended(put.call)));
+        for put in ended {
+            let factor = (now_ms + 1 - put.began_ms) as f64 / put.limit_ms as f64;
+            results.worst_factor = results.worst_factor.max(factor);
+            match cluster.finish(put.call) {
+                Ok(()) => results.answered += 1,
+                Err(error) => results.errors.push(error),
+            }
+        }
+        if now_ms >= LOAD_MS && open.is_empty() {
+            break;
+        }
+    }
+    results
+}
+
+/// Runs one half of the seeds, so that two cores share them.
+#[expect(clippy::print_stdout, reason = "the test harness shows it on request")]
+fn check_seeds(half: u64) {
+    let parse = |text: String| {
+        let (first, end) = text.split_once("..")?;
+        Some(first.parse().ok()?..end.parse().ok()?)
+    };
+    let seeds: Range<u64> = match std::env::var("FLOW_SEEDS") {
+        Ok(text) => parse(text).expect("FLOW_SEEDS is a range such as 100..200"),
+        Err(_) => 0..SEEDS,
+    };
+
+    let mut failures = Vec::new();
+    for seed in seeds.filter(|seed| seed / 2 % 2 == half) {
+        let mut prng = Prng::new(seed ^ 0x666c_6f77);
+        let surroundings = Surroundings::draw(&mut prng);
+        let Results { answered, errors, worst_factor } = offer(seed, &surroundings, &mut prng);
+        let line = format!(
+            "seed {seed}: {answered} answered, at worst {worst_factor:.2} times the limit; {surroundings:?}"
+        );
+        println!("{line}");
+        if let Some(error) = errors.first() {
+            failures.push(format!("{line}; {} failed, the first with {error:?}", errors.len()));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn a_third_of_the_capacity_flows_in_any_surroundings_first_half() {
+    check_seeds(0);
+}
+
+#[test]
+fn a_third_of_the_capacity_flows_in_any_surroundings_second_half() {
+    check_seeds(1);
+}
