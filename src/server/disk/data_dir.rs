@@ -33,8 +33,10 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The longest such pause. It is short because the space may be needed.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The size of one write of zeros. Between two writes the executor does other work.
-const ZERO_CHUNK_BYTES: usize = 256 << 10;
+/// The least size of one write of zeros. Under a light load, an append waits behind no more than this.
+const MIN_ZEROS_BYTES: u64 = 256 << 10;
+/// The largest one.
+const MAX_ZEROS_BYTES: u64 = 4 << 20;
 
 /// The data directory of one server. Only one executor writes it.
 pub(crate) struct DataDir {
@@ -44,6 +46,8 @@ pub(crate) struct DataDir {
     open: RefCell<BTreeMap<FileName, Rc<runtime::File>>>,
     /// The size of the files, unless an op has ended since they were measured.
     data_bytes: Cell<Option<u64>>,
+    /// The bytes of all durable writes so far. Nearly all of them are appends to the log.
+    logged_bytes: Cell<u64>,
     /// Passes removed files to the thread that frees their blocks.
     removed: Sender<File>,
 }
@@ -58,8 +62,8 @@ impl DataDir {
         let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed);
         let needed = RefCell::new(needed.collect());
         let removed = start_freeing().map_err(failed("start a thread for", dir))?;
-        let (open, data_bytes) = Default::default();
-        Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, removed })
+        let (open, data_bytes, logged_bytes) = Default::default();
+        Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, logged_bytes, removed })
     }
 
     /// Checks that a restart would find the files that this server has written, and measures the
@@ -100,6 +104,7 @@ impl DataDir {
             DiskOp::Create { file, len_bytes } => self.create(*file, *len_bytes).await,
             DiskOp::Write(write) => self.write(write).await,
             DiskOp::WriteDurable(write) => {
+                self.logged_bytes.update(|bytes| bytes + write.padded_bytes as u64);
                 self.write(write).await?;
                 // A file without `O_DSYNC` needs a sync.
                 if is_durable(&write.file) { Ok(()) } else { self.sync(write.file).await }
@@ -185,7 +190,7 @@ impl DataDir {
         self.forget(&[file]);
         let made = runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
         let made = made.map_err(failed("create", &path))?;
-        if let Err(error) = zero(&made, len_bytes).await {
+        if let Err(error) = self.zero(&made, len_bytes).await {
             drop(made);
             self.remove(file).await?;
             return Err(failed("fill", &path)(error));
@@ -193,6 +198,26 @@ impl DataDir {
         self.remember(file);
         if !is_durable(&file) {
             self.keep_open(file, Rc::new(made));
+        }
+        Ok(())
+    }
+
+    /// Writes zeros from the start of the file to `len_bytes`.
+    ///
+    /// A saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, a busy log would
+    /// reach the end of its segment before the next one is ready, and all writes would stop until it is. So each write
+    /// is twice as large as what the log has written since the last one.
+    async fn zero(&self, file: &runtime::File, len_bytes: u64) -> io::Result<()> {
+        let mut offset = 0;
+        let mut logged_before = self.logged_bytes.get();
+        while offset < len_bytes {
+            let logged_since = self.logged_bytes.get() - logged_before;
+            logged_before += logged_since;
+
+            let chunk_bytes = (2 * logged_since).clamp(MIN_ZEROS_BYTES, MAX_ZEROS_BYTES);
+            let chunk_bytes = chunk_bytes.min(len_bytes - offset);
+            file.write(offset, &[], chunk_bytes as usize).await?;
+            offset += chunk_bytes;
         }
         Ok(())
     }
@@ -304,14 +329,6 @@ fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
 fn data_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
     files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
-}
-
-/// Writes zeros from the start of the file to `len_bytes`.
-async fn zero(file: &runtime::File, len_bytes: u64) -> io::Result<()> {
-    for offset in (0..len_bytes).step_by(ZERO_CHUNK_BYTES) {
-        file.write(offset, &[], ZERO_CHUNK_BYTES.min((len_bytes - offset) as usize)).await?;
-    }
-    Ok(())
 }
 
 fn is_needed(file: &FileName) -> bool {
