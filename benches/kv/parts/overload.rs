@@ -23,15 +23,19 @@ use crate::report::cell;
 use crate::{Result, keys, store};
 
 pub(super) const PART: Part =
-    Part { name: "overload", rows: || ROWS.map(|(name, _)| name.into()).into(), run };
+    Part { name: "overload", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
 /// The time of a byte at 2 MB/s. The cluster then reaches its limit long before this machine does.
 const SLOW_BYTE: Duration = Duration::from_nanos(500);
-const ROWS: [(&str, Situation); 2] = [
-    ("overload-links", Situation { link_byte: SLOW_BYTE, ..ZONES }),
-    ("overload-disks", Situation { disk_byte: SLOW_BYTE, ..ZONES }),
+const SLOW_LINKS: Situation = Situation { link_byte: SLOW_BYTE, ..ZONES };
+const SLOW_DISKS: Situation = Situation { disk_byte: SLOW_BYTE, ..ZONES };
+
+const ROWS: [Row; 4] = [
+    Row { name: "overload-links", situation: SLOW_LINKS, onset: Onset::Settled },
+    Row { name: "overload-disks", situation: SLOW_DISKS, onset: Onset::Settled },
+    Row { name: "overload-zeroing", situation: SLOW_DISKS, onset: Onset::Zeroing },
+    Row { name: "overload-sudden", situation: SLOW_DISKS, onset: Onset::Sudden },
 ];
-const FACTORS: [f64; 3] = [0.5, 2.0, 10.0];
 const FIGURES: [&str; 6] =
     ["capacity", "percent", "quiet_failed", "before_ms", "quiet_ms", "after_ms"];
 
@@ -46,6 +50,30 @@ const CLOSED_CALLS: usize = 8;
 const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 const LEASE: i64 = 7;
 
+struct Row {
+    name: &'static str,
+    situation: Situation,
+    onset: Onset,
+}
+
+/// The state of the cluster when the overload begins.
+#[derive(Clone, Copy, PartialEq)]
+enum Onset {
+    /// It has last written at the limited speed, and the next segment of mökv's log is ready.
+    Settled,
+    /// mökv is still filling that segment with zeros.
+    Zeroing,
+    /// It has last written at full speed, as on a volume whose credits then end.
+    Sudden,
+}
+
+impl Row {
+    /// Returns the multiples of the capacity that are offered.
+    fn factors(&self) -> &'static [f64] {
+        if self.onset == Onset::Settled { &[0.5, 2.0, 10.0] } else { &[2.0] }
+    }
+}
+
 /// The client that overloads the cluster.
 struct Writer {
     channels: Vec<Channel>,
@@ -55,14 +83,14 @@ struct Writer {
 
 fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let mut lines = Vec::new();
-    for (row, situation) in ROWS.iter().filter(|(row, _)| names.iter().any(|name| name == row)) {
+    for row in ROWS.iter().filter(|row| names.iter().any(|name| name == row.name)) {
         for name in bench.turns(&bench.measured()) {
-            for factor in FACTORS {
-                measure(bench, name, row, situation, factor)
-                    .map_err(|error| format!("{row} on {name}: {error}"))?;
+            for &factor in row.factors() {
+                measure(bench, name, row, factor)
+                    .map_err(|error| format!("{} on {name}: {error}", row.name))?;
             }
         }
-        for name in FACTORS.map(|factor| format!("{row}: {factor}")) {
+        for name in row.factors().iter().map(|factor| format!("{}: {factor}", row.name)) {
             let cells = FIGURES.map(|figure| cell(bench.medians(&name, figure)));
             lines.push([name].into_iter().chain(cells).collect());
         }
@@ -77,30 +105,29 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
 }
 
 /// Measures one factor of a row on a new cluster.
-fn measure(
-    bench: &mut Bench<'_>,
-    name: &'static str,
-    row: &str,
-    situation: &Situation,
-    factor: f64,
-) -> Result<()> {
+fn measure(bench: &mut Bench<'_>, name: &'static str, row: &Row, factor: f64) -> Result<()> {
     let mut cluster = Cluster::start(bench, name)?;
     let (members, duration) = (cluster.store.members.clone(), bench.duration * LENGTH);
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
     store::call(&cluster.store.leader, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
 
-    cluster.arrange(situation)?;
+    cluster.arrange(&row.situation)?;
     let capacity = load::block_on(duration, capacity(&members, duration))?;
 
-    // The closed loop has made mökv begin to zero its next segment, which would lower the capacity for a while.
-    cluster.arrange(&Situation::default())?;
-    std::thread::sleep(DEADLINE);
-    cluster.store.resume()?;
-    cluster.arrange(situation)?;
+    // The closed loop has made mökv begin to zero its next segment. At full speed, that ends in a moment.
+    if row.onset != Onset::Zeroing {
+        cluster.arrange(&Situation::default())?;
+        std::thread::sleep(DEADLINE);
+        cluster.store.resume()?;
+        if row.onset == Onset::Sudden {
+            load::block_on(duration, burst(&members))?;
+        }
+        cluster.arrange(&row.situation)?;
+    }
 
     let figures = load::block_on(duration, offer(&members, capacity, factor, duration))?;
     let figures = Vec::from_iter(FIGURES.into_iter().zip(figures));
-    bench.report.record(&format!("{row}: {factor}"), name, &figures);
+    bench.report.record(&format!("{}: {factor}", row.name), name, &figures);
     Ok(())
 }
 
@@ -126,6 +153,18 @@ async fn capacity(members: &[String], duration: Duration) -> Result<f64> {
         0 => Err("no put was answered".into()),
         answered => Ok(f64::from(answered) / duration.as_secs_f64()),
     }
+}
+
+/// Makes one round of the closed loop's puts.
+async fn burst(members: &[String]) -> Result<()> {
+    let writer = Writer::connect(members).await?;
+    let mut puts = JoinSet::new();
+    for number in 0..CLOSED_CALLS * members.len() {
+        let writer = Rc::clone(&writer);
+        puts.spawn_local(async move { writer.put(number).await });
+    }
+    puts.join_all().await;
+    Ok(())
 }
 
 /// Returns the [`FIGURES`] of one load.
