@@ -471,7 +471,10 @@ impl Host {
             return replica::Config { hash_seed: 1, traces: true, ..derived };
         }
 
+        // A real window widens with the time of a commit.
+        let is_narrow = plan.seed % 13 > 8 && plan.speeds.patience() == 1;
         replica::Config {
+            max_share_bytes: if is_narrow { 256 } else { derived.max_share_bytes },
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
                 max_inflight_appends: plan.appends,
@@ -502,8 +505,6 @@ fn limits(plan: &Plan) -> Limits {
     }
 
     let part_bytes = plan.part_bytes;
-    // A real window widens with the time of a commit.
-    let is_narrow = plan.seed % 13 > 8 && plan.speeds.patience() == 1;
     Limits {
         part_bytes,
         turn_keys: part_bytes.div_ceil(128),
@@ -515,7 +516,6 @@ fn limits(plan: &Plan) -> Limits {
         small_group_gets: usize::from(plan.seed.is_multiple_of(5)),
         watched_history_bytes: 4 * part_bytes,
         txn_keys: part_bytes.div_ceil(8),
-        pending_write_bytes: if is_narrow { 256 } else { Limits::default().pending_write_bytes },
         small_txn_keys: part_bytes / 64,
         // The timer of frequent notifications would hide a lost wake-up.
         progress_interval_ms: if plan.seed.is_multiple_of(2) { 1_500 } else { 3_600_000 },

@@ -185,13 +185,6 @@ impl Progress {
             && (self.is_held() || log.commit() < self.next_index)
     }
 
-    /// Returns the age of the oldest unacknowledged append, if that is committed and the follower is current.
-    pub(super) fn lag_ms(&self, log: &Log, now_ms: u64) -> Option<u64> {
-        let State::Replicate(pipeline) = &self.state else { return None };
-        let is_passed = self.match_index < log.commit() && self.is_current(log);
-        if is_passed { Some(now_ms - pipeline.oldest_ms()?) } else { None }
-    }
-
     /// Returns whether the follower needs data that only the leader's disk has.
     pub(super) fn needs_disk(&self, log: &Log) -> bool {
         match &self.state {

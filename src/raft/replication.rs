@@ -18,15 +18,12 @@ use super::log::Log;
 use super::message::{Message, Position};
 use super::progress::{Outgoing, Progress};
 use super::quorum;
-use super::rank::Fitness;
 use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, Role};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
 
 /// Followers take turns if their appends exceed 5/4 of those of the quickest by at most this time, in µs.
 const TURN_SLACK_US: u64 = 300;
-/// The lags at which the leader slows down for a follower. One that lags more is slow by itself, and is left behind.
-const STRAGGLER_MS: std::ops::Range<u64> = 300..2_000;
 
 /// The reason why a batch was not proposed. It is in no log and will never be applied.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -98,21 +95,6 @@ impl Raft {
     pub fn is_current(&self, peer: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         leader.progress.get(&peer).is_some_and(|progress| progress.is_current(&self.log))
-    }
-
-    /// Returns whether a healthy voter has begun to fall behind the majority. If the followers share a saturated
-    /// link, TCP does not divide it evenly, and the loser's lag would grow without a bound.
-    #[must_use]
-    pub fn has_straggler(&self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        let timing = &self.config.timing;
-        leader.progress.iter().any(|(&peer, progress)| {
-            let lag_ms = progress.lag_ms(&self.log, self.now_ms).unwrap_or(0);
-            STRAGGLER_MS.contains(&lag_ms.saturating_sub(timing.round_trip_ms()))
-                && !progress.is_overdue(timing, self.now_ms)
-                && self.log.configuration().is_voter(peer)
-                && self.rank_of(peer).fitness == Fitness::Fit
-        })
     }
 
     /// Appends an entry to the leader's log. The next Ready sends it.

@@ -7,7 +7,7 @@ mod quota;
 mod room;
 
 pub(crate) use memory::{BASE_BYTES, Pressure, Usage};
-pub(crate) use room::{Rooms, needed_room, needed_room_of_batch, room_received};
+pub(crate) use room::{Rooms, adds_values, needed_room, needed_room_of_batch, room_received};
 
 use super::action::Event;
 use super::config::Config;
@@ -54,10 +54,15 @@ impl Capacity {
     pub(crate) fn alarms(&self, store: &Store, rooms: &Rooms<'_>) -> Alarms {
         let leader = self.leader_alarms(rooms.leadership);
         Alarms {
-            memory: leader.memory || self.is_exhausted(store),
+            memory: self.has_memory_alarm(store, rooms.leadership),
             quota: leader.quota || self.exceeds_quota(store, 0),
             disk: leader.disk || rooms.lack(LogRoom::Short),
         }
+    }
+
+    /// Returns whether this server or the leader has no memory for new values until keys are deleted.
+    pub(crate) fn has_memory_alarm(&self, store: &Store, leadership: &Leadership) -> bool {
+        self.leader_alarms(leadership).memory || self.is_exhausted(store)
     }
 
     /// Returns the alarms that the leader has reported to this follower.

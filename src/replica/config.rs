@@ -87,6 +87,9 @@ pub struct Config {
     pub membership: MembershipPolicy,
     /// The memory of the process at which new values are refused.
     pub max_memory_bytes: usize,
+    /// The most bytes of one queue of the service that may wait for their commit. The simulator lowers it, so
+    /// that its few small writes have to queue.
+    pub max_share_bytes: usize,
     /// The size of the present keys and values above which new values are refused.
     pub quota_bytes: Option<usize>,
     /// An earlier process has enforced a quota, so it applies whatever the size of the store.

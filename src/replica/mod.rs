@@ -23,6 +23,7 @@
 //! | `disk` | `Persistence` | writes and reads the log and the snapshots; finds damage in the files |
 //! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the time of leases |
 //! | `requests` | `Requests` | holds the writes and reads of clients from admission to answer; forwards writes |
+//! | `flow` | `Flow` | decides when a write may enter and when a batch may leave, and names the reason for a wait |
 //! | `capacity` | `Capacity` | says whether memory, quota and disks have room for new values; raises alarms |
 //! | `context` | `Context` | lends a part the settings, the leadership, Raft, the peers and the output |
 //! | `peers` | `Peers` | keeps one record for each other server |
@@ -44,6 +45,7 @@ mod context;
 mod disk;
 mod failure;
 mod file_read;
+mod flow;
 mod input;
 mod log;
 mod membership;
@@ -66,6 +68,7 @@ pub(crate) use capacity::BASE_BYTES;
 pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, Presence, SnapshotPolicy};
 pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
 pub use file_read::FileRead;
+pub use flow::{Backpressure, MAX_WINDOW_BYTES, WriteKind};
 pub use input::Input;
 pub use log::{Persist, Rejection};
 pub use membership::admission::LeaveError;

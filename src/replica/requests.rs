@@ -6,19 +6,18 @@ mod forwarding;
 mod majority;
 mod reads;
 mod serving;
-mod window;
 mod writes;
 
 use std::collections::VecDeque;
 
-pub(crate) use forwarding::REFUSED_PAUSE_MS;
 pub(crate) use writes::{Batch, Waiter};
 
 use super::context::{Context, Epoch, Leadership};
 use super::failure::{Failure, Unready};
+use super::flow::{Flow, Route};
 use super::message::{PeerMessage, Place};
 use super::output::Output;
-use crate::raft::{MAX_UNSETTLED_BYTES, Raft, ReadState};
+use crate::raft::{Raft, ReadState};
 use crate::store::{Applied, Store};
 use crate::types::{Command, EncodedTxn, Entry, Format, Index, NodeId, Term, Timing};
 use forwarding::Forwarding;
@@ -30,8 +29,6 @@ use writes::{Class, Placement, Proposed, Writes};
 const MAX_BACKLOG_MS: u64 = 55_000;
 /// The longest election on the slowest disks and links.
 const MAX_ELECTION_MS: u64 = 20_000;
-/// The part of Raft's limit for unsettled bytes that only renewals and ticks may use.
-const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
 /// The time after a stale read in which a follower takes entries and commit notices at once.
 const STALE_READER_MS: u64 = 10_000;
 
@@ -91,7 +88,7 @@ impl<R> Requests<R> {
 
     /// Returns the time after `now_ms` at which queued requests may start.
     pub(crate) fn deadline_ms(&self, now_ms: u64) -> u64 {
-        self.writes.deadline_ms(now_ms).min(self.reads.deadline_ms(now_ms))
+        self.writes.flow.deadline_ms(now_ms).min(self.reads.deadline_ms(now_ms))
     }
 
     /// Returns the size of the writes that are not committed.
@@ -104,26 +101,18 @@ impl<R> Requests<R> {
         self.writes.copied_bytes()
     }
 
-    /// Returns whether new renewals, or other new writes, are refused as overload.
-    pub(crate) fn is_overloaded(&self, is_renewal: bool) -> bool {
-        self.writes.is_full(is_renewal)
+    /// Returns the size of the queue of renewals, or of that of the other writes.
+    pub(crate) fn queued_bytes(&self, of_renewals: bool) -> usize {
+        self.writes.queued_bytes(of_renewals)
     }
 
-    /// Returns the bytes of its clients' writes that this server should hold, or `None` if it fails them for lack of
-    /// a leader or a working disk.
-    pub(crate) fn window_bytes(
-        &self,
-        is_leader: bool,
-        timing: &Timing,
-        now_ms: u64,
-    ) -> Option<usize> {
-        if now_ms > self.served_at_ms + timing.call_ms() {
-            None
-        } else if is_leader {
-            Some(self.writes.share_bytes())
-        } else {
-            Some(self.forwarding.window_bytes(timing))
-        }
+    pub(crate) fn flow(&self) -> &Flow {
+        &self.writes.flow
+    }
+
+    /// Returns whether this server has lacked a leader or a working disk for as long as a call waits.
+    pub(crate) fn is_stranded(&self, timing: &Timing, now_ms: u64) -> bool {
+        now_ms > self.served_at_ms + timing.call_ms()
     }
 
     /// Returns whether this replica has caught up with the current leader.
@@ -181,24 +170,20 @@ impl<R> Requests<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
-        self.writes.notice_commit(delivered, now_ms);
+        self.writes.flow.uncommitted.arrived(delivered.0, now_ms);
         self.propose_renewals(false, format, cx, now_ms);
+
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
-        let pauses = !self.writes.queue.is_empty()
-            && cx.raft.has_straggler()
-            && self.writes.pauses_for_straggler(now_ms);
         while cx.raft.accepts_proposals()
-            && !pauses
-            && cx.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES
             && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_upkeep))
-            && let Some(batch) = self.writes.next_to_propose(now_ms)
+            && let Some(batch) = self.writes.next_batch(log_of(cx.raft), now_ms)
         {
             self.propose(batch, format, cx, now_ms);
         }
         self.forward_writes(format, cx, now_ms);
     }
 
-    /// Proposes all queued renewals, or those that are due. Returns false if Raft refused some.
+    /// Proposes all queued renewals, or those that are due. Returns whether all of them are in the log.
     pub(crate) fn propose_renewals(
         &mut self,
         takes_all: bool,
@@ -209,11 +194,11 @@ impl<R> Requests<R> {
         let mut is_accepted = true;
         while cx.raft.accepts_proposals()
             && !self.awaits_upgrade
-            && let Some(batch) = self.writes.next_renewals(takes_all, now_ms)
+            && let Some(batch) = self.writes.next_renewals(log_of(cx.raft), takes_all, now_ms)
         {
             is_accepted &= self.propose(batch, format, cx, now_ms);
         }
-        is_accepted
+        is_accepted && self.writes.queued_bytes(true) == 0
     }
 
     /// Returns false if the batch has failed.
@@ -226,7 +211,7 @@ impl<R> Requests<R> {
     ) -> bool {
         let (term, len_bytes) = (cx.raft.leadership().0, builder.len_bytes());
         let Ok(index) = cx.raft.propose(builder) else {
-            // The leader accepts proposals, so too many bytes are uncommitted.
+            // The log has room for any batch that a correct member makes.
             self.fail(waiters, Failure::Overloaded, cx.output);
             return false;
         };
@@ -342,6 +327,7 @@ impl<R> Requests<R> {
             self.writes.term_changed();
         }
         self.reads.leader_changed();
+        self.writes.flow.leader_changed();
         self.forwarding = Forwarding::default();
         if before.leader.is_some() {
             self.last_led = (before.term, now_ms);
@@ -409,7 +395,7 @@ impl<R> Requests<R> {
         if is_stopping && leader.is_none() && now_ms >= since_ms + timing.settle_ms() {
             self.give_up_writes(cx.output);
         }
-        let is_stranded = self.served_at_ms < cutoff_ms;
+        let is_stranded = self.is_stranded(&timing, now_ms);
         if is_stranded || is_led {
             // The service repeats an overloaded write only if its client still waits.
             let failure = if is_stranded { Failure::NoLeader } else { Failure::Overloaded };
@@ -488,4 +474,9 @@ impl<R> Requests<R> {
         }
         replies
     }
+}
+
+/// Returns the route into the log of a leader.
+fn log_of(raft: &Raft) -> Route {
+    Route::Log { unsettled_bytes: raft.unsettled_bytes() }
 }

@@ -99,7 +99,8 @@ impl CallLog {
                 )
             };
         }
-        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms } = times;
+        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } =
+            times;
         match occasion {
             Occasion::Slow(suppressed) => log!(
                 warn in module_path!(),
@@ -112,6 +113,7 @@ impl CallLog {
                 store_ms,
                 password_ms,
                 client_ms,
+                backpressure = times.backpressure.map(<&str>::from),
                 suppressed,
                 "slow call"
             ),

@@ -144,7 +144,7 @@ pub(super) struct Call {
     pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
     pub(super) progress: Progress,
     pub(super) wait: Wait,
-    /// Its write, while it waits for the window or the commit. A renewal has none.
+    /// Its write, while it waits for admission or for the commit.
     pub(super) ticket: Option<Ticket>,
     /// The time of its timer, if the wait has one.
     pub(super) timer_ms: Option<u64>,
@@ -226,15 +226,13 @@ impl Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     ReadIndex,
-    /// The window has room for its write.
-    Window,
+    /// The replica admits its write.
+    Admission,
     Commit,
     Job,
     Budget,
     Turn,
     Sleep,
-    /// The replica has memory for new values again.
-    Memory,
     Idle,
     /// The executor of its connection sends its events.
     Lent,

@@ -15,7 +15,7 @@
 //! A call that needs state returns a [`Stream`].
 //!
 //! As a result, a read or put of one key through etcd's API allocates nothing in the service, and a
-//! write that found no memory is simply run again.
+//! write that the log has passed over is simply run again.
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -292,6 +292,16 @@ impl Progress {
         }
     }
 
+    /// Lets other calls use this call's budgets, until [`resume_permits`](Progress::resume_permits).
+    pub(super) fn suspend_permits(&mut self) {
+        self.permits.iter_mut().flat_map(|it| it.iter_mut()).for_each(Permit::suspend);
+    }
+
+    /// Returns whether the call has all its budgets again.
+    pub(super) fn resume_permits(&mut self) -> bool {
+        self.permits.iter_mut().flat_map(|it| it.iter_mut()).all(Permit::resume)
+    }
+
     pub(super) fn permit(&mut self, resource: Resource, shared: &Shared) -> &mut Permit {
         let empty = || Box::new(shared.budgets.each_ref().map(|budget| budget.permit(self.client)));
         &mut self.permits.get_or_insert_with(empty)[resource as usize]
@@ -324,7 +334,7 @@ impl Context<'_> {
         if self.replica.has_caught_up() { Ok(()) } else { Err(self.poll_or(Error::NotCaughtUp)) }
     }
 
-    /// Waits until a command is applied. `command` is called again if the replica had no room.
+    /// Waits until a command is applied. `command` is called again if the write must be repeated.
     pub(super) fn commit(
         &mut self,
         command: impl FnOnce(&mut Self) -> Handled<Command>,

@@ -20,11 +20,14 @@ use std::sync::Arc;
 use super::admission::budget::Budget;
 use super::admission::limits::Limits;
 use super::admission::turns::Turns;
+use super::admission::writes::WriteQueue;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
 use super::auth::token::Credential;
 use super::call::{Call, Calls, Envelope, Input, Output, Wait};
-use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
+use super::context::{
+    CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared, Write,
+};
 use super::error::Error;
 use super::methods::{Mode, Request, Response, Shape};
 use super::record::{Occasion, Record, Source};
@@ -39,7 +42,6 @@ use crate::store::{Applied, PREFETCH_KEYS};
 use batches::Batches;
 use owners::Owners;
 use records::Recorder;
-use writes::WriteQueues;
 
 /// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
 const FEW_ITEMS: usize = 8;
@@ -86,10 +88,10 @@ pub struct Service {
     /// Shared with the budgets, which add the calls that they admit.
     turns: Rc<RefCell<Turns>>,
     timers: BTreeSet<(u64, CallId)>,
-    /// The writes that wait for memory, by the time when they opened.
-    lacking_memory: BTreeSet<(u64, CallId)>,
-    writes: WriteQueues,
-    /// The number of calls that wait for the window or for a commit.
+    writes: WriteQueue<(CallId, Write)>,
+    /// The calls whose values wait there, and that hold a part of a budget.
+    waiting_with_budgets: BTreeSet<CallId>,
+    /// The number of calls whose writes wait for admission or for their commit.
     pending_writes: usize,
     watchers: Watchers<CallId>,
     /// The version of the users and roles that idle streams were last checked against.
@@ -115,8 +117,8 @@ impl Service {
             calls: Calls::default(),
             turns: Rc::default(),
             timers: BTreeSet::new(),
-            lacking_memory: BTreeSet::new(),
-            writes: WriteQueues::new(),
+            writes: WriteQueue::new(),
+            waiting_with_budgets: BTreeSet::new(),
             pending_writes: 0,
             watchers: Watchers::new(),
             auth_version: 0,
@@ -138,9 +140,9 @@ impl Service {
                 call.is_receiving = messages.is_empty();
                 self.recorder.received(call, &messages);
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
-                self.continue_stream(id, Wait::Idle, now_ms);
+                self.wake(id, Wait::Idle, now_ms);
             }
-            (Input::Credit, Some(_)) => self.continue_stream(id, Wait::Credit, now_ms),
+            (Input::Credit, Some(_)) => self.wake(id, Wait::Credit, now_ms),
             // A proposed write or a job keeps its budgets: cancelling it saves no work. A call that waits
             // for a turn keeps its slot, which bounds the queue.
             (Input::Close, Some(call))
@@ -182,7 +184,7 @@ impl Service {
                 continue;
             };
             if let Some(ticket) = call.ticket.take() {
-                self.writes.of(ticket.bytes).finish(ticket, true, now_ms);
+                self.writes[ticket.lane].finish(ticket, true, now_ms);
             }
             if let Some(record) = &mut call.trace.draft {
                 record.subject.amend(&call.envelope.request, &applied, self.replica.store());
@@ -190,7 +192,6 @@ impl Service {
             (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
             self.run(id, false, now_ms);
         }
-        self.fill_memory(now_ms);
     }
 
     /// Continues a call whose job has run.
@@ -214,7 +215,6 @@ impl Service {
 
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.
     pub(super) fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
-        let is_exhausted = self.replica.alarms().memory;
         for id in self.with_batches(calls) {
             let Some(call) = self.calls.get(id) else {
                 self.shared.claims.get_mut().failed(id, now_ms);
@@ -223,26 +223,20 @@ impl Service {
             call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
             let is_transient = match failure {
                 Failure::Overloaded | Failure::Superseded => true,
-                Failure::MemoryFull => !is_exhausted,
                 Failure::OutcomeUnknown => call.method().row().mode == Mode::Renew,
                 _ => false,
             };
-            let give_up_ms = call.progress.give_up_ms;
-            if is_transient && now_ms < give_up_ms && !call.is_closed {
-                // A delete may need these budgets to make the room.
-                call.progress.permits = None;
-                match failure {
-                    Failure::MemoryFull => self.wait(id, Wait::Memory, Some(give_up_ms), now_ms),
-                    Failure::Superseded => self.wait(id, Wait::Turn, None, now_ms),
-                    _ => self.wait(
-                        id,
-                        Wait::Sleep,
-                        Some((now_ms + 1).next_multiple_of(POLL_MS)),
-                        now_ms,
-                    ),
-                }
-            } else {
+            if !is_transient || now_ms >= call.progress.give_up_ms || call.is_closed {
                 self.give_up(id, failure, now_ms);
+                continue;
+            }
+
+            call.progress.permits = None;
+            if call.wait == Wait::Commit && failure != Failure::OutcomeUnknown {
+                // The write returns to its lane, and waits there if the replica has no room.
+                self.resume(id, now_ms);
+            } else {
+                self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS)), now_ms);
             }
         }
     }
@@ -260,8 +254,9 @@ impl Service {
     pub fn work(&mut self, now_ms: u64) {
         let version = self.replica.store().auth().version();
         if std::mem::replace(&mut self.auth_version, version) != version {
-            // A stream is checked again in its next turn.
-            let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
+            // A stream is checked again in its next turn, and one of renewals at its next message.
+            let streams = self.calls.iter().filter(|(_, call)| !call.method().keeps_alive());
+            let ids: Vec<_> = streams.map(|(id, _)| id).collect();
             ids.into_iter().for_each(|id| self.wake(id, Wait::Idle, now_ms));
         }
         if self.must_scan() {
@@ -299,7 +294,6 @@ impl Service {
             self.keep_watched_history();
             self.notice_leader(now_ms);
             self.send_streams_away(now_ms);
-            self.fill_memory(now_ms);
             self.shared.hand_over(&mut self.replica, now_ms);
         }
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
@@ -361,9 +355,9 @@ impl Service {
     pub fn is_at_rest(&self) -> bool {
         let is_unused = |budget: &Budget| budget.used() == 0 && !budget.is_contended();
         self.timers.is_empty()
-            && self.lacking_memory.is_empty()
+            && self.waiting_with_budgets.is_empty()
             && self.pending_writes == 0
-            && self.writes.are_empty()
+            && self.writes.is_empty()
             && !self.batches.has_gets()
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
@@ -393,7 +387,8 @@ impl Service {
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
         let Envelope { head, request, .. } = &**envelope;
-        let admitted = guard::admit(request, head, stream.is_some(), cx);
+        let had_stream = stream.is_some();
+        let admitted = guard::admit(request, head, had_stream, cx);
         let next = admitted.and_then(|()| match stream {
             Some(stream) => stream.next(cx),
             None => request.handle(cx).and_then(|reply| match reply {
@@ -404,6 +399,7 @@ impl Service {
                 }
             }),
         });
+        let has_begun_stream = stream.is_some() && !had_stream;
         if stream.as_ref().is_some_and(|it| it.is_receptive())
             && !std::mem::replace(is_receiving, true)
         {
@@ -418,6 +414,7 @@ impl Service {
             }
             Ok(Next::Last(response)) => self.respond(id, response, now_ms),
             Ok(Next::End) => self.end(id, Ok(None), now_ms),
+            Err(Halt::Turn) if has_begun_stream => self.resume(id, now_ms),
             Err(halt) => self.halt(id, halt, now_ms),
         }
     }

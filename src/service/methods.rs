@@ -379,6 +379,12 @@ impl Method {
         matches!(self.row().shape, Shape::Wait | Shape::Watch | Shape::Duplex)
     }
 
+    /// Returns whether a call keeps a lease or a key alive. It then waits for the turn of no other call, since a
+    /// thousand long lists would outlast a short time to live. Each of its steps is small.
+    pub(super) fn keeps_alive(self) -> bool {
+        self.row().mode == Mode::Renew || self == Method::PutTtl
+    }
+
     /// Returns the memory of a decoded request of this length. Without the `message`, it returns the most.
     #[must_use]
     pub fn decoded_bytes(

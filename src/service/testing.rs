@@ -67,6 +67,7 @@ impl Solo {
                 confirms_joins: false,
             },
             max_memory_bytes,
+            max_share_bytes: replica::MAX_WINDOW_BYTES,
             quota_bytes: None,
             presence: crate::replica::Presence::Local,
             is_force_spent: false,

@@ -256,12 +256,16 @@ fn writes_in_flight_that_take_the_memory_are_overload_and_no_full_store() {
             "{output:?}"
         );
     }
+
+    solo.run(1_000);
+    let reasons = Vec::from_iter(solo.logged.iter().map(|(_, it)| it.times.backpressure));
+    assert_eq!(reasons, [Some(crate::replica::Backpressure::Memory)], "the log of slow calls");
 }
 
 #[test]
 fn a_cancelled_write_that_waits_for_the_window_is_not_applied_and_small_ones_pass() {
-    let mut solo = ready(Limits { pending_write_bytes: 10_000, ..Limits::default() });
-    for (slot, bytes) in [20_000, 20_000, 20_000, 1].into_iter().enumerate() {
+    let mut solo = ready(Limits::default());
+    for (slot, bytes) in [300_000, 300_000, 300_000, 1].into_iter().enumerate() {
         solo.input(slot, Input::open(HEAD, Request::Put(put(slot, bytes))));
     }
     solo.input(1, Input::Cancel);
@@ -269,6 +273,38 @@ fn a_cancelled_write_that_waits_for_the_window_is_not_applied_and_small_ones_pas
     let ended = (0..3).flat_map(|_| solo.run(1)).map(|(call, _)| call.slot);
     assert_eq!(Vec::from_iter(ended), [1, 0, 3, 2]);
     assert!(solo.service.replica().get(b"k00001").is_none() && solo.service.is_at_rest());
+}
+
+#[test]
+fn a_delete_passes_values_that_wait_for_memory_and_may_use_their_budgets() {
+    let mut solo =
+        Solo::new(Limits { response_bytes: 600_000, ..Limits::default() }, 16 << 20).ready();
+    solo.fill(110, 100_000);
+    solo.service.tell(crate::replica::Input::ResidentMemory(32 << 20), solo.now_ms);
+
+    // Two such responses are all that the budget allows one client.
+    let update = |key| Request::Put(pb::PutRequest { prev_kv: true, ..put(key, 1) });
+    (0..8).for_each(|slot| solo.input(slot, Input::open(HEAD, update(slot))));
+    assert!(solo.run(1).is_empty());
+    let delete =
+        pb::DeleteRangeRequest { key: "k00100".into(), prev_kv: true, ..Default::default() };
+    solo.input(8, Input::open(HEAD, Request::DeleteRange(delete)));
+    let outputs = solo.run(1);
+    assert!(matches!(outputs[..], [(call, Output::Last(_))] if call == id(8)), "{outputs:?}");
+    solo.input(8, Input::Close);
+
+    solo.service.tell(crate::replica::Input::ResidentMemory(0), solo.now_ms);
+    let mut open = 8;
+    while open > 0 {
+        for (call, output) in solo.run(1) {
+            match output {
+                Output::Last(_) => solo.input(call.slot as usize, Input::Close),
+                Output::End(Ok(None)) => open -= usize::from(call != id(8)),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    assert!(solo.service.is_at_rest());
 }
 
 #[test]

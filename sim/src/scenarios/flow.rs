@@ -20,8 +20,9 @@ use mokv::storage::SEGMENT_BYTES;
 
 /// The multiple of its physical limit within which a put must be answered. It is also the put's deadline.
 const FACTOR: u64 = 3;
-/// A shorter physical limit counts as this one, in ms. It leaves room for the timers of the servers.
-const MIN_LIMIT_MS: u64 = 20;
+/// A shorter physical limit counts as this one, in ms. The limit passes a burst on value by value, and the members
+/// in batches, so a put just behind a burst still finds its last batches on the links.
+const MIN_LIMIT_MS: u64 = 50;
 /// The number of seeds.
 const SEEDS: u64 = 200;
 /// The duration of the load, in ms.

@@ -316,26 +316,3 @@ fn a_server_that_gets_no_replies_ends_only_one_pre_vote_of_another() {
     });
     assert_eq!(roles, [RoleName::Follower, RoleName::Candidate]);
 }
-
-#[test]
-fn a_leader_waits_for_a_lagging_voter_only_for_a_while() {
-    let timing = Timing::new(100, 5_000);
-    let mut cluster = Cluster::new(Config { timing, ..default_config() }, 1);
-    let settle = |cluster: &mut Cluster, ms| {
-        cluster.now_ms += ms;
-        cluster.tick(NodeId(1));
-        while let Some(envelope) = cluster.network.pop_front() {
-            cluster.deliver(envelope);
-        }
-        cluster.raft(NodeId(1)).unwrap().has_straggler()
-    };
-    for id in 1..=3 {
-        cluster.add(NodeId(id), configuration(&[1, 2, 3], &[]), &[], 0);
-    }
-    settle(&mut cluster, 20_000);
-
-    cluster.hold_disk(NodeId(3));
-    cluster.with(NodeId(1), |raft, _| raft.propose(batch(1)).unwrap());
-    let waits = [0, 200, 200, 1_500, 200].map(|ms| settle(&mut cluster, ms));
-    assert_eq!(waits, [false, false, true, true, false]);
-}

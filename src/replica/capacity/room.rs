@@ -139,19 +139,27 @@ pub(crate) fn room_received(peers: &mut Peers, from: NodeId, room: LogRoom, now_
     peers.set_room(from, room, now_ms + RELY_MS);
 }
 
+/// Returns whether a command adds keys or leases.
+pub(crate) fn adds_values(command: &Command) -> bool {
+    match command {
+        Command::Txn(request) => has_puts(request),
+        Command::By(_, command) => adds_values(command),
+        Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => true,
+        Command::Lease(LeaseCommand::Grant { .. }) | Command::Claim(_) => true,
+        // A full store must not keep an operator from logging in, or from revoking a permission.
+        Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => false,
+        Command::Delete { .. } | Command::Batch(_) => false,
+    }
+}
+
 /// Returns the room that the log must have for a command. New values need [`LogRoom::Short`].
 pub(crate) fn needed_room(store: &Store, command: &Command) -> LogRoom {
     let deleted = match command {
-        Command::Txn(request) if !has_puts(request) => store.deleted_keys(request),
-        Command::Delete { key } => usize::from(store.get(key).is_some()),
-        Command::Lease(LeaseCommand::Grant { .. }) | Command::Claim(_) => return LogRoom::Short,
         Command::By(_, command) => return needed_room(store, command),
-        // A full store must not keep an operator from logging in, or from revoking a permission.
-        Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => 0,
-        Command::Batch(_) => 0,
-        Command::Txn(_) | Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => {
-            return LogRoom::Short;
-        }
+        _ if adds_values(command) => return LogRoom::Short,
+        Command::Txn(request) => store.deleted_keys(request),
+        Command::Delete { key } => usize::from(store.get(key).is_some()),
+        _ => 0,
     };
     let is_large = deleted > store.len() / RESERVE_SHARE && command.len_bytes() <= RESERVE_BYTES;
     if is_large { LogRoom::Reserved } else { LogRoom::Deletes }

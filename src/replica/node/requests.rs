@@ -5,13 +5,48 @@ use bytes::Bytes;
 use super::Replica;
 use crate::replica::capacity::{needed_room, needed_room_of_batch, room_received};
 use crate::replica::failure::{Failure, Unready};
+use crate::replica::flow::{Backpressure, Conditions, REFUSED_PAUSE_MS, WriteKind};
 use crate::replica::message::PeerMessage;
-use crate::replica::requests::{Batch, REFUSED_PAUSE_MS, Waiter};
+use crate::replica::requests::{Batch, Waiter};
 use crate::store::is_known_in;
 use crate::types::{Command, EncodedTxn, Format, LogRoom, NodeId, Revision, are_renewals};
 
 impl<R> Replica<R> {
-    /// Handles a client's write.
+    /// Decides whether a client's write may be requested now, beside `admitted_bytes` of unanswered ones like it.
+    /// A write that would be refused never waits, so that its client learns the cause at once.
+    ///
+    /// # Errors
+    /// When the write must wait. Any call of [`advance`](Replica::advance) may end that.
+    pub fn admit_write(
+        &self,
+        kind: WriteKind,
+        admitted_bytes: usize,
+        now_ms: u64,
+    ) -> Result<(), Backpressure> {
+        let is_refused = || {
+            let needed = if kind == WriteKind::Value { LogRoom::Short } else { LogRoom::Deletes };
+            self.sends_away().is_some() || self.refuses_write(|| needed, now_ms).is_some()
+        };
+        match self.requests.flow().admit(kind, admitted_bytes, &self.conditions(kind, now_ms)) {
+            Err(_) if is_refused() => Ok(()),
+            verdict => verdict,
+        }
+    }
+
+    fn conditions(&self, kind: WriteKind, now_ms: u64) -> Conditions {
+        Conditions {
+            lacks_memory: self.lacks_memory(now_ms),
+            awaits_snapshot: self.holds_values(),
+            queued_bytes: self.requests.queued_bytes(kind == WriteKind::Renewal),
+            is_leader: self.is_leader(),
+            has_leader: self.leadership.leader.is_some(),
+            is_stranded: self.requests.is_stranded(self.timing(), self.pace.now_ms()),
+            round_trip_ms: self.timing().round_trip_ms(),
+            max_share_bytes: self.config.max_share_bytes,
+        }
+    }
+
+    /// Handles a client's write that was [admitted](Replica::admit_write).
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
         if let Some(leader) = self.delegate_for(&command) {
             return self.requests.delegate(leader, reply, &command, &mut self.output, now_ms);
@@ -22,7 +57,7 @@ impl<R> Replica<R> {
             self.requests.awaits_upgrade() || is_known_in(self.store().format(), &command);
         let is_old = || (!is_known).then_some(Failure::NotUpgraded);
         let needed = || needed_room(self.store(), &command);
-        match self.refuses_write(command.is_renewal(), needed, now_ms).or_else(is_old) {
+        match self.refuses_write(needed, now_ms).or_else(is_old) {
             None => self.requests.write(reply, &command, now_ms),
             // This server still takes deletes, and the others take new values.
             Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
@@ -37,22 +72,12 @@ impl<R> Replica<R> {
         let admits_any_write = self.store().format() == Format::LATEST
             && self.storage().log_room() >= LogRoom::Deletes
             && self.sends_away().is_none()
-            && self.refuses_write(false, || LogRoom::Short, now_ms).is_none();
+            && self.refuses_write(|| LogRoom::Short, now_ms).is_none();
 
         match admits_any_write {
             true => self.requests.write_txn(reply, txn, now_ms),
             false => self.request_write(reply, txn.to_command(), now_ms),
         }
-    }
-
-    /// Returns the bytes of unanswered writes that keep the cluster busy. Further ones should wait where they can be
-    /// dropped. Returns `None` while writes fail, so that their clients learn the cause.
-    #[must_use]
-    pub fn write_window_bytes(&self) -> Option<usize> {
-        if self.is_stopping() || self.sends_away().is_some() {
-            return None;
-        }
-        self.requests.window_bytes(self.is_leader(), self.timing(), self.pace.now_ms())
     }
 
     /// Handles a client's linearizable read. [`Answer::Serve`](crate::replica::Answer::Serve) answers it.
@@ -80,39 +105,49 @@ impl<R> Replica<R> {
     }
 
     /// Returns the failure with which a new write is refused, if any.
-    fn refuses_write(
-        &self,
-        is_renewal: bool,
-        needed: impl Fn() -> LogRoom,
-        now_ms: u64,
-    ) -> Option<Failure> {
+    fn refuses_write(&self, needed: impl Fn() -> LogRoom, now_ms: u64) -> Option<Failure> {
         let rooms = self.rooms();
         if self.is_stopping() {
             Some(Failure::ShuttingDown)
-        } else if self.requests.is_overloaded(is_renewal) {
-            Some(Failure::Overloaded)
         } else if rooms.lack(LogRoom::Short) && rooms.refuse(needed(), self.requests.len_bytes()) {
             Some(Failure::DiskFull)
-        } else if self.lacks_memory(now_ms) && needed() >= LogRoom::Short {
+        } else if self.capacity.has_memory_alarm(self.store(), &self.leadership)
+            && self.lacks_memory(now_ms)
+            && needed() >= LogRoom::Short
+        {
             Some(Failure::MemoryFull)
-        } else if self.holds_values() && needed() > LogRoom::Deletes {
-            // The service, or the follower, repeats the write while its client waits.
-            Some(Failure::Overloaded)
         } else {
             None
         }
     }
 
-    /// Returns the same for the commands of a follower.
+    /// Returns the same for the commands of a follower. Those that must wait do so at that follower.
     fn refuses_batch(&self, is_renewal: bool, commands: &Bytes, now_ms: u64) -> Option<Failure> {
-        let needed = || needed_room_of_batch(self.store(), commands);
         if !self.is_leader() {
             return Some(Failure::NoLeader);
         }
-        self.refuses_write(is_renewal, needed, now_ms).map(|failure| match failure {
+
+        let needed = || needed_room_of_batch(self.store(), commands);
+        match self.refuses_write(needed, now_ms) {
             // The follower sends the batch again, until the next leader takes it.
-            Failure::DiskFull if self.capacity.is_full_alone(&self.rooms()) => Failure::NoLeader,
-            failure => failure,
+            Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
+                return Some(Failure::NoLeader);
+            }
+            Some(failure) => return Some(failure),
+            None => {}
+        }
+
+        // Only a batch that might have to wait is decoded.
+        let wait_of =
+            |kind| self.requests.flow().admit(kind, 0, &self.conditions(kind, now_ms)).err();
+        let reason = if is_renewal {
+            wait_of(WriteKind::Renewal)
+        } else {
+            let of_values = wait_of(WriteKind::Value).filter(|_| needed() >= LogRoom::Short);
+            wait_of(WriteKind::Delete).or(of_values)
+        };
+        reason.map(|it| {
+            if it == Backpressure::Memory { Failure::MemoryFull } else { Failure::Overloaded }
         })
     }
 
@@ -187,14 +222,19 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Admits the writes of this server's clients in a batch again, one by one. Those of others get
-    /// `failure`.
+    /// Admits the writes of this server's clients in a batch again, one by one. Those that must wait return to the
+    /// service. Those of others get `failure`.
     fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
         for (waiter, command) in batch.into_commands() {
-            if let Waiter::Local(reply) = waiter {
-                self.request_write(reply, command.expect("this server encoded it"), now_ms);
-            } else {
+            let Waiter::Local(reply) = waiter else {
                 self.requests.fail(vec![waiter], failure, &mut self.output);
+                continue;
+            };
+
+            let command = command.expect("this server encoded it");
+            match self.admit_write(WriteKind::of(&command), 0, now_ms) {
+                Ok(()) => self.request_write(reply, command, now_ms),
+                Err(_) => self.output.fail(vec![reply], Failure::Overloaded),
             }
         }
     }

@@ -282,9 +282,8 @@ impl<R> Replica<R> {
         self.config.max_memory_bytes
     }
 
-    /// Returns whether new values are refused in this moment.
-    #[must_use]
-    pub fn lacks_memory(&self, now_ms: u64) -> bool {
+    /// Returns whether the memory has no room for new values in this moment.
+    pub(super) fn lacks_memory(&self, now_ms: u64) -> bool {
         self.capacity.lacks_memory(self.store(), self.usage(), self.pending_bytes(), now_ms)
     }
 

@@ -22,17 +22,15 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::Requests;
-use super::window::{FIRST_BYTES, MAX_DELAY_MS};
 use super::writes::{Batch, Class, Placement, Waiter};
 use crate::replica::context::{Context, Leadership};
 use crate::replica::failure::Failure;
+use crate::replica::flow::Route;
 use crate::replica::message::{PeerMessage, Place, Proposal, Receipt};
 use crate::replica::output::Output;
 use crate::store::{Applied, Effect};
-use crate::types::{BatchId, Format, Index, NodeId, Revision, Timing};
+use crate::types::{BatchId, Format, Index, NodeId, Revision};
 
-/// The pause of a follower after the leader refused a forwarded batch.
-pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
 /// The most origins that a leader remembers: many processes of each member.
 const MAX_ORIGINS: usize = 256;
 /// The pause between two empty batches doubles at most this often.
@@ -41,26 +39,16 @@ const MAX_DOUBLINGS: u32 = 5;
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
 pub(super) struct Forwarding {
-    /// After the leader refused a batch, none is sent before this time. 0 if it did not.
-    resume_at_ms: u64,
     /// The time at which proposals without an outcome may be lost.
     overdue_at_ms: u64,
     /// The number of empty batches that the leader has queued since the last other one. Each doubles the
     /// pause, so that they do not fill the queue of a slow disk.
     doublings: u32,
-    /// The share in the leader's last receipt.
-    share_bytes: Option<u32>,
     /// As the leader: the last proposal of each origin, the most recent first.
     last_received: VecDeque<BatchId>,
 }
 
 impl Forwarding {
-    /// Returns this follower's share of the leader's window, and the bytes that are on their way at that rate.
-    pub(super) fn window_bytes(&self, timing: &Timing) -> usize {
-        let share_bytes = self.share_bytes.map_or(FIRST_BYTES as u64, u64::from);
-        (share_bytes + share_bytes * timing.round_trip_ms() / MAX_DELAY_MS) as usize
-    }
-
     /// Records a proposal. Returns false if it is repeated, or a later one has passed it.
     fn is_next(&mut self, id: BatchId) -> bool {
         let known = self.last_received.iter().position(|last| last.origin == id.origin);
@@ -105,18 +93,8 @@ impl<R> Requests<R> {
     }
 
     fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
-        if now_ms >= self.writes.renew_after_ms
-            && let Some(renewals) = self.writes.next_renewals(false, now_ms)
-        {
-            return Some(renewals);
-        }
-
-        // After a refusal, a single batch tests whether the leader accepts writes again.
-        let resume_at_ms = self.forwarding.resume_at_ms;
-        if now_ms < resume_at_ms || resume_at_ms > 0 && self.writes.in_flight(Class::Writes) > 0 {
-            return None;
-        }
-        self.writes.next_to_forward(now_ms)
+        let renewals = self.writes.next_renewals(Route::Link, false, now_ms);
+        renewals.or_else(|| self.writes.next_batch(Route::Link, now_ms))
     }
 
     fn send_proposal(
@@ -153,11 +131,11 @@ impl<R> Requests<R> {
     /// Handles the leader's receipt for a proposal.
     pub(crate) fn proposal_queued(&mut self, from: NodeId, receipt: Receipt, now_ms: u64) {
         let Receipt { number: id, share_bytes } = receipt;
-        self.forwarding.share_bytes = Some(share_bytes.unwrap_or(u32::MAX).max(1));
+        self.writes.flow.granted(share_bytes);
 
         self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
-            self.forwarding.resume_at_ms = 0;
+            self.writes.flow.accepted(false);
         } else {
             self.forwarding.doublings = MAX_DOUBLINGS.min(self.forwarding.doublings + 1);
         }
@@ -182,16 +160,8 @@ impl<R> Requests<R> {
     fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
         self.writes.received(from, id, now_ms);
         let batch = self.writes.answered(from, id)?;
-        *self.pause_of(batch.class) = 0;
+        self.writes.flow.accepted(batch.class == Class::Renewals);
         Some(batch)
-    }
-
-    /// Returns the time before which no batch of a class is forwarded.
-    fn pause_of(&mut self, class: Class) -> &mut u64 {
-        match class {
-            Class::Renewals => &mut self.writes.renew_after_ms,
-            Class::Writes | Class::Part => &mut self.forwarding.resume_at_ms,
-        }
     }
 
     /// Handles the answer to a forwarded batch. Returns the batch if the leader has no disk space or no
@@ -216,7 +186,7 @@ impl<R> Requests<R> {
             Err(failure @ Failure::OutcomeUnknown) => self.fail(batch.waiters, failure, cx.output),
             Err(_) => {
                 if cx.leadership.leader == Some(from) {
-                    *self.pause_of(batch.class) = now_ms + REFUSED_PAUSE_MS;
+                    self.writes.flow.refused(batch.class == Class::Renewals, now_ms);
                 }
                 // It was not proposed, so it may be sent again.
                 self.writes.push_refused(batch);
@@ -260,7 +230,8 @@ impl<R> Requests<R> {
         output: &mut Output<R>,
         now_ms: u64,
     ) {
-        let share_bytes = Some(self.writes.share_bytes() as u32);
+        let queued_bytes = self.writes.queued_bytes(false);
+        let share_bytes = Some(self.writes.flow.uncommitted.share_bytes(queued_bytes) as u32);
         if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
             output.refuse_message(from, &error, now_ms);
         } else if origin.is_some() {

@@ -6,20 +6,18 @@
 //! ```
 //!
 //! Writes that arrive while earlier batches are in flight form the next one, for about a millisecond at
-//! most ([`Spacing`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown
+//! most ([`Flow`]). So batches are small when the store is idle and large when it is busy. A batch with an unknown
 //! outcome is never sent again: its writes fail as
 //! [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader alone leaves
 //! no outcome unknown: the committed entries show it (`forwarding`).
 //!
-//! Renewals of leases have a queue of their own, which goes first. Other writes wait for a [`Window`], so
-//! that little is ahead of a renewal on the links and disks.
+//! Renewals of leases have a queue of their own, which goes first. [`Flow`] decides when a batch leaves.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::window::Window;
-use crate::raft::Spacing;
+use crate::replica::flow::{Flow, Route};
 use crate::replica::message::Place;
 use crate::store::max_copied_bytes;
 use crate::types::{
@@ -33,19 +31,6 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 const MAX_BATCH_COMMANDS: u32 = 16 << 10;
 /// A batch closes at this age, because its commands expire together.
 const MAX_BATCH_AGE_MS: u64 = 100;
-/// The size of the queue at which new writes are refused as overload.
-const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// The same for renewals. It has room for a renewal of the most leases, each in a command of its own.
-const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// The most full batches that a follower has in flight to the leader. Smaller ones take no more bytes.
-const MAX_FORWARDED: usize = 8;
-/// The same for the uncommitted entries of the leader.
-const MAX_PROPOSED: usize = 4;
-/// The number of batches in flight from which the open batch waits a moment for further writes. Each batch costs
-/// every member messages and a disk write, and a disk takes one at a time anyway.
-const ENOUGH_IN_FLIGHT: usize = 2;
-/// A pause for a straggler. It is longer than a window takes to drain.
-const STRAGGLER_PAUSE_MS: u64 = 250;
 
 /// The requester of consecutive commands in a batch.
 #[derive(Debug)]
@@ -215,16 +200,7 @@ pub(super) struct Writes<R> {
     pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
     /// The name of the next forwarded batch.
     next: BatchId,
-    /// The entries that this server has proposed, by their index, until they are committed.
-    uncommitted: Window,
-    /// The forwarded batches, by their number, until the leader has them.
-    unreceived: Window,
-    spacing: Spacing,
-    renewal_spacing: Spacing,
-    /// A batch has been in flight for longer than a working cluster needs.
-    is_overdue: bool,
-    /// After the leader refused forwarded renewals, none are sent before this time.
-    pub(super) renew_after_ms: u64,
+    pub(super) flow: Flow,
     /// The size of the last batch that left the queue.
     last_bytes: usize,
     /// The time at which a write was forwarded that was given up, if the leader has received none since.
@@ -241,28 +217,15 @@ impl<R> Writes<R> {
             forwarded: BTreeMap::new(),
             next: BatchId { origin, number: origin >> 1 },
             renewals: VecDeque::new(),
-            uncommitted: Window::new(),
-            unreceived: Window::new(),
-            spacing: Spacing::default(),
-            renewal_spacing: Spacing::default(),
-            is_overdue: false,
-            renew_after_ms: 0,
+            flow: Flow::new(),
             last_bytes: 0,
             given_up_ms: None,
         }
     }
 
-    /// Returns whether new renewals, or other new writes, are refused as overload.
-    pub(super) fn is_full(&self, is_renewal: bool) -> bool {
-        match is_renewal {
-            true => queued_bytes(&self.renewals) >= MAX_RENEWAL_BYTES,
-            false => queued_bytes(&self.queue) >= MAX_QUEUED_BYTES,
-        }
-    }
-
-    /// Returns the bytes of one member's writes that this leader should have queued or in flight.
-    pub(super) fn share_bytes(&self) -> usize {
-        self.uncommitted.share_bytes(queued_bytes(&self.queue)).min(MAX_PROPOSED * MAX_BATCH_BYTES)
+    /// Returns the size of the queue of renewals, or of that of the other writes.
+    pub(super) fn queued_bytes(&self, of_renewals: bool) -> usize {
+        queued_bytes(if of_renewals { &self.renewals } else { &self.queue })
     }
 
     /// Returns the size of all writes.
@@ -348,71 +311,49 @@ impl<R> Writes<R> {
         self.renewals.drain(..).chain(self.queue.drain(..)).collect()
     }
 
-    /// Takes the next batch of renewals. Unless all must go, the open one may wait for further ones.
-    pub(super) fn next_renewals(&mut self, takes_all: bool, now_ms: u64) -> Option<Batch<R>> {
-        let is_closed =
-            now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS || self.renewals.len() > 1;
+    /// Takes the next batch of renewals, unless it must wait. With `takes_all`, the open one waits for no further ones.
+    pub(super) fn next_renewals(
+        &mut self,
+        route: Route,
+        takes_all: bool,
+        now_ms: u64,
+    ) -> Option<Batch<R>> {
+        let is_old = now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS;
+        let is_closed = takes_all || is_old || self.renewals.len() > 1;
         let in_flight = self.in_flight(Class::Renewals);
-        let is_due = takes_all
-            || is_closed
-            || self.renewal_spacing.admit(in_flight, ENOUGH_IN_FLIGHT, now_ms);
+
+        let is_due = self.flow.admits_renewals(route, in_flight, is_closed, now_ms);
         self.renewals.pop_front_if(|_| is_due)
     }
 
-    /// Returns whether this leader leaves its links to a straggler for the moment. It does so for half of the time,
-    /// and only under a load that fills its window.
-    pub(super) fn pauses_for_straggler(&self, now_ms: u64) -> bool {
-        (now_ms / STRAGGLER_PAUSE_MS).is_multiple_of(2)
-            && 2 * self.len_bytes() >= self.share_bytes()
-    }
-
-    /// Takes the next other batch to propose, unless too much is in flight.
-    pub(super) fn next_to_propose(&mut self, now_ms: u64) -> Option<Batch<R>> {
-        if self.proposed.is_empty() {
-            self.uncommitted.clear();
-        }
-        self.next_batch(MAX_PROPOSED, self.uncommitted.batch_bytes()?, now_ms)
-    }
-
-    /// Takes the next other batch to forward, unless too much is in flight.
-    pub(super) fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
-        if self.forwarded.is_empty() {
-            self.unreceived.clear();
-        }
-        self.next_batch(MAX_FORWARDED, self.unreceived.batch_bytes()?, now_ms)
-    }
-
-    fn next_batch(&mut self, max_full: usize, max_bytes: usize, now_ms: u64) -> Option<Batch<R>> {
+    /// Takes the next batch of the other writes, or its first part, unless it must wait.
+    pub(super) fn next_batch(&mut self, route: Route, now_ms: u64) -> Option<Batch<R>> {
         let is_closed = self.queue.len().checked_sub(1)? > 0;
-        let enough = if is_closed { max_full } else { ENOUGH_IN_FLIGHT };
         let in_flight = self.in_flight(Class::Writes);
 
-        // During a fault, writes are better off in the queue: their outcome is known, so another member can take them.
-        let has_room =
-            || !self.is_overdue && self.in_flight_bytes() < (max_full - 1) * MAX_BATCH_BYTES;
-        if in_flight >= enough && !has_room() || !self.spacing.admit(in_flight, enough, now_ms) {
-            return None;
+        // Batches that have failed never arrive.
+        if self.proposed.is_empty() {
+            self.flow.uncommitted.clear();
+        }
+        if self.forwarded.is_empty() {
+            self.flow.unreceived.clear();
         }
 
+        let max_bytes = self.flow.batch_bytes(route, in_flight, is_closed, now_ms)?;
         let batch = self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())?;
         self.last_bytes = batch.builder.len_bytes();
         Some(batch)
-    }
-
-    /// Returns the time after `now_ms` at which a queued batch may leave.
-    pub(super) fn deadline_ms(&self, now_ms: u64) -> u64 {
-        self.spacing.deadline_ms(now_ms).min(self.renewal_spacing.deadline_ms(now_ms))
     }
 
     /// Notes whether a batch in flight was sent before `cutoff_ms`.
     pub(super) fn notice_overdue(&mut self, cutoff_ms: u64) {
         let forwarded = self.forwarded.values().map(|batch| batch.sent_ms);
         let proposed = self.proposed.iter().map(|proposed| proposed.sent_ms);
-        self.is_overdue = forwarded.chain(proposed).any(|sent_ms| sent_ms < cutoff_ms);
+        self.flow.set_overdue(forwarded.chain(proposed).any(|sent_ms| sent_ms < cutoff_ms));
     }
 
     /// Returns the number of batches of a class that are proposed or forwarded.
-    pub(super) fn in_flight(&self, class: Class) -> usize {
+    fn in_flight(&self, class: Class) -> usize {
         let forwarded = self.forwarded.values().map(|batch| batch.class);
         let proposed = self.proposed.iter().map(|proposed| proposed.class);
         forwarded.chain(proposed).filter(|other| *other == class).count()
@@ -421,26 +362,21 @@ impl<R> Writes<R> {
     /// Records an entry that this server has proposed.
     pub(super) fn appended(&mut self, proposed: Proposed<R>, now_ms: u64) {
         let Proposed { place, len_bytes, waiters, .. } = &proposed;
-        self.uncommitted.sent(place.index.0, *len_bytes, waiters.len() > 1, now_ms);
+        self.flow.uncommitted.sent(place.index.0, *len_bytes, waiters.len() > 1, now_ms);
         self.proposed(proposed);
-    }
-
-    /// Notes that the entries up to `index` are committed.
-    pub(super) fn notice_commit(&mut self, index: Index, now_ms: u64) {
-        self.uncommitted.arrived(index.0, now_ms);
     }
 
     /// Notes that a leader has received a forwarded batch.
     pub(super) fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
         self.given_up_ms = None;
         if self.forwarded.contains_key(&(from, id)) {
-            self.unreceived.arrived(id, now_ms);
+            self.flow.unreceived.arrived(id, now_ms);
         }
     }
 
     /// Returns the time at which the oldest batch was forwarded that the leader has not received.
     fn unreceived_since_ms(&self) -> Option<u64> {
-        self.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
+        self.flow.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
     }
 
     /// Returns the same time, but also counts the batches that were given up, and forgets those.
@@ -467,7 +403,7 @@ impl<R> Writes<R> {
     /// Records a batch that is sent to the leader. Returns its name and commands.
     pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
         let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
-        self.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
+        self.flow.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
         self.number(to, Batch { sent_ms: now_ms, ..batch })
     }
 
@@ -640,6 +576,8 @@ mod tests {
     use super::*;
     use crate::types::{LeaseCommand, UserId};
 
+    const LOG: Route = Route::Log { unsettled_bytes: 0 };
+
     fn set(key: &str, value_bytes: usize) -> Command {
         let value = Bytes::from(vec![b'v'; value_bytes]);
         Command::Set { key: Bytes::copy_from_slice(key.as_bytes()), value }
@@ -668,7 +606,7 @@ mod tests {
     }
 
     fn forward(writes: &mut Writes<u64>) -> (u64, Bytes) {
-        let batch = writes.next_to_forward(0).expect("a batch");
+        let batch = writes.next_batch(Route::Link, 0).expect("a batch");
         let (id, commands) = writes.forward(NodeId(1), batch, 0);
         (id.number, commands)
     }
@@ -721,7 +659,7 @@ mod tests {
                 pushed.expect("a valid batch");
             }
         }
-        let entry = leader.next_to_propose(0).expect("one batch").builder.seal(Index(7), Term(1));
+        let entry = leader.next_batch(LOG, 0).expect("one batch").builder.seal(Index(7), Term(1));
         assert_eq!(tickets(&follower.find_proposals(&entry)), [1]);
         assert_eq!(committed(&mut follower, 7), [(5, 2)]);
         assert!(follower.find_proposals(&Entry::noop(Index(8), Term(1))).is_empty());
@@ -734,10 +672,10 @@ mod tests {
         for ticket in 1..=3 {
             writes.push(Waiter::Local(ticket), &set("a", 1), 10);
         }
-        let batch = writes.next_to_propose(0).expect("three commands wait");
+        let batch = writes.next_batch(LOG, 0).expect("three commands wait");
         assert_eq!(batch.builder.count(), 3);
         assert_eq!(tickets(&batch.waiters), [1, 2, 3]);
-        assert!(writes.next_to_propose(0).is_none(), "nothing is left");
+        assert!(writes.next_batch(LOG, 0).is_none(), "nothing is left");
     }
 
     #[test]
@@ -745,8 +683,8 @@ mod tests {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES), 0);
         writes.push(Waiter::Local(2), &set("b", 1), 0);
-        assert_eq!(tickets(&writes.next_to_propose(0).expect("first").waiters), [1]);
-        assert_eq!(tickets(&writes.next_to_propose(0).expect("second").waiters), [2]);
+        assert_eq!(tickets(&writes.next_batch(LOG, 0).expect("first").waiters), [1]);
+        assert_eq!(tickets(&writes.next_batch(LOG, 0).expect("second").waiters), [2]);
     }
 
     #[test]
@@ -758,7 +696,7 @@ mod tests {
         for from in 1..=3 {
             leader.push_forwarded(NodeId(from), id, None, &commands, 0).expect("a valid batch");
         }
-        let batches = std::iter::from_fn(|| leader.next_to_propose(0));
+        let batches = std::iter::from_fn(|| leader.next_batch(LOG, 0));
         assert!(batches.map(|batch| batch.builder.count()).eq([1, 1, 1]));
     }
 
@@ -775,42 +713,40 @@ mod tests {
         for (_, batch) in std::mem::take(&mut writes.forwarded) {
             writes.push_refused(batch);
         }
-        let batches = std::iter::from_fn(|| writes.next_to_propose(0));
+        let batches = std::iter::from_fn(|| writes.next_batch(LOG, 0));
         assert!(batches.flat_map(|batch| tickets(&batch.waiters)).eq([1, 2, 3]));
     }
 
     #[test]
-    fn no_more_entries_are_proposed_than_may_be_in_flight() {
+    fn a_full_batch_does_not_wait_for_those_in_flight_but_one_that_may_grow_does() {
         let mut writes: Writes<u64> = Writes::new(0);
-        for index in 1..=MAX_PROPOSED as u64 {
+        for index in 1..=3 {
             propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
         }
         writes.push(Waiter::Local(98), &set("a", MAX_BATCH_BYTES), 0);
         writes.push(Waiter::Local(99), &set("a", 1), 0);
-        assert!(writes.next_to_propose(0).is_none());
-        assert_eq!(committed(&mut writes, 1), [(0, 1)]);
-        assert!(writes.next_to_propose(0).is_some(), "the first batch is full");
-        for index in 2..=3 {
-            assert!(writes.next_to_propose(0).is_none(), "the second one may grow");
+        assert!(writes.next_batch(LOG, 0).is_some(), "the first batch is full");
+        for index in 1..=2 {
+            assert!(writes.next_batch(LOG, 0).is_none(), "the second one may grow");
             committed(&mut writes, index);
         }
-        assert!(writes.next_to_propose(0).is_some());
+        assert!(writes.next_batch(LOG, 0).is_some());
     }
 
     #[test]
     fn further_batches_follow_by_time_unless_one_is_overdue() {
         let mut writes: Writes<u64> = Writes::new(0);
-        for index in 1..=ENOUGH_IN_FLIGHT as u64 {
+        for index in 1..=2 {
             propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
         }
         writes.push(Waiter::Local(98), &set("a", 1), 0);
-        assert!(writes.next_to_propose(0).is_none());
-        assert_eq!(writes.deadline_ms(0), 2);
-        assert!(writes.next_to_propose(2).is_some());
+        assert!(writes.next_batch(LOG, 0).is_none());
+        assert_eq!(writes.flow.deadline_ms(0), 2);
+        assert!(writes.next_batch(LOG, 2).is_some());
 
         writes.push(Waiter::Local(99), &set("a", 1), 1_000);
         writes.notice_overdue(1);
-        assert!(writes.next_to_propose(1_000).is_none());
+        assert!(writes.next_batch(LOG, 1_000).is_none());
     }
 
     #[test]
@@ -818,32 +754,33 @@ mod tests {
         let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
             (Writes::new(0), Writes::new(0));
         for writes in [&mut follower, &mut leader] {
-            while !writes.is_full(false) {
-                writes.push(Waiter::Local(0), &set("a", 1 << 20), 0);
-            }
-            assert!(!writes.is_full(true));
+            (0..64).for_each(|_| writes.push(Waiter::Local(0), &set("a", 1 << 20), 0));
+            assert_eq!(writes.queued_bytes(true), 0);
         }
         forward(&mut follower);
         follower.push(Waiter::Local(1), &renewal(), 0);
-        assert!(follower.next_to_forward(0).is_none(), "the link is busy");
-        let batch = follower.next_renewals(false, 0).expect("it does not wait");
+        assert!(follower.next_batch(Route::Link, 0).is_none(), "the link is busy");
+        let batch = follower.next_renewals(Route::Link, false, 0).expect("it does not wait");
         let (id, commands) = follower.forward(NodeId(1), batch, 0);
         leader.push_forwarded(NodeId(2), id.number, None, &commands, 0).expect("a valid batch");
-        assert_eq!(tickets(&leader.next_renewals(false, 0).expect("it is first").waiters), [1001]);
+        assert_eq!(
+            tickets(&leader.next_renewals(LOG, false, 0).expect("it is first").waiters),
+            [1001]
+        );
     }
 
     #[test]
     fn renewals_wait_for_earlier_ones_only_briefly_and_never_beyond_a_tick() {
         let mut writes: Writes<u64> = Writes::new(0);
-        for _ in 0..ENOUGH_IN_FLIGHT {
+        for _ in 0..2 {
             writes.push(Waiter::Local(0), &renewal(), 0);
-            let batch = writes.next_renewals(false, 0).expect("few are in flight");
+            let batch = writes.next_renewals(Route::Link, false, 0).expect("few are in flight");
             writes.forward(NodeId(1), batch, 0);
         }
         for (takes_all, now_ms) in [(true, 0), (false, MAX_BATCH_AGE_MS)] {
             writes.push(Waiter::Local(0), &renewal(), 0);
-            assert!(writes.next_renewals(false, 0).is_none());
-            assert!(writes.next_renewals(takes_all, now_ms).is_some());
+            assert!(writes.next_renewals(Route::Link, false, 0).is_none());
+            assert!(writes.next_renewals(Route::Link, takes_all, now_ms).is_some());
         }
     }
 
@@ -858,7 +795,10 @@ mod tests {
         let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
         writes.push_forwarded(NodeId(2), 2, None, &forwarded, 0).expect("a valid batch");
         writes.push(Waiter::Local(3), &commands[3], 0);
-        let parts: Vec<_> = std::iter::from_fn(|| writes.next_batch(1, 2 * size, 0)).collect();
+        let parts: Vec<_> = std::iter::from_fn(|| {
+            writes.queue.front_mut()?.cut(2 * size).or_else(|| writes.queue.pop_front())
+        })
+        .collect();
         assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
         assert!(parts.iter().map(|part| part.builder.count()).eq([1, 2, 1]));
         assert!(parts.iter().flat_map(|part| part.builder.body()).eq(all.body()));
@@ -871,19 +811,6 @@ mod tests {
         writes.push(Waiter::Local(2), &set("b", 1), 4_999);
         assert_eq!(tickets(&writes.expire_queued(1)), [1]);
         assert_eq!(tickets(&writes.expire_queued(5_000)), [2]);
-    }
-
-    #[test]
-    fn the_queue_is_full_at_64_mib() {
-        let mut writes: Writes<u64> = Writes::new(0);
-        let mut taken = 0;
-        while !writes.is_full(false) {
-            writes.push(Waiter::Local(taken), &set("a", 1 << 20), 0);
-            taken += 1;
-        }
-        assert_eq!(taken, 64);
-        assert!(writes.next_to_propose(0).is_some());
-        assert!(!writes.is_full(false));
     }
 
     #[test]
@@ -905,7 +832,7 @@ mod tests {
         forward(&mut writes);
         writes.push(Waiter::Local(2), &set("b", 1), 0);
         assert_eq!(tickets(&writes.give_up()), [1]);
-        assert_eq!(tickets(&writes.next_to_propose(0).expect("it was queued").waiters), [2]);
+        assert_eq!(tickets(&writes.next_batch(LOG, 0).expect("it was queued").waiters), [2]);
         assert!(writes.is_empty());
     }
 

@@ -9,6 +9,7 @@ use super::layout::Home;
 use super::table::Intent;
 use crate::replica::advice::FlagNames;
 use crate::replica::config::{Bootstrap, Config, MembershipPolicy, SnapshotPolicy};
+use crate::replica::flow::MAX_WINDOW_BYTES;
 use crate::storage::SEGMENT_BYTES;
 use crate::types::{ClusterId, Format, Profile, Seat, Timing};
 use crate::{gossip, raft};
@@ -139,6 +140,7 @@ impl MemberSettings {
             snapshots: SnapshotPolicy::default(),
             membership: self.membership,
             max_memory_bytes: self.max_memory_bytes,
+            max_share_bytes: MAX_WINDOW_BYTES,
             quota_bytes: (self.quota_bytes > 0).then_some(self.quota_bytes),
             was_quota_enforced: launch.was_quota_enforced,
             is_in_member_dir: launch.home == Home::Member,

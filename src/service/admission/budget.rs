@@ -36,6 +36,8 @@ pub struct Permit {
     amount: usize,
     /// The number of its claim, if it was queued. It holds `amount` once the claim is gone.
     claim: Option<u64>,
+    /// The amount that it has returned until it is [resumed](Permit::resume).
+    suspended: usize,
 }
 
 #[derive(Default)]
@@ -84,7 +86,7 @@ impl Budget {
     /// Returns an empty permit for a client.
     #[must_use]
     pub fn permit(&self, client: IpAddr) -> Permit {
-        Permit { accounts: Rc::clone(&self.0), client, amount: 0, claim: None }
+        Permit { accounts: Rc::clone(&self.0), client, amount: 0, claim: None, suspended: 0 }
     }
 
     /// Returns the amount that all clients hold.
@@ -165,6 +167,18 @@ impl Permit {
     pub fn charge(&mut self, amount: usize) {
         let amount = self.accounts.borrow().cap(amount);
         self.set(amount);
+    }
+
+    /// Returns the held amount to the budget, and remembers it.
+    pub(in crate::service) fn suspend(&mut self) {
+        self.suspended += self.amount;
+        self.set(0);
+    }
+
+    /// Takes a suspended amount again. Returns false if the permit would have to wait for it.
+    pub(in crate::service) fn resume(&mut self) -> bool {
+        let amount = std::mem::take(&mut self.suspended);
+        amount == 0 || self.acquire(amount)
     }
 
     /// Returns the amount that is held or claimed.

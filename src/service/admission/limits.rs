@@ -74,8 +74,6 @@ pub struct Limits {
     pub buffer_bytes: usize,
     /// The part of it that an executor has whatever the others use.
     pub own_buffer_bytes: usize,
-    /// The largest window for the small writes that wait for their commit, and for the large ones.
-    pub pending_write_bytes: usize,
     /// The limits of one transaction. That of every request follows from them.
     pub txn: TxnLimits,
     /// The key budget of logged transactions in flight. It bounds the delay of the writes behind them.
@@ -188,7 +186,6 @@ impl Limits {
             small_response_bytes: 8 * KIB,
             buffer_bytes,
             own_buffer_bytes: buffer_part(executors),
-            pending_write_bytes: 8 * MIB,
             txn: TxnLimits::DEFAULT,
             txn_keys: 3 * crate::store::MAX_TXN_VISITS,
             small_txn_keys: 32,

@@ -1,34 +1,114 @@
-//! Holds writes back while the member has enough in flight. Here a cancelled or expired one costs nothing.
+//! Holds writes back until the replica admits them. Here a cancelled or expired one costs nothing.
 //!
 //! ```text
-//!   handler ──> waiting ── the window has room ──> pending in the replica ──> answered
-//!                      └── too late for its deadline ──> refused
+//!   handler ──> waiting in its lane ── the replica has room ──> pending in the replica ──> answered
+//!                                  └── too late for its deadline ──> refused
 //! ```
 //!
-//! Clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
+//! Within a lane, clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::{Index, IndexMut};
 
+use crate::replica::{Backpressure, WriteKind};
+
+/// Values up to this size have their own lane, so that they pass large ones.
+const SMALL_BYTES: usize = 2 << 10;
 /// The least duration that is assumed for a round. A shorter one says little about the next.
 const MIN_ROUND_MS: u64 = 10;
 /// A round was a stall or an election if it took this much longer than twice the usual time.
 const STALL_MS: u64 = 200;
 
+/// The writes that wait for each other. Each lane has its own share of the replica, so a blocked one delays no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    Renewals,
+    Deletes,
+    SmallValues,
+    LargeValues,
+}
+
+impl Lane {
+    const ALL: [Lane; 4] = [Lane::Renewals, Lane::Deletes, Lane::SmallValues, Lane::LargeValues];
+    pub(crate) const COUNT: usize = Lane::ALL.len();
+
+    pub(crate) fn of(kind: WriteKind, bytes: usize) -> Lane {
+        match kind {
+            WriteKind::Renewal => Lane::Renewals,
+            WriteKind::Delete => Lane::Deletes,
+            WriteKind::Value if bytes <= SMALL_BYTES => Lane::SmallValues,
+            WriteKind::Value => Lane::LargeValues,
+        }
+    }
+
+    pub(crate) fn kind(self) -> WriteKind {
+        match self {
+            Lane::Renewals => WriteKind::Renewal,
+            Lane::Deletes => WriteKind::Delete,
+            Lane::SmallValues | Lane::LargeValues => WriteKind::Value,
+        }
+    }
+}
+
 /// The name and the size of a waiting or pending write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ticket {
+    pub(crate) lane: Lane,
     number: u64,
-    pub(crate) bytes: usize,
+    bytes: usize,
 }
 
-/// The waiting writes, and the size of the pending ones.
+/// The writes of all lanes.
 pub(crate) struct WriteQueue<T> {
+    lanes: [LaneQueue<T>; Lane::COUNT],
+    /// The position of the lane that had the last turn.
+    last_lane: usize,
+}
+
+impl<T> WriteQueue<T> {
+    pub(crate) fn new() -> WriteQueue<T> {
+        WriteQueue { lanes: Lane::ALL.map(LaneQueue::new), last_lane: 0 }
+    }
+
+    /// Returns each lane in turn.
+    pub(crate) fn next_lane(&mut self) -> Lane {
+        self.last_lane = (self.last_lane + 1) % Lane::COUNT;
+        Lane::ALL[self.last_lane]
+    }
+
+    /// Returns whether no write waits or is pending.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lanes.iter().all(|lane| !lane.has_waiting() && lane.pending_bytes == 0)
+    }
+}
+
+impl<T> Index<Lane> for WriteQueue<T> {
+    type Output = LaneQueue<T>;
+
+    fn index(&self, lane: Lane) -> &LaneQueue<T> {
+        &self.lanes[lane as usize]
+    }
+}
+
+impl<T> IndexMut<Lane> for WriteQueue<T> {
+    fn index_mut(&mut self, lane: Lane) -> &mut LaneQueue<T> {
+        &mut self.lanes[lane as usize]
+    }
+}
+
+/// The waiting writes of one lane, and the size of its pending ones.
+pub(crate) struct LaneQueue<T> {
+    lane: Lane,
+    /// The reason for which the replica last held this lane back.
+    pub(crate) reason: Backpressure,
     clients: BTreeMap<IpAddr, ClientWrites<T>>,
     /// The same clients by their turn.
     turns: BTreeSet<(u64, IpAddr)>,
     /// The turn of the last admitted write.
     turn: u64,
+    /// The last time at which a write found no other waiting.
+    formed_ms: u64,
     last_number: u64,
     pending_bytes: usize,
     /// The pending write that measures the present round, and the time of its admission.
@@ -44,12 +124,15 @@ struct ClientWrites<T> {
     writes: BTreeMap<u64, (Ticket, T)>,
 }
 
-impl<T> WriteQueue<T> {
-    pub(crate) fn new() -> WriteQueue<T> {
-        WriteQueue {
+impl<T> LaneQueue<T> {
+    fn new(lane: Lane) -> LaneQueue<T> {
+        LaneQueue {
+            lane,
+            reason: Backpressure::Backlog,
             clients: BTreeMap::new(),
             turns: BTreeSet::new(),
             turn: 0,
+            formed_ms: 0,
             last_number: 0,
             pending_bytes: 0,
             timed: None,
@@ -60,7 +143,7 @@ impl<T> WriteQueue<T> {
     /// Returns the ticket for a new write.
     pub(crate) fn ticket(&mut self, bytes: usize) -> Ticket {
         self.last_number += 1;
-        Ticket { number: self.last_number, bytes }
+        Ticket { lane: self.lane, number: self.last_number, bytes }
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -71,7 +154,11 @@ impl<T> WriteQueue<T> {
         self.pending_bytes
     }
 
-    pub(crate) fn push(&mut self, client: IpAddr, ticket: Ticket, write: T) {
+    pub(crate) fn push(&mut self, client: IpAddr, ticket: Ticket, write: T, now_ms: u64) {
+        if !self.has_waiting() {
+            self.formed_ms = now_ms;
+        }
+
         let queue = self.clients.entry(client).or_insert_with(|| {
             let turn = self.turn + ticket.bytes as u64;
             self.turns.insert((turn, client));
@@ -114,6 +201,7 @@ impl<T> WriteQueue<T> {
 
     /// Notes that a pending write was applied, or has failed.
     pub(crate) fn finish(&mut self, ticket: Ticket, is_applied: bool, now_ms: u64) {
+        assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
         let Some((_, admitted_ms)) = self.timed.take_if(|(timed, _)| *timed == ticket) else {
             return;
@@ -134,7 +222,11 @@ impl<T> WriteQueue<T> {
         let present_ms = self.timed.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
         let commits_go_on = self.rounds_ms[0].max(present_ms) <= 2 * round_ms + STALL_MS;
 
-        commits_go_on && waited_ms >= round_ms / 2 && left_ms < 2 * round_ms
+        // A burst on an idle cluster waits for one round, and its writes then need one more. Only an older queue
+        // shows overload, under which a write with little time to spare would often be late.
+        let queue_ms = if self.has_waiting() { now_ms.saturating_sub(self.formed_ms) } else { 0 };
+        let needed_rounds = if waited_ms.max(queue_ms) >= 2 * round_ms { 2 } else { 1 };
+        commits_go_on && waited_ms >= round_ms / 2 && left_ms < needed_rounds * round_ms
     }
 
     /// Returns the median of the last rounds.
@@ -154,11 +246,11 @@ mod tests {
 
     #[test]
     fn clients_get_equal_bytes_however_many_writes_they_cancel() {
-        let mut queue = WriteQueue::new();
+        let mut queue = LaneQueue::new(Lane::LargeValues);
         for number in 0..1000 {
             let (large, small) = (queue.ticket(1000), queue.ticket(100));
-            queue.push(client(1), large, 1);
-            queue.push(client(2), small, 2);
+            queue.push(client(1), large, 1, 0);
+            queue.push(client(2), small, 2, 0);
             if number % 10 > 0 {
                 queue.remove(client(1), large).unwrap();
             }
@@ -176,7 +268,7 @@ mod tests {
     #[test]
     fn only_a_standing_queue_makes_a_write_too_late() {
         let after = |rounds_ms: [u64; 3]| {
-            let mut queue = WriteQueue::<()>::new();
+            let mut queue = LaneQueue::<()>::new(Lane::LargeValues);
             for took_ms in rounds_ms {
                 let ticket = queue.ticket(1);
                 queue.admit(client(1), ticket, 0);
@@ -187,8 +279,15 @@ mod tests {
 
         assert!(after([300, 300, 300]).is_too_late(1_500, 500, 0));
         assert!(!after([300, 300, 300]).is_too_late(1_300, 700, 0));
+        assert!(!after([300, 300, 300]).is_too_late(300, 500, 0), "it is part of a burst");
+        assert!(after([300, 300, 300]).is_too_late(300, 200, 0), "no commit is that quick");
         assert!(!after([300, 300, 300]).is_too_late(0, 500, 0), "it has a short deadline");
         assert!(!after([300, 300, 8_000]).is_too_late(8_000, 500, 0), "a stall has just ended");
         assert!(!after([5, 8_000, 5]).is_too_late(8_000, 500, 0));
+
+        let mut standing = after([300, 300, 300]);
+        let ticket = standing.ticket(1);
+        standing.push(client(1), ticket, (), 0);
+        assert!(!standing.is_too_late(300, 500, 300) && standing.is_too_late(300, 500, 600));
     }
 }

@@ -72,7 +72,7 @@ impl Recorder {
                 add(&mut times.quorum_ms, waited_ms.saturating_sub(store_ms));
             }
             Wait::Sleep => add(&mut times.quorum_ms, waited_ms),
-            Wait::Budget | Wait::Window | Wait::Memory => add(&mut times.budget_ms, waited_ms),
+            Wait::Budget | Wait::Admission => add(&mut times.budget_ms, waited_ms),
             Wait::Turn => add(&mut times.store_ms, waited_ms),
             Wait::Job => add(&mut times.password_ms, waited_ms),
             Wait::Credit | Wait::Close => add(&mut times.client_ms, waited_ms),

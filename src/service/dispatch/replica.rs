@@ -38,7 +38,7 @@ impl Service {
             }
         }
         self.record_expiries();
-        self.fill_window(now_ms) || has_more
+        self.admit_waiting(now_ms) || has_more
     }
 
     /// Returns the next action of the replica. These come before those of [`poll`](Service::poll).

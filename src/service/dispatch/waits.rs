@@ -1,12 +1,10 @@
 //! Begins and ends the waits of calls, and handles their timers.
 
 use super::Service;
-use crate::replica::Failure;
 use crate::service::admission::budget::Permit;
 use crate::service::call::{Call, Wait};
 use crate::service::call_id::CallId;
 use crate::service::error::{Error, Overload};
-use crate::service::methods::Mode;
 
 impl Service {
     /// Handles the timer of a call.
@@ -19,13 +17,12 @@ impl Service {
             call.progress.permits.as_ref().is_some_and(|permits| permits.iter().any(is_wanted));
         match call.wait {
             Wait::Idle | Wait::Lent => self.wake(id, Wait::Idle, now_ms),
-            Wait::Memory => self.give_up(id, Failure::MemoryFull, now_ms),
-            Wait::Window if self.replica.raft().leadership().1.is_none() => {
-                self.give_up(id, Failure::NoLeader, now_ms);
+            Wait::Admission => {
+                let lane = call.ticket.expect("a waiting write has a ticket").lane;
+                self.refuse_write(id, lane, now_ms);
             }
-            Wait::Window => self.give_up(id, Failure::Overloaded, now_ms),
             Wait::Budget if call.method().is_endless() => self.end(id, Err(Error::Stalled), now_ms),
-            Wait::Sleep => self.wait(id, Wait::Turn, None, now_ms),
+            Wait::Sleep => self.resume(id, now_ms),
             Wait::Budget => self.end(id, Err(Overload::Budget.into()), now_ms),
             Wait::Credit | Wait::Close if is_contended => {
                 let error = call.method().unsent(Error::Unread);
@@ -46,19 +43,19 @@ impl Service {
         );
     }
 
-    /// Handles an input that a stream may wait for. Renewals do not wait for the turns of other calls.
-    pub(super) fn continue_stream(&mut self, id: CallId, from: Wait, now_ms: u64) {
-        if self.calls.open(id).method().row().mode != Mode::Renew {
-            self.wake(id, from, now_ms);
-        } else if self.ends_wait(id, from, now_ms) {
+    /// Continues a call in its next turn, or at once if it keeps something alive.
+    pub(super) fn resume(&mut self, id: CallId, now_ms: u64) {
+        if self.calls.open(id).method().keeps_alive() {
             self.run(id, false, now_ms);
+        } else {
+            self.wait(id, Wait::Turn, None, now_ms);
         }
     }
 
-    /// Gives a stream its next turn if it has this wait. A lent one counts as idle, and must return first.
+    /// Continues a stream if it has this wait. A lent one counts as idle, and must return first.
     pub(super) fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
         if self.ends_wait(id, from, now_ms) {
-            self.wait(id, Wait::Turn, None, now_ms);
+            self.resume(id, now_ms);
         } else if from == Wait::Idle && self.calls.open(id).wait == Wait::Lent {
             self.wait(id, Wait::Return, None, now_ms);
         }
@@ -78,12 +75,15 @@ impl Service {
         let call = self.calls.open(id);
         self.recorder.end_wait(call, now_ms);
         let before = std::mem::replace(&mut call.wait, wait);
-        self.pending_writes += usize::from(matches!(wait, Wait::Window | Wait::Commit));
+        self.pending_writes += usize::from(matches!(wait, Wait::Admission | Wait::Commit));
         if let Some(ticket) = call.ticket.take() {
-            let queue = self.writes.of(ticket.bytes);
-            match before {
-                Wait::Window => drop(queue.remove(call.progress.client, ticket)),
-                _ => queue.finish(ticket, false, now_ms),
+            let queue = &mut self.writes[ticket.lane];
+            if before == Wait::Admission {
+                queue.remove(call.progress.client, ticket);
+                self.waiting_with_budgets.remove(&id);
+                call.trace.times.backpressure = Some(queue.reason);
+            } else {
+                queue.finish(ticket, false, now_ms);
             }
         }
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
@@ -92,12 +92,9 @@ impl Service {
         self.timers.extend(timer_ms.map(|at_ms| (at_ms, id)));
         if wait == Wait::Turn {
             self.turns.borrow_mut().push(call.envelope.head.client, id);
-        } else if wait == Wait::Memory {
-            self.lacking_memory.insert((call.opened_ms, id));
         }
         match before {
-            Wait::Memory if wait != before => _ = self.lacking_memory.remove(&(call.opened_ms, id)),
-            Wait::Window | Wait::Commit => self.pending_writes -= 1,
+            Wait::Admission | Wait::Commit => self.pending_writes -= 1,
             Wait::Lent => self.recall(id),
             _ => {}
         }

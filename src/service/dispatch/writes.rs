@@ -1,104 +1,117 @@
-//! Passes the writes of calls to the replica, as far as its window and its memory have room.
+//! Passes the writes of calls to the replica when it [admits](crate::replica::Replica::admit_write) them.
+//!
+//! A write waits in one place, whatever it waits for. The lanes are looked at whenever the replica has advanced,
+//! since only that can make room.
 
 use super::Service;
-use crate::replica::Failure;
-use crate::service::admission::writes::{Ticket, WriteQueue};
+use crate::replica::{Backpressure, Failure, WriteKind};
+use crate::service::admission::writes::{Lane, Ticket};
 use crate::service::call::Wait;
 use crate::service::call_id::CallId;
 use crate::service::context::Write;
 use crate::service::error::Overload;
 
-/// Writes up to this size have their own queue and window, so that they pass large values.
-const SMALL_BYTES: usize = 2 << 10;
 /// A larger write counts as this size, so that several fit into the largest window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
-/// The queues for small and for large writes.
-pub(super) struct WriteQueues([WriteQueue<(CallId, Write)>; 2]);
-
-impl WriteQueues {
-    pub(super) fn new() -> WriteQueues {
-        WriteQueues([WriteQueue::new(), WriteQueue::new()])
-    }
-
-    /// Returns the queue for writes of this size.
-    pub(super) fn of(&mut self, bytes: usize) -> &mut WriteQueue<(CallId, Write)> {
-        &mut self.0[usize::from(bytes > SMALL_BYTES)]
-    }
-
-    pub(super) fn are_empty(&self) -> bool {
-        self.0.iter().all(|queue| !queue.has_waiting() && queue.pending_bytes() == 0)
-    }
-}
-
 impl Service {
-    /// Passes the write of a call on, or lets it wait. Renewals never wait.
+    /// Passes the write of a call on, or lets it wait.
     pub(super) fn commit(&mut self, id: CallId, write: Write, now_ms: u64) {
-        let bytes = match &write {
-            Write::Command(command) if command.is_renewal() => {
-                return self.propose(id, write, now_ms);
+        let (kind, bytes) = match &write {
+            Write::Command(command) => (WriteKind::of(command), command.len_bytes()),
+            Write::EncodedTxn(user) => {
+                let txn = self.calls.open(id).envelope.txn_by(*user);
+                (WriteKind::of_txn(txn.request), txn.len_bytes())
             }
-            Write::Command(command) => command.len_bytes().min(MAX_COUNTED_BYTES),
-            Write::EncodedTxn(user) => self.calls.open(id).envelope.txn_by(*user).len_bytes(),
         };
-
-        let window_bytes = self.write_window_bytes();
-        let queue = self.writes.of(bytes);
-        let ticket = queue.ticket(bytes);
-        if !queue.has_waiting() && queue.pending_bytes() < window_bytes {
+        let lane = Lane::of(kind, bytes);
+        let ticket = self.writes[lane].ticket(bytes.min(MAX_COUNTED_BYTES));
+        if !self.writes[lane].has_waiting() && self.has_room_in(lane, now_ms) {
             return self.admit_write(id, ticket, write, now_ms);
         }
 
-        let progress = &self.calls.open(id).progress;
-        let give_up_ms = progress.give_up_ms;
-        queue.push(progress.client, ticket, (id, write));
-        self.wait(id, Wait::Window, Some(give_up_ms), now_ms);
-        self.calls.open(id).ticket = Some(ticket);
+        let give_up_ms = self.calls.open(id).progress.give_up_ms;
+        self.wait(id, Wait::Admission, Some(give_up_ms), now_ms);
+
+        let call = self.calls.open(id);
+        call.ticket = Some(ticket);
+        self.writes[lane].push(call.progress.client, ticket, (id, write), now_ms);
+        if kind == WriteKind::Value && call.progress.permits.is_some() {
+            self.waiting_with_budgets.insert(id);
+        }
     }
 
-    /// Admits waiting writes while the window has room. Returns whether there were any.
-    pub(super) fn fill_window(&mut self, now_ms: u64) -> bool {
+    /// Admits waiting writes while the replica has room. Returns whether there were any.
+    pub(super) fn admit_waiting(&mut self, now_ms: u64) -> bool {
         let mut has_admitted = false;
-        for bytes in [SMALL_BYTES, MAX_COUNTED_BYTES] {
-            while self.writes.of(bytes).has_waiting()
-                && self.writes.of(bytes).pending_bytes() < self.write_window_bytes()
-            {
-                let (ticket, (id, write)) = self.writes.of(bytes).pop().expect("a write waits");
+
+        // The lanes take turns, or small values would take all memory that becomes free.
+        let mut blocked_lanes = 0;
+        while blocked_lanes < Lane::COUNT {
+            let lane = self.writes.next_lane();
+            if self.writes[lane].has_waiting() && self.has_room_in(lane, now_ms) {
+                let (ticket, (id, write)) = self.writes[lane].pop().expect("a write waits");
                 self.admit_write(id, ticket, write, now_ms);
                 has_admitted = true;
+                blocked_lanes = 0;
+            } else {
+                blocked_lanes += 1;
             }
         }
         has_admitted
     }
 
-    /// Continues the writes that wait for memory, oldest first, as far as there is room.
-    pub(super) fn fill_memory(&mut self, now_ms: u64) {
-        while let Some((_, id)) = self.lacking_memory.first().copied()
-            && (!self.replica.lacks_memory(now_ms) || self.replica.alarms().memory)
-        {
-            self.run(id, false, now_ms);
+    /// Returns whether the replica admits the next write of a lane. If not, the lane keeps the reason.
+    fn has_room_in(&mut self, lane: Lane, now_ms: u64) -> bool {
+        let queue = &mut self.writes[lane];
+        let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
+        else {
+            return true;
+        };
+        queue.reason = reason;
+
+        // It may take a delete to make the room, and that must not wait for the budgets of these values.
+        if matches!(reason, Backpressure::Memory | Backpressure::Snapshot) {
+            while let Some(id) = self.waiting_with_budgets.pop_first() {
+                self.calls.open(id).progress.suspend_permits();
+            }
         }
+        false
     }
 
-    fn write_window_bytes(&self) -> usize {
-        let max_bytes = self.shared.limits.pending_write_bytes;
-        self.replica.write_window_bytes().map_or(usize::MAX, |bytes| bytes.min(max_bytes))
+    /// Ends a call whose write has waited for too long, with the reason of that wait.
+    pub(super) fn refuse_write(&mut self, id: CallId, lane: Lane, now_ms: u64) {
+        let cause = match self.writes[lane].reason {
+            Backpressure::NoLeader => return self.give_up(id, Failure::NoLeader, now_ms),
+            Backpressure::Backlog => Overload::Backlog,
+            Backpressure::Memory => Overload::Memory,
+            Backpressure::Snapshot => Overload::Snapshot,
+        };
+        self.fail(id, Failure::Overloaded, cause.into(), now_ms);
     }
 
     /// Passes on a write whose turn has come, unless its client will be gone before the answer.
     fn admit_write(&mut self, id: CallId, ticket: Ticket, write: Write, now_ms: u64) {
         let call = self.calls.open(id);
         let head = &call.envelope.head;
-        let queue = self.writes.of(ticket.bytes);
+        let queue = &mut self.writes[ticket.lane];
 
         // The queue may also stand in the transport, before the budget for requests.
         let open_ms = now_ms.saturating_sub(call.opened_ms);
         let waited_ms = open_ms + u64::from(head.request_ms);
         if let Some(timeout_ms) = head.timeout_ms
-            && (call.wait == Wait::Window || queue.pending_bytes() > 0)
+            && ticket.lane != Lane::Renewals
+            && (call.wait == Wait::Admission || queue.pending_bytes() > 0)
             && queue.is_too_late(waited_ms, timeout_ms.saturating_sub(open_ms), now_ms)
         {
+            // That is a verdict on the time of a commit, whatever the write has waited for.
             return self.fail(id, Failure::Overloaded, Overload::Backlog.into(), now_ms);
+        }
+
+        // If other calls have taken its budgets, its handler waits for them again.
+        if !call.progress.resume_permits() {
+            call.progress.permits = None;
+            return self.wait(id, Wait::Turn, None, now_ms);
         }
 
         queue.admit(head.client, ticket, now_ms);

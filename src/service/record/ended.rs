@@ -6,6 +6,7 @@ use std::sync::Arc;
 use strum::IntoStaticStr;
 
 use super::subject::Subject;
+use crate::replica::Backpressure;
 use crate::service::error::{Code, Error, Outcome};
 use crate::service::methods::Method;
 use crate::service::user_agent::UserAgent;
@@ -79,8 +80,10 @@ pub enum Verdict {
 pub struct Times {
     /// From its head until its request was admitted and read.
     pub request_ms: u32,
-    /// Waiting for a budget, or for memory.
+    /// Waiting for a budget, or for the admission of its write.
     pub budget_ms: u32,
+    /// The last reason for which its write has waited for admission.
+    pub backpressure: Option<Backpressure>,
     /// Waiting for a leader, a read index or a commit.
     pub quorum_ms: u32,
     /// Reading keys, and waiting for the store to serve other calls.
@@ -149,7 +152,7 @@ impl Times {
     /// Returns the whole duration.
     #[must_use]
     pub fn total_ms(self) -> u64 {
-        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms } = self;
+        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms, .. } = self;
         [request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms]
             .map(u64::from)
             .iter()

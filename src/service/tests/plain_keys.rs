@@ -158,7 +158,6 @@ fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
 
     for is_cancelled in [true, false] {
         solo.begin_as(STREAM, &alice, plain(KeyVerb::Put, "k?ttl=1h"));
-        solo.service.work(solo.now_ms);
         assert_eq!(solo.service.pending_writes(), 1, "the grant is in flight");
         if is_cancelled {
             solo.input(STREAM, Input::Cancel);
@@ -167,6 +166,29 @@ fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
             assert_eq!(solo.waited_after(revoke("k", "l")), Some(Err(PermissionDenied.into())));
         }
         assert_eq!((leases(&solo), solo.service.replica.get(b"k")), (0, None));
+    }
+}
+
+#[test]
+fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_turn() {
+    let mut solo = ready(Limits::default());
+    solo.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();
+    let renewal = || Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
+
+    for request in [plain(KeyVerb::Put, "k?ttl=1h"), plain(KeyVerb::Post, "k?renew"), renewal()] {
+        solo.input(0, Input::open(HEAD, request));
+        let is_answered = (0..10).any(|_| {
+            let mut observe = |it: &Service| assert!(!it.has_work(), "a call waits for a turn");
+            solo.run_observed(1, &mut observe).into_iter().any(|(_, output)| match output {
+                Output::Receive => {
+                    solo.input(0, Input::Messages(vec![renewal()]));
+                    false
+                }
+                Output::More(_) | Output::End(Ok(Some(_))) => true,
+                other => panic!("{other:?}"),
+            })
+        });
+        assert!(is_answered);
     }
 }
 

@@ -4,29 +4,40 @@
 //! in the queue instead. Each batch that arrives gives a sample:
 //!
 //! ```text
-//!   window = bytes in flight when it was sent / its latency * (base latency + MAX_DELAY_MS)
+//!   window = bytes in flight when it was sent / its latency * (base latency + allowed delay)
 //! ```
 //!
 //! The base latency is that of a batch that waited for no others. So a long round trip or a slow sync
 //! widens the window, and only a lack of bandwidth narrows it.
+//!
+//! The allowed delay is 100 ms, or twice the *fixed latency*: the round trip and the flush, which even the
+//! smallest batch needs. A batch that just misses a flush waits for two. With a smaller allowance, each such batch
+//! would look like congestion, and the window would collapse on slow disks.
 
 use std::collections::VecDeque;
 
-/// The time for which a batch should wait behind earlier ones, at most. It is well below the election
-/// timeout.
-pub(super) const MAX_DELAY_MS: u64 = 100;
+/// The time for which a batch may wait behind earlier ones on a fast path. It is well below the election timeout.
+pub(super) const MIN_DELAY_MS: u64 = 100;
 /// The least window.
 const MIN_BYTES: usize = 64 << 10;
 /// The window before the first sample.
 pub(super) const FIRST_BYTES: usize = 256 << 10;
-/// The largest window. The limits on full batches are lower.
-const MAX_BYTES: usize = 32 << 20;
+/// The bandwidth that is assumed of a path until it shows otherwise, 2.6 MB/s.
+const FIRST_BYTES_PER_MS: u64 = FIRST_BYTES as u64 / MIN_DELAY_MS;
+/// The largest window. It carries 4 MB/s over the slowest disks and links. A fast path gets half of it.
+pub const MAX_WINDOW_BYTES: usize = 8 << 20;
+/// A load with at most this much in flight says nothing about the bandwidth.
+const LIGHT_BYTES: usize = MIN_BYTES / 2;
 
 /// The batches on one path, which arrive in the order in which they were sent.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(crate) struct Window {
     limit_bytes: usize,
     base_ms: u64,
+    /// The part of the base latency that does not depend on the size of a batch.
+    fixed_ms: u64,
+    /// The time of arrival and the latency of the last light flight.
+    last_light: (u64, u64),
     flights: VecDeque<Flight>,
     /// The size of all flights.
     len_bytes: usize,
@@ -39,9 +50,13 @@ struct Flight {
     len_bytes: usize,
     /// The size of this flight and of those before it.
     total_bytes: usize,
+    /// The same with the flights of the same moment behind it.
+    group_bytes: usize,
     sent_ms: u64,
     /// No smaller window would have made it faster.
     is_base: bool,
+    /// The path was empty when it was sent.
+    is_first: bool,
 }
 
 impl Window {
@@ -49,6 +64,8 @@ impl Window {
         Window {
             limit_bytes: FIRST_BYTES,
             base_ms: u64::MAX,
+            fixed_ms: 0,
+            last_light: (0, u64::MAX),
             flights: VecDeque::new(),
             len_bytes: 0,
         }
@@ -61,49 +78,103 @@ impl Window {
 
     /// Returns the bytes that each member should have queued or in flight on this path. A lone sender gets the
     /// whole window. With several, a queue forms and lowers their shares, so it stays short.
-    pub(super) fn share_bytes(&self, queued_bytes: usize) -> usize {
+    pub(crate) fn share_bytes(&self, queued_bytes: usize) -> usize {
         self.limit_bytes * self.limit_bytes / (self.limit_bytes + queued_bytes)
     }
 
     /// Records a batch. `is_divisible` is false if it cannot be cut.
-    pub(super) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
+    pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
         let is_base = total_bytes <= 2 * MIN_BYTES || self.flights.is_empty() && !is_divisible;
+
         // Batches of one moment may share a message and a write, and then arrive together.
         for flight in self.flights.iter_mut().rev().take_while(|it| it.sent_ms == now_ms) {
+            flight.group_bytes = total_bytes;
             flight.is_base = is_base;
         }
-        self.flights.push_back(Flight { number, len_bytes, total_bytes, sent_ms: now_ms, is_base });
+        self.flights.push_back(Flight {
+            number,
+            len_bytes,
+            total_bytes,
+            group_bytes: total_bytes,
+            sent_ms: now_ms,
+            is_base,
+            is_first: self.flights.is_empty(),
+        });
     }
 
     /// Records that the batches up to `number` have arrived.
-    pub(super) fn arrived(&mut self, number: u64, now_ms: u64) {
+    pub(crate) fn arrived(&mut self, number: u64, now_ms: u64) {
         let has_arrived =
             |flight: &mut Flight| number.wrapping_sub(flight.number).cast_signed() >= 0;
         while let Some(flight) = self.flights.pop_front_if(has_arrived) {
+            assert!(flight.len_bytes <= self.len_bytes, "each flight is counted until it arrives");
             self.len_bytes -= flight.len_bytes;
+
             let latency_ms = now_ms.saturating_sub(flight.sent_ms).max(1);
-            self.base_ms = if flight.is_base { latency_ms } else { self.base_ms.min(latency_ms) };
-            let target_ms = self.base_ms + MAX_DELAY_MS;
-            let sample = (flight.total_bytes as u64 * target_ms / latency_ms) as usize;
-            let bytes = match latency_ms <= target_ms {
-                // It shows only that the path moves at least this much.
-                true => sample.max(self.limit_bytes),
-                // If batches stay late, one is soon sent alone, and shows the present base latency.
-                false => sample.min(flight.total_bytes - flight.len_bytes),
-            };
-            self.limit_bytes = bytes.clamp(MIN_BYTES, MAX_BYTES);
+            self.measure(&flight, latency_ms);
+            self.resize(&flight, latency_ms);
+            if flight.group_bytes <= LIGHT_BYTES && flight.sent_ms >= self.last_light.0 {
+                self.prepare_for_burst(latency_ms, now_ms);
+            }
         }
     }
 
+    /// Updates the base latency and the fixed latency. Any flight can lower them.
+    fn measure(&mut self, flight: &Flight, latency_ms: u64) {
+        if flight.is_base {
+            self.base_ms = latency_ms;
+        }
+
+        // On a thin path, a flight is slow because of its size and of those before it. That must not lengthen the queue.
+        if flight.is_base && flight.is_first {
+            let transfer_ms = flight.group_bytes as u64 / FIRST_BYTES_PER_MS;
+            self.fixed_ms = self.fixed_ms.max(latency_ms.saturating_sub(transfer_ms));
+        }
+
+        self.base_ms = self.base_ms.min(latency_ms);
+        self.fixed_ms = self.fixed_ms.min(latency_ms);
+    }
+
+    fn resize(&mut self, flight: &Flight, latency_ms: u64) {
+        let target_ms = self.base_ms + self.delay_ms();
+        let sample = (flight.total_bytes as u64 * target_ms / latency_ms) as usize;
+        let bytes = match latency_ms <= target_ms {
+            // It shows only that the path moves at least this much.
+            true => sample.max(self.limit_bytes),
+            // If batches stay late, one is soon sent alone, and shows the present base latency.
+            false => sample.min(flight.total_bytes - flight.len_bytes),
+        };
+        self.set_limit(bytes);
+    }
+
+    /// Widens the window after a light flight, to what the assumed bandwidth moves in twice the fixed latency.
+    /// Otherwise a burst on slow disks or over a distance would wait several rounds for the window to grow. It
+    /// takes two such flights, one after the other, because a stall makes one look slow.
+    fn prepare_for_burst(&mut self, latency_ms: u64, now_ms: u64) {
+        let (_, earlier_ms) = std::mem::replace(&mut self.last_light, (now_ms, latency_ms));
+        let bytes = 2 * self.fixed_ms.min(earlier_ms) * FIRST_BYTES_PER_MS;
+        self.set_limit(self.limit_bytes.max(bytes as usize));
+    }
+
+    fn set_limit(&mut self, bytes: usize) {
+        let max_bytes = MAX_WINDOW_BYTES as u64 / 2 * self.delay_ms() / MIN_DELAY_MS;
+        self.limit_bytes = bytes.clamp(MIN_BYTES, MAX_WINDOW_BYTES.min(max_bytes as usize));
+    }
+
+    /// Returns the time for which a batch may wait behind earlier ones.
+    fn delay_ms(&self) -> u64 {
+        MIN_DELAY_MS.max(2 * self.fixed_ms)
+    }
+
     /// Returns the time at which the oldest batch in flight was sent.
-    pub(super) fn oldest_ms(&self) -> Option<u64> {
+    pub(crate) fn oldest_ms(&self) -> Option<u64> {
         self.flights.front().map(|flight| flight.sent_ms)
     }
 
     /// Forgets the batches that will not arrive.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.flights.clear();
         self.len_bytes = 0;
     }
@@ -162,10 +233,29 @@ mod tests {
                 window.sent(number, 256 << 10, false, now_ms);
             }
             let latency_ms = (window.len_bytes / 12_500) as u64;
-            assert!(latency_ms < 2 * MAX_DELAY_MS, "{latency_ms}");
+            assert!(latency_ms < 2 * MIN_DELAY_MS, "{latency_ms}");
             now_ms += latency_ms;
             window.arrived(number, now_ms);
         }
+    }
+
+    /// Returns the window after single flights of this size, with these latencies.
+    fn limit_after(len_bytes: usize, latencies_ms: &[u64]) -> usize {
+        let (mut window, mut now_ms) = (Window::new(), 0);
+        for (number, latency_ms) in (0..).zip(latencies_ms) {
+            window.sent(number, len_bytes, false, now_ms);
+            now_ms += latency_ms;
+            window.arrived(number, now_ms);
+        }
+        window.limit_bytes
+    }
+
+    #[test]
+    fn slow_flushes_prepare_for_a_burst_but_a_stall_or_a_thin_link_does_not() {
+        assert!(limit_after(100, &[5, 300, 300]) > 5 * FIRST_BYTES);
+        assert_eq!(limit_after(100, &[5, 8_000]), FIRST_BYTES);
+        assert_eq!(limit_after(100, &[5, 8_000, 5]), FIRST_BYTES);
+        assert!(limit_after(1_000_000, &[500, 500]) < 2_000_000, "2 MB/s");
     }
 
     #[test]
@@ -179,7 +269,7 @@ mod tests {
                 let case =
                     format!("{value_bytes} {bytes_per_ms} {base_ms}: {moved_bytes} {longest_ms}");
                 assert!(moved_bytes >= bytes_per_ms * 4_000, "{case}");
-                assert!(longest_ms <= (base_ms + MAX_DELAY_MS) * 3, "{case}");
+                assert!(longest_ms <= (base_ms + MIN_DELAY_MS) * 3, "{case}");
             }
         }
     }
