@@ -108,6 +108,9 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
         cluster.cut_off(at, true);
         let reason = Unready::NoMajority;
         cluster.run_until("it gives up", |it| it.replica(at).sends_away() == Some(reason));
+
+        // The first 30 s of an outage have a scenario of their own.
+        cluster.run_for(25_000);
         let began_us = cluster.world.now_us;
         for request in [put(1), range(false), Request::Watch(WatchRequest::default())] {
             for (agent, requires_leader, error) in [
@@ -128,6 +131,36 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
         assert!(cluster.world.now_us - began_us < 200_000);
         serves_again(&mut cluster, at);
         assert!(!cluster.world.has_ended(stream));
+    }
+}
+
+#[test]
+fn early_in_an_outage_only_the_refusals_that_go_retries_come_slowly() {
+    let mut cluster = Cluster::settled(3);
+    let at = cluster.followers()[0];
+    cluster.cut_off(at, true);
+    cluster.run_until("it gives up", |it| it.replica(at).sends_away() == Some(Unready::NoMajority));
+
+    let stream = Request::Watch(WatchRequest::default());
+    for (request, agent, requires_leader, timeout_ms, delay_ms) in [
+        (put(1), "grpc-go/1.71.0", false, None, 250),
+        (range(false), "grpc-go/1.71.0", false, Some(40_000), 250),
+        (put(1), "grpc-go/1.71.0", false, Some(1_000), 100),
+        (put(1), "grpc-go/1.71.0", true, None, 0),
+        (stream, "grpc-go/1.71.0", false, None, 0),
+        (put(1), "tonic/0.14.2", false, None, 0),
+        (range(false), "curl/8.5.0", false, None, 0),
+    ] {
+        let mut rpc = Rpc::new(0, request);
+        rpc.head.source = Some(Source { agent: UserAgent::new(agent), ..Source::default() }.into());
+        rpc.head.requires_leader = requires_leader;
+        rpc.head.timeout_ms = timeout_ms;
+
+        let (call, began_us) = (cluster.world.open(at, rpc), cluster.world.now_us);
+        let error = cluster.finish(call).expect_err("there is no majority");
+        let took_ms = (cluster.world.now_us - began_us) / 1_000;
+        assert!(took_ms.abs_diff(delay_ms) < 15, "{agent} gets {error:?} after {took_ms} ms");
+        assert!(delay_ms == 0 || error == Unready::NoMajority.into(), "{error:?}");
     }
 }
 

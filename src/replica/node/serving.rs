@@ -93,6 +93,12 @@ impl<R> Replica<R> {
         self.sends_away().filter(|it| ![Unready::Restored, Unready::NoMajority].contains(it))
     }
 
+    /// Returns the time since which this server reaches no majority of the voters.
+    #[must_use]
+    pub fn majority_missing_since_ms(&self) -> Option<u64> {
+        self.requests.majority_missing_since_ms()
+    }
+
     fn is_admitted(&self) -> bool {
         self.is_leader() || self.raft.configuration().contains(self.id)
     }

@@ -30,6 +30,11 @@ impl Majority {
         self.stays_lost
     }
 
+    /// Returns the time since which too few voters are reachable.
+    pub(super) fn missing_since_ms(&self) -> Option<u64> {
+        self.missing_since_ms
+    }
+
     /// Notes which voters are reachable. Returns the names of the others when they are to be logged.
     pub(super) fn observe(
         &mut self,

@@ -78,6 +78,11 @@ impl<R> Requests<R> {
         self.serving.majority.is_lost()
     }
 
+    /// Returns the time since which too few voters are reachable.
+    pub(crate) fn majority_missing_since_ms(&self) -> Option<u64> {
+        self.serving.majority.missing_since_ms()
+    }
+
     /// Returns whether calls no longer wait for the majority to return.
     pub(crate) fn has_given_majority_up(&self) -> bool {
         self.serving.majority.stays_lost()

@@ -4,9 +4,16 @@ use super::{Action, Service};
 use crate::replica::{Failure, Unready};
 use crate::service::call::{Call, Head, Wait};
 use crate::service::context::CallId;
-use crate::service::error::{Error, Overload};
-use crate::service::methods::{Method, Mode, Right};
+use crate::service::error::Error;
+use crate::service::methods::{Method, Mode, Right, Shape};
 use crate::service::user_agent::Quirk;
+
+/// The longest delay of a refusal for a lost majority. etcd's Go client then gives up after 25 s, and not after 1.4 s.
+const REFUSAL_DELAY_MS: u64 = 250;
+/// The delay takes at most one in this many parts of a call's deadline.
+const DEADLINE_PARTS: u64 = 10;
+/// The part of an outage in which refusals are delayed.
+const DELAYING_MS: u64 = 30_000;
 
 impl Service {
     /// Returns the error of a call that may not open now. The replica refuses reads and writes itself.
@@ -37,11 +44,6 @@ impl Service {
         let error = match (failure, self.replica.sends_away()) {
             (Failure::Superseded, Some(reason)) => reason.into(),
             (Failure::NoLeader, _) if self.lacks_majority() => Unready::NoMajority.into(),
-            // Without the alarm, the memory is taken by writes and snapshots that will end.
-            (Failure::MemoryFull, _) if !self.replica.alarms().memory => {
-                return self.fail(id, Failure::Overloaded, Overload::Memory.into(), now_ms);
-            }
-            (Failure::Overloaded, _) if self.replica.holds_values() => Overload::Snapshot.into(),
             _ => failure.into(),
         };
         self.fail(id, failure, error, now_ms);
@@ -50,8 +52,33 @@ impl Service {
     /// Ends calls that the replica has sent to other servers.
     pub(super) fn sent_away(&mut self, calls: Vec<CallId>, reason: Unready, now_ms: u64) {
         for id in self.with_batches(calls) {
-            self.fail(id, reason.failure(), reason.into(), now_ms);
+            match self.refusal_due_ms(id, reason, now_ms).filter(|due_ms| now_ms < *due_ms) {
+                Some(due_ms) => {
+                    self.calls.open(id).progress.is_in_doubt = false;
+                    self.wait(id, Wait::Sleep, Some(due_ms), now_ms);
+                }
+                None => self.fail(id, reason.failure(), reason.into(), now_ms),
+            }
         }
+    }
+
+    /// Returns the time at which a call is tried once more, if its refusal must not come sooner.
+    ///
+    /// Without a majority, each member sends etcd's Go client to another. The client does that 100 times, with hardly
+    /// a pause, and then fails with an error that programs do not retry. A member cannot tell that outage from being cut
+    /// off alone, where the delay only slows the client down. So the delay is short, and ends with a long outage.
+    fn refusal_due_ms(&mut self, id: CallId, reason: Unready, now_ms: u64) -> Option<u64> {
+        let call = self.calls.get(id)?;
+        let head = &call.envelope.head;
+        let is_retried = reason == Unready::NoMajority
+            && head.has(Quirk::FailsOverByText)
+            && !head.requires_leader
+            && call.method().row().shape == Shape::Unary
+            && !call.is_closed;
+        let is_recent = now_ms < self.replica.majority_missing_since_ms()? + DELAYING_MS;
+
+        let allowed_ms = head.timeout_ms.map_or(u64::MAX, |timeout_ms| timeout_ms / DEADLINE_PARTS);
+        (is_retried && is_recent).then(|| call.opened_ms + REFUSAL_DELAY_MS.min(allowed_ms))
     }
 
     /// Ends a call that the replica did not serve, and counts its failure.
