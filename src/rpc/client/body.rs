@@ -1,7 +1,10 @@
 //! Reads the messages of a request body, within the budgets of its client.
 //!
 //! A message that is large once it is decoded waits for admission, and its client gets no further window
-//! meanwhile. So a burst of large requests waits in its client.
+//! meanwhile. So a burst of large requests waits in its client. An admitted message gets window for all that it lacks.
+//!
+//! A client may ignore its window. So each buffered byte is charged: to the permit of an admitted message, to that of
+//! a busy pipeline, or else to the budget for waiting requests, beyond which the call is refused.
 
 use std::net::IpAddr;
 use std::task::{Context, Poll, ready};
@@ -10,6 +13,7 @@ use bytes::Bytes;
 
 use super::codec::Decoder;
 use super::exchange::{Abort, RequestBody};
+use super::grpc::framing::PREFIX_BYTES;
 use super::port::Port;
 use crate::service::{Budget, Error, Limits, Method, Mode, Overload, Permit, TxnLimits};
 
@@ -26,9 +30,9 @@ pub(super) struct Body<S> {
     pub(super) failure: Option<Abort>,
     /// The bytes that were received and not returned to the client's window.
     withheld_bytes: usize,
-    /// The size of the admitted message that is incomplete, or 0.
-    incomplete_bytes: usize,
-    /// Covers the buffered bytes that `admission` does not.
+    /// Covers the bytes that a busy pipeline may send beyond its window.
+    ahead: Option<Permit>,
+    /// Covers the buffered bytes that `admission` and `ahead` do not.
     buffered: Option<Permit>,
     /// The memory of the messages that the service has not finished.
     delivered_bytes: usize,
@@ -40,11 +44,30 @@ pub(super) struct Body<S> {
     pub(super) admission: Option<Permit>,
 }
 
+/// The incomplete requests of one connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Uploads {
+    /// Their number, without two-way streams.
+    pub(super) requests: usize,
+    /// The same for all connections of HTTP/2 on this executor.
+    pub(super) executor_requests: usize,
+    /// The bytes that the admitted ones lack.
+    pub(super) missing_bytes: usize,
+    /// The number of those that wait for admission, and whose client has more to send.
+    pub(super) blocked_requests: usize,
+    /// The bytes that have arrived of all that wait.
+    pub(super) waiting_bytes: usize,
+}
+
 /// The budgets from which the bodies of one connection take.
 pub(super) struct RequestBudgets {
     pub(super) client: IpAddr,
     pub(super) request_bytes: Budget,
     pub(super) buffer_bytes: Budget,
+    window_bytes: Budget,
+    borrowed_bytes: Budget,
+    /// The bytes that a busy pipeline may send beyond its window.
+    pipeline_ahead_bytes: usize,
     pub(super) small_request_bytes: usize,
     pub(super) txn: TxnLimits,
     /// The bytes of the messages that were not reported to the metrics.
@@ -60,6 +83,9 @@ impl RequestBudgets {
             client,
             request_bytes: port.request_bytes.clone(),
             buffer_bytes: port.buffer_bytes.clone(),
+            window_bytes: port.window_bytes.clone(),
+            borrowed_bytes: port.borrowed_bytes.clone(),
+            pipeline_ahead_bytes: port.limits.connection_window_bytes as usize,
             small_request_bytes: port.limits.small_request_bytes,
             txn: port.limits.txn,
             received_bytes: 0,
@@ -77,7 +103,7 @@ impl<S: RequestBody> Body<S> {
             has_ended: false,
             failure: None,
             withheld_bytes: 0,
-            incomplete_bytes: 0,
+            ahead: None,
             buffered: None,
             delivered_bytes: 0,
             is_admission_used: false,
@@ -148,7 +174,7 @@ impl<S: RequestBody> Body<S> {
     /// Drops the rest of the body. Ready at its end.
     pub(super) fn poll_discarded(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
         while !self.has_ended {
-            self.stream.release(std::mem::take(&mut self.withheld_bytes))?;
+            self.stream.release(std::mem::take(&mut self.withheld_bytes), 0);
             let data = ready!(self.stream.poll_data(cx)?);
             (self.has_ended, self.withheld_bytes) = (data.is_none(), data.map_or(0, |it| it.len()));
         }
@@ -182,18 +208,82 @@ impl<S: RequestBody> Body<S> {
             && self.admission.as_ref().is_some_and(Permit::is_wanted)
     }
 
+    /// Returns the budget of a pipeline that was idle since the last tick. Its client keeps the window,
+    /// and the next large message asks for the budget again.
+    pub(super) fn shrink(&mut self) {
+        if !self.has_moved && self.withheld_bytes == 0 {
+            self.ahead = None;
+        }
+    }
+
+    /// Adds the current message to the sums of its connection, if it is large.
+    pub(super) fn add_to(&self, uploads: &mut Uploads) {
+        match &self.admission {
+            Some(claim) if claim.is_waiting() => {
+                uploads.blocked_requests += usize::from(!self.has_ended);
+                uploads.waiting_bytes += self.withheld_bytes;
+            }
+            Some(_) if !self.is_admission_used => {
+                uploads.missing_bytes += self.decoder.missing_bytes();
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Admits a waiting message with memory from `room_bytes`, if its client has more to send. Returns
+    /// false if that memory does not suffice.
+    pub(super) fn stop_waiting(
+        &mut self,
+        budgets: &RequestBudgets,
+        room_bytes: &mut usize,
+    ) -> bool {
+        if self.has_ended || !self.admission.as_ref().is_some_and(Permit::is_waiting) {
+            return true;
+        }
+
+        let needed_bytes = self.decoder.needed_bytes(self.small_bytes(budgets));
+        let Some(left_bytes) = room_bytes.checked_sub(needed_bytes) else { return false };
+        *room_bytes = left_bytes;
+
+        let mut loan = budgets.borrowed_bytes.permit(budgets.client);
+        loan.charge(needed_bytes);
+        self.admission = Some(loan);
+        true
+    }
+
+    /// Charges the buffered bytes. After a failure they are gone, and no further message may be read.
     fn charge(&mut self, budgets: &RequestBudgets) -> Result<(), Abort> {
-        let reserved_bytes = self.stream.pause(self.withheld_bytes, self.incomplete_bytes);
-        let kept_bytes = self.decoder.keep().saturating_sub(reserved_bytes);
-        let is_admitted = self.admission.as_ref().is_some_and(|permit| !permit.is_waiting());
-        let bytes = self.delivered_bytes + if is_admitted { 0 } else { kept_bytes };
+        // An admission covers one message, and not the bytes that follow it.
+        let mut covered_bytes = self.ahead.as_ref().map_or(0, Permit::amount);
+        if !self.is_admission_used && self.admission.as_ref().is_some_and(|it| !it.is_waiting()) {
+            covered_bytes += PREFIX_BYTES + self.decoder.needed_bytes(self.small_bytes(budgets));
+        }
+        let bytes = self.delivered_bytes + self.decoder.keep().saturating_sub(covered_bytes);
+
         let permit =
             self.buffered.get_or_insert_with(|| budgets.buffer_bytes.permit(budgets.client));
         if permit.resize_for(self.method.row().mode == Mode::Renew, bytes) {
-            Ok(())
-        } else {
-            Err(Error::Overloaded(Overload::WaitingRequests).into())
+            return Ok(());
         }
+
+        // A refused pipeline stays open until its client has read the results.
+        self.decoder.clear();
+        Err(Error::Overloaded(Overload::WaitingRequests).into())
+    }
+
+    /// Returns the bytes that the client may send beyond its window, while a message is incomplete.
+    fn ahead_bytes(&mut self, budgets: &RequestBudgets, needed_bytes: usize) -> usize {
+        // Further messages follow in a pipeline. With window for only one at a time, each would take a
+        // round trip.
+        if self.method == Method::Pipeline && needed_bytes > budgets.small_request_bytes {
+            let permit = || budgets.window_bytes.permit(budgets.client);
+            let _fits = self.ahead.get_or_insert_with(permit).resize(budgets.pipeline_ahead_bytes);
+        }
+
+        // The first bytes of a body count as small, whatever size its head states.
+        let is_covered = self.admission.is_some() || self.method == Method::Pipeline;
+        let missing_bytes = if is_covered { self.decoder.missing_bytes() } else { 0 };
+        missing_bytes.max(self.ahead.as_ref().map_or(0, Permit::amount))
     }
 
     /// Reads the next bytes of the body. Returns false if none have arrived.
@@ -240,20 +330,14 @@ impl<S: RequestBody> Body<S> {
         }
         // The bytes of later messages stay withheld.
         let released_bytes = self.withheld_bytes.saturating_sub(self.decoder.later_bytes());
-        self.stream.release(released_bytes)?;
+        let ahead_bytes = if is_complete { 0 } else { self.ahead_bytes(budgets, needed_bytes) };
+        self.stream.release(released_bytes, ahead_bytes);
         self.withheld_bytes -= released_bytes;
         self.has_moved |= released_bytes > 0;
-        let is_bulk = self.method == Method::Pipeline && needed_bytes > budgets.small_request_bytes;
-        self.incomplete_bytes = match is_complete {
-            true => 0,
-            // Further messages follow, so a narrow window would limit the stream even if each fits.
-            false if is_bulk => usize::MAX,
-            false => needed_bytes,
-        };
         if !is_complete {
             return Poll::Pending;
         }
-        let message = self.decoder.take(small_bytes, work_bytes)?;
+        let message = self.decoder.take(small_bytes, &mut budgets.work_bytes)?;
         if let (Some(permit), Some(message)) = (&mut self.admission, &message)
             && self.decoder.translates()
         {

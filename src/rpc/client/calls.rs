@@ -14,6 +14,7 @@ mod dense_map;
 mod pages;
 mod pipeline;
 mod requests;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -74,6 +75,8 @@ pub(super) struct Calls<B: Backend, R: Responder> {
     ready: Arc<ReadyStreams>,
     /// The deadlines of the calls that have one, earliest first.
     deadlines: BTreeSet<(Instant, u64)>,
+    /// This connection's part of [`Port::incomplete_requests`].
+    counted_requests: usize,
     is_draining: bool,
     /// The bytes that the socket has room for in this pass. Responses beyond them wait in
     /// `sending`.
@@ -102,6 +105,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             piped: DenseMap::new(),
             pipelines: HashMap::default(),
             deadlines: BTreeSet::new(),
+            counted_requests: 0,
             is_draining: false,
             room_bytes: 0,
             unread_ms: 0,
@@ -293,6 +297,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         });
         let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
             let Streaming { outflow, requests, .. } = &mut sending.streaming;
+            requests.iter_mut().for_each(Body::shrink);
             let blocks_others = requests.as_mut().is_some_and(Body::blocks_others)
                 && !self.pipelines.get(token).is_some_and(|it| it.awaits_service());
             (outflow.tick(limits.tick_ms) > limits.max_unread_stream_ms || blocks_others)
@@ -593,5 +598,6 @@ impl<B: Backend, R: Responder> Drop for Calls<B, R> {
         for token in open.copied().collect::<Vec<_>>() {
             self.abort(token, |_| Abort::Gone);
         }
+        self.count_requests(0);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, StatusCode};
 
-use super::grpc::framing::{PREFIX_BYTES, put_prefix};
+use super::grpc::framing::{Assembler, PREFIX_BYTES, put_prefix};
 use super::grpc::{self, Dialect, GrpcDecoder};
 use super::json::{self, JsonDecoder, JsonEncoder};
 use super::raw::{self, RawDecoder, RawEncoder};
@@ -99,6 +99,15 @@ impl Decoder {
         }
     }
 
+    /// Returns the most bytes of it that have yet to arrive, or 0 if that is unknown.
+    pub(super) fn missing_bytes(&self) -> usize {
+        match self {
+            Decoder::Grpc(it) => it.missing_bytes(),
+            Decoder::Json(it) => it.missing_bytes(),
+            Decoder::Raw(it) => it.missing_bytes(),
+        }
+    }
+
     /// Returns the number of buffered bytes that follow it.
     pub(super) fn later_bytes(&self) -> usize {
         match self {
@@ -127,6 +136,13 @@ impl Decoder {
             Decoder::Grpc(it) => it.assembler.keep(),
             Decoder::Json(it) => it.buffered_bytes(),
             Decoder::Raw(it) => it.buffered_bytes(),
+        }
+    }
+
+    /// Drops the buffered bytes of a two-way stream of gRPC. Any other call ends with its refusal.
+    pub(super) fn clear(&mut self) {
+        if let Decoder::Grpc(it) = self {
+            it.assembler = Assembler::default();
         }
     }
 

@@ -88,8 +88,14 @@ pub(super) trait Transport {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>>;
 
-    /// Sends what the turn has queued. While `is_congested`, further requests stay in the client.
-    fn end_turn(&mut self, is_congested: bool, cx: &mut Context<'_>) -> Result<(), ConnectionEnd>;
+    /// Decides what the client may send next, and sends what the turn has queued. Returns the time
+    /// at which it needs another turn, even if nothing arrives.
+    fn end_turn<B: Backend>(
+        &mut self,
+        calls: &mut Calls<B, Self::Responder>,
+        now: Instant,
+        cx: &mut Context<'_>,
+    ) -> Result<Option<Instant>, ConnectionEnd>;
 
     /// See [`Usage::is_established`].
     fn is_established(&self) -> bool;
@@ -194,11 +200,12 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
         if self.calls.has_too_many_failures(self.transport.room_bytes()) {
             return Poll::Ready(Err(ConnectionEnd::Unread));
         }
-        self.transport.end_turn(self.calls.is_congested(), cx)?;
+        let now = Instant::now();
+        let transport_due = self.transport.end_turn(&mut self.calls, now, cx)?;
         if !is_quiet || self.calls.is_held_back() && self.transport.room_bytes() > 0 {
             cx.waker().wake_by_ref();
         }
-        self.set_alarm(cx);
+        self.set_alarm(transport_due, now, cx);
         Poll::Pending
     }
 
@@ -239,12 +246,11 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
 
     /// Makes sure that the task is woken for the next due event. A timer that fires too early does
     /// no harm, so a set timer is replaced only by an earlier one.
-    fn set_alarm(&mut self, cx: &mut Context<'_>) {
-        let due = [self.calls.next_deadline(), self.drain_deadline]
+    fn set_alarm(&mut self, transport_due: Option<Instant>, now: Instant, cx: &mut Context<'_>) {
+        let due = [self.calls.next_deadline(), self.drain_deadline, transport_due]
             .into_iter()
             .flatten()
             .fold(self.next_tick, Instant::min);
-        let now = Instant::now();
         if self.alarm.as_ref().is_some_and(|(_, set)| *set > now && *set <= due) {
             return;
         }

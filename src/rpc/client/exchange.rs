@@ -21,7 +21,7 @@ impl From<Error> for Abort {
     }
 }
 
-/// The body of a request. The client sends one window of bytes that are not released.
+/// The body of a request. A correct client sends one window of bytes that are not released.
 pub(super) trait RequestBody {
     /// Returns the next bytes, or `None` at the end.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>>;
@@ -29,14 +29,8 @@ pub(super) trait RequestBody {
     /// Returns true if it is known that no further bytes follow.
     fn is_end(&self) -> bool;
 
-    /// Lets the client send this many further bytes.
-    fn release(&mut self, bytes: usize) -> Result<(), Abort>;
-
-    /// Notes that reading pauses with `withheld_bytes` unreleased. `admitted_bytes` is the size of the admitted
-    /// message that is on its way, or 0. Returns the part of the withheld bytes whose memory the connection has reserved.
-    fn pause(&mut self, _withheld_bytes: usize, _admitted_bytes: usize) -> usize {
-        0
-    }
+    /// Lets the client send this many further bytes, and `ahead_bytes` beyond its window.
+    fn release(&mut self, bytes: usize, ahead_bytes: usize);
 }
 
 /// Sends one response.

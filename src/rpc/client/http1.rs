@@ -12,7 +12,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, Request, Response};
@@ -118,8 +118,13 @@ impl Transport for Http1 {
         polled.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/1: {error}")))
     }
 
-    fn end_turn(&mut self, _: bool, _: &mut Context<'_>) -> Result<(), ConnectionEnd> {
-        Ok(())
+    fn end_turn<B: Backend>(
+        &mut self,
+        _: &mut Calls<B, Self::Responder>,
+        _: Instant,
+        _: &mut Context<'_>,
+    ) -> Result<Option<Instant>, ConnectionEnd> {
+        Ok(None)
     }
 
     fn is_established(&self) -> bool {
@@ -176,10 +181,9 @@ impl RequestBody for WindowedBody {
         self.incoming.is_end_stream()
     }
 
-    fn release(&mut self, bytes: usize) -> Result<(), Abort> {
+    fn release(&mut self, bytes: usize, _: usize) {
         self.withheld_bytes -= bytes;
         self.reader.take_if(|_| bytes > 0).into_iter().for_each(Waker::wake);
-        Ok(())
     }
 }
 

@@ -15,7 +15,7 @@ use super::accept::{Accepted, Incoming, LOG_INTERVAL};
 use super::backend::Backend;
 use super::connection::{ClientConnection, ConnectionEnd};
 use super::http1::Http1;
-use super::http2::{CorkedSocket, Http2, Windows};
+use super::http2::{CorkedSocket, Http2};
 use super::observe::Observer;
 use super::port::{Port, PortConfig, Remote, Services};
 use super::slots::{Slot, Slots};
@@ -68,6 +68,8 @@ pub async fn serve<B: Backend>(
             request_bytes,
             buffer_bytes,
             window_bytes: Budget::shared(limits.window_bytes, 0, all.window_bytes),
+            borrowed_bytes: Budget::shared(usize::MAX, 0, all.borrowed_bytes),
+            incomplete_requests: Cell::new(0),
             drain,
         }),
         slots: RefCell::new(Slots::new(all.connections)),
@@ -170,8 +172,7 @@ async fn serve_connection<B: Backend>(
     }
     let socket =
         Rc::new(RefCell::new(CorkedSocket::new(stream, received, port.limits.max_streams)));
-    let windows = Windows::new(&port.limits, &port.window_bytes, remote.origin);
-    let shaking = handshake(Http2::handshake(&socket, &port.limits, windows), slot, port).await;
+    let shaking = handshake(Http2::handshake(&socket, &port.limits), slot, port).await;
     match shaking.map(|http2| ClientConnection::new(http2, port, slot, remote)) {
         Ok(mut connection) => poll_fn(|_| connection.poll()).await,
         Err(end @ ConnectionEnd::Handshake(_)) => {

@@ -1,5 +1,6 @@
 //! The state that the connections of an executor share, and what each knows of its client.
 
+use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -37,6 +38,7 @@ pub struct Totals {
     pub(super) request_bytes: Arc<AtomicUsize>,
     pub(super) buffer_bytes: Arc<AtomicUsize>,
     pub(super) window_bytes: Arc<AtomicUsize>,
+    pub(super) borrowed_bytes: Arc<AtomicUsize>,
 }
 
 /// What one listener serves, beside the health pages.
@@ -71,6 +73,10 @@ pub(super) struct Port<B> {
     pub(super) buffer_bytes: Budget,
     /// See [`Limits::window_bytes`].
     pub(super) window_bytes: Budget,
+    /// Counts the free memory that the requests of stalled connections have borrowed.
+    pub(super) borrowed_bytes: Budget,
+    /// The number of incomplete requests on this executor's connections of HTTP/2.
+    pub(super) incomplete_requests: Cell<usize>,
     /// Cancelled when the server starts to drain.
     pub(super) drain: CancellationToken,
 }

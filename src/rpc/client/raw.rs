@@ -101,6 +101,10 @@ impl RawDecoder {
         self.value.reserve(bytes.saturating_sub(self.value.len()));
     }
 
+    pub(super) fn missing_bytes(&self) -> usize {
+        self.whole_bytes.unwrap_or(self.limits.bytes).saturating_sub(self.value.len())
+    }
+
     pub(super) fn take(&mut self, work_bytes: &mut usize) -> Bytes {
         let message = self.call.request(std::mem::take(&mut self.value).freeze());
         *work_bytes += message.len();

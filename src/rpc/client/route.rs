@@ -105,7 +105,7 @@ pub(super) fn route(
 }
 
 /// Returns true for `application/grpc`, alone or followed by `+proto` or parameters.
-fn is_grpc(content_type: &HeaderValue) -> bool {
+pub(super) fn is_grpc(content_type: &HeaderValue) -> bool {
     match content_type.as_bytes().strip_prefix(b"application/grpc") {
         Some(b"" | b"+proto") => true,
         Some(rest) => rest.starts_with(b";") || rest.starts_with(b"+proto;"),

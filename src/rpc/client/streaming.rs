@@ -43,8 +43,8 @@ impl<R: Responder> Streaming<R> {
         budgets: &mut RequestBudgets,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Input>, Abort>> {
-        if let Some(requests) = self.requests.as_mut().filter(|it| it.failure.is_none()) {
-            if !self.is_receiving {
+        if let Some(requests) = &mut self.requests {
+            if !self.is_receiving || requests.failure.is_some() {
                 requests.hold(budgets, cx)?;
             } else if let Poll::Ready(messages) = requests.poll_messages(budgets, cx)? {
                 self.is_receiving = false;

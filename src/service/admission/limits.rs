@@ -47,13 +47,15 @@ pub struct Limits {
     pub progress_interval_ms: u64,
     /// The least time without a leader after which calls with `hasleader` fail. Elections take less.
     pub max_leaderless_ms: u64,
-    /// The bytes that a client may send of a request that waits for admission. The windows of 1024
-    /// calls fit into its client's half of `buffer_bytes`.
+    /// The bytes that a client may send of a request that waits for admission, once its connection is
+    /// narrow. The windows of 1024 calls fit into its client's half of `buffer_bytes`.
     pub stream_window_bytes: u32,
-    /// The bytes that a connection may have on their way, and the largest window of one of its streams.
+    /// The bytes that a connection may have on their way. A busy pipeline may send as many ahead.
     pub connection_window_bytes: u32,
-    /// The budget for stream windows above `stream_window_bytes`. Beyond it, large requests take more round trips.
+    /// The budget for what busy pipelines send ahead. Beyond it, each large message takes a round trip.
     pub window_bytes: usize,
+    /// The memory limit. Requests that block a proxy may borrow half of what is free of it.
+    pub memory_bytes: usize,
     /// The silence after which a client of HTTP/2 gets a ping.
     pub keepalive_interval_ms: u64,
     /// The time in which it must answer.
@@ -177,6 +179,7 @@ impl Limits {
             stream_window_bytes: (buffer_bytes / 3072).min(64 * KIB) as u32,
             connection_window_bytes: (memory_bytes / 512).clamp(2 * MIB, 8 * MIB) as u32,
             window_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),
+            memory_bytes,
             keepalive_interval_ms: 30_000,
             keepalive_timeout_ms: 20_000,
             request_bytes: request_part(1),

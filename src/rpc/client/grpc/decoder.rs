@@ -69,6 +69,10 @@ impl GrpcDecoder {
         self.next.into_iter().for_each(|next| self.assembler.reserve(next.bytes));
     }
 
+    pub(in crate::rpc::client) fn missing_bytes(&self) -> usize {
+        self.next.map_or(0, |_| self.framed_bytes().saturating_sub(self.assembler.buffered_bytes()))
+    }
+
     pub(in crate::rpc::client) fn later_bytes(&self) -> usize {
         self.assembler.buffered_bytes().saturating_sub(self.framed_bytes())
     }

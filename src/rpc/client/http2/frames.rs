@@ -11,8 +11,17 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 pub(super) const DATA: u8 = 0;
 /// The kind of the frame that begins a call.
 pub(super) const HEADERS: u8 = 1;
-/// The kind of the frames that continue its header fields.
+pub(super) const RST_STREAM: u8 = 3;
+pub(super) const SETTINGS: u8 = 4;
+pub(super) const WINDOW_UPDATE: u8 = 8;
+/// The kind of the frames that continue a call's header fields.
 pub(super) const CONTINUATION: u8 = 9;
+
+/// The flags. The first is of SETTINGS, and the others are of DATA and of header fields.
+pub(super) const ACK: u8 = 0x1;
+pub(super) const END_STREAM: u8 = 0x1;
+pub(super) const END_HEADERS: u8 = 0x4;
+pub(super) const PADDED: u8 = 0x8;
 
 /// The position in a stream of frames. The default is the start of a server's stream.
 #[derive(Debug, Default)]

@@ -10,11 +10,11 @@
 use tokio::io::ReadBuf;
 
 use super::fields::FieldFilter;
-use super::frames::{CONTINUATION, FrameHead, FramePart, Frames, HEADERS, MAX_PAYLOAD_BYTES};
+use super::frames::{
+    CONTINUATION, END_HEADERS, FrameHead, FramePart, Frames, HEADERS, MAX_PAYLOAD_BYTES, PADDED,
+};
 use crate::service::Limits;
 
-const END_HEADERS: u8 = 0x04;
-const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 

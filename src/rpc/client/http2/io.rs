@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::frames::{DATA, FrameHead, FramePart, Frames, HEADERS};
+use super::frames::{ACK, DATA, FrameHead, FramePart, Frames, HEADERS, RST_STREAM, SETTINGS};
 use super::headers::HeaderFilter;
 use super::messages::Splitter;
 use crate::rpc::stream::{Stream, TLS_HANDSHAKE};
@@ -29,8 +29,8 @@ const READ_AHEAD_BYTES: usize = 64 << 10;
 /// The size of the buffer until a read fills it.
 const FIRST_READ_BYTES: usize = 4 << 10;
 
-/// The most bytes that may wait for the end of a turn or for a slow client. The heads that the
-/// [`Splitter`] adds to one write may exceed it.
+/// The most bytes that may wait for the end of a turn or for a slow client. The heads and the
+/// grants that the [`Splitter`] adds may exceed it.
 const MAX_CORKED_BYTES: usize = 256 << 10;
 
 /// The cost of a frame that is neither HEADERS nor DATA, such as PING. Clients send these frames
@@ -44,9 +44,6 @@ const MAX_UNPAID_BYTES: usize = 256 << 10;
 /// The most SETTINGS frames between two ticks. `h2` visits all open streams for each, so they cost
 /// more.
 const MAX_SETTINGS: usize = 100;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const ACK: u8 = 1;
 
 /// A socket with its read and write buffers.
 pub(in crate::rpc::client) struct CorkedSocket {
@@ -71,8 +68,6 @@ pub(in crate::rpc::client) struct CorkedSocket {
     frames: Frames,
     /// The client has cancelled a call.
     has_reset: bool,
-    /// The client has acknowledged the server's last settings.
-    has_settled: bool,
     /// The cost of received frames that sent bytes have not paid for since the last tick.
     unpaid_bytes: usize,
     /// The resets that cost nothing: one for each opened stream, however long ago, up to `max_streams`.
@@ -118,7 +113,6 @@ impl CorkedSocket {
             unanswered_bytes: 0,
             frames: Frames::of_client(),
             has_reset: false,
-            has_settled: false,
             unpaid_bytes: 0,
             free_resets: 0,
             max_streams,
@@ -162,18 +156,9 @@ impl CorkedSocket {
         self.unread.is_empty() && std::mem::take(&mut self.has_reset)
     }
 
-    /// Returns true if `h2` has read the client's acknowledgement of the settings.
-    pub(super) fn has_settled(&self) -> bool {
-        self.unread.is_empty() && self.has_settled
-    }
-
-    /// Notes that the server sends new settings.
-    pub(super) fn unsettle(&mut self) {
-        self.has_settled = false;
-    }
-
     /// Sends the corked bytes. Ready when none are left.
     pub(super) fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.splitter.borrow_mut().write_grants(&mut self.cork);
         while !self.cork.is_empty() {
             let sent = ready!(self.stream.poll_write(cx, &self.cork))?;
             if sent == 0 {
@@ -249,11 +234,12 @@ impl CorkedSocket {
     /// Counts the frames in the bytes that were just read.
     fn inspect(&mut self, read: usize) {
         let mut received = &self.read_ahead[..read];
+        let grants = &mut self.splitter.borrow_mut().grants;
         while let Some(part) = self.frames.next(&mut received) {
+            grants.inspect(&part);
             let FramePart::Head(FrameHead { kind, flags, .. }) = part else { continue };
             self.settings += usize::from(kind == SETTINGS && flags != ACK);
             self.has_reset |= kind == RST_STREAM;
-            self.has_settled |= kind == SETTINGS && flags == ACK;
 
             self.unpaid_bytes = match kind {
                 DATA => self.unpaid_bytes,

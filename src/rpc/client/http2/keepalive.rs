@@ -19,6 +19,20 @@ impl Keepalive {
         Keepalive { ping, silent_ms: 0, is_pinging: false }
     }
 
+    /// Sends a ping, unless one has no answer yet.
+    pub(super) fn ping(&mut self, cx: &mut Context<'_>) {
+        if self.is_answered(cx) {
+            // This fails only if the connection is closing already.
+            self.is_pinging = self.ping.send_ping(Ping::opaque()).is_ok();
+        }
+    }
+
+    /// Returns true if the last ping has its answer. Otherwise the answer wakes the task.
+    pub(super) fn is_answered(&mut self, cx: &mut Context<'_>) -> bool {
+        self.is_pinging = self.is_pinging && self.ping.poll_pong(cx).is_pending();
+        !self.is_pinging
+    }
+
     /// Counts silence, and returns whether the client is alive. Called every `tick_ms`.
     pub(super) fn tick(
         &mut self,
@@ -28,10 +42,8 @@ impl Keepalive {
     ) -> bool {
         let tick_ms = limits.tick_ms;
         self.silent_ms = if has_received { 0 } else { self.silent_ms + tick_ms };
-        self.is_pinging = self.is_pinging && self.ping.poll_pong(cx).is_pending();
-        if self.silent_ms >= limits.keepalive_interval_ms && !self.is_pinging {
-            // This fails only if the connection is closing already.
-            self.is_pinging = self.ping.send_ping(Ping::opaque()).is_ok();
+        if self.silent_ms >= limits.keepalive_interval_ms {
+            self.ping(cx);
         }
 
         // The timeout counts from the tick that has sent the ping.

@@ -18,11 +18,14 @@ pub(super) struct Lingering {
 }
 
 impl Lingering {
-    pub(super) fn add(&self, body: &mut RecvStream) {
+    /// Keeps a stream whose request is incomplete. Returns false if too many linger.
+    pub(super) fn add(&self, body: &mut RecvStream) -> bool {
         let mut newer = self.newer.borrow_mut();
-        if !body.is_end_stream() && newer.len() < MAX_STREAMS {
+        let lingers = newer.len() < MAX_STREAMS;
+        if lingers {
             newer.push(body.flow_control().clone());
         }
+        lingers
     }
 
     pub(super) fn tick(&self) {

@@ -23,6 +23,7 @@ use h2::SendStream;
 use hashbrown::HashMap;
 
 use super::frames::{DATA, FrameHead, FramePart, Frames, MAX_PAYLOAD_BYTES};
+use super::grants::Grants;
 use crate::rpc::client::exchange::Abort;
 use crate::rpc::client::grpc::framing::framed_bytes;
 
@@ -35,6 +36,8 @@ pub(super) struct Splitter {
     /// The bytes that the last frame in the cork still lacks.
     missing_bytes: usize,
     backlogs: HashMap<u32, Backlog, RandomState>,
+    /// Gets each frame first, so that the bytes of `h2` are parsed once.
+    pub(super) grants: Grants,
 }
 
 /// The bytes of one stream that `h2` has taken, and not written.
@@ -63,6 +66,9 @@ impl Splitter {
     /// Appends the next bytes of `h2` to the cork.
     pub(super) fn write(&mut self, mut bytes: &[u8], cork: &mut BytesMut) {
         while let Some(part) = self.frames.next(&mut bytes) {
+            if self.grants.intercept(&part, cork) {
+                continue;
+            }
             match (part, self.splitting) {
                 // Trailers end a response of gRPC, so no flag must move to a later frame.
                 (FramePart::Head(head @ FrameHead { kind: DATA, flags: 0, .. }), _)
@@ -77,6 +83,13 @@ impl Splitter {
                 (FramePart::Payload(payload), None) => cork.extend_from_slice(payload),
                 (FramePart::Payload(payload), Some(frame)) => self.split(frame, payload, cork),
             }
+        }
+    }
+
+    /// Appends the queued grants to the cork, unless that ends within a frame.
+    pub(super) fn write_grants(&mut self, cork: &mut BytesMut) {
+        if self.frames.is_complete() {
+            self.grants.write(cork);
         }
     }
 

@@ -8,6 +8,7 @@
 
 mod fields;
 mod frames;
+mod grants;
 mod headers;
 mod io;
 mod keepalive;
@@ -22,4 +23,3 @@ pub(crate) const LOG_FILTER: &str = "h2=error";
 
 pub(super) use io::CorkedSocket;
 pub(super) use transport::Http2;
-pub(super) use windows::Windows;

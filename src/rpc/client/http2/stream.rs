@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -14,12 +14,13 @@ use http::{HeaderMap, Response};
 
 use super::linger::Lingering;
 use super::messages::{MessageSender, Splitter, poll_capacity};
-use super::windows::StreamBacklog;
+use super::windows::{MAX_GRANT_BYTES, StreamWindow};
 use crate::rpc::client::exchange::{Abort, RequestBody, Responder};
 
 pub(in crate::rpc::client) struct StreamBody {
     pub(super) stream: RecvStream,
-    pub(super) backlog: StreamBacklog,
+    pub(super) window: StreamWindow,
+    pub(super) splitter: Rc<RefCell<Splitter>>,
     /// Takes the stream if the body is dropped before its end.
     pub(super) lingering: Option<Rc<Lingering>>,
 }
@@ -41,29 +42,58 @@ impl From<h2::Error> for Abort {
     }
 }
 
+impl StreamBody {
+    fn grant(&self, bytes: u32) {
+        self.splitter.borrow_mut().grants.grant(self.stream.stream_id().as_u32(), bytes);
+    }
+
+    /// Drops the bytes that have arrived. Returns false if the client has ended or reset the stream.
+    fn has_more(&mut self) -> bool {
+        loop {
+            match self.poll_data(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Some(Ok(_))) => {}
+                end => return end.is_pending(),
+            }
+        }
+    }
+}
+
 impl Drop for StreamBody {
     fn drop(&mut self) {
-        if let Some(lingering) = &self.lingering {
-            lingering.add(&mut self.stream);
+        if self.window.has_grants() {
+            self.splitter.borrow_mut().grants.withdraw(self.stream.stream_id().as_u32());
+        }
+
+        // Java's HTTP client reads no refusal before it has sent its whole body.
+        if let Some(lingering) = self.lingering.take()
+            && self.has_more()
+            && lingering.add(&mut self.stream)
+        {
+            self.grant(MAX_GRANT_BYTES);
         }
     }
 }
 
 impl RequestBody for StreamBody {
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>> {
-        self.stream.poll_data(cx).map_err(Abort::from)
+        let Some(data) = ready!(self.stream.poll_data(cx)?) else { return Poll::Ready(None) };
+
+        // This returns only the connection's window. If waiting requests kept that, they would block
+        // admitted ones and renewals.
+        self.stream.flow_control().release_capacity(data.len())?;
+        Poll::Ready(Some(Ok(data)))
     }
 
     fn is_end(&self) -> bool {
         self.stream.is_end_stream()
     }
 
-    fn release(&mut self, bytes: usize) -> Result<(), Abort> {
-        Ok(self.stream.flow_control().release_capacity(bytes)?)
-    }
-
-    fn pause(&mut self, withheld_bytes: usize, admitted_bytes: usize) -> usize {
-        self.backlog.set(withheld_bytes, admitted_bytes)
+    fn release(&mut self, bytes: usize, ahead_bytes: usize) {
+        if let Some(grant_bytes) = self.window.release(bytes, ahead_bytes)
+            && !self.is_end()
+        {
+            self.grant(grant_bytes);
+        }
     }
 }
 

@@ -5,22 +5,24 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use bytes::Bytes;
 use h2::{Reason, server};
-use http::header::EXPECT;
+use http::header::{CONTENT_TYPE, EXPECT};
 use http::{HeaderMap, Method, Response, StatusCode};
 
+use super::grants::H2_WINDOW_BYTES;
 use super::io::{CorkedIo, CorkedSocket};
 use super::keepalive::Keepalive;
 use super::linger::Lingering;
 use super::stream::{StreamBody, StreamResponder};
-use super::windows::Windows;
+use super::windows::{Stall, StallAction, Windows};
 use crate::rpc::client::backend::Backend;
 use crate::rpc::client::calls::Calls;
 use crate::rpc::client::connection::{ConnectionEnd, Transport};
-use crate::rpc::client::raw;
 use crate::rpc::client::slots::Usage;
+use crate::rpc::client::{raw, route};
 use crate::service::Limits;
 
 /// The bytes of one response that `h2` buffers for a slow client.
@@ -33,8 +35,7 @@ pub(in crate::rpc::client) struct Http2 {
     h2: server::Connection<CorkedIo, Bytes>,
     socket: Rc<RefCell<CorkedSocket>>,
     windows: Windows,
-    /// The connection window that `h2` has.
-    connection_window_bytes: u32,
+    stall: Stall,
     keepalive: Keepalive,
     lingering: Rc<Lingering>,
 }
@@ -43,12 +44,14 @@ impl Http2 {
     pub(in crate::rpc::client) async fn handshake(
         socket: &Rc<RefCell<CorkedSocket>>,
         limits: &Limits,
-        windows: Windows,
     ) -> Result<Http2, ConnectionEnd> {
-        let Limits { stream_window_bytes, connection_window_bytes, max_streams, .. } = *limits;
+        let Limits { stream_window_bytes, max_streams, .. } = *limits;
+        let windows = Windows::new(limits);
+        socket.borrow().splitter.borrow_mut().grants.stream_bytes = windows.stream_bytes();
+
         let mut shaking = server::Builder::new()
-            .initial_window_size(stream_window_bytes)
-            .initial_connection_window_size(connection_window_bytes)
+            .initial_window_size(H2_WINDOW_BYTES)
+            .initial_connection_window_size(windows.connection_bytes())
             // All streams may fill their windows with small frames.
             .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
@@ -76,7 +79,7 @@ impl Http2 {
             h2,
             socket: Rc::clone(socket),
             windows,
-            connection_window_bytes,
+            stall: Stall::default(),
             keepalive,
             lingering: Rc::default(),
         })
@@ -89,21 +92,43 @@ impl Http2 {
         let _ = self.socket.borrow_mut().poll_send(cx);
     }
 
-    /// Passes new sizes of the windows to `h2`.
-    fn adjust_windows(&mut self, cx: &mut Context<'_>) {
-        let mut socket = self.socket.borrow_mut();
-        // `h2` refuses until it has processed the last acknowledgement. The next call tries again.
-        if let Some(bytes) = self.windows.next_stream_window(socket.has_settled())
-            && self.h2.set_initial_window_size(bytes).is_ok()
-        {
-            self.windows.set_stream_window(bytes);
-            socket.unsettle();
+    /// Sends the SETTINGS that narrow the streams, if they are due.
+    ///
+    /// A call must be open, so that they precede its response. nginx closes a connection on which a
+    /// frame arrives between two calls.
+    fn narrow(&mut self, cx: &mut Context<'_>) {
+        // `h2` refuses until the first SETTINGS are acknowledged. A later turn tries again.
+        if self.windows.is_narrowing() && self.h2.set_initial_window_size(H2_WINDOW_BYTES).is_ok() {
+            self.windows.narrow();
+            let socket = self.socket.borrow();
+            socket.splitter.borrow_mut().grants.stream_bytes = self.windows.stream_bytes();
+            self.h2.set_target_window_size(self.windows.connection_bytes());
             cx.waker().wake_by_ref();
         }
+    }
 
-        let bytes = self.windows.connection_window(socket.has_settled());
-        if std::mem::replace(&mut self.connection_window_bytes, bytes) != bytes {
+    /// Executes what `windows.rs` decides about the incomplete requests.
+    fn control_flow<B: Backend>(
+        &mut self,
+        calls: &mut Calls<B, StreamResponder>,
+        now: Instant,
+        cx: &mut Context<'_>,
+    ) {
+        let uploads = calls.uploads();
+        if let Some(bytes) = self.windows.update(&uploads) {
             self.h2.set_target_window_size(bytes);
+        }
+        if calls.usage(true).is_busy {
+            self.narrow(cx);
+        }
+
+        let is_answered = self.stall.awaits_answer() && self.keepalive.is_answered(cx);
+        if let Some(action) = self.stall.update(&uploads, is_answered, now) {
+            match action {
+                StallAction::Ping => self.keepalive.ping(cx),
+                StallAction::EndWaits => calls.end_waits(),
+            }
+            cx.waker().wake_by_ref();
         }
     }
 }
@@ -140,24 +165,26 @@ impl Transport for Http2 {
         calls: &mut Calls<B, StreamResponder>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>> {
-        // `h2` is about to send window updates, which cannot be taken back.
-        self.adjust_windows(cx);
-
         while let Poll::Ready(accepted) = self.h2.poll_accept(cx) {
             let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
             let (request, mut respond) =
                 accepted.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/2: {error}")))?;
             let (head, body) = request.into_parts();
-            let is_upload = head.uri.path().starts_with(raw::PREFIX) && !body.is_end_stream();
-            if is_upload {
+            let is_grpc = head.headers.get(CONTENT_TYPE).is_some_and(route::is_grpc);
+            let is_upload = !is_grpc && !body.is_end_stream();
+            if is_upload && head.uri.path().starts_with(raw::PREFIX) {
                 invite_body(&head.headers, &mut respond, cx);
             }
+
+            let splitter = Rc::clone(&self.socket.borrow().splitter);
             let body = StreamBody {
                 stream: body,
-                backlog: self.windows.open_stream(),
+                window: self.windows.open_stream(is_grpc),
+                splitter: Rc::clone(&splitter),
                 lingering: is_upload.then(|| Rc::clone(&self.lingering)),
             };
-            let splitter = Rc::clone(&self.socket.borrow().splitter);
+            self.narrow(cx);
+
             let responder = StreamResponder::new(respond, head.method == Method::HEAD, splitter);
             calls.open(&head, body, responder, cx);
         }
@@ -167,19 +194,25 @@ impl Transport for Http2 {
         Poll::Pending
     }
 
-    fn end_turn(&mut self, is_congested: bool, cx: &mut Context<'_>) -> Result<(), ConnectionEnd> {
+    fn end_turn<B: Backend>(
+        &mut self,
+        calls: &mut Calls<B, StreamResponder>,
+        now: Instant,
+        cx: &mut Context<'_>,
+    ) -> Result<Option<Instant>, ConnectionEnd> {
         if self.socket.borrow().is_flooded() {
             self.close(Reason::ENHANCE_YOUR_CALM, cx);
             return Err(ConnectionEnd::Flood);
         }
-        self.adjust_windows(cx);
+        self.control_flow(calls, now, cx);
+
         let socket = &mut *self.socket.borrow_mut();
-        socket.set_paused(is_congested);
+        socket.set_paused(calls.is_congested());
         let _ = socket.poll_send(cx).map_err(ConnectionEnd::Socket)?;
         if socket.wants_turn() {
             cx.waker().wake_by_ref();
         }
-        Ok(())
+        Ok(self.stall.deadline())
     }
 
     fn is_established(&self) -> bool {
@@ -193,7 +226,6 @@ impl Transport for Http2 {
         cx: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd> {
         self.lingering.tick();
-        self.windows.tick();
         let activity = self.socket.borrow_mut().tick();
         let is_alive = self.keepalive.tick(activity.has_received, limits, cx);
         if is_alive { Ok(activity.has_read) } else { Err(ConnectionEnd::Dead) }

@@ -110,6 +110,14 @@ impl JsonDecoder {
         }
     }
 
+    pub(in crate::rpc::client) fn missing_bytes(&self) -> usize {
+        // Nothing states the size of a message within a stream.
+        if self.method.row().shape == Shape::Duplex || self.message.is_some() {
+            return 0;
+        }
+        self.needed_bytes(0).saturating_sub(self.buffer.len())
+    }
+
     pub(in crate::rpc::client) fn later_bytes(&self) -> usize {
         self.message.as_ref().map_or(0, |_| self.buffer.len())
     }
