@@ -44,7 +44,7 @@ use super::route::{CallOptions, Route, route};
 use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
 use crate::service::{
-    Encode, Error, Input, Method, Mode, Outcome, Output, Overload, Permit, Response, Shape, Source,
+    Encode, Error, Input, Method, Mode, Outcome, Output, Overload, Response, Shape, Source,
 };
 use dense_map::DenseMap;
 use pipeline::{Piped, Pipeline};
@@ -147,19 +147,6 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let is_busy =
             !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty();
         Usage { is_established, is_busy, last: self.last_used }
-    }
-
-    /// Returns true if the socket should not be read: requests wait for admission, further ones
-    /// would soon be refused, and no call needs the client's frames to free its budget.
-    pub(super) fn is_congested(&self) -> bool {
-        let admissions = || self.receiving.values().filter_map(|it| it.body.admission.as_ref());
-        admissions().next().is_some()
-            && self.port.buffer_bytes.used() > self.port.buffer_bytes.capacity() / 8
-            && admissions().all(Permit::is_waiting)
-            && self
-                .sending
-                .values()
-                .all(|sending| sending.call.options.method.row().shape == Shape::Watch)
     }
 
     /// Returns the earliest deadline of all calls.

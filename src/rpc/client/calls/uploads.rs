@@ -6,7 +6,8 @@ use super::Calls;
 use crate::rpc::client::backend::Backend;
 use crate::rpc::client::body::Uploads;
 use crate::rpc::client::exchange::Responder;
-use crate::service::{Error, Overload};
+use crate::rpc::client::port::Port;
+use crate::service::{Error, Overload, Permit, Shape};
 
 const REFUSED: Error = Error::Overloaded(Overload::WaitingRequests);
 
@@ -32,6 +33,25 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn count_requests(&mut self, requests: usize) {
         let old_requests = std::mem::replace(&mut self.counted_requests, requests);
         self.port.incomplete_requests.update(|all| all - old_requests + requests);
+    }
+
+    /// Returns true if requests wait for admission on this executor, and further ones would soon be refused.
+    pub(in crate::rpc::client) fn is_crowded(&self) -> bool {
+        let Port { request_bytes, buffer_bytes, .. } = &*self.port;
+        request_bytes.is_contended() && buffer_bytes.used() > buffer_bytes.capacity() / 8
+    }
+
+    /// Returns true if the socket should not be read: requests wait for admission, further ones
+    /// would soon be refused, and no call needs the client's frames to free its budget.
+    pub(in crate::rpc::client) fn is_congested(&self) -> bool {
+        let admissions = || self.receiving.values().filter_map(|it| it.body.admission.as_ref());
+        admissions().next().is_some()
+            && self.is_crowded()
+            && admissions().all(Permit::is_waiting)
+            && self
+                .sending
+                .values()
+                .all(|sending| sending.call.options.method.row().shape == Shape::Watch)
     }
 
     /// Admits the requests whose rest waits in the client, oldest first, with up to half of the

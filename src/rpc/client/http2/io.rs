@@ -62,6 +62,8 @@ pub(in crate::rpc::client) struct CorkedSocket {
     wants_turn: bool,
     /// Reads wait, so that further requests stay in the client.
     is_paused: bool,
+    /// See [`CorkedSocket::set_crowded`].
+    is_crowded: bool,
     /// The bytes that came since the client last took any, while the cork was full. Each frame may
     /// make `h2` queue an answer, so reads wait after [`READ_AHEAD_BYTES`].
     unanswered_bytes: usize,
@@ -110,6 +112,7 @@ impl CorkedSocket {
             turn_bytes: 0,
             wants_turn: false,
             is_paused: false,
+            is_crowded: false,
             unanswered_bytes: 0,
             frames: Frames::of_client(),
             has_reset: false,
@@ -148,6 +151,23 @@ impl CorkedSocket {
     pub(super) fn set_paused(&mut self, is_paused: bool) {
         self.wants_turn |= self.is_paused && !is_paused;
         self.is_paused = is_paused;
+    }
+
+    /// Notes whether many large requests wait on this executor.
+    ///
+    /// A new connection may send 64 KiB before its streams are narrow, and a burst can come on
+    /// thousands of them. So those bytes are then read in small steps, until the connection is paused,
+    /// and no connection keeps its large buffer between two turns.
+    pub(super) fn set_crowded(&mut self, is_crowded: bool) {
+        self.is_crowded = is_crowded;
+    }
+
+    /// Frees the large buffer, if others need the memory.
+    pub(super) fn end_turn(&mut self) {
+        if self.is_crowded && self.unread.is_empty() && self.read_ahead.len() > FIRST_READ_BYTES {
+            self.read_ahead = Vec::new();
+            self.unread = 0..0;
+        }
     }
 
     /// Returns true if the client has cancelled a call since the last time.
@@ -205,12 +225,14 @@ impl CorkedSocket {
         if self.is_paused || self.unanswered_bytes >= READ_AHEAD_BYTES {
             return Poll::Pending;
         }
-        if self.turn_bytes >= READ_AHEAD_BYTES {
+        let is_limited = self.is_crowded && self.stream.received_bytes() < READ_AHEAD_BYTES;
+        let max_bytes = if is_limited { FIRST_READ_BYTES } else { READ_AHEAD_BYTES };
+        if self.turn_bytes >= max_bytes {
             self.wants_turn = true;
             return Poll::Pending;
         }
         let size = self.read_ahead.len();
-        if self.unread.end == size && size < READ_AHEAD_BYTES {
+        if self.unread.end == size && size < max_bytes {
             // The last read filled the buffer, or there is none yet.
             self.read_ahead = vec![0; if size == 0 { FIRST_READ_BYTES } else { READ_AHEAD_BYTES }];
         }

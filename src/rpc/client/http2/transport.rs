@@ -165,6 +165,7 @@ impl Transport for Http2 {
         calls: &mut Calls<B, StreamResponder>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), ConnectionEnd>> {
+        self.socket.borrow_mut().set_crowded(calls.is_crowded());
         while let Poll::Ready(accepted) = self.h2.poll_accept(cx) {
             let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
             let (request, mut respond) =
@@ -208,6 +209,7 @@ impl Transport for Http2 {
 
         let socket = &mut *self.socket.borrow_mut();
         socket.set_paused(calls.is_congested());
+        socket.end_turn();
         let _ = socket.poll_send(cx).map_err(ConnectionEnd::Socket)?;
         if socket.wants_turn() {
             cx.waker().wake_by_ref();
