@@ -49,6 +49,7 @@
 //! | `on_call`      | slow calls in the log, and the audit log                                |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
+//! | `http2`        | the windows suit clients and proxies, and ignoring them gains no memory |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
 //! | `bad_input`    | a server survives invalid input on every port                           |
 #![allow(clippy::print_stdout, reason = "tests print what they measured")]
@@ -80,6 +81,7 @@ mod flood;
 mod forged;
 mod frozen;
 mod healing;
+mod http2;
 mod import;
 mod logs;
 mod machine;
