@@ -125,6 +125,7 @@ interop: tool-checks clients ## The checks and suites that need other programs, 
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite
+FULL += large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.1
@@ -335,13 +336,14 @@ import-histories: ## Move random histories from etcd and back, and compare with 
 mixin-alerts: ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 patroni: ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
 traefik: ## Check that Traefik follows a changed key, also while a member is down
+large-puts: ## Send large puts from Java's HTTP client, and a burst of them through Traefik
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 recipes: ## Run the programs of docs/recipes.md through crashes, compactions and restores
 examples: ## Run the programs in examples/ by the commands of the README
 tutorial: ## Run the commands of docs/tutorial.md, and compare their output
 production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
 control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
-	import-histories mixin-alerts patroni traefik curl recipes examples tutorial production: server
+	import-histories mixin-alerts patroni traefik large-puts curl recipes examples tutorial production: server
 	$(call step,$@)
 	tests/programs/run $(TOOLS) $(SERVER) $@
 
