@@ -38,6 +38,7 @@
 //! | `healing`      | damage in files and memory heals, but never without a majority          |
 //! | `salvage`      | the intact keys of a damaged last copy are saved                        |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
+//! | `zeroing`      | a bulk load does not outrun the preparation of the next segment         |
 //! | `serving`      | a member that cannot serve says so everywhere, and sends clients away   |
 //! | `memory`       | deletes return memory; a replay stays within the limit                  |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
@@ -107,3 +108,4 @@ mod tools;
 mod typed_input;
 mod undo;
 mod users;
+mod zeroing;

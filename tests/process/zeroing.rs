@@ -31,7 +31,9 @@ async fn the_next_segment_is_ready_before_a_bulk_load_has_filled_the_present_one
     let cluster = cluster.grow(1).await;
 
     let trace = cluster.directory().join("writes");
-    skip::unless!(fs::metadata(&trace).map(drop).map_err(|_| "needs a dynamically linked server".to_owned()));
+    skip::unless!(
+        fs::metadata(&trace).map(drop).map_err(|_| "needs a dynamically linked server".to_owned())
+    );
     let earlier_lines = fs::read_to_string(&trace).expect("it is text").lines().count();
 
     // The load passes the end of the first segment.
