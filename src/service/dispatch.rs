@@ -140,9 +140,9 @@ impl Service {
                 call.is_receiving = messages.is_empty();
                 self.recorder.received(call, &messages);
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
-                self.wake(id, Wait::Idle, now_ms);
+                self.continue_stream(id, Wait::Idle, now_ms);
             }
-            (Input::Credit, Some(_)) => self.wake(id, Wait::Credit, now_ms),
+            (Input::Credit, Some(_)) => self.continue_stream(id, Wait::Credit, now_ms),
             // A proposed write or a job keeps its budgets: cancelling it saves no work. A call that waits
             // for a turn keeps its slot, which bounds the queue.
             (Input::Close, Some(call))
@@ -254,9 +254,8 @@ impl Service {
     pub fn work(&mut self, now_ms: u64) {
         let version = self.replica.store().auth().version();
         if std::mem::replace(&mut self.auth_version, version) != version {
-            // A stream is checked again in its next turn, and one of renewals at its next message.
-            let streams = self.calls.iter().filter(|(_, call)| !call.method().keeps_alive());
-            let ids: Vec<_> = streams.map(|(id, _)| id).collect();
+            // A stream is checked again in its next turn.
+            let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
             ids.into_iter().for_each(|id| self.wake(id, Wait::Idle, now_ms));
         }
         if self.must_scan() {

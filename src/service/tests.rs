@@ -280,16 +280,16 @@ fn a_delete_passes_values_that_wait_for_memory_and_may_use_their_budgets() {
     let mut solo =
         Solo::new(Limits { response_bytes: 600_000, ..Limits::default() }, 16 << 20).ready();
     solo.fill(110, 100_000);
-    solo.service.tell(crate::replica::Input::ResidentMemory(32 << 20), solo.now_ms);
+    solo.service.tell(crate::replica::Input::ResidentMemory(17 << 20), solo.now_ms);
 
-    // Two such responses are all that the budget allows one client.
+    // The budget allows one client only a few such responses.
     let update = |key| Request::Put(pb::PutRequest { prev_kv: true, ..put(key, 1) });
     (0..8).for_each(|slot| solo.input(slot, Input::open(HEAD, update(slot))));
     assert!(solo.run(1).is_empty());
     let delete =
         pb::DeleteRangeRequest { key: "k00100".into(), prev_kv: true, ..Default::default() };
     solo.input(8, Input::open(HEAD, Request::DeleteRange(delete)));
-    let outputs = solo.run(1);
+    let outputs = Vec::from_iter((0..20).flat_map(|_| solo.run(1)));
     assert!(matches!(outputs[..], [(call, Output::Last(_))] if call == id(8)), "{outputs:?}");
     solo.input(8, Input::Close);
 

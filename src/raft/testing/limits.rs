@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::cluster::{Cluster, batch, configuration, default_config};
+use super::cluster::{batch, configuration, default_config};
 use crate::raft::{
     ChangeError, Config, ImpossibleMessage, MAX_COMMITTED_BYTES, MAX_PENDING_READS,
     MAX_UNSETTLED_BYTES, Message, Position, ProposeError, Raft, ReadError, ReadyNumber, Recovered,
     RoleName,
 };
-use crate::types::{Entry, HUNG_DISK_MS, HardState, Index, NodeId, SnapshotMeta, Term, Timing};
+use crate::types::{Entry, HUNG_DISK_MS, HardState, Index, NodeId, SnapshotMeta, Term};
 
 const ENTRY_BYTES: usize = 1 << 20;
 

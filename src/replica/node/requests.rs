@@ -46,7 +46,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a client's write that was [admitted](Replica::admit_write).
+    /// Handles a client's write. The caller bounds the number of those that were not [admitted](Replica::admit_write).
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
         if let Some(leader) = self.delegate_for(&command) {
             return self.requests.delegate(leader, reply, &command, &mut self.output, now_ms);

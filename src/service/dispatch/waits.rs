@@ -52,10 +52,19 @@ impl Service {
         }
     }
 
-    /// Continues a stream if it has this wait. A lent one counts as idle, and must return first.
-    pub(super) fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
+    /// Handles an input that a stream may wait for.
+    pub(super) fn continue_stream(&mut self, id: CallId, from: Wait, now_ms: u64) {
         if self.ends_wait(id, from, now_ms) {
             self.resume(id, now_ms);
+        } else {
+            self.wake(id, from, now_ms);
+        }
+    }
+
+    /// Gives a stream its next turn if it has this wait. A lent one counts as idle, and must return first.
+    pub(super) fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
+        if self.ends_wait(id, from, now_ms) {
+            self.wait(id, Wait::Turn, None, now_ms);
         } else if from == Wait::Idle && self.calls.open(id).wait == Wait::Lent {
             self.wait(id, Wait::Return, None, now_ms);
         }
