@@ -340,6 +340,11 @@ impl<R> Writes<R> {
         }
 
         let max_bytes = self.flow.batch_bytes(route, in_flight, is_closed, now_ms)?;
+        self.take_first(max_bytes)
+    }
+
+    /// Takes the first batch of the queue, or its first part if it exceeds `max_bytes`.
+    fn take_first(&mut self, max_bytes: usize) -> Option<Batch<R>> {
         let batch = self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())?;
         self.last_bytes = batch.builder.len_bytes();
         Some(batch)
@@ -795,10 +800,7 @@ mod tests {
         let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
         writes.push_forwarded(NodeId(2), 2, None, &forwarded, 0).expect("a valid batch");
         writes.push(Waiter::Local(3), &commands[3], 0);
-        let parts: Vec<_> = std::iter::from_fn(|| {
-            writes.queue.front_mut()?.cut(2 * size).or_else(|| writes.queue.pop_front())
-        })
-        .collect();
+        let parts: Vec<_> = std::iter::from_fn(|| writes.take_first(2 * size)).collect();
         assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
         assert!(parts.iter().map(|part| part.builder.count()).eq([1, 2, 1]));
         assert!(parts.iter().flat_map(|part| part.builder.body()).eq(all.body()));
