@@ -88,7 +88,7 @@ enum Probe {
     Sent { is_quiet: bool },
 }
 
-/// What a [`Stall`] asks of its connection.
+/// The next step that a connection must take to detect or end a [`Stall`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StallAction {
     Ping,
