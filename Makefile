@@ -438,14 +438,10 @@ BENCH := $(ON_RELEASE) $(CARGO) run --release --locked --package mokv-bench
 VALKEY_VERSION := 9.1.0
 BENCH_ARGS ?=
 bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
-	@$(with_tools) install_programs nghttpd:nghttp2-server
 	@$(if $(filter slow-% cloud% overload%,$(PARTS)),$(with_tools) install_programs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs ss:iproute2)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		$(if $(filter ghz%,$(PARTS)),install_ghz;) \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
-
-bench-watch: release-server ## Measure watchers and leases beside etcd or MOKV_BASELINE; PARTS selects of: latency watchers idle leases expiry
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH) -- watch $(PARTS)
 
 ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) $(RELEASE_SERVER) target/ghz $(HOST)

@@ -51,8 +51,6 @@ pub(crate) enum Workload {
     Get,
     StaleGet,
     ApiGet,
-    /// The request of a get, which a web server answers with a file of the size of a value.
-    File,
     Page,
     /// A range of the first [`LIST_KEYS`] keys.
     List,
@@ -75,7 +73,7 @@ pub(crate) enum Workload {
 impl Workload {
     pub(crate) fn path(self) -> &'static str {
         match self {
-            Workload::Get | Workload::StaleGet | Workload::File => RANGE,
+            Workload::Get | Workload::StaleGet => RANGE,
             Workload::Page | Workload::List | Workload::ObjectList => RANGE,
             Workload::Put | Workload::LargePut | Workload::MixedPut => PUT,
             Workload::Update | Workload::Replace | Workload::ObjectReplace => TXN,
@@ -107,7 +105,7 @@ impl Workload {
     pub(crate) fn request(self, key: usize, revisions: &[Cell<i64>], message: &mut Vec<u8>) {
         message.clear();
         match self {
-            Workload::Get | Workload::ApiGet | Workload::File => fields(&[&digits(key)], message),
+            Workload::Get | Workload::ApiGet => fields(&[&digits(key)], message),
             Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => {
                 fields(&[&digits(key), self.value(key)], message);
             }
@@ -138,7 +136,6 @@ impl Workload {
             Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => true,
             Workload::Get | Workload::StaleGet => response.len() > PAYLOAD_BYTES,
             Workload::ApiGet => response.len() > VALUE.len(),
-            Workload::File => VALUE.ends_with(response),
             Workload::Page => response.len() > PAGE_KEYS * PAYLOAD_BYTES,
             Workload::List => response.len() > LIST_KEYS * PAYLOAD_BYTES,
             Workload::ObjectList => response.len() > OBJECTS.len() * OBJECT_BYTES,

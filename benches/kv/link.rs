@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,8 +12,6 @@ use crate::Result;
 
 /// The round trip between two regions.
 pub(crate) const FAR: Duration = Duration::from_millis(30);
-
-pub(crate) static DELAYED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// The speed of a connection. The default has no limits.
 #[derive(Clone, Copy, Default)]
@@ -100,7 +97,6 @@ fn forward(mut from: TcpStream, mut to: TcpStream, speed: impl Fn() -> Speed + S
         for (due, bytes) in line {
             thread::sleep(due.saturating_duration_since(Instant::now()));
             to.write_all(&bytes)?;
-            DELAYED_BYTES.fetch_add(bytes.len(), Ordering::Relaxed);
         }
         to.shutdown(Shutdown::Both)
     });

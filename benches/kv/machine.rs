@@ -39,6 +39,31 @@ fn file_system(path: &Path) -> Result<String> {
     Ok(mount.map_or("unknown".to_owned(), |fields| format!("{} ({})", fields[2], fields[0])))
 }
 
+/// The clock ticks of all processors since the machine started.
+pub(crate) struct Ticks {
+    all: u64,
+    /// The ticks in which a processor had work, but the host of this virtual machine ran something else.
+    stolen: u64,
+}
+
+impl Ticks {
+    pub(crate) fn now() -> Result<Ticks> {
+        // The first line has user, nice, system, idle, iowait, irq, softirq and steal; see proc_stat(5).
+        let stat = fs::read_to_string("/proc/stat")?;
+        let fields = stat.split_whitespace().skip(1).take(8).map(str::parse);
+        let ticks: Vec<u64> = fields.collect::<std::result::Result<_, _>>()?;
+        let stolen = *ticks.get(7).ok_or("/proc/stat has no steal time")?;
+        Ok(Ticks { all: ticks.iter().sum(), stolen })
+    }
+
+    /// Returns the share of the ticks since these that were stolen.
+    pub(crate) fn stolen_percent(&self) -> Result<f64> {
+        let now = Ticks::now()?;
+        Ok(100.0 * (now.stolen - self.stolen) as f64
+            / now.all.saturating_sub(self.all).max(1) as f64)
+    }
+}
+
 /// Returns the first line that `program --version` prints.
 pub(crate) fn version(program: &OsStr) -> Result<String> {
     let output = Command::new(program).arg("--version").output();

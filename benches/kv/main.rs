@@ -9,8 +9,7 @@
 //! - Writes are checked against the store's revision, and reads by the size of the responses. A
 //!   single failed call ends its part.
 //!
-//! `make failover` kills leaders instead: see `failover`. `make bench-watch` measures watchers and
-//! leases: see `watch`.
+//! `make failover` kills leaders instead: see `failover`.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
 mod channel;
@@ -28,7 +27,7 @@ mod parts;
 mod report;
 mod store;
 mod valkey;
-mod watch;
+mod watchers;
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -49,10 +48,10 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 struct Options {
     /// Parts and rows to measure [default: all but ghz, restart, secure-shards, cores, large, recovery, kubernetes, archive, slow-disk, cloud, overload, scale and migrate]
     names: Vec<String>,
-    /// Number of rounds [default: 5; watch: 3; failover: 200]
+    /// Number of rounds [default: 5; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
     rounds: Option<NonZeroUsize>,
-    /// Length of a measurement [default: 1; watch: 4]
+    /// Length of a measurement [default: 1]
     #[arg(long, env = "MOKV_BENCH_SECONDS", value_parser = seconds)]
     seconds: Option<Duration>,
     /// Another binary of mökv, which takes the place of etcd
@@ -116,17 +115,14 @@ fn run(options: &Options) -> Result<()> {
     let machine = machine::describe(&data)?;
     println!("{machine}");
     let rounds = |default| options.rounds.map_or(default, NonZeroUsize::get);
-    let duration = |default| options.seconds.unwrap_or(Duration::from_secs(default));
+    let duration = options.seconds.unwrap_or(Duration::from_secs(1));
     match options.names.split_first() {
         Some((first, _)) if first == "failover" => {
             failover::run(&data, rounds(200), options.baseline.as_deref())
         }
-        Some((first, parts)) if first == "watch" => {
-            watch::run(&data, parts, options.baseline.as_deref(), rounds(3), duration(4))
-        }
         _ => {
             let output = options.output.clone().unwrap_or(temporary.with_file_name("bench"));
-            parts::Bench::new(options, data, output, rounds(5), duration(1)).run(&machine)
+            parts::Bench::new(options, data, output, rounds(5), duration).run(&machine)
         }
     }
 }

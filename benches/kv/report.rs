@@ -13,13 +13,6 @@ pub(crate) struct Report {
     pub(crate) markdown: String,
 }
 
-/// A bound for a ratio.
-#[derive(Clone, Copy)]
-pub(crate) enum Target {
-    AtLeast(f64),
-    AtMost(f64),
-}
-
 impl Report {
     /// Adds the figures of one round.
     pub(crate) fn record(&mut self, row: &str, store: &str, figures: &[(&str, f64)]) {
@@ -29,6 +22,14 @@ impl Report {
             let stores = self.rounds.entry(row.into()).or_default().entry((*figure).into());
             stores.or_default().entry(store.into()).or_default().push(*value);
         }
+    }
+
+    /// Adds the steal time during a part. With more than a few percent, its latencies say little.
+    pub(crate) fn steal_time(&mut self, part: &str, percent: f64) {
+        self.record(part, "machine", &[("steal_percent", percent)]);
+        let text = format!("\nSteal time during `{part}`: {percent:.1}%\n");
+        print!("{text}");
+        self.markdown += &text;
     }
 
     pub(crate) fn median(&self, row: &str, store: &str, figure: &str) -> f64 {
@@ -66,22 +67,6 @@ impl Report {
             }
         }
         objects
-    }
-}
-
-impl Target {
-    /// Returns the cell with the bound, and whether `ratio` meets it.
-    pub(crate) fn judge(self, ratio: f64) -> String {
-        let (sign, bound, is_met) = match self {
-            _ if ratio.is_nan() => return String::new(),
-            Target::AtLeast(bound) => ('≥', bound, ratio >= bound),
-            Target::AtMost(bound) => ('≤', bound, ratio <= bound),
-        };
-        format!(
-            "{sign} {}, {}",
-            (bound * 100.0).round() / 100.0,
-            if is_met { "met" } else { "missed" }
-        )
     }
 }
 

@@ -1,9 +1,6 @@
 //! Measures `mokv archive run` into a directory: its lag and memory under load, an outage of the
 //! directory, and the speed of a restore.
 
-mod limits;
-mod week;
-
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -25,19 +22,13 @@ use crate::load::{self, Load, quantile_ms};
 use crate::report::number;
 use crate::store::{self, Store};
 
-pub(super) const PART: Part = Part {
-    name: "archive",
-    rows: || [SMALL, LARGE, OUTAGE, REPLAY, WEEK, LEASES, MEMORY].map(Into::into).into(),
-    run,
-};
+pub(super) const PART: Part =
+    Part { name: "archive", rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(), run };
 
 const SMALL: &str = "archive-small";
 const LARGE: &str = "archive-large";
 const OUTAGE: &str = "archive-outage";
 const REPLAY: &str = "archive-replay";
-const WEEK: &str = "archive-week";
-const LEASES: &str = "archive-leases";
-const MEMORY: &str = "archive-memory";
 const PUTS_PER_SECOND: f64 = 10_000.0;
 /// The size of the values that make up the data. They are random, so they do not compress.
 const VALUE_BYTES: usize = 1000;
@@ -62,11 +53,7 @@ impl Archiver {
     fn start(store: &Store, endpoints: &str, retention: Duration) -> Result<Archiver> {
         store::empty_directory(&store.data.join("volume"))?;
         symlink("volume", store.data.join("mount"))?;
-        Archiver::resume(store, endpoints, retention)
-    }
 
-    /// Does the same for an existing directory.
-    fn resume(store: &Store, endpoints: &str, retention: Duration) -> Result<Archiver> {
         let (link, addr) = (store.data.join("mount"), format!("127.0.0.1:{}", free_ports(1)[0]));
         let mut command = Command::new(binary::mokv());
         command.args(["archive", "run", "--metrics-addr", &addr, "--endpoints", endpoints]);
@@ -187,13 +174,10 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     if !lines.is_empty() {
         bench.report.table("One archiver, while a directory is up or down:", HEADER, &lines);
     }
-    rows.iter().try_for_each(|row| match row.as_str() {
-        REPLAY => replay(bench, 10 * count),
-        WEEK => week::run(bench),
-        LEASES => limits::leases(bench),
-        MEMORY => limits::memory(bench),
-        _ => Ok(()),
-    })
+    if rows.iter().any(|row| row == REPLAY) {
+        replay(bench, 10 * count)?;
+    }
+    Ok(())
 }
 
 /// Writes `count` keys with random values, apart from those of the load.

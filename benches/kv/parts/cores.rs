@@ -12,8 +12,8 @@ use crate::Result;
 use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::Workload;
 use crate::load::{self, Load};
-use crate::report::{Target, cell, number};
-use crate::watch::watchers::{self, WATCH, Watchers, watch};
+use crate::report::{cell, number};
+use crate::watchers::{self, WATCH, Watchers, watch};
 
 pub(super) const PART: Part = Part { name: "cores", rows: || vec!["cores".into()], run };
 
@@ -48,11 +48,11 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     let line = |row: &str| {
         let rates = SIDES.map(|(side, _)| bench.report.median(PART.name, side, row));
         let ratio = rates[1] / rates[0];
-        vec![row.to_owned(), cell(rates), number(ratio), Target::AtLeast(1.6).judge(ratio)]
+        vec![row.to_owned(), cell(rates), number(ratio)]
     };
     let (title, lines) =
         ("With TLS and access control, and 40% of a core for each executor:", rows.map(line));
-    bench.report.table(title, "a second | one executor / two | ratio | target", &lines);
+    bench.report.table(title, "a second | one executor / two | ratio", &lines);
     Ok(())
 }
 

@@ -3,8 +3,8 @@
 use super::{Bench, Part};
 use crate::Result;
 use crate::load::{self, quantile_ms};
-use crate::report::{Target, cell};
-use crate::watch::watchers::{self, Watchers, watch};
+use crate::report::cell;
+use crate::watchers::{self, Watchers, watch};
 
 pub(super) const PART: Part =
     Part { name: "event", rows: || ROWS.map(|it| it.0.to_owned()).into(), run };
@@ -39,11 +39,10 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let line = |(_, (row, member)): (usize, &(&str, &str))| {
         let delay = bench.medians(row, "p50_ms");
         let ratios = [delay[0] / delay[1], delay[0] / delay[2]];
-        let verdict = Target::AtMost(0.5).judge(ratios[1]);
-        vec![(*member).to_owned(), cell(delay), cell(ratios), verdict]
+        vec![(*member).to_owned(), cell(delay), cell(ratios)]
     };
     let lines: Vec<_> = rows().map(line).collect();
     let title = format!("From a put to its event, {}:", bench.legend());
-    bench.report.table(&title, "one watcher at | p50, ms | ratio | target", &lines);
+    bench.report.table(&title, "one watcher at | p50, ms | ratio", &lines);
     Ok(())
 }

@@ -4,7 +4,7 @@ use super::{Bench, ETCD, Part};
 use crate::Result;
 use crate::keys::Workload::{self, Get, Put};
 use crate::load::Load;
-use crate::report::{Target, cell};
+use crate::report::cell;
 
 pub(super) const IO: Part =
     Part { name: "io", rows: || BACK_ENDS.rows(), run: |bench, rows| BACK_ENDS.run(bench, rows) };
@@ -16,14 +16,12 @@ const BACK_ENDS: Comparison = Comparison {
     subject: "Back ends",
     flags: ["--io=auto", "--io=epoll"],
     legend: "io_uring / epoll",
-    target: Some(Target::AtMost(1.0)),
 };
 const SHARDS: Comparison = Comparison {
     prefix: "executors",
     subject: "Executors",
     flags: ["--shards=4", "--shards=1"],
     legend: "four / one",
-    target: None,
 };
 
 /// The rows. Those that leave less work behind come first.
@@ -44,8 +42,6 @@ struct Comparison {
     subject: &'static str,
     flags: [&'static str; 2],
     legend: &'static str,
-    /// The bound for the CPU time with the first flag, divided by that with the second.
-    target: Option<Target>,
 }
 
 #[derive(Clone, Copy)]
@@ -116,13 +112,12 @@ impl Comparison {
                 sides.each_ref().map(|side| bench.report.median(&self.name(*row), side, figure))
             });
             let ratio = cpu[0] / cpu[1];
-            let verdict = self.target.map(|target| target.judge(ratio)).unwrap_or_default();
-            vec![row.names().1, cell(rate), cell(p50), cell(cpu), cell([ratio]), verdict]
+            vec![row.names().1, cell(rate), cell(p50), cell(cpu), cell([ratio])]
         };
         let lines = Vec::from_iter(rows.iter().map(line));
 
         let title = format!("{} of {store}, {}:", self.subject, self.legend);
-        let header = "load | calls/s | p50, ms | CPU a call, µs | ratio | target";
+        let header = "load | calls/s | p50, ms | CPU a call, µs | ratio";
         bench.report.table(&title, header, &lines);
     }
 }

@@ -1,10 +1,14 @@
 //! Finds the largest Kubernetes cluster whose traffic a store keeps up with.
 //!
 //! Each of N nodes has a lease that is updated every 10 s, and a pod that is updated every 100 s. Three API
-//! servers, one at each member, share these writes. Each watches both kinds with `prev_kv`, and lists them in
+//! servers, one at each member, share these writes. Each keeps a cache of both kinds by a watch, and lists them in
 //! pages once a minute. One compacts once a minute.
+//!
+//! As in Kubernetes 1.38, the watches ask for no previous values, and gets come from the cache. Such a get learns the
+//! store's revision by reading a missing key, and waits until the watch has reached it. A watch of one kind sees no
+//! changes of the others, so the API server asks it for its progress.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -12,8 +16,8 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes};
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{
-    CompactionRequest, RangeRequest, RangeResponse, TxnResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    CompactionRequest, RangeRequest, RangeResponse, TxnResponse, WatchCreateRequest,
+    WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use prost::Message;
 use tokio::time::{sleep_until, timeout_at};
@@ -23,8 +27,8 @@ use crate::Result;
 use crate::http2::{self, Connection, Endpoint, Stream};
 use crate::keys::{self, COMPACT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
-use crate::report::{Target, cell, number};
-use crate::watch::watchers::WATCH;
+use crate::report::{cell, number};
+use crate::watchers::WATCH;
 
 pub(super) const PART: Part = Part { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
 
@@ -39,6 +43,10 @@ const PROBE: Duration = Duration::from_secs(20);
 const CONFIRMATION: Duration = Duration::from_secs(180);
 const MAX_P99_MS: f64 = 100.0;
 const MAX_LAG: Duration = Duration::from_secs(1);
+/// The pause between two gets of one kind at one API server.
+const GET_INTERVAL: Duration = Duration::from_millis(50);
+/// The time after which Kubernetes repeats a request for progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The most writes in flight on a connection.
 const MAX_BACKLOG: usize = 1000;
 /// The ratio of the sizes of two probes. The search ends with the first size whose next one fails.
@@ -61,6 +69,16 @@ struct Objects {
     created: i64,
     began: Instant,
     duration: Duration,
+    /// The latencies of the gets, of all kinds.
+    gets: Rc<RefCell<Vec<Duration>>>,
+}
+
+/// A get that waits for the watch of its API server.
+struct Get {
+    began: Instant,
+    revision: i64,
+    /// The time of the next request for progress.
+    asks_at: Instant,
 }
 
 type Task = Pin<Box<dyn Future<Output = Result<Vec<Duration>>>>>;
@@ -88,14 +106,8 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     }
     let nodes = bench.medians(PART.name, "nodes");
     let ratios = [nodes[0] / nodes[1], nodes[0] / nodes[2]];
-    let line = vec![
-        "nodes".into(),
-        cell(nodes),
-        Target::AtLeast(130_000.0).judge(nodes[0]),
-        cell(ratios),
-        Target::AtLeast(5.0).judge(ratios[1]),
-    ];
-    let header = format!("largest cluster | {} | target | ratio | target", bench.legend());
+    let line = vec!["nodes".into(), cell(nodes), cell(ratios)];
+    let header = format!("largest cluster | {} | ratio", bench.legend());
     bench.report.table("The traffic of Kubernetes:", &header, &[line]);
     Ok(())
 }
@@ -111,9 +123,11 @@ fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration
     store.settle()?;
     let (began, endpoints, cpu) = (Instant::now(), store.endpoints()?, store.cpu()?);
     let mut tasks: Vec<Task> = vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
+    let gets = Rc::<RefCell<_>>::default();
     for (kind, revisions) in KINDS.into_iter().zip(revisions) {
         let created = revisions.iter().map(Cell::get).max().unwrap_or(0);
-        let objects = Rc::new(Objects { kind, revisions, created, began, duration });
+        let objects =
+            Rc::new(Objects { kind, revisions, created, began, duration, gets: Rc::clone(&gets) });
         for (number, member) in endpoints.iter().enumerate() {
             tasks.push(Box::pin(objects.clone().write(member.clone(), number)));
             tasks.push(Box::pin(objects.clone().watch(member.clone())));
@@ -123,8 +137,10 @@ fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration
     let times = load::block_on(duration, load::join(tasks.into_iter()));
     let p99_ms = times.map(|times| quantile_ms(&mut times.concat(), 0.99));
     let cores = (store.cpu()? - cpu).div_duration_f64(began.elapsed());
-    let result =
-        p99_ms.as_ref().map_or_else(ToString::to_string, |ms| format!("p99 {} ms", number(*ms)));
+    let result = p99_ms.as_ref().map_or_else(ToString::to_string, |ms| {
+        let [median, p99] = [0.5, 0.99].map(|it| number(quantile_ms(&mut gets.borrow_mut(), it)));
+        format!("p99 of writes {} ms; gets {median} ms, p99 {p99} ms", number(*ms))
+    });
     eprintln!("  {name}, {nodes} nodes for {duration:?}: {result}; {cores:.2} cores");
     Ok(p99_ms.is_ok_and(|ms| ms < MAX_P99_MS))
 }
@@ -195,29 +211,69 @@ impl Objects {
         }
     }
 
-    /// Receives the event of every write. Fails if one comes late.
+    /// Receives the event of every write, and makes gets meanwhile. Fails if either comes late.
     async fn watch(self: Rc<Self>, member: Endpoint) -> Result<Vec<Duration>> {
-        let (mut stream, (key, range_end)) =
-            (Stream::open(&member.addr, WATCH).await?, self.kind.range());
-        let start_revision = self.created + 1;
-        let request =
-            WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..<_>::default() };
+        let mut stream = Stream::open(&member.addr, WATCH).await?;
+        let mut reader = Connection::open(&member, RANGE).await?;
+        let (key, range_end) = self.kind.range();
+        let request = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: self.created + 1,
+            ..<_>::default()
+        };
         stream.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+
         let mut missing = self.writes();
+        let mut cached = self.created;
+        let mut waiting: Option<Get> = None;
+        let mut next_get = Instant::now();
         while missing > 0 {
+            if waiting.is_none() && Instant::now() >= next_get {
+                waiting = Some(self.begin_get(&mut reader).await?);
+            }
+            if let Some(get) = waiting.take_if(|get| get.revision <= cached) {
+                self.gets.borrow_mut().push(get.began.elapsed());
+                next_get = Instant::now() + GET_INTERVAL;
+            }
+            if let Some(get) = &mut waiting {
+                get.ask_for_progress(&mut stream)?;
+            }
+
             let response: WatchResponse = stream.receive().await?;
-            if response.canceled {
-                return Err("a watch was cancelled".into());
-            }
-            for event in response.events {
-                let (mut new, _) = event.kv.zip(event.prev_kv).ok_or("an event lacks a value")?;
-                if self.began.elapsed() > Duration::from_micros(new.value.get_u64()) + MAX_LAG {
-                    return Err("a watcher is a second behind".into());
-                }
-                missing -= 1;
-            }
+            missing -= response.events.len() as u64;
+            cached = cached.max(self.revision_after(response)?);
         }
         Ok(Vec::new())
+    }
+
+    /// Reads the store's revision.
+    async fn begin_get(&self, reader: &mut Connection) -> Result<Get> {
+        let began = Instant::now();
+        let request = RangeRequest { key: self.kind.prefix.into(), limit: 1, ..<_>::default() };
+        let response = RangeResponse::decode(&*reader.call(&request.encode_to_vec()).await?)?;
+        Ok(Get { began, revision: response.header.unwrap_or_default().revision, asks_at: began })
+    }
+
+    /// Checks a response of the watch. Returns the revision up to which it shows the cache to be complete.
+    fn revision_after(&self, response: WatchResponse) -> Result<i64> {
+        if response.canceled {
+            return Err("a watch was cancelled".into());
+        }
+        if response.created {
+            return Ok(0);
+        }
+
+        // A response without events reports progress.
+        let mut revision = response.header.unwrap_or_default().revision;
+        for event in response.events {
+            let mut pair = event.kv.ok_or("an event lacks its value")?;
+            if self.began.elapsed() > Duration::from_micros(pair.value.get_u64()) + MAX_LAG {
+                return Err("a watcher is a second behind".into());
+            }
+            revision = pair.mod_revision;
+        }
+        Ok(revision)
     }
 
     /// Lists all objects at one revision, once a minute. The API servers take turns.
@@ -243,6 +299,20 @@ impl Objects {
             }
         }
         Ok(Vec::new())
+    }
+}
+
+impl Get {
+    fn ask_for_progress(&mut self, stream: &mut Stream) -> Result<()> {
+        if self.began.elapsed() > MAX_LAG {
+            return Err("a get has waited for a second".into());
+        }
+        if Instant::now() >= self.asks_at {
+            self.asks_at = Instant::now() + PROGRESS_INTERVAL;
+            let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+            stream.send(&WatchRequest { request_union: Some(request) });
+        }
+        Ok(())
     }
 }
 

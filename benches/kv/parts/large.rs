@@ -13,14 +13,13 @@ use super::{Bench, ETCD, Part};
 use crate::http2::{self, Connection, Endpoint};
 use crate::keys::{self, PUT, RANGE, Workload};
 use crate::load::{self, Load, micros_each};
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 use crate::store::{self, POLL_INTERVAL, Server, Store};
 use crate::{Result, etcd};
 
 pub(super) const LARGE: Part = Part { name: "large", rows: || vec!["large".into()], run: large };
 
-/// The size for which the targets are set.
-const FULL_BYTES: u64 = 3_000_000_000;
+const DEFAULT_BYTES: u64 = 3_000_000_000;
 /// The overwritten values that a compaction leaves, for each key.
 const HISTORY: f64 = 0.6;
 const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
@@ -204,7 +203,7 @@ fn peak_mb(server: &Server) -> Result<f64> {
 
 /// Has one round, in which as many bytes are put as the store has with its history.
 fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
-    for data in Data::select(bench, LARGE.name, &[FULL_BYTES])? {
+    for data in Data::select(bench, LARGE.name, &[DEFAULT_BYTES])? {
         for name in bench.measured() {
             let store = data.start(bench, name)?;
             let planned = Duration::from_secs_f64(data.values() as f64 / OVERWRITE_RATE);
@@ -238,20 +237,18 @@ fn show_large(bench: &mut Bench<'_>, data: &Data) {
     let [disk, memory, cpu, restart, catch_up] =
         ["disk_bytes_a_byte", "resident_bytes_a_byte", "cpu_us", "restart_s", "catch_up_s"]
             .map(|it| bench.medians(&data.row, it));
-    // A smaller store may exceed the target by the memory that does not depend on the data.
-    let most_memory = if data.bytes < FULL_BYTES as f64 { 1.15 + 210e6 / data.bytes } else { 1.2 };
-    let line = |title: &str, values: [f64; 3], verdict: String| {
-        vec![title.to_owned(), cell(values), number(values[0] / values[1]), verdict]
+    let line = |title: &str, values: [f64; 3]| {
+        vec![title.to_owned(), cell(values), number(values[0] / values[1])]
     };
     let lines = [
-        line("bytes written to a disk for each byte put", disk, Target::AtMost(3.0).judge(disk[0])),
-        line("resident bytes for each byte", memory, Target::AtMost(most_memory).judge(memory[0])),
-        line("CPU a put, µs", cpu, Target::AtLeast(3.0).judge(cpu[2] / cpu[0])),
-        line("restart, s", restart, Target::AtMost(0.5).judge(restart[0] / restart[1])),
-        line("catch-up of an empty member, s", catch_up, String::new()),
+        line("bytes written to a disk for each byte put", disk),
+        line("resident bytes for each byte", memory),
+        line("CPU a put, µs", cpu),
+        line("restart, s", restart),
+        line("catch-up of an empty member, s", catch_up),
     ];
     let title = format!("{data}, overwritten at 2,500/s:");
-    let header = format!("measure | {} | of the baseline | target", bench.legend());
+    let header = format!("measure | {} | of the baseline", bench.legend());
     bench.report.table(&title, &header, &lines);
 }
 

@@ -15,7 +15,7 @@ use super::large::Data;
 use super::{Bench, ETCD, Part};
 use crate::http2::Connection;
 use crate::keys::{self, PUT};
-use crate::report::{Target, cell};
+use crate::report::cell;
 use crate::store::{self, POLL_INTERVAL, Store};
 use crate::{Result, load};
 
@@ -50,15 +50,12 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
             bench.report.record(&data.row, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
         }
         let medians = FIGURES.map(|figure| bench.medians(&data.row, figure));
-        // The targets hold beside release 0.5.0.
-        let ([.., pause_s], target) = (medians, if is_compacted { 0.5 } else { 0.8 });
         let mut line = vec![format!("{data}{}", if is_compacted { ", compacted" } else { "" })];
         line.extend(medians.map(cell));
-        line.push(Target::AtMost(target).judge(pause_s[0] / pause_s[1]));
         lines.push(line);
     }
     let header = "data | check, while etcd takes writes | freeze | etcd stops | mökv starts | \
-                  pause without etcd's stop | target";
+                  pause without etcd's stop";
     bench.report.table(
         &format!("A migration of three members, in seconds, {}:", names.join(" / ")),
         header,

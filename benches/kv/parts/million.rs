@@ -12,7 +12,7 @@ use super::{Bench, Part, STORES};
 use crate::Result;
 use crate::keys::{self, PAYLOAD_BYTES, VALUE, Workload};
 use crate::load::{self, Load, quantile_ms};
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 use crate::store::{self, Store};
 
 pub(super) const PART: Part =
@@ -74,15 +74,14 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             ["per_second", "snapshots", "p50_ms", "p99_ms", "p999_ms"]
                 .map(|it| bench.medians(TAIL, it));
         let ratios = [p999[0] / p999[1], p999[0] / p999[2]];
-        let verdict = Target::AtMost(0.2).judge(ratios[1]);
         let figures = [rate, snapshots, p50, p99, p999].map(cell).into();
         bench.report.table(
             &format!(
                 "Open loop at half of the saturated rate, {count_text} keys, {}:",
                 bench.legend()
             ),
-            "call | calls/s | snapshots | p50, ms | p99, ms | p99.9, ms | ratio | target",
-            &[[vec!["put".to_owned()], figures, vec![cell(ratios), verdict]].concat()],
+            "call | calls/s | snapshots | p50, ms | p99, ms | p99.9, ms | ratio",
+            &[[vec!["put".to_owned()], figures, vec![cell(ratios)]].concat()],
         );
     }
     Ok(())

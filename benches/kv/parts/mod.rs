@@ -9,7 +9,6 @@ mod flags;
 mod ghz;
 mod kubernetes;
 mod large;
-mod limit;
 mod migrate;
 mod million;
 mod observed;
@@ -59,7 +58,6 @@ const PARTS: &[Part] = &[
     rates::EVERYDAY,
     flags::IO,
     flags::EXECUTORS,
-    limit::PART,
     event::PART,
     shards::PART,
     auth::PART,
@@ -154,7 +152,11 @@ impl<'a> Bench<'a> {
             }
             eprintln!("\n== {} (at {} s)", part.name, began.elapsed().as_secs());
             store::empty_directory(&self.data)?;
-            if let Err(error) = (part.run)(&mut self, &rows) {
+            let ticks = machine::Ticks::now()?;
+            let result = (part.run)(&mut self, &rows);
+            self.report.steal_time(part.name, ticks.stolen_percent()?);
+
+            if let Err(error) = result {
                 let logs = self.data.with_file_name(format!("bench-{}", part.name));
                 store::empty_directory(&logs)?;
                 fs::rename(&self.data, &logs)?;

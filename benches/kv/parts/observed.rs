@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Bench, MOKV, Part};
 use crate::keys::Workload;
 use crate::load::Load;
-use crate::report::{Target, cell};
+use crate::report::cell;
 use crate::{Result, store};
 
 pub(super) const PART: Part =
@@ -29,14 +29,12 @@ struct Row {
     name: &'static str,
     workload: Workload,
     side: Side,
-    /// The most CPU time, as a multiple of that of the plain side.
-    target: f64,
 }
 
 const ROWS: [Row; 3] = [
-    Row { name: "top-get", workload: Workload::Get, side: Side::Top, target: 1.1 },
-    Row { name: "top-put", workload: Workload::Put, side: Side::Top, target: 1.1 },
-    Row { name: "audit-put", workload: Workload::Put, side: Side::Audit, target: 1.25 },
+    Row { name: "top-get", workload: Workload::Get, side: Side::Top },
+    Row { name: "top-put", workload: Workload::Put, side: Side::Top },
+    Row { name: "audit-put", workload: Workload::Put, side: Side::Audit },
 ];
 const SIDES: [&str; 2] = ["with", "without"];
 
@@ -65,18 +63,12 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
         let [rate, cpu] = ["per_second", "cpu_us"]
             .map(|figure| SIDES.map(|it| bench.report.median(row.name, it, figure)));
         let ratio = cpu[0] / cpu[1];
-        vec![
-            row.name.to_owned(),
-            cell(rate),
-            cell(cpu),
-            format!("{ratio:.2}"),
-            Target::AtMost(row.target).judge(ratio),
-        ]
+        vec![row.name.to_owned(), cell(rate), cell(cpu), format!("{ratio:.2}")]
     };
     let lines = Vec::from_iter(rows.iter().map(line));
     bench.report.table(
         "Observers at 24x40, with / without:",
-        "row | calls/s | CPU a call, µs | ratio | target",
+        "row | calls/s | CPU a call, µs | ratio",
         &lines,
     );
     Ok(())

@@ -4,7 +4,7 @@ use super::{Bench, FLOOR, Part};
 use crate::Result;
 use crate::keys::{self, KEYS, Workload};
 use crate::load::Load;
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 use crate::store::Store;
 
 pub(super) const EVERYDAY: Part =
@@ -39,18 +39,15 @@ fn everyday(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             number(f64::from(*rate)),
             format!("{} / {}", cell(p50), number(floor_p50)),
             number(p50[0] / p50[1]),
-            Target::AtMost(1.0).judge(p50[0] / p50[1]),
             format!("{} / {}", cell(cpu), number(floor_cpu)),
             cell(cpu.map(|it| it / floor_cpu)),
-            Target::AtMost(1.8).judge(cpu[0] / floor_cpu),
             number(cpu[2] / cpu[0]),
-            Target::AtLeast(3.0).judge(cpu[2] / cpu[0]),
         ]
     };
     let lines = Vec::from_iter(rates.iter().map(line));
     let title = format!("Puts at a fixed rate, {} / {FLOOR}:", bench.legend());
-    let header = "puts/s | p50, ms | of the baseline | target | CPU a put, µs | times the floor \
-                  | target | etcd's ratio | target";
+    let header = "puts/s | p50, ms | of the baseline | CPU a put, µs | times the floor \
+                  | etcd's ratio";
     bench.report.table(&title, header, &lines);
     Ok(())
 }

@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::large::{Data, OVERWRITE_RATE};
 use super::{Bench, ETCD, MOKV, Part};
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 use crate::store::{self, POLL_INTERVAL, Server, Store};
 use crate::{Result, keys, link, load};
 
@@ -18,15 +18,15 @@ pub(super) const PART: Part =
 
 const ROWS: [&str; 4] = ["recovery-large", "recovery-small", "recovery-far", "recovery-tail"];
 const LIMIT: Duration = Duration::from_secs(600);
-/// The figures, their titles, and their targets as a part of those of release 0.5.0.
-const FIGURES: [(&str, &str, f64); 7] = [
-    ("restart_s", "restart, s", 0.6),
-    ("restart_cpu_s", "its CPU time, s", 1.1),
-    ("restart_peak_mb", "its peak memory, MB", 1.1),
-    ("catch_up_s", "catch-up under 500 puts/s, s", 0.5),
-    ("catch_up_peak_mb", "its peak memory, MB", 1.1),
-    ("far_s", "catch-up over 30 ms, s", 0.5),
-    ("backup_s", "backup, s", 0.6),
+/// The figures and their titles.
+const FIGURES: [(&str, &str); 7] = [
+    ("restart_s", "restart, s"),
+    ("restart_cpu_s", "its CPU time, s"),
+    ("restart_peak_mb", "its peak memory, MB"),
+    ("catch_up_s", "catch-up under 500 puts/s, s"),
+    ("catch_up_peak_mb", "its peak memory, MB"),
+    ("far_s", "catch-up over 30 ms, s"),
+    ("backup_s", "backup, s"),
 ];
 
 fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
@@ -48,15 +48,14 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 }
 
 fn show(bench: &mut Bench<'_>, data: &Data) {
-    let line = |(figure, title, target): (&str, &str, f64)| {
+    let line = |(figure, title): (&str, &str)| {
         let values = bench.medians(&data.row, figure);
         let [baseline, etcd] = [values[0] / values[1], values[0] / values[2]];
-        let verdict = Target::AtMost(target).judge(baseline);
-        let cells = vec![title.to_owned(), cell(values), number(baseline), verdict, number(etcd)];
+        let cells = vec![title.to_owned(), cell(values), number(baseline), number(etcd)];
         (!values[0].is_nan()).then_some(cells)
     };
     let lines = Vec::from_iter(FIGURES.into_iter().filter_map(line));
-    let header = format!("measure | {} | of the baseline | target | of etcd", bench.legend());
+    let header = format!("measure | {} | of the baseline | of etcd", bench.legend());
     bench.report.table(&format!("{data}:"), &header, &lines);
 }
 
@@ -107,14 +106,10 @@ fn tails(bench: &mut Bench<'_>, data: &Data) -> Result<()> {
         |(name, mut times)| {
             let p99_ms = load::quantile_ms(&mut times, 0.99);
             bench.report.record(&data.row, MOKV, &[(&format!("{name}_p99_ms"), p99_ms)]);
-            vec![name.to_owned(), number(p99_ms), Target::AtMost(50.0).judge(p99_ms)]
+            vec![name.to_owned(), number(p99_ms)]
         },
     );
-    bench.report.table(
-        &format!("{data}, and 2,500 puts/s:"),
-        "during a | p99, ms | target",
-        &lines,
-    );
+    bench.report.table(&format!("{data}, and 2,500 puts/s:"), "during a | p99, ms", &lines);
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::{Bench, ETCD, Part};
 use crate::keys::{self, VALUE};
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 use crate::store::Store;
 use crate::{Result, store};
 
@@ -25,8 +25,8 @@ fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             bench.report.record(IDLE.name, name, &[("percent_of_a_core", share * 100.0)]);
         }
     }
-    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core", 0.5);
-    let header = format!("three idle members | {} | ratio | target", bench.legend());
+    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core");
+    let header = format!("three idle members | {} | ratio", bench.legend());
     bench.report.table("Without load:", &header, &[line]);
     Ok(())
 }
@@ -53,11 +53,11 @@ fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         },
     )?;
     let lines = [
-        line(bench, RESTART.name, "seconds", "until it serves, s", 1.5),
-        line(bench, RESTART.name, "peak_mib", "peak memory, MiB", 1.1),
+        line(bench, RESTART.name, "seconds", "until it serves, s"),
+        line(bench, RESTART.name, "peak_mib", "peak memory, MiB"),
     ];
     let title = format!("A member with {} keys:", number(count as f64));
-    let header = format!("restart | {} | ratio | target", stores.join(" / "));
+    let header = format!("restart | {} | ratio", stores.join(" / "));
     bench.report.table(&title, &header, &lines);
     Ok(())
 }
@@ -74,9 +74,9 @@ pub(super) fn time_restart(store: &mut Store, at: usize, key: usize) -> Result<(
     Ok((began.elapsed().as_secs_f64(), value))
 }
 
-/// Returns the cells of a figure. The `target` holds for the last release as the baseline.
-fn line(bench: &Bench<'_>, row: &str, figure: &str, title: &str, target: f64) -> Vec<String> {
+/// Returns the cells of a figure.
+fn line(bench: &Bench<'_>, row: &str, figure: &str, title: &str) -> Vec<String> {
     let values = bench.medians(row, figure);
     let ratios = [values[0] / values[1], values[0] / values[2]];
-    vec![title.to_owned(), cell(values), cell(ratios), Target::AtMost(target).judge(ratios[0])]
+    vec![title.to_owned(), cell(values), cell(ratios)]
 }

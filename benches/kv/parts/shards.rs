@@ -27,7 +27,7 @@ use crate::keys::{self, KEYS, LIST_KEYS, OBJECTS, PIPELINE};
 use crate::load::{self, Load, micros_each};
 use crate::report::cell;
 use crate::store::{self, Store};
-use crate::watch::watchers::{self, WATCH, Watchers, watch};
+use crate::watchers::{self, WATCH, Watchers, watch};
 
 pub(super) const PART: Part = Part {
     name: "shards",

@@ -14,7 +14,7 @@ use super::{Bench, ETCD, MOKV, Part};
 use crate::disk::{Disk, Flush};
 use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, Workload};
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 use crate::store::{self, Server};
 use crate::{Result, etcd, http2, load};
 
@@ -47,12 +47,12 @@ fn slow_disk(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     let line = |row: &String| {
         let [p50, p99] = ["p50_ms", "p99_ms"].map(|figure| bench.medians(row, figure));
         let ratio = p50[0] / p50[2];
-        vec![row.clone(), cell(p50), cell(p99), number(ratio), Target::AtMost(1.0).judge(ratio)]
+        vec![row.clone(), cell(p50), cell(p99), number(ratio)]
     };
     let title =
         format!("Lone puts to one member, with a journal and flushes of 5 ms, {}:", bench.legend());
     let lines = Vec::from_iter(rows.iter().map(line));
-    bench.report.table(&title, "filesystem | p50, ms | p99, ms | of etcd's p50 | target", &lines);
+    bench.report.table(&title, "filesystem | p50, ms | p99, ms | of etcd's p50", &lines);
     Ok(())
 }
 

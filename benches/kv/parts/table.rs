@@ -4,29 +4,27 @@ use super::{Bench, ETCD, MOKV, Part, STORES, plot};
 use crate::Result;
 use crate::keys::Workload::{self, ApiGet, ApiSet, Get, LargePut, MixedPut, Page, Put, Update};
 use crate::load::Load;
-use crate::report::{Target, cell, number};
+use crate::report::{cell, number};
 
-pub(super) const PART: Part =
-    Part { name: "table", rows: || ROWS.iter().map(|it| it.0.name()).collect(), run };
+pub(super) const PART: Part = Part { name: "table", rows: || ROWS.map(Row::name).into(), run };
 
-/// The rows, with the least ratio of etcd's CPU time to mökv's.
-const ROWS: [(Row, Option<f64>); 16] = [
-    (Row::new(Put, 24, 40), Some(10.0)),
-    (Row::new(Put, 51, 1), Some(6.0)),
-    (Row::new(Put, 999, 1), Some(8.0)),
-    (Row::new(Put, 1, 1), Some(2.5)),
-    (Row::large(LargePut), Some(6.0)),
-    (Row::large(MixedPut), None),
-    (Row::new(Get, 24, 40), Some(8.0)),
-    (Row::new(Get, 51, 1), Some(5.0)),
-    (Row::new(Get, 999, 1), Some(6.0)),
-    (Row::new(Get, 1, 1), Some(3.0)),
-    (Row::new(Update, 24, 40), None),
-    (Row::new(Page, 24, 40), None),
-    (Row { tls: true, ..Row::new(Put, 24, 40) }, None),
-    (Row { tls: true, ..Row::new(Get, 24, 40) }, None),
-    (Row::new(ApiSet, 24, 40), None),
-    (Row::new(ApiGet, 24, 40), None),
+const ROWS: [Row; 16] = [
+    Row::new(Put, 24, 40),
+    Row::new(Put, 51, 1),
+    Row::new(Put, 999, 1),
+    Row::new(Put, 1, 1),
+    Row::large(LargePut),
+    Row::large(MixedPut),
+    Row::new(Get, 24, 40),
+    Row::new(Get, 51, 1),
+    Row::new(Get, 999, 1),
+    Row::new(Get, 1, 1),
+    Row::new(Update, 24, 40),
+    Row::new(Page, 24, 40),
+    Row { tls: true, ..Row::new(Put, 24, 40) },
+    Row { tls: true, ..Row::new(Get, 24, 40) },
+    Row::new(ApiSet, 24, 40),
+    Row::new(ApiGet, 24, 40),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,7 +48,7 @@ impl Row {
             Put => ("put", "put"),
             LargePut => ("put4k", "put of 4 KiB"),
             MixedPut => ("put-mixed", "put of mixed sizes"),
-            Get | Workload::File => ("get", "get"),
+            Get => ("get", "get"),
             Update => ("txn", "Kubernetes' transaction"),
             Page => ("page", "page of 100 keys"),
             ApiSet => ("api-set", "`api.KV/Set`"),
@@ -77,11 +75,11 @@ impl Row {
 }
 
 fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
-    let selected: Vec<_> = ROWS.into_iter().filter(|it| names.contains(&it.0.name())).collect();
+    let selected: Vec<_> = ROWS.into_iter().filter(|it| names.contains(&it.name())).collect();
     for tls in [false, true] {
         for store in bench.turns(&bench.measured()) {
-            let mut rows: Vec<_> = ROWS.into_iter().map(|it| it.0).collect();
-            rows.retain(|row| row.tls == tls && selected.iter().any(|it| it.0.on(store) == *row));
+            let mut rows: Vec<_> = ROWS.into();
+            rows.retain(|row| row.tls == tls && selected.iter().any(|it| it.on(store) == *row));
             rows.sort_by_key(|row| row.load.workload);
             if !rows.is_empty() {
                 measure(bench, store, tls, &rows)?;
@@ -102,10 +100,10 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, tls: bool, rows: &[Row]) -
     Ok(())
 }
 
-fn show(bench: &mut Bench<'_>, rows: &[(Row, Option<f64>)]) -> Result<()> {
+fn show(bench: &mut Bench<'_>, rows: &[Row]) -> Result<()> {
     let (mut lines, mut bars) = (Vec::new(), Vec::new());
     let plotted = if bench.measured().contains(&ETCD) { 2 } else { 1 };
-    for (row, of_etcd) in rows {
+    for row in rows {
         let [rate, p99, cpu] = ["per_second", "p99_ms", "cpu_us"].map(|figure| {
             STORES.map(|store| bench.report.median(&row.on(store).name(), store, figure))
         });
@@ -116,16 +114,14 @@ fn show(bench: &mut Bench<'_>, rows: &[(Row, Option<f64>)]) -> Result<()> {
             cell(p99),
             cell(cpu),
             number(cpu[0] / cpu[1]),
-            Target::AtMost(1.1).judge(cpu[0] / cpu[1]),
             number(cpu[2] / cpu[0]),
-            of_etcd.map(|it| Target::AtLeast(it).judge(cpu[2] / cpu[0])).unwrap_or_default(),
         ]);
-        if of_etcd.is_some() && !bench.options.alone {
+        if !row.tls && matches!(row.load.workload, Put | LargePut | Get) && !bench.options.alone {
             bars.push((row.names().1, [rate[0] / rate[plotted], cpu[plotted] / cpu[0]]));
         }
     }
     let header = "connections x calls | calls/s | ratio | p99, ms | CPU a call, µs \
-                  | of the baseline | target | etcd's ratio | target";
+                  | of the baseline | etcd's ratio";
     bench.report.table(&format!("Calls at all members, {}:", bench.legend()), header, &lines);
     if bars.is_empty() {
         Ok(())

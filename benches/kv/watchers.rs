@@ -1,0 +1,119 @@
+//! Opens watchers, checks their events, and measures how long those take.
+
+use std::time::{Duration, Instant};
+
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
+use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
+use tokio::try_join;
+
+use crate::Result;
+use crate::http2::{Connection, Endpoint, Stream};
+use crate::keys::{PUT, name, put};
+use crate::load::join;
+
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// The watchers of one connection.
+pub(crate) struct Watchers {
+    pub(crate) stream: Stream,
+    /// The key of each watcher and the revision of its last event, by its id.
+    watched: Vec<(bytes::Bytes, i64)>,
+}
+
+impl Watchers {
+    /// Opens a stream, and waits until the member has confirmed each watcher.
+    pub(crate) async fn create(
+        member: String,
+        requests: Vec<WatchCreateRequest>,
+    ) -> Result<Watchers> {
+        Watchers::on(Stream::open(&member, WATCH).await?, requests).await
+    }
+
+    /// Creates the watchers on a new stream.
+    pub(crate) async fn on(
+        mut stream: Stream,
+        requests: Vec<WatchCreateRequest>,
+    ) -> Result<Watchers> {
+        let watched: Vec<_> = requests.iter().map(|request| (request.key.clone(), 0)).collect();
+        for request in requests {
+            stream
+                .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        }
+        Watchers::confirm(stream, watched).await
+    }
+
+    /// Creates `count` watchers of `key`, each in a call of its own.
+    pub(crate) async fn apart(
+        connection: Connection,
+        key: usize,
+        count: usize,
+    ) -> Result<Watchers> {
+        let mut stream = Stream::on(connection);
+        for watch_id in 0..count as i64 {
+            if watch_id > 0 {
+                stream.begin_call();
+            }
+            let request = WatchCreateRequest { watch_id, ..watch(key) };
+            stream
+                .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        }
+        Watchers::confirm(stream, vec![(name(key).into(), 0); count]).await
+    }
+
+    /// Waits until the member has confirmed each watcher.
+    async fn confirm(mut stream: Stream, watched: Vec<(bytes::Bytes, i64)>) -> Result<Watchers> {
+        for _ in &watched {
+            let response: WatchResponse = stream.receive().await?;
+            assert!(response.created && !response.canceled, "a watch was refused: {response:?}");
+        }
+        Ok(Watchers { stream, watched })
+    }
+
+    /// Receives and checks one event for each watcher.
+    async fn receive(mut self) -> Result<Watchers> {
+        let (mut missing, value) = (self.watched.len(), put(0).value);
+        while missing > 0 {
+            let response: WatchResponse = self.stream.receive().await?;
+            assert!(!response.canceled, "a watch ended: {response:?}");
+            let (key, revision) = &mut self.watched[response.watch_id as usize];
+            missing = missing.checked_sub(response.events.len()).ok_or("too many events")?;
+            for event in response.events {
+                let pair = event.kv.ok_or("an event without a key")?;
+                assert!(pair.key == *key && pair.value == value, "a wrong event: {pair:?}");
+                assert!(pair.mod_revision > *revision, "a repeated event: {pair:?}");
+                *revision = pair.mod_revision;
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Puts `key` at the leader for `duration`, one call at a time. Returns the time from the sending
+/// of each put until all watchers have its event.
+pub(crate) async fn delays(
+    leader: &Endpoint,
+    mut streams: Vec<Watchers>,
+    key: usize,
+    duration: Duration,
+) -> Result<Vec<Duration>> {
+    let mut writer = Connection::open(leader, PUT).await?;
+    let (end, request, mut delays) =
+        (Instant::now() + duration, put(key).encode_to_vec(), Vec::new());
+    while delays.is_empty() || Instant::now() < end {
+        let began = Instant::now();
+        let events = async { Ok((receive(streams).await?, began.elapsed())) };
+        let (_, (idle, delay)) = try_join!(writer.call(&request), events)?;
+        streams = idle;
+        delays.push(delay);
+    }
+    Ok(delays)
+}
+
+async fn receive(streams: Vec<Watchers>) -> Result<Vec<Watchers>> {
+    join(streams.into_iter().map(Watchers::receive)).await
+}
+
+pub(crate) fn watch(key: usize) -> WatchCreateRequest {
+    WatchCreateRequest { key: name(key).into(), ..WatchCreateRequest::default() }
+}
