@@ -4,6 +4,10 @@
 //! by a quarter. The pool has sixteen. It cuts slabs of the allocator into slots of one size, fills the
 //! slabs with the lowest numbers first so that the others can empty, and returns an empty slab at once.
 //!
+//! The slabs come from an arena of their own. A store with a history grows with each write. In a shared arena,
+//! it would take the pages that the buffers of the log and the links have just freed, and each of those buffers
+//! would then fault in new pages, one by one.
+//!
 //! Large sizes depend on the allocator's page: 4 KiB on x86-64, and 64 KiB on arm64, whatever the
 //! kernel has. Members may thus count different memory for the same data.
 #![allow(unsafe_code, reason = "the pool hands out raw memory")]
@@ -11,11 +15,13 @@
 
 use std::alloc::{self, Layout};
 use std::collections::BTreeSet;
-use std::ptr::NonNull;
-use std::sync::{Mutex, MutexGuard};
+use std::ffi::{c_int, c_uint};
+use std::ptr::{NonNull, null_mut};
+use std::sync::{LazyLock, Mutex, MutexGuard};
 
 use nix::libc;
 use slab::Slab;
+use tikv_jemalloc_sys::{MALLOCX_ARENA, MALLOCX_TCACHE_NONE, mallctl, mallocx, nallocx, sdallocx};
 
 /// The pool has the sizes above this one.
 const MIN_BYTES: usize = 1 << 10;
@@ -37,6 +43,18 @@ const _: () = assert!(SLAB_BYTES / MIN_BYTES <= MAX_SLOTS);
 /// Any thread may drop the last clone of a version.
 static POOL: [Mutex<Class>; CLASSES] =
     [const { Mutex::new(Class { slabs: Slab::new(), with_room: BTreeSet::new() }) }; CLASSES];
+
+/// The flags that select the arena of the slabs.
+static IN_ARENA: LazyLock<c_int> = LazyLock::new(|| {
+    let mut arena: c_uint = 0;
+    let mut len = size_of_val(&arena);
+    // SAFETY: the name ends with a zero byte, and this command writes an `unsigned`.
+    let error = unsafe {
+        mallctl(c"arenas.create".as_ptr(), (&raw mut arena).cast(), &raw mut len, null_mut(), 0)
+    };
+    assert_eq!(error, 0, "the allocator has an arena left");
+    MALLOCX_ARENA(arena as usize) | MALLOCX_TCACHE_NONE
+});
 
 /// The slabs of one size of slots.
 struct Class {
@@ -74,7 +92,7 @@ pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
     let Class { slabs, with_room } = &mut *class;
     let number = with_room.first().copied().unwrap_or_else(|| {
         let bytes = slab_for(slot_bytes, allocated);
-        let memory = from_allocator(bytes);
+        let memory = from_arena(bytes);
         if slabs.len() >= POPULATED_FROM {
             populate(memory, bytes);
         }
@@ -113,7 +131,7 @@ pub(super) unsafe fn free(memory: NonNull<u8>, number: u32, bytes: usize) {
         let slots = class.slabs.remove(number);
         class.with_room.remove(&number);
         // SAFETY: the slab has this size, and none of its slots is in use.
-        unsafe { alloc::dealloc(slots.memory.as_ptr(), layout(slots.bytes)) };
+        unsafe { sdallocx(slots.memory.as_ptr().cast(), slots.bytes, *IN_ARENA) };
     } else if was_full {
         class.with_room.insert(number);
     }
@@ -146,7 +164,7 @@ fn all_slots(slab_bytes: usize, slot_bytes: usize) -> u128 {
 /// Returns the size to which the allocator rounds `bytes` up.
 fn allocated(bytes: usize) -> usize {
     // SAFETY: the size is not zero.
-    unsafe { tikv_jemalloc_sys::nallocx(bytes.max(1), 0) }
+    unsafe { nallocx(bytes.max(1), 0) }
 }
 
 /// Has the kernel map the pages of a slab at once, which is cheaper than a fault for each. Kernels before 5.14 refuse.
@@ -176,6 +194,13 @@ fn from_allocator(bytes: usize) -> NonNull<u8> {
     // SAFETY: the size is not zero.
     let memory = unsafe { alloc::alloc(layout(bytes)) };
     NonNull::new(memory).unwrap_or_else(|| alloc::handle_alloc_error(layout(bytes)))
+}
+
+fn from_arena(bytes: usize) -> NonNull<u8> {
+    assert!(bytes > 0, "a slab has a size");
+    // SAFETY: the size is not zero, and the arena exists.
+    let memory = unsafe { mallocx(bytes, *IN_ARENA) };
+    NonNull::new(memory.cast()).unwrap_or_else(|| alloc::handle_alloc_error(layout(bytes)))
 }
 
 fn layout(bytes: usize) -> Layout {

@@ -1,6 +1,7 @@
 //! Measures the resident memory of this process for the replica.
 
 use std::cell::Cell;
+use std::ffi::CStr;
 use std::fs::File;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
@@ -33,12 +34,14 @@ impl Resident {
         Resident { statm: statm.ok(), measure_at_ms: Cell::new(0) }
     }
 
-    /// Reports the resident memory to the replica, if that is due. Near the limit, it first returns
-    /// freed pages to the kernel.
+    /// Reports the resident memory to the replica, if that is due. It first returns pages to the kernel that have
+    /// been free for a while, and near the limit all free ones.
     pub(crate) fn report(&self, service: &mut Service, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
+        decay();
+
         // No more than an eighth of the limit is charged for the base, so that a small limit leaves room for keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
@@ -63,9 +66,20 @@ impl Resident {
     }
 }
 
-/// Returns all freed pages to the kernel. The allocator does that by itself only while it is busy.
-#[allow(unsafe_code, reason = "the safe wrapper of jemalloc has no call without a value")]
+/// Returns all freed pages to the kernel.
 pub(crate) fn purge() {
-    // SAFETY: the name ends with a zero byte, and this command takes no buffers. 4096 is all arenas.
-    unsafe { mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+    command(c"arena.4096.purge");
+}
+
+/// Returns the pages that have been free for about a second. The allocator does that by itself only for an arena that
+/// is in use, and that of the store rests once the large values are deleted.
+fn decay() {
+    command(c"arena.4096.decay");
+}
+
+/// Runs a command of jemalloc. Arena 4096 stands for all.
+#[allow(unsafe_code, reason = "the safe wrapper of jemalloc has no call without a value")]
+fn command(name: &CStr) {
+    // SAFETY: the name ends with a zero byte, and no buffer is passed.
+    unsafe { mallctl(name.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
 }
