@@ -4,6 +4,7 @@
 //! I/O: inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
 //! all I/O. ARCHITECTURE.md describes the layers.
 
+mod aligned;
 pub mod backup;
 // It belongs to the binary, so that an edit in it compiles nothing else.
 #[cfg(feature = "fuzz")]

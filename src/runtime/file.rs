@@ -2,18 +2,20 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io, ptr, slice, thread};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use nix::libc;
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
 use super::ring::Request;
 use super::{private, unblock, uring};
+use crate::aligned::{ALIGN_BYTES, aligned};
 
-/// The alignment of the address, offset and length of every transfer.
-const ALIGN_BYTES: usize = 4096;
+/// The largest write of zeros that needs no buffer.
+const ZEROS_BYTES: usize = 4 << 20;
 /// The pause before a transfer is repeated after `EAGAIN` or `EINTR`.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
@@ -29,7 +31,7 @@ pub(crate) struct File {
 
 impl File {
     /// `O_DSYNC`. rustix's `OFlags::DSYNC` is `O_SYNC`, with which each write also commits the journal.
-    pub(crate) const DSYNC: OFlags = OFlags::from_bits_retain(nix::libc::O_DSYNC.cast_unsigned());
+    pub(crate) const DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 
     /// Opens a file for reading and writing. `flags` are added to those of `open`.
     pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<File> {
@@ -58,23 +60,16 @@ impl File {
         parts: &[Bytes],
         padded_bytes: usize,
     ) -> io::Result<()> {
-        let lend = || {
-            let mut buffer = aligned(padded_bytes);
-            parts.iter().for_each(|part| buffer.extend_from_slice(part));
-            assert!(buffer.len() <= padded_bytes, "the parts fit");
-            buffer.resize(padded_bytes, 0);
-            (Arc::clone(&self.file), buffer)
-        };
+        let buffer = write_buffer(parts, padded_bytes);
         if uring::is_current() {
-            let (file, buffer) = lend();
-            match Request::write(file, buffer, offset).await {
+            match Request::write(Arc::clone(&self.file), buffer.clone(), offset).await {
                 Ok(written) if written == padded_bytes => return Ok(()),
                 Err(error) if !is_transient(&error) => return Err(error),
                 // A blocking call completes the write, or names the cause, such as a full disk.
                 _ => {}
             }
         }
-        let (file, buffer) = lend();
+        let file = Arc::clone(&self.file);
         unblock(move || write_whole(&*file, &buffer, offset)).await
     }
 
@@ -161,12 +156,38 @@ fn read_into(
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
 
-/// Returns an empty buffer with room for `len_bytes`, whose address is aligned.
-fn aligned(len_bytes: usize) -> BytesMut {
-    let mut buffer = BytesMut::with_capacity(len_bytes + ALIGN_BYTES);
-    buffer.resize(buffer.as_ptr().align_offset(ALIGN_BYTES), 0);
-    buffer.advance(buffer.len());
-    buffer
+/// Returns `parts` and their padding in one aligned buffer. It copies them only if they are not that already.
+fn write_buffer(parts: &[Bytes], padded_bytes: usize) -> Bytes {
+    match parts {
+        [] if padded_bytes <= ZEROS_BYTES => Bytes::from_static(&zeros()[..padded_bytes]),
+        [part]
+            if part.len() == padded_bytes && part.as_ptr().addr().is_multiple_of(ALIGN_BYTES) =>
+        {
+            part.clone()
+        }
+        _ => {
+            let mut buffer = aligned(padded_bytes);
+            parts.iter().for_each(|part| buffer.extend_from_slice(part));
+            assert!(buffer.len() <= padded_bytes, "the parts fit");
+            buffer.resize(padded_bytes, 0);
+            buffer.freeze()
+        }
+    }
+}
+
+/// Returns [`ZEROS_BYTES`] aligned zeros. They need no memory: the kernel maps its one page of zeros for all of them.
+#[allow(unsafe_code, reason = "the allocator may return used memory, which it would have to fill")]
+fn zeros() -> &'static [u8] {
+    static ZEROS: LazyLock<&[u8]> = LazyLock::new(|| {
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        // SAFETY: this asks for a new mapping at any address.
+        let start =
+            unsafe { libc::mmap(ptr::null_mut(), ZEROS_BYTES, libc::PROT_READ, flags, -1, 0) };
+        assert_ne!(start, libc::MAP_FAILED, "cannot map zeros: {}", io::Error::last_os_error());
+        // SAFETY: the mapping has this size, and is never changed or removed.
+        unsafe { slice::from_raw_parts(start.cast(), ZEROS_BYTES) }
+    });
+    &ZEROS
 }
 
 #[cfg(test)]
@@ -208,6 +229,28 @@ mod tests {
             let file = Scripted(RefCell::new((results, ">".to_owned())));
             let found = write_whole(&file, b"abcd", 1).err().map(|it| Errno::from_io_error(&it));
             assert_eq!((found, &file.0.into_inner().1[..]), (error, text));
+        }
+    }
+
+    #[test]
+    fn only_a_write_that_is_not_aligned_is_copied() {
+        let mut block = aligned(2 * ALIGN_BYTES);
+        block.resize(2 * ALIGN_BYTES, 7);
+        let block = block.freeze();
+        let whole = block.slice(..ALIGN_BYTES);
+        assert_eq!(write_buffer(slice::from_ref(&whole), ALIGN_BYTES).as_ptr(), whole.as_ptr());
+
+        for (parts, padded_bytes) in [
+            (vec![], ALIGN_BYTES),
+            (vec![], ZEROS_BYTES + ALIGN_BYTES),
+            (vec![block.slice(1..=ALIGN_BYTES)], ALIGN_BYTES),
+            (vec![block.slice(..5)], ALIGN_BYTES),
+            (vec![whole.clone(), whole], 2 * ALIGN_BYTES),
+        ] {
+            let mut expected = parts.concat();
+            expected.resize(padded_bytes, 0);
+            let buffer = write_buffer(&parts, padded_bytes);
+            assert!(buffer == expected && buffer.as_ptr().addr().is_multiple_of(ALIGN_BYTES));
         }
     }
 

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use std::{fs, io, mem};
 
-use bytes::BytesMut;
+use bytes::Bytes;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
 use nix::libc::{POLLIN, POLLRDHUP};
@@ -277,7 +277,7 @@ impl Request {
     }
 
     /// Writes `buffer`, and completes with the number of written bytes.
-    pub(super) fn write(file: Arc<fs::File>, buffer: BytesMut, offset: u64) -> Request {
+    pub(super) fn write(file: Arc<fs::File>, buffer: Bytes, offset: u64) -> Request {
         let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), buffer.as_ptr(), len).offset(offset);
         // SAFETY: the bytes of `buffer` do not move with it.

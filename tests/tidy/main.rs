@@ -20,6 +20,7 @@ const MAX_REPLICA_FILES: usize = 12;
 /// The modules of the crate that the files below a path may import. Imports point down only.
 const LAYERS: &[(&str, &[&str])] = &[
     ("src/types", &["types", "proto"]),
+    ("src/aligned.rs", &[]),
     ("src/prng.rs", &[]),
     ("src/proto.rs", &[]),
     ("src/text.rs", &[]),
@@ -27,7 +28,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/duration.rs", &[]),
     ("src/raft", &["raft", "types", "prng"]),
     ("src/gossip", &["gossip", "types", "prng"]),
-    ("src/storage", &["storage", "types", "proto", "prng"]),
+    ("src/storage", &["storage", "types", "proto", "prng", "aligned"]),
     ("src/store", &["store", "types", "proto"]),
     ("src/replica", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
     ("src/backup", &["backup", "store", "storage", "types", "proto", "prng"]),
@@ -43,7 +44,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("sim/checker/src", &["types", "prng"]),
-    ("src/runtime", &["runtime"]),
+    ("src/runtime", &["runtime", "aligned"]),
     ("src/rpc", &["rpc", "text", "runtime", "service", "types", "proto", "prng"]),
     (
         "src/server",
@@ -58,6 +59,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The paths of pure state machines: inputs and `now` go in, actions come out.
 const PURE: &[&str] = &[
     "src/types",
+    "src/aligned.rs",
     "src/prng.rs",
     "src/raft",
     "src/gossip",

@@ -3,6 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{MAX_FIELD_BYTES, SnapshotError};
+use crate::aligned::aligned;
 use crate::storage::op::BLOCK_BYTES;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
@@ -177,10 +178,11 @@ impl FrameReader {
     }
 }
 
-/// Returns a frame with a blank header, and capacity for a payload of this size.
+/// Returns a frame with a blank header, and capacity for a payload of this size. It is aligned, so that it needs no
+/// copy on its way to the disk.
 pub(super) fn open_frame(payload_bytes: usize) -> BytesMut {
     let padded = (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(BLOCK_BYTES);
-    let mut frame = BytesMut::with_capacity(padded);
+    let mut frame = aligned(padded);
     frame.put_bytes(0, FRAME_HEADER_BYTES);
     frame
 }
