@@ -63,6 +63,8 @@ impl Older {
         let is_visible = |version: &Version| version.revision() <= revision;
         match self {
             Older::One(version, _) => is_visible(version).then_some(version),
+            // Watchers ask for the last one, and each step of a search may miss the cache.
+            Older::Many(versions, _) if versions.back().is_some_and(is_visible) => versions.back(),
             Older::Many(versions, _) => {
                 versions.get(versions.partition_point(is_visible).checked_sub(1)?)
             }

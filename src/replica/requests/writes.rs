@@ -545,8 +545,10 @@ impl<R> Writes<R> {
     /// `len_bytes` more.
     fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
         // Under load, batches have similar sizes, and a buffer that grows copies its commands again.
+        // Without the margin, every other batch would grow.
         let is_busy = !is_renewal && self.proposed.len() + self.forwarded.len() > 0;
-        let expected_bytes = if is_busy { self.last_bytes.min(MAX_BATCH_BYTES) } else { 0 };
+        let expected_bytes =
+            if is_busy { (self.last_bytes / 4 * 5).min(MAX_BATCH_BYTES) } else { 0 };
         let (queue, class) = match is_renewal {
             true => (&mut self.renewals, Class::Renewals),
             false => (&mut self.queue, Class::Writes),
