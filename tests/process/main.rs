@@ -25,6 +25,7 @@
 //! | `client_crate` | the calls and the examples of the client crate                          |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
+//! | `cached_gets`  | a watch's progress lets Kubernetes read consistently from its cache     |
 //! | `crash`        | a member starts and catches up after `kill -9`                          |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
 //! | `failover`     | clients notice no lost leader, no pause and no busy machine             |
@@ -61,6 +62,7 @@ mod back_end;
 mod backup;
 mod bad_input;
 mod bad_start;
+mod cached_gets;
 mod certificates;
 mod chaos;
 mod check;

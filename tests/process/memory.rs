@@ -22,8 +22,6 @@ async fn scattered_deletes_return_their_memory_far_below_the_limit() {
     delete_nine_of_ten(&client, keys).await;
     client.compact(client.set("last", "").await.expect("it serves")).await.expect("it serves");
     poll::until("half of the values' memory is returned", LIMIT, async || {
-        // The allocator returns memory only while it is used.
-        client.set("last", "").await.expect("it serves");
         ensure(resident() < before - keys * 2 * KIB, format!("{} of {before} bytes", resident()))
     })
     .await;

@@ -2,9 +2,10 @@
 
 use std::io;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::{RecvStream, client};
 use http::{HeaderMap, Request};
+use prost::Message;
 use tokio::net::TcpStream;
 
 /// A call to make.
@@ -36,6 +37,13 @@ pub fn framed(message: &[u8]) -> Bytes {
     body.put_u32(u32::try_from(message.len()).expect("a message is smaller than 4 GiB"));
     body.put_slice(message);
     body.freeze()
+}
+
+/// Takes the first message of a stream from `input`, once all of it has arrived.
+pub fn take_message<M: Message + Default>(input: &mut BytesMut) -> Option<M> {
+    let end = 5 + input.get(1..5)?.get_u32() as usize;
+    let message = (end <= input.len()).then(|| input.split_to(end).freeze().slice(5..))?;
+    Some(M::decode(message).expect("a member sends valid messages"))
 }
 
 /// Makes a call on a new connection.

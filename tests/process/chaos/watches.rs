@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -131,7 +131,7 @@ async fn watch(
             let data = body.data().await.ok_or("the stream ended")??;
             body.flow_control().release_capacity(data.len())?;
             input.extend_from_slice(&data);
-            while let Some(response) = take_message(&mut input) {
+            while let Some(response) = grpc::take_message::<WatchResponse>(&mut input) {
                 if security::refuses_token(&response) {
                     endpoint.log_in().await;
                     return Err("the token has ended".into());
@@ -155,12 +155,6 @@ async fn watch(
 
 fn framed(request: RequestUnion) -> Bytes {
     grpc::framed(&WatchRequest { request_union: Some(request) }.encode_to_vec())
-}
-
-fn take_message(input: &mut BytesMut) -> Option<WatchResponse> {
-    let end = 5 + input.get(1..5)?.get_u32() as usize;
-    let message = (end <= input.len()).then(|| input.split_to(end).freeze().slice(5..))?;
-    Some(WatchResponse::decode(message).expect("a member sends valid messages"))
 }
 
 fn event_of(event: &mvccpb::Event) -> Event {
