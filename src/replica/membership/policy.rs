@@ -93,9 +93,10 @@ impl View<'_> {
             let is_listed = members.values().any(|member| member.peer_addr == *seed);
             book.are_same(seed, addr) || !is_listed && book.may_lead_to(seed, addr)
         };
-        let has_heir = members
-            .iter()
-            .any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
+        // With slow disks, a member can be due for removal before it stops counting as one that keeps up.
+        let mut others = members.iter().filter(|(other, _)| **other != id);
+        let has_heir =
+            others.any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
 
         roster.holds(id) && self.seeds.iter().any(is_its) && !has_heir
     }
@@ -447,6 +448,29 @@ mod tests {
         scene.hear_of(4, "n4", gossip::State::Dead);
         scene.follower(4, 1, 0);
         assert!(!scene.change().expect("a change is due").contains(NodeId(4)));
+    }
+
+    #[test]
+    fn a_standby_stays_however_short_the_timeout_is() {
+        let mut scene = Scene::of_voters(&[1]);
+        scene.policy.dead_after_ms = 100;
+        scene.learner(4, "n4");
+        scene.configuration.roster.seat_mut(4).is_learner = true;
+        scene.hear_of(4, "n4", gossip::State::Dead);
+
+        let seeds = ["n4:8401".to_owned()];
+        for silent_ms in (100..NOW_MS).step_by(100) {
+            scene.follower(4, 100, NOW_MS - silent_ms);
+            assert_eq!(
+                View { seeds: &seeds, ..scene.view() }.next_change().filter(removes_4),
+                None
+            );
+        }
+        assert!(scene.view().next_change().is_some_and(|it| removes_4(&it)), "it is no seed");
+    }
+
+    fn removes_4(change: &Change) -> bool {
+        !change.target.contains(NodeId(4))
     }
 
     #[test]
