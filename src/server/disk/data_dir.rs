@@ -33,8 +33,9 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The longest such pause. It is short because the space may be needed.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The least size of one write of zeros. Under a light load, an append waits behind no more than this.
-const MIN_ZEROS_BYTES: u64 = 256 << 10;
+/// The least size of one write of zeros. Under a light load, an append waits behind no more than this. The
+/// window of writes takes such a wait for a slow flush, and widens. So it must be short even on a very slow disk.
+const MIN_ZEROS_BYTES: u64 = 64 << 10;
 /// The largest one.
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
 

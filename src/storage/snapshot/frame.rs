@@ -179,7 +179,7 @@ impl FrameReader {
 }
 
 /// Returns a frame with a blank header, and capacity for a payload of this size. It is aligned, so that it needs no
-/// copy on its way to the disk.
+/// copy on its way to the disk unless it outgrows that.
 pub(super) fn open_frame(payload_bytes: usize) -> BytesMut {
     let padded = (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(BLOCK_BYTES);
     let mut frame = aligned(padded);
