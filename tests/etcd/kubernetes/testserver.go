@@ -19,19 +19,23 @@ import (
 // Config has the settings of etcd that the tests change.
 type Config struct {
 	WatchProgressNotifyInterval time.Duration
-}
-
-// NewTestConfig returns the default settings.
-func NewTestConfig(testing.TB) *Config {
-	return &Config{}
+	QuotaBackendBytes           int64
 }
 
 // RunEtcd runs a cluster until the test ends, and returns a client of a follower.
-func RunEtcd(t testing.TB, config *Config) *kubernetes.Client {
+func RunEtcd(t testing.TB, changes ...func(*Config)) *kubernetes.Client {
+	var config Config
+	for _, change := range changes {
+		change(&config)
+	}
+
 	var flags []string
-	if config != nil && config.WatchProgressNotifyInterval > 0 {
+	if config.WatchProgressNotifyInterval > 0 {
 		interval := config.WatchProgressNotifyInterval.Milliseconds()
 		flags = append(flags, fmt.Sprintf("--watch-progress-notify-interval=%dms", interval))
+	}
+	if config.QuotaBackendBytes > 0 {
+		flags = append(flags, fmt.Sprintf("--quota-bytes=%d", config.QuotaBackendBytes))
 	}
 	members := cluster.New(os.Getenv("SERVER_BINARY"), t.TempDir(), flags...)
 	t.Cleanup(func() {
