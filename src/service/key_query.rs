@@ -18,7 +18,7 @@ use super::admission::limits::Limits;
 use super::handlers::key_list::KeysRequest;
 use crate::duration;
 
-/// Shorter than the idle timeouts of common proxies.
+/// Half of nginx's idle timeout. Behind a proxy that allows only 30 s, a client must ask for less.
 const DEFAULT_WAIT_MS: u64 = 30_000;
 const MAX_WAIT_MS: u64 = 3_600_000;
 const ESCAPES: &str = "write a ? of the key as %3F, and a # as %23";
