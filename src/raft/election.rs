@@ -413,6 +413,7 @@ impl Raft {
             commits: RecentCommits::new(next_index, self.now_ms),
             reads: ReadRounds::default(),
             transfer: None,
+            failed_transfers: Default::default(),
             stall: Stall::default(),
         }));
         self.leader = Some(id);

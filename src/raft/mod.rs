@@ -191,6 +191,8 @@ struct Leader {
     commits: RecentCommits,
     reads: ReadRounds,
     transfer: Option<Transfer>,
+    /// The targets of recent transfers that have timed out, and the time of that.
+    failed_transfers: BTreeMap<NodeId, u64>,
     stall: Stall,
 }
 

@@ -56,8 +56,11 @@ impl Raft {
         self.ranks.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the best of the other voters that are in contact and eligible: able to lead, then caught up, then by
-    /// priority, by election timeout, and by the length of its log.
+    /// Returns the best of the other voters that are in contact and eligible.
+    ///
+    /// Writes wait until the successor has the whole log. So it must first be able to lead, and then have caught up: a
+    /// slow disk costs less than a long catch-up. Among equals, one that has not just failed a transfer wins. Its disk,
+    /// its priority and its election timeout count only after that.
     #[must_use]
     pub fn best_successor(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
@@ -73,7 +76,15 @@ impl Raft {
             let rank = self.rank_of(**peer);
             let has_caught_up = Some(progress.match_index()) >= self.earlier_commit()
                 && silent_ms(progress) < RECENT_HEARTBEATS * timing.heartbeat_ms();
-            (rank.fitness, has_caught_up.then(|| rank.preference()), progress.match_index())
+
+            (
+                rank.fitness.min(Fitness::Slow),
+                has_caught_up,
+                Reverse(leader.failed_transfers.get(*peer)),
+                has_caught_up.then(|| (rank.fitness, rank.preference())),
+                progress.match_index(),
+                rank.fitness,
+            )
         });
         best.map(|(peer, _)| *peer)
     }

@@ -2,7 +2,7 @@
 //!
 //! The leader refuses proposals, waits until its whole log is committed and the target has it, and
 //! tells the target to campaign at once. The vote requests are marked, so voters ignore stickiness
-//! (see `election`). If no new leader is elected in time, the old one continues.
+//! (see `election`). If no new leader is elected in time, the old one continues, and prefers another target.
 
 use thiserror::Error;
 
@@ -11,6 +11,9 @@ use super::progress::Progress;
 use super::rank::Fitness;
 use super::{Raft, Role};
 use crate::types::NodeId;
+
+/// The target of a failed transfer ranks lower for the duration of this many transfers.
+const REMEMBERED_TRANSFERS: u64 = 30;
 
 /// A leadership transfer in progress.
 #[derive(Clone, Debug)]
@@ -107,7 +110,14 @@ impl Raft {
     /// Cancels a transfer that has timed out.
     pub(super) fn expire_transfer(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.transfer.take_if(|transfer| self.now_ms >= transfer.deadline_ms);
+        if let Some(failed) =
+            leader.transfer.take_if(|transfer| self.now_ms >= transfer.deadline_ms)
+        {
+            leader.failed_transfers.insert(failed.to, self.now_ms);
+        }
+
+        let remembered_ms = REMEMBERED_TRANSFERS * self.config.timing.settle_ms();
+        leader.failed_transfers.retain(|_, failed_ms| self.now_ms < *failed_ms + remembered_ms);
     }
 
     /// Steps down at once and tells a successor to campaign, so that no election timeout is needed.

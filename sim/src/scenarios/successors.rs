@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use crate::speeds::Speeds;
 use crate::world::Phase;
+use mokv::raft::Fitness;
 use mokv::types::{LogRoom, Timing};
 
 /// Waits until machine 0 has handed over, and returns its successor.
@@ -43,6 +44,48 @@ fn a_transfer_passes_over_a_full_voter_even_if_it_is_preferred() {
 
     let chosen = cluster.tell(0, |replica, now_ms| replica.transfer_leadership(None, now_ms));
     assert_eq!(chosen, Ok(cluster.id(2)));
+}
+
+#[test]
+fn a_transfer_prefers_a_voter_whose_disk_was_slow_to_one_that_is_behind() {
+    let mut cluster = Cluster::settled(3);
+    cluster.stop(2);
+    cluster.world.hosts[1].log_hung_until_us = cluster.world.now_us + 1_300_000;
+    cluster.write(0, 0);
+    cluster.run_for(3_000);
+    let (slow, late) = (cluster.id(1), cluster.id(2));
+    let fitness = |cluster: &Cluster, id| cluster.replica(0).raft().rank_of(id).fitness;
+    assert_eq!(fitness(&cluster, slow), Fitness::Slow);
+
+    cluster.start(2);
+    cluster.world.hosts[2].log_hung_until_us = u64::MAX;
+    cluster.run_until("the late one answers", |cluster| {
+        let raft = cluster.replica(0).raft();
+        fitness(cluster, late) == Fitness::Fit && raft.best_successor(|id| id == late).is_some()
+    });
+    assert_eq!(
+        cluster.tell(0, |replica, now_ms| replica.transfer_leadership(None, now_ms)),
+        Ok(slow)
+    );
+}
+
+#[test]
+fn a_failed_transfer_is_followed_by_one_to_another_voter() {
+    let mut cluster = Cluster::new(3);
+    cluster.world.hosts[1].leader_priority = 1;
+    let mut cluster = cluster.settle();
+    cluster.run_for(2_000);
+
+    // The preferred voter crashes before it reads the order to campaign, and returns with the whole log.
+    cluster.world.hosts[1].stalled_until_us = cluster.world.now_us + 500_000;
+    let transfer = |cluster: &mut Cluster| {
+        cluster.tell(0, |replica, now_ms| replica.transfer_leadership(None, now_ms))
+    };
+    assert_eq!(transfer(&mut cluster), Ok(cluster.id(1)));
+    cluster.run_for(100);
+    cluster.restart(1);
+    cluster.run_for(5_000);
+    assert_eq!(transfer(&mut cluster), Ok(cluster.id(2)));
 }
 
 #[test]
