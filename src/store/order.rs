@@ -24,6 +24,8 @@ use crate::types::Revision;
 
 /// The most keys in a chunk. Inserting a key moves half of them on average.
 const MAX_CHUNK_KEYS: usize = 256;
+/// The most keys in a chunk that was merged from two. It is far from the next split.
+const MERGED_KEYS: usize = MAX_CHUNK_KEYS / 2;
 /// The number of keys by which the memory of a chunk grows.
 pub(super) const GROWTH_KEYS: usize = 32;
 /// Counting this many chunks takes about as long as visiting a key.
@@ -215,13 +217,33 @@ impl Order {
         if chunk.versions.capacity() > 4 * chunk.versions.len() + GROWTH_KEYS {
             chunk.versions.shrink_to_fit();
         }
-        if chunk.versions.is_empty() {
-            let (bound, number) = self.chunk_of(key);
-            if !bound.is_empty() {
-                self.bounds.remove(&bound.clone());
-                self.chunks.remove(number);
-            }
+        if chunk.versions.len() <= MERGED_KEYS / 2 {
+            self.merge_around(key);
         }
+    }
+
+    /// Merges the chunk of a key with a neighbour, if they are small. Each survivor of a queue would otherwise keep a
+    /// chunk, which takes several times its memory and slows every count down.
+    fn merge_around(&mut self, key: &[u8]) {
+        let mut downwards =
+            self.bounds.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).rev();
+        let own = downwards.next();
+        let previous = downwards.next();
+        let next = self.bounds.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
+
+        let len = |number: &usize| self.chunks[*number].versions.len();
+        let mut pairs = previous.zip(own).into_iter().chain(own.zip(next));
+        let small = pairs.find(|((_, lower), (_, upper))| {
+            len(upper) == 0 || len(lower) + len(upper) <= MERGED_KEYS
+        });
+        let Some(((_, &lower), (bound, &upper))) = small else { return };
+
+        let bound = bound.clone();
+        self.bounds.remove(&bound);
+        self.live_bounds.remove(&bound);
+        let upper = self.chunks.remove(upper);
+        self.chunks[lower].append(upper);
+        self.reindex(key);
     }
 
     /// Returns the versions of the keys from `start` on that are before `end`, if there is one.
@@ -357,6 +379,21 @@ impl Chunk {
         )
     }
 
+    /// Takes the versions of the next chunk.
+    fn append(&mut self, upper: Chunk) {
+        if !upper.deleted.is_empty() {
+            self.deleted.resize(self.versions.len(), false);
+            self.deleted.extend(upper.deleted);
+        }
+        self.versions.reserve_exact(upper.versions.len());
+        self.versions.extend(upper.versions);
+        assert!(self.versions.len() <= MAX_CHUNK_KEYS, "each position has a place");
+
+        self.live += upper.live;
+        self.counted_from = self.counted_from.max(upper.counted_from);
+        self.hints = Hints::default();
+    }
+
     fn mark(&mut self, position: usize, is_deleted: bool) {
         if position >= self.deleted.len() {
             self.deleted.resize(self.versions.len(), false);
@@ -478,6 +515,41 @@ mod tests {
         assert_eq!((live(&order), order.live_bounds.len()), (3, 3));
         order.replace(&olds[700], deletes[700].clone(), Place::default());
         assert_eq!((live(&order), order.live_bounds.len()), (2, 2));
+    }
+
+    #[test]
+    fn survivors_share_chunks_and_are_counted_at_each_revision() {
+        const KEYS: u32 = 1 << 14;
+        // Each step is odd, and so visits all keys: ascending, descending, and scattered.
+        for step in [1, KEYS - 1, 7_919] {
+            let mut order = Order::default();
+            let olds = Vec::from_iter((0..KEYS).map(|number| version(&number.to_be_bytes(), true)));
+            olds.iter().for_each(|old| order.insert(old.clone()));
+            let mut delete = |number: u32, revision| {
+                let old = &olds[number as usize];
+                order.replace(
+                    old,
+                    Version::new(&Item::deleted(old.key(), revision)),
+                    Place::default(),
+                );
+            };
+
+            let done = (0..KEYS).map(|turn| turn * step % KEYS).filter(|number| number % 32 > 0);
+            done.clone().for_each(|number| delete(number, Revision(2)));
+            (1_024..2_048).step_by(32).for_each(|number| delete(number, Revision(3)));
+            done.for_each(|number| order.remove(&number.to_be_bytes()));
+            assert!(order.chunks.len() <= 16, "step {step}: {} chunks", order.chunks.len());
+
+            for (revision, expected) in [(Revision(2), 512), (Revision(3), 480)] {
+                let was_live =
+                    |version: &Version| is_live(version) || version.revision() > revision;
+                let (count, _) =
+                    order.count((b"", None), revision, was_live, usize::MAX, &Meter::default());
+                let listed =
+                    order.range_at(b"", None, revision).filter(|version| was_live(version));
+                assert_eq!((count, listed.count()), (expected, expected), "step {step}");
+            }
+        }
     }
 
     proptest! {
