@@ -10,6 +10,7 @@ mod marking;
 mod queues;
 mod reserve;
 mod scrub;
+mod shrink;
 mod snapshot_reader;
 mod snapshot_schedule;
 mod snapshot_writer;
@@ -30,6 +31,7 @@ use marking::Marking;
 use queues::Queues;
 use reserve::Reserve;
 use scrub::Scrubbing;
+use shrink::Shrink;
 use snapshot_reader::{Arrival, SnapshotReader};
 use snapshot_schedule::SnapshotSchedule;
 use snapshot_writer::SnapshotWriter;
@@ -45,6 +47,7 @@ pub(crate) struct Persistence {
     unsynced: Unsynced,
     schedule: SnapshotSchedule,
     reserve: Reserve,
+    shrink: Shrink,
     writer: Option<SnapshotWriter>,
     reader: Option<SnapshotReader>,
     arrival: Arrival,
@@ -61,6 +64,7 @@ impl Persistence {
         now_ms: u64,
     ) -> Persistence {
         Persistence {
+            shrink: Shrink::new(policy.min_log_bytes, storage.largest_snapshot_bytes()),
             storage,
             log: LogWriter::default(),
             queues: Queues::default(),

@@ -217,6 +217,12 @@ impl Storage {
         self.snapshots.newest().unwrap_or_default()
     }
 
+    /// Returns the size of the largest durable snapshot, or 0 if there is none.
+    #[must_use]
+    pub fn largest_snapshot_bytes(&self) -> u64 {
+        self.snapshots.kept.values().copied().max().unwrap_or(0)
+    }
+
     /// Returns whether the durable snapshot at `index` is still kept.
     #[must_use]
     pub fn keeps_snapshot(&self, index: Index) -> bool {

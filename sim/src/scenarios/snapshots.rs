@@ -47,6 +47,34 @@ fn a_snapshot_replaces_the_entries_of_an_earlier_leader() {
 }
 
 #[test]
+fn the_files_of_all_members_shrink_with_the_store() {
+    const SEGMENT_BYTES: u64 = 64 << 10;
+    let mut cluster = Cluster::planned(3, |plan| {
+        plan.snapshot_log_bytes = SEGMENT_BYTES;
+        plan.segment_bytes = SEGMENT_BYTES;
+        plan.history_bytes = 1;
+    })
+    .settle();
+    let file_bytes = |cluster: &Cluster, at| cluster.replica(at).storage().space().total_bytes;
+    let write_all = |cluster: &mut Cluster, value_bytes| {
+        cluster.world.workload.set_value_bytes(value_bytes);
+        (0..200).for_each(|key| _ = cluster.write(0, key));
+    };
+
+    write_all(&mut cluster, 16 << 10);
+    assert!(file_bytes(&cluster, 0) > 20 * SEGMENT_BYTES);
+    write_all(&mut cluster, 16);
+    cluster.run_until("the files are small", |cluster| {
+        (0..3).all(|at| file_bytes(cluster, at) < 4 * SEGMENT_BYTES)
+    });
+
+    let snapshot = cluster.replica(0).status().snapshot_index;
+    cluster.write(0, 0);
+    cluster.run_for(40_000);
+    assert_eq!(cluster.replica(0).status().snapshot_index, snapshot, "one snapshot is enough");
+}
+
+#[test]
 fn a_server_recovers_at_any_time_between_two_snapshots() {
     let mut cluster = with_short_logs(1);
     for _ in 0..50 {

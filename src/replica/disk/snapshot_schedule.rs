@@ -47,7 +47,7 @@ pub(super) struct SnapshotSchedule {
     work_bytes: u64,
     /// The commands since the last cut.
     commands: u64,
-    /// A start from the present files would exceed the memory limit.
+    /// A start from the present files would exceed the memory limit, or load far more than the store has (`shrink`).
     pub(super) is_wanted: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,

@@ -72,6 +72,7 @@ impl Persistence {
     /// Returns whether a snapshot of the store, which has the entries up to `applied`, should begin.
     pub(crate) fn is_snapshot_due(&mut self, store: &Store, applied: Index, raft: &Raft) -> bool {
         self.schedule.store_has(store.snapshot_bytes() as u64);
+        self.shrink.store_has(self.schedule.store_bytes());
 
         // A snapshot from the leader frees the log too, and the disk may not hold both.
         let is_due = self.schedule.is_due(self.storage.log_room())

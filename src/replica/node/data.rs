@@ -300,6 +300,9 @@ impl<R> Replica<R> {
         if self.applier.has_shrunk(&self.capacity, &self.config) {
             self.persistence.want_snapshot();
         }
+        if self.has_caught_up() {
+            self.persistence.shrink_files(&mut self.raft, now_ms);
+        }
         let (pressure, is_freeing) = (self.pressure(), self.is_freeing());
         let (is_trimming, store) = (self.applier.is_trimming(), self.applier.reader());
         if self.capacity.relieve_memory(store, pressure, is_freeing, is_trimming, now_ms) {
