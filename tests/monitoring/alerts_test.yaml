@@ -172,7 +172,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'mokv_store_memory_limit_bytes{instance="0"}', values: '100x30'}
-      - {series: 'mokv_store_memory_bytes{instance="0"}', values: '70x10 85x20'}
+      - {series: 'mokv_store_memory_occupied_bytes{instance="0"}', values: '70x10 85x20'}
     promql_expr_test:
       - {eval_time: 10m, expr: 'ALERTS{alertname="MokvMemoryFilling"}', exp_samples: []}
       - eval_time: 25m

@@ -172,14 +172,14 @@ groups:
           runbook: docs/runbook.md#mokvdiskfilling
 
       - alert: MokvMemoryFilling
-        expr: mokv_store_memory_bytes / mokv_store_memory_limit_bytes > 0.8
+        expr: mokv_store_memory_occupied_bytes / mokv_store_memory_limit_bytes > 0.8
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: the data of mökv {{ $labels.instance }} needs {{ $value | humanizePercentage }} of the memory it may have
           description: >-
-            Means: at 100% the cluster refuses new values. Reads and deletes go on.
+            Means: between 87% and 100% the cluster refuses new values. Reads and deletes go on.
             Look at: `mokv du`, for the keys that take the memory: docs/runbook.md#memory-is-full.
             Do: delete keys, or give every member more memory.
           runbook: docs/runbook.md#mokvmemoryfilling

@@ -18,6 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The role of a restored server that waits for the other members, which are started next.
 const RESTORED: &str = "restored";
 const NON_VOTER: &str = "non-voter";
+/// The share of the memory limit at which the alert `MokvMemoryFilling` fires.
+const FILLING_PERCENT: u64 = 80;
 
 /// The last release before the latest store format. `WAY BACK` and `can_go_back` concern only this one.
 const WAY_BACK_RELEASE: &str = "0.3.0";
@@ -159,6 +161,13 @@ fn tell_remarks(status: &Status) {
     }
     for warning in &status.certificate_warnings {
         tell(&format!("mokv: warning: {name}: {}", escape(warning.as_bytes())));
+    }
+    let percent =
+        status.occupied_memory_bytes.saturating_mul(100).checked_div(status.max_memory_bytes);
+    if let Some(percent @ FILLING_PERCENT..) = percent {
+        tell(&format!(
+            "mokv: warning: {name} uses {percent}% of its memory limit; see docs/runbook.md#mokvmemoryfilling"
+        ));
     }
     if *slow_disk_ms > 0 {
         tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
@@ -336,7 +345,11 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     };
     let alarms = [
         ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit"),
-        ("disk", "a disk is full", "delete keys, or enlarge the volumes"),
+        (
+            "disk",
+            "a disk is full",
+            "delete keys, or enlarge the volumes; the log names any quarantined copies",
+        ),
     ];
     let no_space = alarms.into_iter().filter_map(|(alarm, cause, remedy)| {
         let raised = answered(answers).filter(|(_, it)| it.alarms.iter().any(|it| it == alarm));

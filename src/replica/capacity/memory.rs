@@ -137,6 +137,12 @@ impl Capacity {
         usage.own_bytes + self.memory.other_bytes
     }
 
+    /// Returns the used memory that no compaction can free. New values are refused for good only when this is above
+    /// 7/8 of the limit, so a warning at a lower share always comes first.
+    pub(crate) fn occupied_bytes(&self, store: &Store, usage: Usage) -> usize {
+        self.memory.used_bytes(usage).saturating_sub(store.readable_history_bytes())
+    }
+
     /// Notes that the leader has refused new values. This follower refuses them until `until_ms`.
     pub(crate) fn leader_lacks_memory(&mut self, until_ms: u64) {
         self.memory.leader_full_until_ms = until_ms;

@@ -276,6 +276,12 @@ impl<R> Replica<R> {
         self.usage().own_bytes()
     }
 
+    /// Returns the memory that counts against the limit, without the history, which gives way to new values.
+    #[must_use]
+    pub fn occupied_memory_bytes(&self) -> usize {
+        self.capacity.occupied_bytes(self.store(), self.usage())
+    }
+
     /// Returns the memory at which new values are refused.
     #[must_use]
     pub fn max_memory_bytes(&self) -> usize {

@@ -129,6 +129,7 @@ impl Metrics {
         show(&self.mokv_wal_segments, replica.storage().log_segments() as u64);
         self.observe_contents(status.contents);
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
+        self.mokv_store_memory_occupied_bytes.set(replica.occupied_memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
         self.mokv_corrupt.set(i64::from(replica.is_corrupt()));
         let WatchCounts { open, behind, events, compacted } = service.watch_counts();

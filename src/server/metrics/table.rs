@@ -169,6 +169,8 @@ metrics! {
     mokv_store_compacted_revision: IntGaugeVec[],
     /// Memory that keys, overwritten values and the log need
     mokv_store_memory_bytes: IntGauge,
+    /// Memory that counts against the limit, with buffers and fragmentation, and without the history
+    mokv_store_memory_occupied_bytes: IntGauge,
     /// The memory at which new values are refused
     mokv_store_memory_limit_bytes: IntGauge,
     /// Open watches, and those of waiting reads, locks and election observers

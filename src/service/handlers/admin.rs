@@ -61,6 +61,8 @@ pub(crate) fn status(
         latest_store_format: cx.replica.latest_format().0.into(),
         oldest_release: cx.replica.oldest_release().to_owned(),
         certificate_warnings: certificate_warnings(status.id, cx),
+        occupied_memory_bytes: cx.replica.occupied_memory_bytes() as u64,
+        max_memory_bytes: cx.replica.max_memory_bytes() as u64,
     }))
 }
 
