@@ -150,6 +150,8 @@ pub(super) enum Action {
     },
     /// Deletes the archives whose data the server has copied.
     Healed,
+    /// Deletes these archives from before a rejoin.
+    Rejoined(Vec<String>),
     Exit(Exit),
 }
 
@@ -466,6 +468,7 @@ impl Server {
             Do::LostEntries { .. } => self.stop_to_heal(true, turn),
             Do::Guard => self.guard(turn),
             Do::Healed => turn.actions.push(Action::Healed),
+            Do::Rejoined(archives) => turn.actions.push(Action::Rejoined(archives)),
             Do::UnknownFormat(format) => self.fence(format!("too old for {format:?}"), turn),
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),

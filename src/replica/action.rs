@@ -115,6 +115,8 @@ pub enum Action {
     },
     /// Delete the damaged files that were set aside. This server has caught up.
     Healed,
+    /// Delete these archives of a [`Rejoin`]. This server has caught up with the cluster whose data they have.
+    Rejoined(Vec<String>),
     /// Call [`guard`](super::startup::guard) before any later action.
     Guard,
     /// End the process at once. The disk has no room for a copy beside the damaged files.
@@ -154,6 +156,9 @@ pub struct Rejoin {
     pub cluster: ClusterId,
     /// The addresses of living members. Its own seeds may be outdated, or none.
     pub seeds: Vec<String>,
+    /// The archives with its old files, to which the driver adds that of this removal. There are several if another
+    /// outage came before it had caught up. No file records them, so after a crash only the operator deletes them.
+    pub archives: Vec<String>,
 }
 
 /// The cluster that a server has founded or found.
@@ -371,6 +376,13 @@ pub enum Event {
     ChangeAsked(ChangeKind, u64),
     /// The server with this name wants to join at the address of a member that a tool has removed.
     Barred(String),
+    /// This leader does not admit a server.
+    JoinRefused {
+        /// Its name.
+        name: String,
+        /// The reason, in words.
+        reason: String,
+    },
     /// This leader has moved, and logs no new address until the member with this name answers.
     MoveAwaits(String),
     /// A learner has caught up, and gets no vote yet.

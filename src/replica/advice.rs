@@ -1,5 +1,6 @@
 //! Words the advice that the log, `/readyz` and `mokv status` show, with the flags that this server has.
 
+use super::config::MAX_MEMBERS;
 use super::failure::SPENT_FORCE_REMEDY;
 use super::waiting::Waiting;
 
@@ -136,6 +137,12 @@ impl Waiting {
             Waiting::Leaderless(other) => format!(
                 "the cluster of {other:?} has no leader that could admit this server; start its other members. If most \
                  of them are lost, restart the survivor with --force-new-cluster (docs/lost-majority.md)"
+            ),
+            Waiting::ClusterFull(other) => format!(
+                "the cluster of {other:?} has {MAX_MEMBERS} members, which is the limit; remove one with `mokv remove`"
+            ),
+            Waiting::Unadmitted(other) => format!(
+                "the leader of {other:?} has yet to admit this server; if this lasts, the leader's log has the reason"
             ),
             Waiting::DataAway => format!(
                 "this server has found a cluster, but none of {seeds} answers with its data now; start those servers. \

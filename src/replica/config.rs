@@ -62,7 +62,7 @@ pub struct Config {
     /// The seeds in the settings. The driver resolves them.
     pub seeds: Vec<String>,
     /// The cluster that has removed the earlier server of this process for its silence.
-    pub rejoins: Option<ClusterId>,
+    pub rejoins: Option<super::action::Rejoin>,
     /// The other listed servers, as reservations without an id.
     pub listed: Vec<Seat>,
     /// The URLs of this server, and whether a tool manages it.

@@ -19,6 +19,10 @@ pub enum Waiting {
     OtherName(String),
     /// It has entered the cluster of the member with this name, which has no leader. Start the others, or force one.
     Leaderless(String),
+    /// It has entered the cluster of the member with this name, which has the most members. Remove one.
+    ClusterFull(String),
+    /// It has entered the cluster of the member with this name, and no leader has contacted it. See the leader's log.
+    Unadmitted(String),
     /// It has entered a cluster, and no seed answers with its data. Start the members, or restore a backup.
     DataAway,
     /// It is a non-voter, and none of its seeds has a cluster. Start the voters.

@@ -49,6 +49,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             info!(?change, member = format!("{id:x}"), "asking for a change of the members")
         }
         Event::Barred(name) => record_barred(name),
+        Event::JoinRefused { name, reason } => warn!(name, reason, "a server cannot join"),
         Event::MoveAwaits(name) => record_awaited_member(name),
         Event::FormerMember { id, host } => record_former_member(*id, host),
         Event::Neighbour { name, at, cluster } => record_neighbour(name, at, *cluster),

@@ -179,14 +179,14 @@ fn record_ending(
     shared: &Shared,
 ) -> Result<(), String> {
     let Some(ending) = shared.ending.get() else { return Ok(()) };
-    if let Some(archive) =
-        startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?
-    {
-        tracing::info!(archive = %files.path(&archive).display(), "set this server's data aside");
+    let archive = startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?;
+    if let Some(archive) = &archive {
+        tracing::info!(archive = %files.path(archive).display(), "set this server's data aside");
     }
 
-    let Some(rejoin) = shared.rejoin() else { return Ok(()) };
-    data_dir::restart_to_rejoin(rejoin);
+    let Some(mut rejoin) = shared.rejoin().cloned() else { return Ok(()) };
+    rejoin.archives.extend(archive);
+    data_dir::restart_to_rejoin(&rejoin);
     Err("cannot restart; start this server again, and it joins its cluster".to_owned())
 }
 

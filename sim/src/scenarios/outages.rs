@@ -23,14 +23,53 @@ fn without(zone: &[usize]) -> Cluster {
 }
 
 #[test]
-fn a_zone_that_returns_votes_again_and_keeps_its_old_data_aside() {
+fn a_zone_that_returns_votes_again_and_then_deletes_its_old_data() {
     let mut cluster = without(&[0, 1]);
     (0..2).for_each(|at| cluster.start(at));
+    cluster.run_until("it sets its data aside", |cluster| cluster.has_file(0, "left-"));
     cluster.run_until("all vote", |cluster| cluster.voters().len() == 5);
-    assert!(cluster.has_file(0, "left-") && cluster.has_file(1, "left-"));
+    cluster.run_until("no copy is left", |cluster| !(0..2).any(|at| cluster.has_file(at, "left-")));
 
     (2..4).for_each(|at| cluster.stop(at));
     assert!(cluster.read(0, 0).is_some());
+}
+
+#[test]
+fn a_second_outage_during_a_rejoin_leaves_no_copy_but_a_crash_does() {
+    for crashes in [false, true] {
+        let mut cluster = without(&[4]);
+        cluster.start(4);
+        cluster.step_until(|cluster| cluster.replica(cluster.leader()).servers().len() == 5);
+        let second = cluster.id(4);
+        if crashes {
+            cluster.restart(4);
+        } else {
+            cluster.cut_off(4, true);
+            cluster.run_for(OUTAGE_MS);
+            cluster.cut_off(4, false);
+        }
+
+        cluster.run_until("all vote", |cluster| cluster.voters().len() == 5);
+        cluster.run_for(5_000);
+        assert_eq!((cluster.has_file(4, "left-"), cluster.id(4) == second), (crashes, crashes));
+    }
+}
+
+#[test]
+fn a_member_that_rejoins_a_forced_successor_keeps_its_old_data() {
+    let mut cluster = without(&[4]);
+    cluster.start(4);
+    cluster.step_until(|cluster| cluster.has_file(4, "left-"));
+    cluster.cut_off(4, true);
+
+    cluster.world.is_fragile = true;
+    (0..4).for_each(|at| cluster.stop(at));
+    cluster.force(1);
+    cluster.served(1);
+    cluster.cut_off(4, false);
+    cluster.served(4);
+    cluster.run_for(5_000);
+    assert!(cluster.has_file(4, "left-"));
 }
 
 #[test]

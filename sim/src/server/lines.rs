@@ -30,6 +30,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::ChangeAsked(..)
         | Event::Barred(_)
         | Event::MoveAwaits(_)
+        | Event::JoinRefused { .. }
         | Event::LearnerWaits { .. }
         | Event::FormerMember { .. }
         | Event::Neighbour { .. }

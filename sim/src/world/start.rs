@@ -305,7 +305,8 @@ impl World {
         }
         let (home, segment_bytes) = (self.hosts[at].disk.home(), self.plan.segment_bytes);
         let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending, segment_bytes));
-        let is_recorded = result.is_some_and(|it| it.is_ok());
+        let archive = result.and_then(Result::ok);
+        let is_recorded = archive.is_some();
         if is_recorded && matches!(ending, Ending::Removed { .. } | Ending::Blank(_)) {
             self.forget_server(at);
         }
@@ -319,7 +320,7 @@ impl World {
             Ending::Founded(_) | Ending::Blank(_) if is_recorded => self.restart(at, None),
             Ending::Removed { rejoin: Some(rejoin), .. } if is_recorded => {
                 self.watch.counts.add(Seen::Rejoin);
-                self.hosts[at].rejoin = Some(rejoin.clone());
+                self.hosts[at].rejoin.insert(rejoin.clone()).archives.extend(archive.flatten());
                 self.restart(at, None);
             }
             // The process exits with 0, so the packaged unit leaves it stopped.
@@ -341,22 +342,39 @@ impl World {
         }
     }
 
-    /// Deletes the archives that a server has copied from its cluster. If that fails, the server is
-    /// restarted, and tries again.
+    /// Deletes the archives that a server has copied from its cluster. After a failure, its next start tries again.
     pub(super) fn healed(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
+        let host = &self.hosts[at];
         let Process::Running(server) = &host.process else { return };
         let (identity, home) = (server.service.replica().storage().identity(), host.disk.home());
-        let result = self.in_dir(at, |dir| {
-            let archives = startup::awaited_archives(dir, home, Some(identity))?;
-            archives.into_iter().try_for_each(|path| dir.execute(&FileOp::Remove(path)))?;
-            dir.execute(&FileOp::SyncDir(home.dir().to_owned()))
-        });
-        let host = &mut self.hosts[at];
-        if let (Some(Ok(())), Process::Running(server)) = (result, &mut host.process) {
+        self.delete_archives(at, |dir| startup::awaited_archives(dir, home, Some(identity)));
+
+        if let Process::Running(server) = &mut self.hosts[at].process {
             self.tally.healed += 1;
             server.is_healing = false;
-            return host.disk.enter(home, false);
+        }
+    }
+
+    /// Deletes the files that a server has set aside when it was removed for its silence.
+    pub(super) fn rejoined(&mut self, at: usize, archives: Vec<String>) {
+        if self.hosts[at].server().is_some() {
+            self.delete_archives(at, |_| Ok(archives));
+        }
+    }
+
+    /// Deletes archives of a running server. If that fails, the server is restarted.
+    fn delete_archives(
+        &mut self,
+        at: usize,
+        find: impl FnOnce(&Dir<'_>) -> std::io::Result<Vec<String>>,
+    ) {
+        let home = self.hosts[at].disk.home();
+        let result = self.in_dir(at, |dir| {
+            find(dir)?.into_iter().try_for_each(|path| dir.execute(&FileOp::Remove(path)))?;
+            dir.execute(&FileOp::SyncDir(home.dir().to_owned()))
+        });
+        if let Some(Ok(())) = result {
+            return self.hosts[at].disk.enter(home, false);
         }
         self.kill(at);
         self.start_later(at);

@@ -9,6 +9,7 @@
 //! - A server joins only if it knows the format that the members use, or are about to use.
 //! - No server joins with the name of a living member, with a removed id, or at a barred URL.
 //! - A server with a reservation takes it when it joins.
+//! - At the limit of members, a new one displaces a dead non-voter that only might be a [standby](super::standby).
 //! - A server with a member's name and a new id has lost its disk. It replaces the old member in
 //!   one joint change, once it has caught up and the old member is not alive. A server that rejoins by itself replaces none.
 //! - A server with damaged data becomes a learner at its request, while no other member heals.
@@ -84,7 +85,9 @@ pub(crate) enum Refusal {
     OtherHeals(String),
     #[error("the cluster cannot admit this server")]
     RemovedId,
-    #[error("the cluster cannot admit this server")]
+    #[error(
+        "the cluster has {MAX_MEMBERS} members, which is the limit; remove one with `mokv remove`"
+    )]
     TooManyMembers,
     #[error("the server's format or addresses are not known yet")]
     Unintroduced,
@@ -176,6 +179,9 @@ impl Refusal {
                 Some(Event::LearnerWaits { name, voter: voter.clone() })
             }
             Self::Barred => Some(Event::Barred(name)),
+            Self::TooManyMembers | Self::Unintroduced => {
+                Some(Event::JoinRefused { name, reason: self.to_string() })
+            }
             _ => None,
         }
     }
@@ -185,7 +191,7 @@ type Admitted = Result<Change, Refusal>;
 
 /// Returns the change that fulfils a request.
 pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
-    let change = match *request {
+    let mut change = match *request {
         Request::Join(id, ref member) => join(view, id, member),
         Request::Heal(request, copy_bytes) => heal(view, request, copy_bytes),
         Request::Promote(id) => promote(view, id),
@@ -193,13 +199,21 @@ pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
         Request::Remove(id, cause) => remove(view, id, cause),
         Request::Tool(change) => manage(view, change),
     }?;
+
     // A reservation counts as a member. Released clusters may be above the limit with theirs.
     let size = |it: &Configuration| it.members.len() + it.roster.reservations().count();
     let limit = MAX_MEMBERS.max(size(view.configuration));
-    if size(&change.target) > limit || change.target.members.len() > MAX_MEMBERS {
-        return Err(Refusal::TooManyMembers);
+    let fits =
+        |target: &Configuration| size(target) <= limit && target.members.len() <= MAX_MEMBERS;
+    if !fits(&change.target)
+        && let Some(dead) = view.dispensable_non_voter()
+    {
+        change.target.remove(dead);
+        change.target.roster.time_out(dead);
+        change.reason =
+            format!("{}, in the place of {}, which is dead", change.reason, view.name(dead));
     }
-    Ok(change)
+    if fits(&change.target) { Ok(change) } else { Err(Refusal::TooManyMembers) }
 }
 
 fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {

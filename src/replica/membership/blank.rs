@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::discovery::Discovery;
 use crate::raft::Raft;
 use crate::replica::action::Ending;
+use crate::replica::config::MAX_MEMBERS;
 use crate::replica::waiting::Waiting;
 use crate::types::{ClusterId, Index, ServerInfo};
 
@@ -47,8 +48,11 @@ pub(super) fn waiting(cluster: ClusterId, raft: &Raft, discovery: &Discovery) ->
 
     let survivors = discovery.poll.servers().filter(|seed| seed.has_data_of(cluster));
     match survivors.max_by_key(|seed| seed.has_leader()) {
-        Some(seed) if seed.has_leader() => None,
-        Some(seed) => Some(Waiting::Leaderless(seed.name.clone())),
+        Some(seed) if !seed.has_leader() => Some(Waiting::Leaderless(seed.name.clone())),
+        Some(seed) if seed.as_member()?.members.len() >= MAX_MEMBERS => {
+            Some(Waiting::ClusterFull(seed.name.clone()))
+        }
+        Some(seed) => Some(Waiting::Unadmitted(seed.name.clone())),
         None => Some(Waiting::DataAway),
     }
 }

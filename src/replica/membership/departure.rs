@@ -8,7 +8,8 @@
 //! If all voters stop, the leader serves their last calls, and steps down when it loses its majority.
 //!
 //! The leader notifies the removed servers that gossip finds. One that was removed for its silence starts again as a
-//! new server, unless another member has its name before it is admitted. Any other stops.
+//! new server, unless another member has its name before it is admitted. It deletes its old files once it has caught up
+//! with the same cluster. Any other removed server stops, and keeps them.
 //!
 //! A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
@@ -46,6 +47,8 @@ const ASK_INTERVAL_MS: u64 = 5_000;
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
     own: Departure,
+    /// This server has caught up after a removal for its silence.
+    has_rejoined: bool,
     /// The members with a recent request to be removed, including this server.
     leaving: BTreeMap<NodeId, LeaveRequest>,
     /// As the leader: the next time to notify removed servers.
@@ -124,7 +127,7 @@ impl Departures {
         self.hand_over(cx);
     }
 
-    /// Continues the stop or the removal of this server.
+    /// Continues the stop, the removal or the rejoin of this server.
     pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
         if cx.applied.has_removed(cx.id()) {
             self.removed(Removal::of(cx.id(), cx), cx);
@@ -133,7 +136,20 @@ impl Departures {
                 cx.effects.push(Effect::FailRequests);
             }
             self.hand_over(cx);
+        } else if let Some(archives) = self.outdated_archives(cx)
+            && cx.has_new_copy()
+            && cx.applied.contains(cx.id())
+        {
+            self.has_rejoined = true;
+            cx.output.push(Action::Rejoined(archives));
         }
+    }
+
+    /// Returns the archives that this server is to delete after a rejoin. A forced successor may lack their writes,
+    /// so there are none in any other cluster than the one that has removed it.
+    fn outdated_archives<R>(&self, cx: &Scope<'_, R>) -> Option<Vec<String>> {
+        let rejoin = cx.config.rejoins.as_ref()?;
+        (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined).then(|| rejoin.archives.clone())
     }
 }
 
@@ -337,7 +353,8 @@ impl Departures {
                 .members()
                 .filter(|peer| peer.state.is_live() && cx.peers.has_link(peer.id));
             let seeds = peers.take(MAX_MEMBERS).map(|peer| peer.peer_addr.clone()).collect();
-            rejoin = Some(Rejoin { cluster, seeds });
+            let archives = self.outdated_archives(cx).unwrap_or_default();
+            rejoin = Some(Rejoin { cluster, seeds, archives });
             cx.output.event(Event::TimedOut);
         } else if !is_final && !is_wanted {
             cx.output.event(Event::Removed);

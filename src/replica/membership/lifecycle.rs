@@ -198,8 +198,8 @@ impl Lifecycle {
 
     /// Handles the reply of the server at `from`.
     pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &mut Scope<'_, R>) {
-        let is_own =
-            self.cluster().or(cx.config.rejoins).is_some_and(|cluster| continues(cluster, &reply));
+        let former = cx.config.rejoins.as_ref().map(|rejoin| rejoin.cluster);
+        let is_own = self.cluster().or(former).is_some_and(|cluster| continues(cluster, &reply));
         let is_bound = self.cluster().is_some() && !is_blank(cx.raft);
         let may_join = is_own
             || is_bound
@@ -293,13 +293,7 @@ impl Lifecycle {
             }
             Phase::Entering(_) => {}
             Phase::Member { cluster, is_healing, loss } => {
-                // A learner's copy counts for no quorum, so the cluster may still need the data that was set aside.
-                // A non-voter's never will, and could not be forced while it heals.
-                let is_non_voter = cx.peers.is_non_voter(cx.id(), cx.applied, cx.config);
-                if *is_healing
-                    && cx.has_caught_up
-                    && (cx.applied.voters.contains(&cx.id()) || is_non_voter)
-                {
+                if *is_healing && cx.has_new_copy() {
                     *is_healing = false;
                     cx.output.push(Action::Healed);
                 }

@@ -18,7 +18,7 @@
 //! | `joining`, `newcomer`, `blank` | decide whether a server bootstraps, joins or waits, and when it gives a cluster up |
 //! | `discovery`, `poll` | keep the seeds and their answers |
 //! | `founding`, `electorate`, `copy` | let several servers agree on a new cluster |
-//! | `policy`, `admission`, `view` | choose the leader's next change of the members |
+//! | `policy`, `admission`, `view`, `standby` | choose the leader's next change of the members |
 //! | `seating`, `healing`, `departure` | take the requests of etcd's tools, of damaged servers and of operators |
 //! | `priority` | moves leadership to the preferred voter |
 //! | `reminder` | logs the reasons for a wait |
@@ -47,6 +47,7 @@ mod reminder;
 pub(super) mod scope;
 mod search;
 pub(super) mod seating;
+mod standby;
 pub(super) mod succession;
 #[cfg(test)]
 mod testing;

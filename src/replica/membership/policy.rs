@@ -16,6 +16,7 @@
 use std::collections::BTreeSet;
 
 use super::admission::{Cause, Change, Refusal, Request, admit};
+use super::standby::Standby;
 use super::view::{HEALING_SILENCE_MS, View, to_member};
 use crate::gossip;
 use crate::replica::action::Event;
@@ -40,7 +41,9 @@ impl View<'_> {
         let leaves = leaving.map(|(id, request)| {
             Request::Remove(*id, Cause::Leaves { is_forced: request.is_forced })
         });
-        let dead = members.keys().filter(|id| self.is_long_dead(**id) && !self.is_standby(**id));
+        let dead = members
+            .keys()
+            .filter(|id| self.is_long_dead(**id) && self.standby(**id) == Standby::No);
         let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
 
         // With one voter less, an even number needs a smaller quorum, and so survives a further loss.
@@ -82,23 +85,6 @@ impl View<'_> {
             .flat_map(|server| self.unmatched_addrs(server.id, &server.peer_addr))
             .chain(unmatched.flat_map(|addr| self.seeds.iter().chain([addr]).cloned()))
             .collect()
-    }
-
-    /// Returns whether a member is a non-voter among this leader's seeds, or may be once their names are resolved.
-    /// It stays however long it is silent: if it is forced, it can fence only a cluster that still lists it.
-    fn is_standby(&self, id: NodeId) -> bool {
-        let Configuration { members, roster, .. } = self.configuration;
-        let (addr, book) = (&members[&id].peer_addr, self.addresses);
-        let is_its = |seed: &String| {
-            let is_listed = members.values().any(|member| member.peer_addr == *seed);
-            book.are_same(seed, addr) || !is_listed && book.may_lead_to(seed, addr)
-        };
-        // With slow disks, a member can be due for removal before it stops counting as one that keeps up.
-        let mut others = members.iter().filter(|(other, _)| **other != id);
-        let has_heir =
-            others.any(|(other, member)| member.peer_addr == *addr && self.keeps_up(*other));
-
-        roster.holds(id) && self.seeds.iter().any(is_its) && !has_heir
     }
 
     /// Returns an event for each server that cannot join, vote or change its name, or that delays a move.
@@ -467,6 +453,50 @@ mod tests {
             );
         }
         assert!(scene.view().next_change().is_some_and(|it| removes_4(&it)), "it is no seed");
+    }
+
+    /// Returns a full cluster of one voter and dead non-voters, of which lower ids have died earlier. Server 99 waits.
+    fn full_of_dead_replicas() -> Scene {
+        let mut scene = Scene::of_voters(&[1]);
+        for id in 2..=MAX_MEMBERS as u64 {
+            scene.learner(id, &format!("n{id}"));
+            scene.configuration.roster.seat_mut(id).is_learner = true;
+            scene.hear_of(id, &format!("n{id}"), gossip::State::Dead);
+            scene.follower(id, 1, id);
+        }
+        scene.hear_of(99, "n99", gossip::State::Alive);
+        scene
+    }
+
+    #[test]
+    fn a_join_at_the_limit_displaces_the_longest_dead_replica_that_is_not_known_as_a_seed() {
+        let mut scene = full_of_dead_replicas();
+        let seeds = ["n2:8401", "alias-of-n3:8401", "gone:8401"].map(str::to_owned);
+        let view = View { seeds: &seeds, ..scene.view() };
+        assert_eq!(view.next_change(), None, "the lookups may yet find a standby");
+        let reason = Refusal::TooManyMembers.to_string();
+        assert_eq!(view.obstacles(), [Event::JoinRefused { name: "n99".into(), reason }]);
+
+        let found = view.compared_addrs().into_iter().map(|name| {
+            let socket = name.ends_with("n3:8401").then(|| ([10, 0, 0, 3], 8401).into());
+            (name, Vec::from_iter(socket))
+        });
+        scene.addresses.resolved(found.collect(), NOW_MS);
+        let view = View { seeds: &seeds, ..scene.view() };
+        let target = view.next_change().expect("the join is due").target;
+        assert!(target.contains(NodeId(99)) && target.roster.has_timed_out(NodeId(4)));
+        assert_eq!(target.members.len(), MAX_MEMBERS);
+
+        let healing =
+            HealRequest { node: 98, format: Format::LATEST.0.into(), ..HealRequest::default() };
+        assert!(removes_4(&admit(&view, &Request::Heal(&healing, 0)).expect("it may heal")));
+
+        scene.gossip.pop();
+        assert_eq!(
+            View { seeds: &seeds, ..scene.view() }.next_change(),
+            None,
+            "no place is needed"
+        );
     }
 
     fn removes_4(change: &Change) -> bool {

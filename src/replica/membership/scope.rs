@@ -67,6 +67,15 @@ impl<R> Scope<'_, R> {
         self.leadership.is_local()
     }
 
+    /// Returns whether this server's data can take the place of the files that it has set aside.
+    ///
+    /// A learner's copy counts for no quorum, so the cluster may still need those files. A non-voter's never will, and
+    /// it could not be forced while it heals.
+    pub(super) fn has_new_copy(&self) -> bool {
+        let is_non_voter = self.peers.is_non_voter(self.id(), self.applied, self.config);
+        self.has_caught_up && (self.applied.voters.contains(&self.id()) || is_non_voter)
+    }
+
     /// Returns the leader, unless it is of release 0.1, which takes no forwarded request of an operator.
     pub(super) fn admin_leader(&self) -> Option<NodeId> {
         let is_new = |id| self.peers.format_of(id).is_some_and(|format| format > Format::VERSIONED);

@@ -74,7 +74,10 @@ impl AddressBook {
     /// A member's name may vanish with it, which does not make it the seed with another name.
     pub(crate) fn may_lead_to(&self, seed: &str, addr: &str) -> bool {
         let has_failed = self.is_unresolved(if is_name(seed) { seed } else { addr });
-        has_failed || self.is_pending(seed) || self.is_pending(addr)
+        let is_unknown = has_failed || self.is_pending(seed) || self.is_pending(addr);
+
+        let port = |addr| host_and_port(addr).map(|(_, port)| port);
+        is_unknown && port(seed) == port(addr)
     }
 
     fn sockets(&self, addr: &str) -> impl Iterator<Item = SocketAddr> {
@@ -99,5 +102,6 @@ mod tests {
             book.may_lead_to("gone:1", "10.0.0.2:1") && book.may_lead_to("10.0.0.2:1", "gone:1")
         );
         assert!(!book.may_lead_to("east:1", "10.0.0.2:1") && !book.may_lead_to("east:1", "gone:1"));
+        assert!(!book.may_lead_to("gone:1", "10.0.0.2:2"), "no lookup changes a port");
     }
 }

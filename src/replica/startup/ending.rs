@@ -8,7 +8,7 @@ use super::stage::{Successor, guard};
 use super::switch::{free_archive, set_aside};
 use crate::prng::Prng;
 use crate::replica::action::Ending;
-use crate::storage::Identity;
+use crate::storage::{FileName, Identity};
 use crate::types::NodeId;
 
 /// Records the ending of the server `node`, which writes no more. Returns the archive with its data, if it
@@ -24,9 +24,11 @@ pub fn end(
     segment_bytes: u64,
 ) -> io::Result<Option<String>> {
     match ending.clone() {
-        Ending::Removed { is_final, .. } => {
+        Ending::Removed { is_final, rejoin } => {
             if is_final {
                 files.set(layout::EXPELLED)?;
+            } else if rejoin.is_some() {
+                remove_surplus(files, home)?;
             }
             let archive = free_archive(files, node)?;
             return set_aside(files, home, archive).map(Some);
@@ -46,6 +48,29 @@ pub fn end(
         }
     }
     Ok(None)
+}
+
+/// Removes the files that no recovery reads: spare segments, unfinished snapshots and the older one. A member keeps
+/// room for one more snapshot beside the rest, so the next server's copy then fits beside the archive.
+fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<()> {
+    // The newest snapshot may have got its name just before the end.
+    files.sync(home.dir())?;
+
+    let names = files.names(home.dir())?;
+    let found = names.iter().filter_map(|name| FileName::parse(name));
+    for file in found.clone() {
+        let is_surplus = match file {
+            FileName::Spare(_) | FileName::SnapshotTemp(..) => true,
+            FileName::Snapshot(index) => found
+                .clone()
+                .any(|other| matches!(other, FileName::Snapshot(later) if later > index)),
+            _ => false,
+        };
+        if is_surplus {
+            files.clear(&home.path(&file.to_string()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Refuses later starts with this text, or with none if the disk is full.

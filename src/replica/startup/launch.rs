@@ -3,6 +3,7 @@
 use super::address::Advertised;
 use super::layout::Home;
 use crate::raft;
+use crate::replica::action::Rejoin;
 use crate::replica::config::Restored;
 use crate::storage::{DiskOp, FileName, Storage};
 use crate::types::{ClusterId, Index, NodeId, Revision};
@@ -25,7 +26,7 @@ pub struct Launch {
     /// It has no cluster, and founds none.
     pub is_former_member: bool,
     /// The cluster that has just removed it for its silence.
-    pub rejoins: Option<ClusterId>,
+    pub rejoins: Option<Rejoin>,
     /// An archive stands for its data until it has caught up.
     pub is_healing: bool,
     /// An earlier process has enforced a quota.

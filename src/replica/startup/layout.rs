@@ -95,7 +95,7 @@ impl Home {
 /// A folder with the files of an earlier server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Archive {
-    /// This server was removed or replaced. Only the operator deletes its files.
+    /// This server was removed or replaced. Only the operator deletes its files, or the process that rejoins.
     Left(NodeId),
     /// The files are damaged, and this server copies their data from the others.
     Damaged(NodeId),

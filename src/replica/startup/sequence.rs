@@ -518,7 +518,7 @@ impl Startup {
             home: state.home,
             advertised,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
-            rejoins: self.intent.rejoin.as_ref().map(|rejoin| rejoin.cluster),
+            rejoins: self.intent.rejoin.clone(),
             is_healing: !state.awaited.is_empty(),
             was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
             seeds: std::mem::take(&mut self.seeds),

@@ -126,7 +126,7 @@ impl MemberSettings {
             cluster_name: self.cluster_name.clone(),
             flag_names: self.flag_names,
             seeds: self.start_join_addrs.clone(),
-            rejoins: launch.rejoins,
+            rejoins: launch.rejoins.clone(),
             listed: self.listed.clone(),
             profile: self.profile(launch),
             presence: launch.advertised.presence,

@@ -19,6 +19,8 @@ const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
 const FINDING_ENV: &str = "_MOKV_FINDING";
 /// The variable with the process id, the cluster to join again, and a line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
+/// The variable with the process id and a line for each archive of that rejoin. Release 0.8.0 does not set it.
+const ARCHIVES_ENV: &str = "_MOKV_ARCHIVES";
 
 /// Damage that a server has found after its recovery.
 #[derive(Debug)]
@@ -64,7 +66,8 @@ pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
     let value = inherited(REJOIN_ENV)?;
     let mut lines = value.lines();
     let cluster = ClusterId(lines.next()?.parse().ok()?);
-    Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect() })
+    let archives = inherited(ARCHIVES_ENV).unwrap_or_default().lines().map(str::to_owned).collect();
+    Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect(), archives })
 }
 
 /// Returns a variable that this process has set before it started again.
@@ -81,8 +84,11 @@ pub(in crate::server) fn restart(damage: Option<&Damage>) {
 }
 
 /// Does the same for a server that was removed for its silence.
-pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds }: &Rejoin) {
-    exec(Some((REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n")))));
+pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, archives }: &Rejoin) {
+    exec([
+        (REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n"))),
+        (ARCHIVES_ENV, archives.join("\n")),
+    ]);
 }
 
 fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
@@ -99,6 +105,7 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
         .env_remove(DAMAGE_ENV)
         .env_remove(FINDING_ENV)
         .env_remove(REJOIN_ENV)
+        .env_remove(ARCHIVES_ENV)
         .envs(variables.into_iter().map(|(name, text)| (name, format!("{} {text}", process::id()))))
         .exec();
     tracing::error!(%error, "cannot restart");

@@ -22,7 +22,7 @@ use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Task, Timer};
 use crate::server::data_dir::quota::QuotaRecord;
-use crate::server::data_dir::{Announcer, Damage, StdFiles, restart};
+use crate::server::data_dir::{Announcer, Damage, StdFiles, describe_quarantine, restart};
 use crate::server::disk::{DataDir, may_retry};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::memory::Resident;
@@ -302,6 +302,7 @@ impl Driver {
             Action::Guard => startup::guard(&mut self.files.clone(), self.home)
                 .unwrap_or_else(|error| fail_stop::disk_failed(&error)),
             Action::Healed => self.delete_damaged_files(),
+            Action::Rejoined(archives) => self.delete_outdated_files(archives),
             Action::UnknownFormat(format) => fail_stop::unknown_format(format),
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
             Action::Event(event) => event_log::record(&event, &self.common.flag_names),
@@ -386,6 +387,23 @@ impl Driver {
         .detach();
     }
 
+    fn delete_outdated_files(self: &Rc<Self>, archives: Vec<String>) {
+        let driver = Rc::clone(self);
+        runtime::spawn(async move {
+            for archive in archives {
+                match driver.disk.remove_dirs(vec![driver.files.path(&archive)]).await {
+                    Ok(()) => {
+                        tracing::info!(archive, "rejoined: caught up, and deleted the old files")
+                    }
+                    Err(error) => {
+                        tracing::warn!(archive, %error, "rejoined, but cannot delete the old files")
+                    }
+                }
+            }
+        })
+        .detach();
+    }
+
     fn write(self: &Rc<Self>, queue: DiskQueue, op: DiskOp) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
@@ -412,7 +430,13 @@ impl Driver {
         let is_known = |at: Instant| at.elapsed() < FULL_LOG_INTERVAL;
         if !self.warned_full_at.get().is_some_and(is_known) {
             self.warned_full_at.set(Some(Instant::now()));
-            tracing::warn!(%error, "waiting for disk space; free some, or enlarge the volume");
+
+            let (files, home, error) = (self.files.clone(), self.home, error.to_string());
+            runtime::spawn(async move {
+                let copies = runtime::unblock(move || describe_quarantine(&files, home)).await;
+                tracing::warn!(%error, copies, "waiting for disk space; free some, or enlarge the volume");
+            })
+            .detach();
         }
     }
 
