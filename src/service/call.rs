@@ -32,6 +32,8 @@ use crate::types::{EncodedTxn, Format, UserId};
 
 /// The assumed time for an answer to reach its client.
 const ANSWER_MS: u64 = 200;
+/// The longest wait of `GetServers` for a leader. The Go program's resolver allows 5 s.
+const LEADER_WAIT_MS: u64 = 4_000;
 
 /// The caller of a method, and the options of the call.
 #[derive(Clone, Debug)]
@@ -166,6 +168,11 @@ impl Call {
             Some(timeout_ms) => timeout_ms - ANSWER_MS.min(timeout_ms / 4),
             None => limits.max_wait_ms,
         };
+        let keeps_server_list =
+            request.method() == Method::GetServers && head.has(Quirk::KeepsServerList);
+        let patience_ms =
+            if keeps_server_list { patience_ms.min(LEADER_WAIT_MS) } else { patience_ms };
+
         let progress = Progress {
             client: head.client,
             port: head.source.as_ref().and_then(|source| source.addr).map_or(0, |addr| addr.port()),
@@ -174,6 +181,7 @@ impl Call {
             is_txn_encoded: envelope.encoded_txn.is_some(),
             drops_cancel_reasons: request.method() == Method::Watch
                 && head.has(Quirk::DropsCancelReasons),
+            keeps_server_list,
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,
             is_health_check: matches!(head.credential, Credential::Server),

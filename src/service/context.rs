@@ -190,6 +190,8 @@ pub(super) struct Progress {
     pub(super) is_health_check: bool,
     /// The caller is etcd's Go client, which closes an established watch without the server's reason.
     pub(super) drops_cancel_reasons: bool,
+    /// The caller of `GetServers` may keep the answer until one of its connections breaks.
+    pub(super) keeps_server_list: bool,
     pub(super) backup_format: Option<Format>,
     pub(super) applied: Option<Applied>,
     /// The revision after the call's write, if its response takes further turns.

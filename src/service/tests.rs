@@ -10,6 +10,7 @@ mod locks;
 mod plain_keys;
 mod records;
 mod released_texts;
+mod servers;
 mod shards;
 mod watches;
 

@@ -5,9 +5,10 @@
 use strum::VariantArray;
 
 /// Gives a quirk to each client that matches.
-const CLIENTS: [(Pattern, Quirk); 8] = [
+const CLIENTS: [(Pattern, Quirk); 9] = [
     (Pattern::Product("grpc-go/"), Quirk::DropsCancelReasons),
     (Pattern::Product("grpc-go/"), Quirk::FailsOverByText),
+    (Pattern::Product("grpc-go/"), Quirk::KeepsServerList),
     (Pattern::Product("tonic/"), Quirk::ShowsErrorText),
     // Up to release 0.3.0, mökv's client sends only the name of its library.
     (Pattern::Start("tonic/"), Quirk::ReadsOwnBackups),
@@ -25,6 +26,8 @@ pub enum Quirk {
     DropsCancelReasons,
     /// After a lost majority, the client tries another member only if the error omits the cause.
     FailsOverByText,
+    /// The client may be the Go program's, which calls `GetServers` again only when a connection breaks.
+    KeepsServerList,
     /// The client shows the text of an error, and does not compare it with etcd's.
     ShowsErrorText,
     /// The client expects a backup in mökv's format, unless it states another.
@@ -118,11 +121,12 @@ mod tests {
     fn each_client_keeps_its_released_quirks() {
         let long = "a".repeat(UserAgent::MAX_BYTES);
         let cut_off = format!("{long} grpc-go/1.83.2");
+        let go = [DropsCancelReasons, FailsOverByText, KeepsServerList, AcceptsDetails];
         let clients: &[(&str, &[Quirk])] = &[
             ("", &[]),
             ("curl/8.14.1", &[]),
-            ("grpc-go/1.83.2", &[DropsCancelReasons, FailsOverByText, AcceptsDetails]),
-            ("app/1 grpc-go/1.83.2", &[DropsCancelReasons, FailsOverByText, AcceptsDetails]),
+            ("grpc-go/1.83.2", &go),
+            ("app/1 grpc-go/1.83.2", &go),
             ("my-grpc-go/1", &[AcceptsDetails]),
             ("gRPC-Go/1", &[AcceptsDetails]),
             ("grpc-python/1.76.0 grpc-c/51.0.0 (linux; chttp2)", &[AcceptsDetails]),

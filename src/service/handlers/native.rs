@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::proto::api;
 use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
 use crate::replica::ServerView;
-use crate::service::context::{Context, Handled, Next, Reply, Resource, Stream};
+use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
 use crate::service::error::Error;
 use crate::service::response::Values;
 use crate::store::{Effect, Page, Version, View};
@@ -62,6 +62,10 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
 
     let own = cx.replica.storage().identity().node;
     let all = cx.replica.servers().into_iter();
+    if cx.progress.keeps_server_list && !all.as_slice().iter().any(|member| member.is_leader) {
+        await_leader(cx)?;
+    }
+
     Ok(api::GetServersResponse {
         servers: all
             .clone()
@@ -70,6 +74,18 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
             .collect(),
         non_voters: all.filter(|member| member.is_non_voter).map(server).collect(),
     })
+}
+
+/// Waits for an election, until the call's time or the handover of a stopping server is over.
+///
+/// The Go program's resolver asks when a connection breaks, which is during the election, and does not ask again.
+/// Without a leader in the list, its picker sends no further write. An error has the same effect, so the wait never fails.
+fn await_leader(cx: &Context<'_>) -> Handled<()> {
+    let stop_ms = cx.shared.handover_ends_ms(cx.replica).unwrap_or(u64::MAX);
+    match cx.progress.give_up_ms.min(stop_ms).saturating_sub(cx.now_ms) {
+        0 => Ok(()),
+        left_ms => Err(Halt::Sleep(left_ms.min(POLL_MS))),
+    }
 }
 
 /// Returns the first message of a pipeline. Its calls are checked one by one.
