@@ -5,7 +5,7 @@
 use std::env;
 use std::time::Duration;
 
-use mokv_client::{Candidate, Client, Error, Options, PutRequest, TxnRequest};
+use mokv_client::{Client, Compare, Error, Options, PutRequest, TxnRequest};
 
 const ELECTION: &str = "example/scheduler";
 const SCHEDULE: &str = "example/schedule";
@@ -26,15 +26,15 @@ pub(crate) async fn run(client: &Client) -> Result<(), Error> {
     let ann = client.campaign(ELECTION, "ann", TTL).await?;
     let bob = client.campaign(ELECTION, "bob", TTL).await?;
 
-    // Candidates lead in the order of their arrival.
+    // `campaign` has only joined the queue. Candidates lead in the order of their arrival.
     for (candidate, name) in [(ann, "ann"), (bob, "bob")] {
-        candidate.elected().await?;
+        let fence = candidate.lead().await?;
         let leader = observer.next().await?.map(|leader| leader.value);
         println!("the leader is {leader:?}");
         assert_eq!(leader, Some(name.into()));
         tokio::select! {
             () = candidate.lost(MARGIN) => println!("{name} may have lost the lead, and stops"),
-            result = work(client, &candidate, name) => result?,
+            result = work(client, fence, name) => result?,
         }
         candidate.release().await?;
     }
@@ -43,9 +43,9 @@ pub(crate) async fn run(client: &Client) -> Result<(), Error> {
 }
 
 /// The fence refuses the write of a former leader, however late it arrives.
-async fn work(client: &Client, leader: &Candidate, name: &str) -> Result<(), Error> {
+async fn work(client: &Client, fence: Compare, name: &str) -> Result<(), Error> {
     let write = PutRequest::new(SCHEDULE, format!("by {name}"));
-    let response = client.txn(TxnRequest::new().when(leader.fence()).then(write)).await?;
+    let response = client.txn(TxnRequest::new().when(fence).then(write)).await?;
     println!("{name} has written the schedule: {}", response.succeeded);
     Ok(())
 }

@@ -23,7 +23,7 @@
 //! | changes | [`Client::watch_prefix`], [`Client::watch`], [`Client::cache`], [`Client::history`] |
 //! | leases | [`Client::grant`], [`Client::set_with_lease`], [`Client::keep_alive`] |
 //! | users and roles | [`Client::user_add`], [`Client::role_grant_permission`], [`Client::auth_enable`] |
-//! | locks and elections | [`Client::lock`], [`Client::try_lock`], [`Client::campaign`], [`Client::observe`] |
+//! | locks and elections | [`Client::lock`], [`Client::try_lock`], [`Client::campaign`] with [`Candidate::lead`], [`Client::observe`] |
 //!
 //! Watches, caches, renewals, locks and observers continue on another member when theirs fails.
 //!

@@ -28,6 +28,7 @@ use crate::watch::WatchError;
 /// A position in the queue of a lock or an election. If it is dropped without
 /// [`release`](Candidate::release), it stays until its lease expires.
 #[derive(Debug)]
+#[must_use = "dropping it ends the renewals, so the lock is lost when its lease expires"]
 pub struct Candidate {
     client: Client,
     name: String,
@@ -112,7 +113,10 @@ impl Client {
     }
 
     /// Joins the queue of `name` with a value for observers, and with a lease of `ttl` that is
-    /// renewed in the background. [`Candidate::elected`] then waits for the candidate's turn.
+    /// renewed in the background.
+    ///
+    /// **It returns before the election**, unlike `Campaign` of etcd's Go client. [`Candidate::lead`] then
+    /// waits for the candidate's turn.
     ///
     /// # Errors
     /// When no member answered in time. A key that was created is removed in the background, or expires.
@@ -194,10 +198,21 @@ impl Candidate {
     }
 
     /// Returns a comparison for transactions. Once the candidate is elected, it is true exactly as
-    /// long as the candidate holds the lock.
+    /// long as the candidate holds the lock. **It is also true while the candidate waits**, so after
+    /// [`Client::campaign`], take it from [`Candidate::lead`].
     #[must_use]
     pub fn fence(&self) -> Compare {
         Compare::create_revision(&self.key).equals(self.revision())
+    }
+
+    /// Waits until the candidate is [elected](Candidate::elected), and returns its [fence](Candidate::fence):
+    /// a comparison that is true exactly as long as it leads.
+    ///
+    /// # Errors
+    /// Those of [`Candidate::elected`].
+    pub async fn lead(&self) -> Result<Compare, Error> {
+        self.elected().await?;
+        Ok(self.fence())
     }
 
     /// Waits, through any outage, until the candidate holds the lock and half of its time to live is

@@ -388,3 +388,25 @@ async fn watches_and_caches_notice_a_return_to_a_copy_of_the_directory() -> Outc
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_candidate_gets_its_fence_only_once_it_leads() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let holds =
+        async |fence| client.txn(TxnRequest::new().when(fence)).await.map(|it| it.succeeded);
+    let ann = client.campaign("e", "ann", HOUR).await?;
+    let bob = client.campaign("e", "bob", HOUR).await?;
+    let eve = client.campaign("e", "eve", HOUR).await?;
+    let first = ann.lead().await?;
+
+    let (waited, removed) = tokio::join!(eve.lead(), client.delete(eve.key()));
+    removed?;
+    assert!(waited.is_err_and(|error| error.is_not_found()));
+    assert!(holds(first.clone()).await?);
+
+    let (second, released) = tokio::join!(bob.lead(), ann.release());
+    released?;
+    assert!(holds(second?).await? && !holds(first).await?);
+    Ok(())
+}
