@@ -2,22 +2,40 @@
 //!
 //! ```text
 //!   put     grant ──> transaction ── refused ──> revoke
+//!             ^
+//!             └───────────────────────────────┐ the lease is gone
+//!           or: renew the key's own lease ──> transaction
+//!
 //!   renew   read index ──> renew the key's lease ──> check that the key still has it
 //! ```
 //!
 //! A revocation deletes the key, so it follows only a certain failure. After an unknown outcome, the
-//! lease expires by itself.
+//! lease expires by itself. A lease that has had a key is never revoked: `mokv undo` needs it, and
+//! another put may be about to use it.
+//!
+//! A key that is rewritten keeps its lease, or each put would leave an empty one until its expiry. It must
+//! not keep a lease of a client, which that client may renew or revoke. The id tells the two apart:
+//!
+//! ```text
+//!   | 0 | 1 | serial number | CRC-32 of that number and the key, truncated |
+//!                38 bits                     24 bits
+//! ```
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::{kv, lease, txn_admission};
+use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, TxnRequest, TxnResponse};
+use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Stream};
 use crate::service::error::{Error, Outcome, Overload};
 use crate::store::{Effect, StoreError};
 use crate::types::{Command, LeaseCommand};
+
+const SERIAL_BITS: u32 = 38;
+const CHECKSUM_BITS: u32 = 24;
 
 /// A put that gets a lease of its own.
 #[derive(Clone, PartialEq, Message)]
@@ -37,6 +55,40 @@ pub struct RenewKeyRequest {
 }
 
 impl PutTtlRequest {
+    fn key(&self) -> &[u8] {
+        let operation = self.txn.success.first().or(self.txn.failure.first());
+        match operation.and_then(|operation| operation.request.as_ref()) {
+            Some(Request::RequestPut(put)) => &put.key,
+            _ => &[],
+        }
+    }
+
+    /// Returns the revisions of the preconditions. Each compare is true if the key has another one.
+    fn compared_revisions(&self) -> impl Iterator<Item = u64> {
+        self.txn.compare.iter().filter_map(|compare| match compare.target_union {
+            Some(TargetUnion::ModRevision(revision)) => Some(revision.cast_unsigned()),
+            _ => None,
+        })
+    }
+
+    /// Returns the key's lease, if the put may keep it. A put that is going to be refused must renew
+    /// nothing: the losers of an election would keep the key of a dead leader alive.
+    fn reusable_lease(&self, cx: &Context<'_>) -> Option<i64> {
+        let store = cx.replica.store();
+        let present = store.get(self.key())?.item();
+        let lease = store.lease(present.lease)?;
+
+        let is_own = lease.id == lease_id(lease.id >> CHECKSUM_BITS, self.key())
+            && lease.ttl_s.cast_signed() == self.ttl_s.max(Limits::MIN_TTL_S)
+            && store.leased_keys(lease.id).nth(1).is_none();
+
+        let is_listed = self.compared_revisions().any(|revision| revision == present.revision.0);
+        let branch = if is_listed { &self.txn.failure } else { &self.txn.success };
+        let is_accepted = !branch.is_empty() && !cx.replica.alarms().any();
+
+        (is_own && is_accepted).then_some(lease.id)
+    }
+
     fn txn_with(&self, lease: i64) -> TxnRequest {
         let mut txn = self.txn.clone();
         for operation in txn.success.iter_mut().chain(&mut txn.failure) {
@@ -48,12 +100,31 @@ impl PutTtlRequest {
     }
 }
 
+/// Returns the id of a lease that is made for `key`. It has the low bits of `serial`.
+fn lease_id(serial: i64, key: &[u8]) -> i64 {
+    let serial = 1 << SERIAL_BITS | serial & ((1 << SERIAL_BITS) - 1);
+
+    let mut checksum = crc32fast::Hasher::new();
+    checksum.update(&serial.to_be_bytes());
+    checksum.update(key);
+    serial << CHECKSUM_BITS | i64::from(checksum.finalize() >> (u32::BITS - CHECKSUM_BITS))
+}
+
 pub(crate) fn put(
     request: &PutTtlRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<PutTtlRequest, TxnResponse>> {
     txn_admission::check(&request.txn_with(i64::MAX), cx.shared.limits.txn)?;
-    Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage: PutStage::Granting })))
+
+    // The client has its ETag from a member that is ahead of this one.
+    let applied = cx.replica.store().revision().0;
+    if request.compared_revisions().any(|revision| revision > applied) {
+        cx.read(false)?;
+    }
+    cx.whole_store()?;
+
+    let stage = request.reusable_lease(cx).map_or(PutStage::Granting, PutStage::Renewing);
+    Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))
 }
 
 /// Responds with false if the key has no lease.
@@ -72,7 +143,11 @@ struct LeasedPut {
 
 /// Each number is the id of the lease.
 enum PutStage {
+    Renewing(i64),
+    /// Writes with the renewed lease.
+    Rewriting(i64),
     Granting,
+    /// Writes with the granted lease.
     Writing(i64),
     /// Has the refusal, for the client.
     Revoking(i64, Result<TxnResponse, Error>),
@@ -80,6 +155,20 @@ enum PutStage {
 }
 
 impl LeasedPut {
+    fn enter(&mut self, stage: PutStage, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
+        self.stage = stage;
+        self.next(cx)
+    }
+
+    fn grant(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
+        let id = lease_id(cx.replica.choose_id(), self.request.key());
+        match lease::grant(&LeaseGrantRequest { ttl: self.request.ttl_s, id }, cx) {
+            // Another process has used this serial number.
+            Err(Halt::Fail(Error::Store(StoreError::LeaseExists))) => self.grant(cx),
+            granted => self.enter(PutStage::Writing(granted?.id), cx),
+        }
+    }
+
     fn write(&mut self, id: i64, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
         let result = match kv::commit_txn(&self.request.txn_with(id), cx) {
             Ok(response) => Ok(response),
@@ -95,8 +184,7 @@ impl LeasedPut {
             Err(error) => error.outcome() == Outcome::NotDone,
         };
         if is_refused {
-            self.stage = PutStage::Revoking(id, result);
-            return self.next(cx);
+            return self.enter(PutStage::Revoking(id, result), cx);
         }
         self.stage = PutStage::Done;
         Ok(Next::Last(result?))
@@ -106,12 +194,17 @@ impl LeasedPut {
 impl Stream<PutTtlRequest, TxnResponse> for LeasedPut {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
         match &self.stage {
-            PutStage::Granting => {
-                let id =
-                    lease::grant(&LeaseGrantRequest { ttl: self.request.ttl_s, id: 0 }, cx)?.id;
-                self.stage = PutStage::Writing(id);
-                self.write(id, cx)
+            &PutStage::Renewing(id) => {
+                cx.commit(|_| Ok(Command::Lease(LeaseCommand::Renew([id].into()))))?;
+                self.enter(PutStage::Rewriting(id), cx)
             }
+            PutStage::Rewriting(id) => match kv::commit_txn(&self.request.txn_with(*id), cx) {
+                Err(Halt::Fail(Error::Store(StoreError::LeaseNotFound))) => {
+                    self.enter(PutStage::Granting, cx)
+                }
+                written => Ok(Next::Last(written?)),
+            },
+            PutStage::Granting => self.grant(cx),
             PutStage::Writing(id) => self.write(*id, cx),
             PutStage::Revoking(id, refusal) => {
                 let refusal = refusal.clone();
@@ -134,13 +227,18 @@ impl Stream<PutTtlRequest, TxnResponse> for LeasedPut {
             (PutStage::Writing(id), None) if !cx.progress.is_in_doubt => *id,
             (PutStage::Writing(id), Some(Ok(Effect::Txn(txn)))) if txn.responses.is_empty() => *id,
             (PutStage::Writing(id), Some(Err(_))) | (PutStage::Revoking(id, _), _) => *id,
+            (PutStage::Renewing(_), _) => {
+                // The record of the call must not take the renewal for the put.
+                cx.progress.applied = None;
+                return;
+            }
             _ => return,
         };
 
         // The record of the call must not take the grant for the put.
         cx.progress.applied = None;
 
-        // Leases and claims take their ids from one sequence.
+        // No claim has this id: `choose_id` counts up from a number below 2^62.
         let revoke = Some(Command::Lease(LeaseCommand::Revoke(id)));
         cx.shared.claims.borrow_mut().close(id.cast_unsigned(), revoke, cx.replica, cx.now_ms);
     }
