@@ -98,6 +98,7 @@ pub(super) fn is_stale(request: &Request) -> bool {
     match request {
         Request::Get(get) => get.stale,
         Request::Browse(browse) => browse.stale,
+        Request::ListKeys(list) => list.is_stale,
         Request::Range(range) | Request::RangeStream(range) => range.serializable,
         Request::Txn(txn) => is_read_only(txn) && kv::is_serializable(txn),
         Request::Hash(_) | Request::HashKv(_) | Request::Snapshot(_) => true,

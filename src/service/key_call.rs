@@ -3,7 +3,7 @@
 //! The entity tag of a key is its `mod_revision`. Preconditions follow RFC 9110, section 13:
 //!
 //! ```text
-//!   GET, HEAD                    Range; the preconditions are evaluated on its result
+//!   GET, HEAD, also ?stale       Range; the preconditions are evaluated on its result
 //!   PUT, DELETE                  Put, DeleteRange
 //!   these with a precondition    Txn, so that apply evaluates it together with the write
 //!   GET ?prefix, GET ?since      ListKeys, WaitKeys
@@ -144,7 +144,7 @@ impl KeyCall {
         let query_bytes = match &self.query {
             KeyQuery::List(request) | KeyQuery::Wait(request) => return request.encoded_len(),
             KeyQuery::Ttl(_) => FIELD_BYTES,
-            KeyQuery::None | KeyQuery::Renew => 0,
+            KeyQuery::None | KeyQuery::Stale | KeyQuery::Renew => 0,
         };
         query_bytes + (self.allowed.listed().len() + 1) * (self.key.len() + FIELD_BYTES)
     }
@@ -167,7 +167,10 @@ impl KeyCall {
             (_, Method::Txn) => self.guard(RequestDeleteRange(delete)).encode_to_vec(),
             (_, Method::Put) => put.encode_to_vec(),
             (_, Method::DeleteRange) => delete.encode_to_vec(),
-            _ => pb::RangeRequest { key: key(), ..Default::default() }.encode_to_vec(),
+            (query, _) => {
+                let serializable = *query == KeyQuery::Stale;
+                pb::RangeRequest { key: key(), serializable, ..Default::default() }.encode_to_vec()
+            }
         })
     }
 

@@ -38,6 +38,8 @@ pub enum KeyVerb {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyQuery {
     None,
+    /// Reads one key without a quorum.
+    Stale,
     List(KeysRequest),
     Wait(KeysRequest),
     /// In seconds.
@@ -53,7 +55,7 @@ impl KeyQuery {
     pub(super) fn parse(verb: KeyVerb, key: &Bytes, text: &str) -> Result<KeyQuery, String> {
         match verb {
             KeyVerb::Get | KeyVerb::Head => {
-                let known = ["prefix", "keys", "limit", "after", "since", "wait"];
+                let known = ["prefix", "keys", "limit", "after", "since", "wait", "stale"];
                 KeyQuery::of_read(key, &Parameters::parse(text, "GET", &known)?)
             }
             KeyVerb::Put => {
@@ -80,6 +82,9 @@ impl KeyQuery {
         if parameters.has("since") && parameters.has("after") {
             return Err("a later page cannot wait; give since only for the first one".into());
         }
+        if parameters.has("since") && parameters.has("stale") {
+            return Err("a stale read cannot wait, since its member may miss every change; give since or stale".into());
+        }
 
         let number = |text: &str| text.parse::<u64>().ok();
         let positive = |text: &str| number(text).filter(|limit| *limit > 0);
@@ -100,8 +105,16 @@ impl KeyQuery {
             from: from.unwrap_or_default(),
             since: since.unwrap_or(0),
             wait_ms: wait_ms.unwrap_or(DEFAULT_WAIT_MS),
+            is_stale: parameters.flag("stale")?,
         };
-        Ok(if since.is_some() { KeyQuery::Wait(request) } else { KeyQuery::List(request) })
+        Ok(match since {
+            Some(_) => KeyQuery::Wait(request),
+            None if request.is_prefix => KeyQuery::List(request),
+            None => {
+                assert!(request.is_stale, "all other parameters need since or prefix");
+                KeyQuery::Stale
+            }
+        })
     }
 
     /// Returns the request if its response is a list.

@@ -22,6 +22,8 @@ use list::ListWriter;
 
 pub(super) const PREFIX: &str = "/kv/";
 const BINARY: &str = "application/octet-stream";
+/// Without a charset, Python's requests guesses one, and garbles short texts. No browser renders this type.
+const TEXT: &str = "application/octet-stream; charset=utf-8";
 
 /// See [`Decoder`](super::codec::Decoder), which describes the methods.
 pub(super) struct RawDecoder {
@@ -162,7 +164,10 @@ impl RawEncoder {
 fn respond(result: &KeyResult) -> Response<Bytes> {
     let empty = |status| reply::head(status, BINARY, None).map(|()| Bytes::new());
     let (mut response, revision) = match result {
-        KeyResult::Value(at, value) => (reply::whole(StatusCode::OK, BINARY, value.clone()), at),
+        KeyResult::Value(at, value) => {
+            let content_type = if str::from_utf8(value).is_ok() { TEXT } else { BINARY };
+            (reply::whole(StatusCode::OK, content_type, value.clone()), at)
+        }
         KeyResult::NotModified(at) => (empty(StatusCode::NOT_MODIFIED), at),
         KeyResult::Created(at) => (reply::whole(StatusCode::CREATED, BINARY, ""), at),
         KeyResult::Written(at) => (empty(StatusCode::NO_CONTENT), at),

@@ -48,6 +48,9 @@ pub struct KeysRequest {
     pub(in crate::service) since: u64,
     #[prost(uint64, tag = "8")]
     pub(in crate::service) wait_ms: u64,
+    /// Reads this member's data, without a read index.
+    #[prost(bool, tag = "9")]
+    pub(in crate::service) is_stale: bool,
 }
 
 /// Keys at one revision.
@@ -95,7 +98,7 @@ pub(crate) fn read(
     request: &KeysRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<KeysRequest, KeysResponse>> {
-    cx.read(false)?;
+    cx.read(request.is_stale)?;
     if cx.replica.store().format() == Format::FIRST {
         return Err(Error::NotUpgraded.into());
     }
@@ -160,10 +163,17 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Returns `None` if the history cannot show that the client's state is the present one.
+    /// Returns `None` if the store cannot show that the client's state is the present one.
     fn begin(request: &KeysRequest, cx: &mut Context<'_>) -> Result<Option<Waiter>, Error> {
-        let (store, since) = (cx.replica.store(), Revision(request.since));
+        let store = cx.replica.store();
         let present = store.revision();
+
+        // A client may pass a key's ETag, which stays old while the history moves on. Only an equal one
+        // proves that the client has the value: a restore can bring back an older value.
+        let is_current = !request.is_prefix
+            && store.get(&request.key).is_some_and(|found| found.revision().0 == request.since);
+        let since = if is_current { present } else { Revision(request.since) };
+
         let oldest = store.first_event().min(present);
         if request.since == 0 || !(oldest..=present).contains(&since) {
             return Ok(None);

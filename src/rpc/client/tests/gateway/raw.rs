@@ -199,3 +199,23 @@ fn only_a_whole_body_within_the_limit_is_stored() {
     assert!(client.ask("GET /kv/a", &[], "") == (200, half.repeat(2)));
     server.stop();
 }
+
+#[test]
+fn only_a_value_in_utf8_has_a_charset() {
+    let server = Server::start(Limits::default());
+    let mut client = connect(&server);
+    client.ask("PUT /kv/text", &[], "£9.99");
+    client.post("kv/put", r#"{"key":"YQ==","value":"ozkuOTk="}"#).success();
+
+    for (target, suffix) in [
+        ("GET /kv/text", "; charset=utf-8"),
+        ("HEAD /kv/text", "; charset=utf-8"),
+        ("GET /kv/text?since=0", "; charset=utf-8"),
+        ("HEAD /kv/a", ""),
+    ] {
+        let (head, _) = fetch(&server, target, &[]);
+        let expected = format!("content-type: application/octet-stream{suffix}");
+        assert!(head.lines().any(|line| line == expected), "{target}: {head}");
+    }
+    server.stop();
+}
