@@ -12,6 +12,8 @@ pub(crate) struct Solo {
     pub(crate) logged: Vec<(Occasion, Record)>,
     /// The messages for workers, other than outputs.
     pub(crate) sent: Vec<(usize, Message)>,
+    /// The number of jobs that have run, such as hashes of passwords.
+    pub(crate) jobs: usize,
     /// No further write completes.
     pub(crate) is_disk_hung: bool,
 }
@@ -94,6 +96,7 @@ impl Solo {
             now_ms: 0,
             logged: Vec::new(),
             sent: Vec::new(),
+            jobs: 0,
             is_disk_hung: false,
         }
     }
@@ -146,6 +149,7 @@ impl Solo {
             match action {
                 service::Action::Output(call, output) => outputs.push((call, output)),
                 service::Action::Run(call, job) => {
+                    self.jobs += 1;
                     service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
                 }
                 service::Action::Log(occasion, record) => self.logged.push((occasion, *record)),

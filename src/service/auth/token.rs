@@ -24,6 +24,7 @@ use ring::hmac::{self, HMAC_SHA256};
 
 use super::jwt::{Bearer, Jwt};
 use super::login::Login;
+use super::refusals::Refusals;
 use crate::store::{Auth, AuthError};
 use crate::types::{NameHash, UserId};
 
@@ -77,6 +78,7 @@ pub(crate) struct Tokens {
     /// etcd's clients log in for each stream. These spare them bcrypt. Each is keyed by the user's salted
     /// hash, because a restored cluster may have no key for tokens.
     passwords: BTreeMap<UserId, Mac>,
+    pub(crate) refusals: Refusals,
 }
 
 impl Credential {
@@ -138,7 +140,13 @@ impl Mac {
 
 impl Tokens {
     pub(crate) fn new(ttl_ms: u64) -> Tokens {
-        Tokens { ttl_ms, epoch_ms: 0, verified: BTreeMap::new(), passwords: BTreeMap::new() }
+        Tokens {
+            ttl_ms,
+            epoch_ms: 0,
+            verified: BTreeMap::new(),
+            passwords: BTreeMap::new(),
+            refusals: Refusals::default(),
+        }
     }
 
     /// Returns a new token, or `None` if the cluster has no key.

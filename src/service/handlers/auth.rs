@@ -9,6 +9,7 @@ use crate::service::auth::login::Login;
 use crate::service::auth::password::{
     Job, JobResult, MAX_PASSWORD_BYTES, Task, decode_hash, significant,
 };
+use crate::service::auth::refusals::Attempt;
 use crate::service::auth::token::Tokens;
 use crate::service::context::{Context, Halt, Handled, Resource};
 use crate::service::error::{Error, Overload};
@@ -93,7 +94,7 @@ pub(crate) fn authenticate(
     Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
 }
 
-/// Remembers the password of a login if it was right, even if the client has given up. Otherwise a
+/// Remembers whether the password of a login was right, even if the client has given up. Otherwise a
 /// client whose deadline is shorter than a hash would never get in.
 pub(crate) fn remember(
     name: &str,
@@ -102,10 +103,25 @@ pub(crate) fn remember(
     auth: &Auth,
     tokens: &mut Tokens,
 ) {
-    let is_proven = |user: &&User| result.matches && user.password == result.hash;
-    if let Some(user) = auth.user(name).filter(is_proven) {
-        tokens.remember_password(UserId(user.id), &result.hash, significant(password));
+    // The password may have changed during the job, or the job was no comparison.
+    let (user, hash) = stored_hash(name, auth);
+    if result.hash != hash {
+        return;
     }
+
+    let password = significant(password);
+    match user {
+        Some(user) if result.matches => tokens.remember_password(user, &hash, password),
+        _ => tokens.refusals.insert(Attempt::new(name, password, auth)),
+    }
+}
+
+/// Returns the user who can log in under this name, and the hash that a login compares. Without such
+/// a user the hash is root's, so that an unknown name takes as long as a wrong password.
+fn stored_hash(name: &str, auth: &Auth) -> (Option<UserId>, Bytes) {
+    let user = auth.user(name).filter(|user| !user.password.is_empty());
+    let hash = user.or(auth.user(ROOT)).map(|user| user.password.clone()).unwrap_or_default();
+    (user.map(|user| UserId(user.id)), hash)
 }
 
 /// Waits until the password of a connection is proven, unless access control is off.
@@ -227,11 +243,7 @@ fn commit(
 
 /// Waits until a password is known to be that of a user.
 fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> {
-    let auth = cx.replica.store().auth();
-    let user = auth.user(name).filter(|user| !user.password.is_empty());
-    // An unknown name takes as long as a wrong password.
-    let hash = user.or(auth.user(ROOT)).map(|user| user.password.clone()).unwrap_or_default();
-    let user = user.map(|user| UserId(user.id));
+    let (user, hash) = stored_hash(name, cx.replica.store().auth());
     if let Some(result) = cx.progress.job.as_ref().filter(|result| result.hash == hash) {
         let user = user.filter(|_| result.matches);
         cx.shared.wrong_passwords.update(|count| count + u64::from(user.is_none()));
@@ -241,8 +253,16 @@ fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> 
     if cx.shared.budget(Resource::PasswordJobs).used() == 0 {
         cx.shared.wrong_passwords.set(0);
     }
-    // A known password waits its turn too. Otherwise a quick answer would confirm guesses at any rate.
+    // A remembered password waits its turn too. Otherwise a quick answer would confirm guesses at any
+    // rate, also those of a refused password, which may be a mistyped one or the next.
     cx.reserve(Resource::PasswordJobs, 1)?;
+
+    let attempt = Attempt::new(name, password, cx.replica.store().auth());
+    if cx.shared.tokens.borrow().refusals.contains(attempt) {
+        cx.release(Resource::PasswordJobs);
+        return Err(AuthError::AuthFailed.into());
+    }
+
     let tokens = cx.shared.tokens.borrow();
     let known = user.filter(|user| tokens.knows_password(*user, &hash, password));
     known.ok_or_else(|| Halt::Job(Job(Box::new(Task::Verify { password: password.into(), hash }))))

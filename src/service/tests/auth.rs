@@ -391,6 +391,40 @@ fn only_the_present_password_logs_in() {
 }
 
 #[test]
+fn each_refused_password_is_hashed_once_for_known_and_unknown_names() {
+    let (mut solo, _) = guarded();
+    for (name, password) in [
+        ("alice", "old"),
+        ("alice", "older"),
+        ("root", "old"),
+        ("bob", "old"),
+        ("bo", "bold"),
+        ("bob", "secret"),
+    ] {
+        let before = solo.jobs;
+        for result in solo.call_all(HEAD, vec![login(name, password); 20]) {
+            assert_eq!(result.map(drop), refused(AuthFailed));
+        }
+        assert_eq!(solo.jobs - before, 1, "{name}:{password}");
+    }
+    assert!(solo.login("root", "secret").is_ok());
+}
+
+#[test]
+fn a_refused_password_logs_in_once_it_is_right() {
+    let (mut solo, _) = guarded();
+    assert!(solo.login("alice", "next").is_err());
+    solo.root(new_password("next"));
+    assert!(solo.login("alice", "next").is_ok());
+
+    solo.root(delete_alice());
+    assert!(solo.login("alice", "secret").is_err());
+    let (name, password) = ("alice".into(), "secret".into());
+    solo.root(Request::UserAdd(pb::AuthUserAddRequest { name, password, ..Default::default() }));
+    assert!(solo.login("alice", "secret").is_ok());
+}
+
+#[test]
 fn passwords_are_hashed_one_at_a_time_while_other_calls_go_on() {
     let (mut solo, alice) = guarded();
     for slot in 0..3 {

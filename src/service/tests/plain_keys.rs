@@ -231,9 +231,10 @@ fn only_the_first_call_of_a_login_queues_behind_wrong_passwords() {
 #[test]
 fn large_requests_do_not_queue_among_wrong_passwords() {
     let (mut solo, _) = guarded_with(Limits::default());
-    for (login, expected) in [("alice:wrong", 4), ("alice:secret", 0)] {
+    for (login, expected) in [("alice:guess-N", 4), ("alice:old", 0), ("alice:secret", 0)] {
         for slot in 0..8 {
-            let head = Head { credential: basic(login), request_bytes: 1 << 20, ..HEAD };
+            let credential = basic(&login.replace('N', &slot.to_string()));
+            let head = Head { credential, request_bytes: 1 << 20, ..HEAD };
             solo.input(slot, Input::open(head, plain(KeyVerb::Put, "k")));
         }
 

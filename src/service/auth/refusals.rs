@@ -1,0 +1,77 @@
+//! Remembers the logins that bcrypt has refused.
+//!
+//! After a change of a password, programs retry the old one. A thread hashes only about ten passwords
+//! a second, so a hundred such programs would block all other logins. Unknown names are remembered
+//! like known ones, or the time of a second answer would tell them apart.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use ring::hmac::{self, HMAC_SHA256};
+
+use crate::store::{Auth, MAX_NAME_BYTES, ROOT};
+
+/// The most refusals that a member remembers. Each has cost a hash, so guesses displace them slowly.
+const MAX_REFUSALS: usize = 8 << 10;
+
+/// A digest of a name, a password, and the stored state that decides about them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Attempt([u8; 16]);
+
+impl Attempt {
+    /// Returns a digest that changes when the user is added, is deleted, or gets a new password.
+    pub(crate) fn new(name: &str, password: &[u8], auth: &Auth) -> Attempt {
+        let hash_of = |name| auth.user(name).map_or(&[][..], |user| &user.password);
+        // A longer name is no user's, and can have megabytes.
+        let bounded_name = &name.as_bytes()[..name.len().min(MAX_NAME_BYTES + 1)];
+
+        // Root's hash is the salt, since an unknown name has none of its own.
+        let mut digest = hmac::Context::with_key(&hmac::Key::new(HMAC_SHA256, hash_of(ROOT)));
+        for part in [bounded_name, hash_of(name), password] {
+            digest.update(&part.len().to_le_bytes());
+            digest.update(part);
+        }
+        Attempt(*digest.sign().as_ref().first_chunk().expect("32 bytes"))
+    }
+}
+
+/// The most recently refused attempts.
+#[derive(Default)]
+pub(crate) struct Refusals {
+    attempts: BTreeSet<Attempt>,
+    oldest_first: VecDeque<Attempt>,
+}
+
+impl Refusals {
+    pub(crate) fn contains(&self, attempt: Attempt) -> bool {
+        self.attempts.contains(&attempt)
+    }
+
+    pub(crate) fn insert(&mut self, attempt: Attempt) {
+        if !self.attempts.insert(attempt) {
+            return;
+        }
+
+        if self.oldest_first.len() == MAX_REFUSALS {
+            self.attempts.remove(&self.oldest_first.pop_front().expect("the queue is full"));
+        }
+        self.oldest_first.push_back(attempt);
+        assert_eq!(self.attempts.len(), self.oldest_first.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_refusal_displaces_the_oldest() {
+        let attempt = |number: usize| Attempt((number as u128).to_le_bytes());
+        let mut refusals = Refusals::default();
+        for number in (0..=MAX_REFUSALS).chain([7, 7]) {
+            refusals.insert(attempt(number));
+        }
+
+        assert!(!refusals.contains(attempt(0)));
+        assert!((1..=MAX_REFUSALS).all(|number| refusals.contains(attempt(number))));
+    }
+}
