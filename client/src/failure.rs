@@ -211,7 +211,8 @@ impl Failure {
     pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> Failure {
         let mut failure = Failure::judge(addr, status).not_done();
         if let Some(advice) = handshake::advice(chain(status)) {
-            let cause = root_cause(status);
+            let cause = chain(status).find_map(handshake::reason_of_verifier);
+            let cause = cause.unwrap_or_else(|| root_cause(status));
             failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
         } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             // The connection may close before the server's alert is read.

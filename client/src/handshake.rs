@@ -45,6 +45,14 @@ pub(crate) fn advice<'a>(
     })
 }
 
+/// Returns a verifier's own reason for refusing a certificate, of which rustls prints the `Debug` form.
+pub(crate) fn reason_of_verifier(error: &(dyn StdError + 'static)) -> Option<String> {
+    match error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()? {
+        Error::InvalidCertificate(CertificateError::Other(reason)) => Some(reason.to_string()),
+        _ => None,
+    }
+}
+
 fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
     use CertificateError::*;
     Some(match flaw {
@@ -58,6 +66,7 @@ fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
         Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
             "the server's certificate is not valid now; renew it, or correct the clock"
         }
+        Other(_) => "the server's certificate or its CA is not valid",
         _ => return None,
     })
 }

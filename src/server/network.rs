@@ -107,7 +107,7 @@ impl Network {
             Tls::load(config, protocols).map(Arc::new).map(Some)
         };
         let (clients, peers) = (load(&self.client_tls, ALPN)?, load(&self.peer_tls, &[])?);
-        let sides = Sides { clients, peers, hosts: self.verified_hosts() };
+        let sides = Sides::new(clients, peers, self.verified_hosts());
         sides.watch().map_err(|error| format!("cannot start a thread: {error}"))?;
         Ok(sides)
     }

@@ -121,11 +121,8 @@ fn check_certificates(
     Settings { network, advertise_rpc_addr, .. }: &Settings,
 ) -> impl Iterator<Item = Check> {
     let side = |config: &Option<TlsConfig>| load(config.as_ref())?.ok().map(Arc::new);
-    let sides = Sides {
-        clients: side(&network.client_tls),
-        peers: side(&network.peer_tls),
-        hosts: network.verified_hosts(),
-    };
+    let sides =
+        Sides::new(side(&network.client_tls), side(&network.peer_tls), network.verified_hosts());
     let texts = sides.warnings().unwrap_or_default().texts(advertise_rpc_addr);
     texts.into_iter().map(|text| Check { outcome: Outcome::Warn, ..Check::ok("tls", text) })
 }

@@ -2,13 +2,20 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustls::pki_types::UnixTime;
 
-use crate::rpc::tls::{Lifetimes, Tls, expires_soon, keep_current};
+use crate::rpc::tls::{Lifetimes, Tls, expires_soon};
 use crate::types::CertificateWarnings;
 
+/// The interval at which the files are read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The failed rounds in a row after which the files count as unusable. A certificate and its key are
+/// often replaced one after the other, so a single failure is normal.
+const LASTING_ROUNDS: u32 = 3;
 /// The interval at which the log repeats unchanged warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
@@ -18,10 +25,20 @@ pub(super) struct Sides {
     pub(super) clients: Option<Arc<Tls>>,
     pub(super) peers: Option<Arc<Tls>>,
     /// The certificate for clients should be valid for one of these hosts, if there are any.
-    pub(super) hosts: Vec<String>,
+    hosts: Vec<String>,
+    /// The verdict of the [`Reloader`].
+    has_unusable_files: Arc<AtomicBool>,
 }
 
 impl Sides {
+    pub(super) fn new(
+        clients: Option<Arc<Tls>>,
+        peers: Option<Arc<Tls>>,
+        hosts: Vec<String>,
+    ) -> Sides {
+        Sides { clients, peers, hosts, has_unusable_files: Arc::default() }
+    }
+
     fn all(&self) -> impl Iterator<Item = &Arc<Tls>> {
         self.clients.iter().chain(&self.peers)
     }
@@ -49,6 +66,7 @@ impl Sides {
             expiry: near_end(&own),
             ca_expiry: near_end(&authorities),
             lacks_host: !self.hosts.is_empty() && !self.clients.as_deref().is_none_or(has_host),
+            has_unusable_files: self.has_unusable_files.load(Ordering::Relaxed),
         })
     }
 
@@ -58,17 +76,73 @@ impl Sides {
             return Ok(());
         }
 
-        let sides = self.clone();
+        let reloader = Reloader::new(self.clone());
+        thread::Builder::new().name("mokv-tls".to_owned()).spawn(|| reloader.run()).map(drop)
+    }
+
+    /// Returns why peers would refuse the certificate in use, unless the server has made it.
+    fn refusal_by_peers(&self) -> Option<String> {
+        self.peers.as_ref().filter(|tls| !tls.is_self_signed())?.refusal_by_peers(None)
+    }
+}
+
+/// Reads the files again, and finds out whether the server could start with them.
+struct Reloader {
+    sides: Sides,
+    /// The server has started with a certificate that peers refuse, as a sole member may.
+    tolerates_refusal: bool,
+    /// The last error of a reload, which is logged once.
+    error: Option<String>,
+    /// The reason why a start would fail, and the rounds in a row that have found one.
+    problem: Option<String>,
+    failed_rounds: u32,
+}
+
+impl Reloader {
+    fn new(sides: Sides) -> Reloader {
+        let tolerates_refusal = sides.refusal_by_peers().is_some();
+        Reloader { sides, tolerates_refusal, error: None, problem: None, failed_rounds: 0 }
+    }
+
+    fn run(mut self) {
         let mut logged = CertificateWarnings::default();
         let mut logged_at = Instant::now();
-        keep_current(self.all().cloned().collect(), move || {
-            let warnings = sides.warnings().unwrap_or_default();
+        loop {
+            let warnings = self.sides.warnings().unwrap_or_default();
             if warnings != logged || logged_at.elapsed() >= WARNING_INTERVAL {
-                sides.log(warnings);
+                self.log(warnings);
                 logged = warnings;
                 logged_at = Instant::now();
             }
-        })
+
+            thread::sleep(RELOAD_INTERVAL);
+            self.reload();
+        }
+    }
+
+    fn reload(&mut self) {
+        let results = Vec::from_iter(self.sides.all().map(|side| side.reload()));
+        if results.contains(&Ok(true)) {
+            tracing::info!("read the changed certificates and keys");
+        }
+        let error = results.iter().find_map(|result| result.clone().err());
+        if error.is_some() && error != self.error {
+            tracing::warn!(problem = error, "the old certificates and keys stay in use; retrying");
+        }
+        self.error = error;
+
+        // Deleting a self-signed certificate is the way to renew it at the next start.
+        let mut given = self.sides.all().zip(results).filter(|(side, _)| !side.is_self_signed());
+        self.problem = given.find_map(|(_, result)| result.err());
+        // Under etcd's flags, a reload takes a certificate that a start refuses.
+        if self.problem.is_none() && !self.tolerates_refusal {
+            self.problem = self.sides.refusal_by_peers();
+        }
+
+        self.failed_rounds = if self.problem.is_some() { self.failed_rounds + 1 } else { 0 };
+        self.sides
+            .has_unusable_files
+            .store(self.failed_rounds >= LASTING_ROUNDS, Ordering::Relaxed);
     }
 
     fn log(&self, warnings: CertificateWarnings) {
@@ -79,12 +153,80 @@ impl Sides {
         if let Some(minutes) = warnings.ca_expiry.map(minutes_until) {
             tracing::warn!(minutes, "the CA expires soon; add a renewed one to the trusted file");
         }
+        if warnings.has_unusable_files {
+            tracing::warn!(
+                problem = self.problem,
+                "the certificate or key files cannot be used; correct them before a restart"
+            );
+        }
         if warnings.lacks_host {
-            let host = self.hosts.join(",");
+            let host = self.sides.hosts.join(",");
             tracing::warn!(
                 host,
                 "the certificate lacks the host that clients dial; replace its file"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::rpc::tls::certificates::{self, CaFolder, Holder, MEMBER_FILES};
+    use crate::rpc::tls::{PeerRule, TlsConfig};
+
+    fn start(config: TlsConfig) -> Reloader {
+        Reloader::new(Sides::new(None, Some(Tls::load(config, &[]).unwrap().into()), Vec::new()))
+    }
+
+    fn warns_after(rounds: u32, reloader: &mut Reloader) -> bool {
+        (0..rounds).for_each(|_| reloader.reload());
+        reloader.sides.warnings().unwrap().has_unusable_files
+    }
+
+    #[test]
+    fn a_missing_or_damaged_file_is_reported_only_while_that_lasts() {
+        let dir = tempfile::tempdir().unwrap();
+        let reloader = &mut start(certificates::local(dir.path()).unwrap());
+        for name in MEMBER_FILES {
+            let path = dir.path().join(name);
+            let sound = fs::read(&path).unwrap();
+            fs::remove_file(&path).unwrap();
+            assert!(!warns_after(LASTING_ROUNDS - 1, reloader), "{name}");
+
+            fs::write(&path, &sound[..20]).unwrap();
+            assert!(warns_after(1, reloader), "{name}");
+            assert!(reloader.problem.as_ref().unwrap().contains(name));
+
+            fs::write(&path, sound).unwrap();
+            assert!(!warns_after(1, reloader), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_that_peers_refuse_is_reported_unless_the_server_has_started_with_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = TlsConfig {
+            peer_rule: PeerRule::DialedAddress,
+            ..certificates::local(dir.path()).unwrap()
+        };
+        let reloader = &mut start(config.clone());
+
+        let client = Holder { common_name: "app".into(), hosts: Vec::new(), is_member: false };
+        CaFolder(dir.path()).reissue(dir.path(), &client, 1).unwrap();
+        assert!(warns_after(LASTING_ROUNDS, reloader));
+        assert!(!warns_after(LASTING_ROUNDS, &mut start(config)));
+    }
+
+    #[test]
+    fn a_self_signed_certificate_may_be_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = certificates::local(dir.path()).unwrap();
+        let reloader = &mut start(TlsConfig { self_signed_years: Some(1), ..config });
+
+        dir.close().unwrap();
+        assert!(!warns_after(LASTING_ROUNDS, reloader));
     }
 }

@@ -3,6 +3,9 @@
 use chrono::DateTime;
 use prost::Message;
 
+const UNUSABLE_FILES: &str = "the certificate or key files cannot be used, so this member could not \
+    start again; correct the file that its log names";
+
 /// The reasons why new connections to a member fail, or soon will. Members send them to each other.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CertificateWarnings {
@@ -15,6 +18,9 @@ pub struct CertificateWarnings {
     /// The certificate is valid for no host that the member advertises to clients.
     #[prost(bool, tag = "3")]
     pub lacks_host: bool,
+    /// A start would fail with the present files.
+    #[prost(bool, tag = "4")]
+    pub has_unusable_files: bool,
 }
 
 impl CertificateWarnings {
@@ -34,6 +40,7 @@ impl CertificateWarnings {
             self.expiry.and_then(|end| expiring("certificate", end)),
             self.ca_expiry.and_then(|end| expiring("CA", end)),
             self.lacks_host.then(lacking),
+            self.has_unusable_files.then(|| UNUSABLE_FILES.to_owned()),
         ];
         texts.into_iter().flatten().collect()
     }

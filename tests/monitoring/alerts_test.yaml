@@ -305,10 +305,13 @@ tests:
       - {series: 'mokv_tls_expiry_timestamp_seconds{instance="short", certificate="member"}', values: '600+60x11'}
       - {series: 'mokv_tls_expires_soon{instance="short", certificate="member"}', values: '0x11'}
       - {series: 'mokv_tls_lacks_host{instance="wrong"}', values: '1x5 0x5'}
+      - {series: 'mokv_tls_files_unusable{instance="mixed"}', values: '1x5 0x5'}
+      - {series: 'mokv_tls_files_unusable{instance="halfway"}', values: '0x3 1 0x6'}
     promql_expr_test:
       - eval_time: 4m
         expr: 'ALERTS{alertname=~"MokvCertificate.*", alertstate="firing"}'
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvCertificateExpiring", alertstate="firing", severity="warning", instance="late", certificate="member"}', value: 1}
           - {labels: 'ALERTS{alertname="MokvCertificateLacksHost", alertstate="firing", severity="warning", instance="wrong"}', value: 1}
+          - {labels: 'ALERTS{alertname="MokvCertificateFilesUnusable", alertstate="firing", severity="warning", instance="mixed"}', value: 1}
       - {eval_time: 8m, expr: 'ALERTS{alertname=~"MokvCertificate.*"}', exp_samples: []}

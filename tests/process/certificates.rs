@@ -14,6 +14,8 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::process::Process;
 use mokv_test_support::scrape::http_get;
 use rcgen::{CertificateParams, Issuer, KeyPair};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 const AS_APP: &str = "--cacert tls/app/ca.crt --cert tls/app/tls.crt --key tls/app/tls.key";
 
@@ -63,6 +65,74 @@ async fn a_renewal_keeps_the_names_and_no_command_replaces_a_key() {
 
     // The client still has the CA's first certificate.
     cluster.grow(1).await.client().set("k", "v").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_renewal_warns_while_the_certificate_lacks_the_address_of_its_member() {
+    let cluster = Cluster::empty();
+    let dir = cluster.directory();
+    let renew = async |words: &str| within(dir, &format!("tls member {words} --renew")).await;
+    for line in ["tls ca", "tls member a ::1 alias.test", "tls member b b.kv.test"] {
+        within(dir, line).await.ok();
+    }
+
+    for harmless in ["a", "a other.test [0::1]", "b *.kv.test"] {
+        assert_eq!(renew(harmless).await.stderr, "");
+    }
+    for harmful in ["a b c", "a"] {
+        renew(harmful).await.says(0, "lacks ::1, the address of a");
+    }
+
+    let settings = dir.join("tls/a/settings.yaml");
+    fs::write(&settings, "\u{feff}bind-addr: moved.test:8401\r\n").unwrap();
+    assert_eq!(renew("a moved.test").await.stderr, "");
+    fs::remove_file(settings).unwrap();
+    renew("a b").await.says(0, "lacks moved.test");
+}
+
+#[tokio::test]
+async fn the_advice_for_a_lost_key_of_the_ca_works_and_keeps_the_gossip_key() {
+    let mut cluster = Cluster::empty();
+    secure(&mut cluster).await;
+    let dir = cluster.directory();
+    fs::remove_file(dir.join("tls/ca.key")).unwrap();
+    for line in ["tls ca", "tls ca --renew", "tls member m --renew", "tls client new"] {
+        within(dir, line).await.says(1, "move only ca.crt aside");
+    }
+
+    fs::rename(dir.join("tls/ca.crt"), dir.join("old-ca.crt")).unwrap();
+    within(dir, "tls ca").await.ok();
+    within(dir, "tls member m --renew").await.ok();
+    assert_eq!(read(dir, "gossip.key"), read(dir, "m/gossip.key"));
+}
+
+#[tokio::test]
+async fn the_error_for_an_expired_ca_or_certificate_has_the_date_and_one_remedy() {
+    let mut cluster = Cluster::empty();
+    secure(&mut cluster).await;
+    let mut cluster = cluster.grow(1).await;
+    let dir = &cluster.directory().to_owned();
+    let key = |name| KeyPair::from_pem(&read(dir, name)).unwrap();
+    let mut expired = CertificateParams::new(["peer.mokv".to_owned()]).unwrap();
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+
+    // Only the client has the CA's expired certificate.
+    let der = CertificateDer::from_pem_slice(read(dir, "ca.crt").as_bytes()).unwrap();
+    let name = der.windows("mokv CA 12345678".len()).find(|text| text.starts_with(b"mokv CA "));
+    let name = str::from_utf8(name.unwrap()).unwrap();
+    let mut ca = expired.clone();
+    ca.distinguished_name.push(rcgen::DnType::CommonName, name);
+    fs::write(dir.join("tls/app/ca.crt"), ca.self_signed(&key("ca.key")).unwrap().pem()).unwrap();
+    let get =
+        within(dir, &format!("get k {AS_APP} --endpoints {}", cluster.nodes[0].rpc_addr)).await;
+    get.says(4, &format!("is not valid (the certificate \"CN={name}\" expired on Jan  1"));
+
+    cluster.kill(0);
+    let issuer = Issuer::from_ca_cert_pem(&read(dir, "ca.crt"), key("ca.key")).unwrap();
+    let cert = expired.signed_by(&key("m/tls.key"), &issuer).unwrap();
+    fs::write(dir.join("tls/m/tls.crt"), cert.pem()).unwrap();
+    let start = within(dir, "serve --config-file node-0.yaml").await;
+    assert!(start.stderr.contains("2020") && start.stderr.contains("; renew it\n"), "{start:?}");
 }
 
 #[tokio::test]
@@ -133,6 +203,7 @@ async fn a_certificate_that_expires_soon_and_lacks_its_host_serves_and_is_report
         "mokv_tls_expires_soon{certificate=\"member\"} 1",
         "mokv_tls_expires_soon{certificate=\"ca\"} 0",
         "mokv_tls_lacks_host 1",
+        "mokv_tls_files_unusable 0",
     ];
     let warnings = ["the certificate expires", "the certificate lacks the host"];
     poll::until("the metrics and the log report it", READY_LIMIT, async || {

@@ -278,6 +278,19 @@ groups:
             Do: issue a certificate with that host, and replace the file.
           runbook: docs/runbook.md#mokvcertificatelackshost
 
+      - alert: MokvCertificateFilesUnusable
+        expr: mokv_tls_files_unusable == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: mökv {{ $labels.instance }} cannot use its certificate or key files
+          description: >-
+            Means: the member still runs, but could not start again.
+            Look at: the member's log, which names the file and the cause.
+            Do: correct that file, and restart no member until then.
+          runbook: docs/runbook.md#mokvcertificatefilesunusable
+
       - alert: MokvAuditLinesDropped
         expr: increase(mokv_audit_lines_dropped_total[15m]) > 0
         labels:

@@ -1,19 +1,20 @@
 //! Makes a CA, and the certificates of members and clients: `mokv tls`.
 
-use std::net::Ipv6Addr;
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use rustls::pki_types::{DnsName, ServerName};
 
 use crate::cli::config::Ports;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::values;
-use crate::cli::output::print;
+use crate::cli::output::{escape, print};
 use crate::server::certificates::{
-    CA_DAYS, CERTIFICATE_DAYS, CaFolder, Holder, MEMBER_FILES, PEER_NAME, holder_in,
+    CA_DAYS, CERTIFICATE_DAYS, CaFolder, Holder, MEMBER_FILES, PEER_NAME, certifies_host, holder_in,
 };
+use crate::server::host_and_port;
 
 /// The longest common name of RFC 5280.
 const MAX_NAME_CHARS: usize = 64;
@@ -102,13 +103,45 @@ pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
 
 fn member(args: &MemberArgs) -> Result<(), CliError> {
     let mut holder = args.issuing.holder(&args.name, true)?;
+    let folder = args.issuing.dir.join(&args.name);
+    let first_host = dialed_host(&holder.hosts).cloned();
+
     if !args.hosts.is_empty() {
         // The peer name comes last, where a renewal finds it. Other tools may put it elsewhere.
         let last = holder.hosts.last().filter(|_| !holder.hosts.contains(&args.peer_name));
         let peer_name = last.unwrap_or(&args.peer_name).clone();
         holder.hosts = args.hosts.iter().cloned().chain([peer_name]).collect();
     }
-    args.issuing.issue(&args.name, &holder, (!args.issuing.renew).then(|| settings(args)))
+    args.issuing.issue(&args.name, &holder, (!args.issuing.renew).then(|| settings(args)))?;
+
+    // The member may be about to move, so this is no error.
+    if args.issuing.renew
+        && let Some(host) = bound_host(&folder).or(first_host)
+        && !certifies_host(&folder, &host)
+    {
+        tell(&format!(
+            "mokv: warning: the certificate lacks {}, the address of {}, so clients that dial it will \
+             fail; renew it again with all hosts of this one member, or change its bind-addr if it moves",
+            escape(host.as_bytes()),
+            args.name
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the host that peers dial.
+fn dialed_host(hosts: &[String]) -> Option<&String> {
+    hosts.iter().find(|host| !host.starts_with('*'))
+}
+
+/// Returns the host of `bind-addr` in the settings of a member's folder, if they still name one.
+fn bound_host(folder: &Path) -> Option<String> {
+    let text = crate::text::read(&folder.join(SETTINGS_FILE)).ok()?;
+    let settings: serde_norway::Value = serde_norway::from_slice(&text).ok()?;
+    let (host, _) = host_and_port(settings.get("bind-addr")?.as_str()?)?;
+    let is_unspecified =
+        host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    (!is_unspecified).then(|| host.to_owned())
 }
 
 impl Issuing {
@@ -158,7 +191,7 @@ fn settings(args: &MemberArgs) -> String {
     let mut lines = serde_norway::Mapping::new();
     let mut set = |key: &str, value: &str| lines.insert(key.into(), value.into());
     set("node-name", &args.name);
-    if let Some(host) = args.hosts.iter().find(|host| !host.starts_with('*')) {
+    if let Some(host) = dialed_host(&args.hosts) {
         let host = if host.contains(':') { &format!("[{host}]") } else { host };
         set("bind-addr", &format!("{host}:8401"));
     }

@@ -10,7 +10,7 @@ use super::authority::parameters;
 pub use super::authority::{Authority, CA_DAYS, CERTIFICATE_DAYS, Holder};
 use super::config::{NamedFile, PeerRule, TlsConfig};
 use super::folders::CA_KEY;
-pub use super::folders::{CaFolder, MEMBER_FILES, gossip_key, holder_in};
+pub use super::folders::{CaFolder, MEMBER_FILES, certifies_host, gossip_key, holder_in};
 use super::pem;
 use crate::runtime::private;
 

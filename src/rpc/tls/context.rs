@@ -1,13 +1,12 @@
 //! Holds what the files of one side contain, and reads them again when they change.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
-use std::{fmt, thread};
 
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -29,8 +28,6 @@ use super::x509::{Certificate, KeyUsage};
 use crate::rpc::lookup;
 use crate::types::host_and_port;
 
-/// The interval at which the files are read again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The most names that are resolved to check the address of one peer.
 const MAX_RESOLVED_NAMES: usize = 32;
 /// The longest revocation list.
@@ -189,8 +186,14 @@ impl Tls {
         Some((Certificate::parse(shown).ok()?.common_name()?, self.config.names_users))
     }
 
-    /// Reads the files again. Returns whether they have changed.
-    fn reload(&self) -> Result<bool, String> {
+    /// Returns whether the server has made the certificate itself, as it does at a start without one.
+    pub(crate) fn is_self_signed(&self) -> bool {
+        self.config.self_signed_years.is_some()
+    }
+
+    /// Reads the files again, for new connections. Returns whether they have changed. After an error,
+    /// their earlier contents stay in use.
+    pub(crate) fn reload(&self) -> Result<bool, String> {
         let files = read(&self.config)?;
         if files == self.current().files {
             return Ok(false);
@@ -209,35 +212,6 @@ impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls").field("config", &self.config).finish_non_exhaustive()
     }
-}
-
-/// Reads the files of all `sides` again every few seconds, on a thread that runs as long as the
-/// process. New connections use what they contain. `inspect` runs at once, and after each round.
-///
-/// # Errors
-/// When the thread cannot be started.
-pub fn keep_current(
-    sides: Vec<Arc<Tls>>,
-    mut inspect: impl FnMut() + Send + 'static,
-) -> io::Result<()> {
-    let reload = move || {
-        let mut last_problem = None;
-        loop {
-            inspect();
-            thread::sleep(RELOAD_INTERVAL);
-            let results: Vec<_> = sides.iter().map(|side| side.reload()).collect();
-            if results.contains(&Ok(true)) {
-                tracing::info!("read the changed certificates and keys");
-            }
-            // The files may be replaced one after the other, so this can pass by itself.
-            let problem = results.into_iter().find_map(Result::err);
-            if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
-                tracing::warn!(problem, "the old certificates and keys stay in use; retrying");
-            }
-            last_problem = problem;
-        }
-    };
-    thread::Builder::new().name("mokv-tls".to_owned()).spawn(reload).map(drop)
 }
 
 impl Material {
@@ -310,11 +284,17 @@ impl Material {
 }
 
 fn refused_by_peers(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> String {
-    file.fault(format!(
-        "peers would refuse it: {}; it must be signed by {}, for servers and for clients",
-        pem::explain(&error),
-        config.trusted_ca.flag
-    ))
+    let mut problem = format!("peers would refuse it: {}", pem::explain(&error));
+    if let Error::InvalidCertificate(
+        CertificateError::UnknownIssuer | CertificateError::BadSignature,
+    ) = error
+    {
+        problem += &format!(
+            "; it must be signed by {}, for servers and for clients",
+            config.trusted_ca.flag
+        );
+    }
+    file.fault(problem)
 }
 
 /// Returns the contents of the files. One that is not given is empty.

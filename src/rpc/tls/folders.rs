@@ -93,6 +93,7 @@ impl CaFolder<'_> {
 
     /// Writes a new certificate for the key in `folder`, and the present CAs.
     pub fn reissue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
+        check_paired(folder, [KEY, CERT])?;
         let (cert, trusted) = self.certify(holder, &read_key(&folder.join(KEY))?, days)?;
         write(folder, CA_CERT, trusted)?;
         write(folder, CERT, cert)
@@ -126,6 +127,7 @@ impl CaFolder<'_> {
     /// Returns the CA's key, and the trusted certificates, beginning with that of the key.
     fn read(&self) -> Result<(KeyPair, Vec<CertificateDer<'static>>), String> {
         let (key_path, path) = (self.0.join(CA_KEY), self.0.join(CA_CERT));
+        check_paired(self.0, [CA_KEY, CA_CERT])?;
         if let Ok(false) = key_path.try_exists() {
             return Err(about(&key_path)(
                 "it is missing; run `mokv tls ca`, or give the CA's --dir",
@@ -156,6 +158,13 @@ pub fn holder_in(folder: &Path) -> Result<(Holder, bool), String> {
     Ok((Holder::of(&own), expires_soon(&own.lifetime(), UnixTime::now().as_secs())))
 }
 
+/// Returns whether `folder` has a certificate that is valid for a DNS name or an IP address.
+#[must_use]
+pub fn certifies_host(folder: &Path, host: &str) -> bool {
+    read_certificates(&folder.join(CERT))
+        .is_ok_and(|chain| Certificate::parse(&chain[0]).is_ok_and(|own| own.is_valid_for(host)))
+}
+
 /// Returns a new key for gossip, as a line of its file.
 ///
 /// # Panics
@@ -165,7 +174,28 @@ pub fn gossip_key() -> String {
     BASE64.encode(random::<32>()) + "\n"
 }
 
+/// Refuses a key without its certificate, and the reverse. Such a pair can be neither renewed nor created.
+fn check_paired(folder: &Path, [key, cert]: [&str; 2]) -> Result<(), String> {
+    let (missing, left) = match [key, cert].map(|name| folder.join(name).try_exists()) {
+        [Ok(false), Ok(true)] => (key, cert),
+        [Ok(true), Ok(false)] => (cert, key),
+        _ => return Ok(()),
+    };
+
+    // A new folder would also get a new gossip key, which the running members lack.
+    let replacement = match key {
+        CA_KEY => {
+            "create a new CA in this folder, which all members and clients must then trust (docs/security.md)"
+        }
+        _ => "create a new pair",
+    };
+    Err(about(&folder.join(missing))(format!(
+        "it is missing, but {left} exists; copy it from your backup; if it is lost, move only {left} aside, and {replacement}"
+    )))
+}
+
 fn check_absent(folder: &Path, names: [&str; 2]) -> Result<(), String> {
+    check_paired(folder, names)?;
     match names.iter().map(|name| folder.join(name)).find(|path| path.exists()) {
         Some(path) => Err(format!(
             "{} exists; give --renew to issue its certificate again, or move the folder aside for a new key",

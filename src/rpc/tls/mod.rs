@@ -43,7 +43,7 @@ mod verifier;
 mod x509;
 
 pub use config::{NamedFile, PeerRule, TlsConfig};
-pub use context::{Tls, keep_current};
+pub use context::Tls;
 pub(crate) use expiry::{Lifetimes, expires_soon};
 pub(super) use key_ring::KeyRing;
 pub use provider::crypto_provider;

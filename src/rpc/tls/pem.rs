@@ -3,8 +3,9 @@
 use std::io;
 use std::path::Path;
 
+use chrono::{DateTime, Utc};
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
@@ -119,6 +120,15 @@ pub(crate) fn explain(error: &Error) -> String {
         Error::InvalidCertificate(CertificateError::Expired) => {
             "the certificate expired before it began; sign it again with valid dates"
         }
+        Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => {
+            return format!("the certificate expired on {}; renew it", date(*not_after));
+        }
+        Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. }) => {
+            let start = date(*not_before);
+            return format!(
+                "the certificate is not valid yet, only from {start}; correct the clock, or wait"
+            );
+        }
         Error::NoCertificatesPresented => {
             "peer sent no certificates; it needs one of the CA, with a key of type ECDSA P-256 or \
              P-384, Ed25519 or RSA, and not P-521"
@@ -145,6 +155,10 @@ pub(crate) fn explain(error: &Error) -> String {
         _ => &text,
     };
     explained.to_owned()
+}
+
+fn date(time: UnixTime) -> DateTime<Utc> {
+    DateTime::from_timestamp(time.as_secs().cast_signed(), 0).unwrap_or_default()
 }
 
 fn explain_webpki(error: &webpki::Error) -> Option<&'static str> {

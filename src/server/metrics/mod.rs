@@ -71,6 +71,9 @@ impl Metrics {
             self.mokv_tls_expires_soon.with_label_values(&label).set(near_end.is_some().into());
         }
         self.mokv_tls_lacks_host.with_label_values(&[""; 0]).set(warnings.lacks_host.into());
+        self.mokv_tls_files_unusable
+            .with_label_values(&[""; 0])
+            .set(warnings.has_unusable_files.into());
     }
 
     pub(super) fn has_etcd_series(&self) -> bool {

@@ -127,7 +127,7 @@ impl Metrics {
 
         show(&self.mokv_wal_size_bytes, replica.storage().log_bytes());
         show(&self.mokv_wal_segments, replica.storage().log_segments() as u64);
-        self.observe_contents(status.contents);
+        self.observe_contents(status.contents, replica.store().auth().is_enabled());
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_occupied_bytes.set(replica.occupied_memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
@@ -152,7 +152,7 @@ impl Metrics {
     }
 
     /// Updates the gauges of the store. They have no value while it is being recovered.
-    fn observe_contents(&self, contents: Option<Contents>) {
+    fn observe_contents(&self, contents: Option<Contents>, is_auth_enabled: bool) {
         let Contents { revision, compacted, keys, payload_bytes, leases } =
             contents.unwrap_or_default();
         for (gauge, value) in [
@@ -161,6 +161,7 @@ impl Metrics {
             (&self.mokv_store_keys, keys),
             (&self.mokv_store_payload_bytes, payload_bytes),
             (&self.mokv_leases, leases),
+            (&self.mokv_auth_enabled, is_auth_enabled.into()),
         ] {
             if contents.is_some() { show(gauge, value) } else { gauge.reset() }
         }

@@ -89,6 +89,8 @@ metrics! {
     mokv_tls_expires_soon: IntGaugeVec["certificate"],
     /// 1 if the certificate is valid for no host that the member advertises to clients
     mokv_tls_lacks_host: IntGaugeVec[],
+    /// 1 if the member could not start again with its present certificate and key files
+    mokv_tls_files_unusable: IntGaugeVec[],
     /// The members of other clusters that answer at the address of a seed or a member
     mokv_foreign_servers: IntGaugeVec[],
     /// 1 if this part of the server, the disk or a link, was slow in the last 30 seconds
@@ -159,6 +161,8 @@ metrics! {
     /// Snapshots from the leader that replaced this server's store
     mokv_snapshot_installs_total: IntCounter,
 
+    /// 1 if access control is on
+    mokv_auth_enabled: IntGaugeVec[],
     /// Keys that have a value
     mokv_store_keys: IntGaugeVec[],
     /// Bytes of all keys and values, without overhead
