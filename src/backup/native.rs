@@ -89,6 +89,7 @@ impl<R: Read + Seek> Reader<R> {
                 }
                 SnapshotPart::Items(items) => items.iter().for_each(|it| survey.sizes.estimate(it)),
                 SnapshotPart::Leases(leases) => survey.leases += leases.len(),
+                SnapshotPart::Auth(auth) => survey.is_auth_enabled |= auth.is_enabled,
                 _ => {}
             }
             progress(self.read_bytes, self.len_bytes);

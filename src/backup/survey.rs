@@ -28,6 +28,7 @@ pub(super) struct Survey {
     pub(super) format: Option<Format>,
     /// The source is a point in time of an archive.
     pub(super) is_replayed: bool,
+    pub(super) is_auth_enabled: bool,
     /// The reason why a store cannot hold the users and roles.
     pub(super) auth_excess: Option<String>,
     /// The first revision at which the source has all keys, and its last one.

@@ -82,8 +82,15 @@ impl Backup {
         let live_hash = numbers.fold(keys.iter().map(|it| it.state).sum::<StateHash>().0, mix);
         let etcd = Some(Contents { keys: keys.iter().count() as u64, ..contents });
         let summary = Summary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
-        let survey =
-            Survey { auth_excess, compacted, revision, leases, sizes, ..Survey::default() };
+        let survey = Survey {
+            is_auth_enabled: contents.auth_enabled,
+            auth_excess,
+            compacted,
+            revision,
+            leases,
+            sizes,
+            ..Survey::default()
+        };
         let source = Box::new(reader);
         Ok(Backup { summary, warnings, hash, live_hash, source, survey, max_table_bytes })
     }
@@ -140,6 +147,12 @@ impl Backup {
     #[must_use]
     pub fn compacted(&self) -> u64 {
         self.survey.compacted
+    }
+
+    /// Returns whether access control is on in the backup.
+    #[must_use]
+    pub fn is_auth_enabled(&self) -> bool {
+        self.survey.is_auth_enabled
     }
 
     /// Returns the lowest memory limit under which a member holds the live keys.

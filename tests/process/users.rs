@@ -3,7 +3,9 @@
 use std::fs;
 
 use mokv_test_support::cli::{self, Ran};
-use mokv_test_support::cluster::Cluster;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::scrape::http_get;
 
 const POLICY: &str = "\
 enabled: true
@@ -110,4 +112,54 @@ async fn a_mistake_at_the_end_of_a_file_changes_nothing() {
         mokv(cluster, APPLY).await.says(2, error);
     }
     assert_eq!(mokv(cluster, "auth status").await.ok(), status);
+}
+
+#[tokio::test]
+async fn a_run_without_changes_names_the_access_that_the_file_does_not_give() {
+    let cluster = &start().await;
+    let warns = async |warning: &str| {
+        for line in [APPLY, &format!("{APPLY} --dry-run")] {
+            let ran = mokv(cluster, line).await;
+            ran.says(0, warning);
+            assert_eq!(ran.stdout, "nothing to change\n");
+        }
+    };
+    let exports = async |series: &str| {
+        poll::until(series, READY_LIMIT, async || {
+            let text = http_get(&cluster.nodes[0].metrics_addr, "/metrics").await;
+            ensure(text.lines().any(|line| line == series), series)
+        })
+        .await;
+    };
+
+    write(cluster, "users.yaml", "users: {bob: }");
+    mokv(cluster, APPLY).await.says(0, "access control is off");
+    warns("access control is off").await;
+    exports("mokv_auth_enabled 0").await;
+
+    write(cluster, "users.yaml", POLICY);
+    assert_eq!(mokv(cluster, APPLY).await.stderr, "");
+    exports("mokv_auth_enabled 1").await;
+
+    write(cluster, "users.yaml", "users: {root: {password-file: new}}");
+    warns("users that are not in the file keep their access: ann, bob;").await;
+    warns("roles that are not in the file keep their access: app;").await;
+    mokv(cluster, "set app/k v --user ann:one").await.ok();
+}
+
+#[tokio::test]
+async fn a_restore_says_that_it_brings_back_passwords_if_they_are_in_use() {
+    let cluster = &start().await;
+    let dir = cluster.directory();
+    mokv(cluster, "snapshot save open").await.ok();
+    mokv(cluster, APPLY).await.ok();
+    mokv(cluster, "snapshot save guarded --user root:one").await.ok();
+    cli::within(dir, "snapshot convert guarded of-etcd").await.ok();
+
+    for (file, warns) in [("open", false), ("guarded", true), ("of-etcd", true)] {
+        let ran =
+            cli::within(dir, &format!("snapshot restore {file} --data-dir {file}.data")).await;
+        assert_eq!(ran.stderr.contains("replaced passwords work again"), warns, "{ran:?}");
+        ran.ok();
+    }
 }

@@ -424,8 +424,23 @@ fn restore(
     let target = Target { kind: Kind::Mokv, memory_bytes, bump, skips_oversized };
     input.check_plan(&mut backup, &target)?;
     let etcd = backup.summary.etcd.clone();
+    let is_auth_enabled = backup.is_auth_enabled();
     let identity = files::restore(&settings, backup, &target, progress())
         .map_err(|error| about(&input.file, error))?;
+
+    if is_auth_enabled {
+        tell(
+            "mokv: warning: users, roles and passwords are those of the backup, so replaced passwords \
+             work again, and newer ones fail, even in `mokv status`; once the cluster runs, repeat \
+             later changes, for example with `mokv auth apply` (docs/restore.md)",
+        );
+    } else if settings.network.client_tls.is_some() {
+        // A backup from before `auth enable` would open a secured cluster unnoticed.
+        tell(
+            "mokv: access control is off in this backup; if it was turned on later, do that again",
+        );
+    }
+
     let mut printer = Printer::stdout();
     etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
     printer.line(format_args!(

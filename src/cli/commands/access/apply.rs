@@ -19,7 +19,7 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::directory_of;
 use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;
-use crate::cli::output::{Printer, print};
+use crate::cli::output::{Printer, escape, print};
 use crate::server::ROOT;
 
 const HELP: &str = "\
@@ -66,9 +66,7 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
         let mut logins = Logins { policy, current: given };
         let present = read_cluster(logins.administrator().await?, policy).await?;
         let changes = plan::plan(policy, &present).map_err(located)?;
-        if policy.enabled == Some(false) && present.is_enabled {
-            tell("mokv: access control stays on; only `mokv auth disable` turns it off");
-        }
+        tell_remaining_access(policy, &present);
 
         if changes.is_empty() {
             return if is_json { Ok(()) } else { print(b"nothing to change\n") };
@@ -80,6 +78,34 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
         }
         execute_all(changes, &mut logins, &present, is_json).await
     })
+}
+
+/// Names what a run leaves different from the file, since `nothing to change` reads as a passed check.
+/// None of it is an error: several files may share a cluster.
+fn tell_remaining_access(policy: &Policy, present: &Present) {
+    match (policy.enabled, present.is_enabled) {
+        (Some(false), true) => {
+            tell("mokv: access control stays on; only `mokv auth disable` turns it off")
+        }
+        (Some(false) | None, false) => tell(
+            "mokv: warning: access control is off, so any client can read and write all keys; \
+             `enabled: true` in the file turns it on",
+        ),
+        _ => {}
+    }
+
+    let users = Vec::from_iter(&present.unlisted_users);
+    let roles =
+        present.roles.keys().filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
+    for (kind, names) in [("user", users), ("role", roles.collect())] {
+        if !names.is_empty() {
+            let names = Vec::from_iter(names.iter().map(|name| escape(name.as_bytes()))).join(", ");
+            tell(&format!(
+                "mokv: warning: {kind}s that are not in the file keep their access: {names}; \
+                 `mokv {kind} delete NAME` removes one"
+            ));
+        }
+    }
 }
 
 async fn execute_all(
@@ -162,7 +188,10 @@ async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, Error
     let roles = read_roles(client, policy).await?;
     let mut present = Present { is_enabled, roles, ..Present::default() };
     for name in change::users(client).await? {
-        let Some(user) = policy.users.get(&name) else { continue };
+        let Some(user) = policy.users.get(&name) else {
+            present.unlisted_users.push(name);
+            continue;
+        };
         if is_enabled
             && let Some(password) = &user.password
             && change::can_log_in(client, &name, password).await?

@@ -19,6 +19,8 @@ pub(super) struct Present {
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
     /// The users of the policy that exist, with their roles.
     pub(super) users: BTreeMap<String, BTreeSet<String>>,
+    /// The users that the policy does not name.
+    pub(super) unlisted_users: Vec<String>,
     /// The users that have logged in with the password of the policy.
     pub(super) verified: BTreeSet<String>,
 }
