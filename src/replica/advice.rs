@@ -152,6 +152,11 @@ impl Waiting {
                 "the data directory has belonged to a cluster, so this server creates no other. To join again, \
                  {to_join}. To start afresh, give it an empty --data-dir"
             ),
+            Waiting::BesideEtcd(finding) => format!(
+                "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
+                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/migrate.md). To start \
+                 afresh, rename that directory, and restart"
+            ),
             Waiting::NonVoter => {
                 format!(
                     "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \

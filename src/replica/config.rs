@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::advice::FlagNames;
+use super::waiting::Waiting;
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
 
@@ -69,8 +70,8 @@ pub struct Config {
     pub profile: Profile,
     /// The relation of its address to its machine.
     pub presence: Presence,
-    /// An earlier server with this data directory has left a cluster, or was removed from one.
-    pub is_former_member: bool,
+    /// The reason why a server with this data directory founds no empty cluster, whatever `bootstrap` says.
+    pub bootstrap_ban: Option<Waiting>,
     /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
     pub is_healing: bool,
     /// `force-new-cluster` is set, and has had its verdict.
@@ -129,7 +130,7 @@ impl Config {
     /// Returns the settings of gossip. It hides a server that must found no empty cluster.
     pub(crate) fn to_gossip(&self) -> gossip::Config {
         let identity = gossip::Identity { cluster: self.cluster(), ..self.gossip.identity.clone() };
-        let is_hidden = self.is_former_member || self.restored.is_some();
+        let is_hidden = self.bootstrap_ban.is_some() || self.restored.is_some();
         gossip::Config { identity, is_hidden, ..self.gossip.clone() }
     }
 

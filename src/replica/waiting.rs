@@ -31,6 +31,8 @@ pub enum Waiting {
     EarlierVoters,
     /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
     FormerMember,
+    /// Its data directory contains that of an etcd, as this text says. Use the inner directory, or rename it.
+    BesideEtcd(String),
     /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.
     NoBootstrap,
     /// Too few founders answer it. Start the others, with directories that have not belonged to a cluster.

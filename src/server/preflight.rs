@@ -77,6 +77,7 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -
     checks.push(network::check_address(settings, own.as_ref()));
     checks.extend(data_dir::check(&settings.data_dir));
     checks.extend(life_cycle::check_for_etcd(settings));
+    checks.extend(life_cycle::check_for_other_data(settings));
     checks.extend(check_tls(settings));
     if let Ok(own) = own.transpose() {
         checks.extend(network::check_ports(settings.network.listeners(own)));

@@ -56,7 +56,7 @@ impl Solo {
                 generation: Profile::GENERATION,
                 ..Profile::default()
             },
-            is_former_member: false,
+            bootstrap_ban: None,
             is_healing: false,
             restored: None,
             check_interval_ms: 0,

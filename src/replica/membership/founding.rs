@@ -62,8 +62,8 @@ pub(super) struct Founder {
     pub(super) own: ServerInfo,
     pub(super) copy: Option<RestoredCopy>,
     pub(super) bootstrap: Bootstrap,
-    /// Its data directory has belonged to a cluster, so it founds no empty one.
-    pub(super) is_former_member: bool,
+    /// The reason why it founds no empty cluster, if its data directory gives one.
+    pub(super) bootstrap_ban: Option<Waiting>,
     /// It founds no cluster, and helps no other server to.
     pub(super) is_non_voter: bool,
     /// The electorate of a restored copy.
@@ -284,9 +284,9 @@ impl Founding {
         discovery: &Discovery,
         now_ms: u64,
     ) -> bool {
-        let Founder { copy, bootstrap, is_former_member, .. } = &self.founder;
+        let Founder { copy, bootstrap, bootstrap_ban, .. } = &self.founder;
         let is_welcome = if asker.origin() == 0 {
-            copy.is_none() && self.restored.is_none() && !is_former_member
+            copy.is_none() && self.restored.is_none() && bootstrap_ban.is_none()
         } else {
             let mut copies =
                 discovery.poll.servers().chain([own]).filter(|server| server.copy().is_some());
@@ -294,6 +294,7 @@ impl Founding {
         };
 
         // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
+        let is_former_member = *bootstrap_ban == Some(Waiting::FormerMember);
         let may_found = copy.is_some() || *bootstrap != Bootstrap::Never && !is_former_member;
         is_welcome
             && !own.is_non_voter()

@@ -13,7 +13,7 @@
 //! | 8 | has no seeds | a cluster has listed it or asked for it, or still may | waits |
 //! | 9 | lists most voters of a cluster | that does not expect it | waits |
 //! | 10 | has heard of a restored server | | waits |
-//! | 11 | is a former member, or has no setting to bootstrap | | waits |
+//! | 11 | is a former member, is beside the data of an etcd, or has no setting to bootstrap | | waits |
 //! | 12 | expects other founders | | founds one with them |
 //! | 13 | has `bootstrap` | its seeds have answered or timed out | founds one alone |
 //!
@@ -23,7 +23,8 @@
 //! Without seeds, any cluster that contacts it does. `newcomer` filters both, and `founding` runs the ballots.
 //!
 //! A restore replaces the cluster that it was taken from, even if that still runs. A former member founds no empty
-//! cluster, because its clients would take that for the old one.
+//! cluster, because its clients would take that for the old one. The same holds on a volume of Bitnami's etcd. Both
+//! servers still join, since a cluster of an earlier release may run on such volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -193,7 +194,7 @@ impl Situation<'_> {
             (Some(AddressClaim::Unknown), ..) => Waiting::Listening,
             (_, Some((Mismatch::Unlisted, name)), ..) => Waiting::Unlisted(name.clone()),
             (.., Some(name), _) => Waiting::BesideRestored(name.clone()),
-            _ if founder.is_former_member => Waiting::FormerMember,
+            _ if let Some(reason) = &founder.bootstrap_ban => reason.clone(),
             (.., Bootstrap::Never) => Waiting::NoBootstrap,
             (.., Bootstrap::Together(count)) => {
                 return Verdict::FoundWith(Electorate::Expected(count));

@@ -255,7 +255,7 @@ impl Lifecycle {
 
         let may_be_founder =
             matches!(cx.config.bootstrap, Bootstrap::Together(_) | Bootstrap::Majority(_));
-        if may_be_founder && !cx.config.is_former_member {
+        if may_be_founder && cx.config.bootstrap_ban.is_none() {
             cx.effects.push(Effect::HoldRequests);
         }
         if let Some((entry, hard_state)) = first {

@@ -92,7 +92,7 @@ impl Newcomer {
             confirms_joins: config.membership.confirms_joins && is_empty,
             bootstraps_alone: config.bootstrap == Bootstrap::Alone
                 && is_empty
-                && !config.is_former_member,
+                && config.bootstrap_ban.is_none(),
             is_non_voter: config.profile.is_non_voter,
             is_reachable,
             ..Newcomer::default()

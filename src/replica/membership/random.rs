@@ -208,7 +208,7 @@ impl Run {
                 ..RestoredCopy::default()
             }),
             bootstrap: self.bootstrap,
-            is_former_member: false,
+            bootstrap_ban: None,
             is_non_voter: false,
             restores: match self.bootstrap {
                 Bootstrap::Majority(count) if server.copy.is_some() => {

@@ -113,7 +113,7 @@ impl Search {
 
         let patience_ms = match reason {
             // No answer is outstanding.
-            Waiting::FormerMember if !discovery.has_seeds() => 0,
+            Waiting::FormerMember | Waiting::BesideEtcd(_) if !discovery.has_seeds() => 0,
             // A candidate may wait that long for absent servers.
             Waiting::Ballot => wait_ms + PATIENCE_MS,
             _ => PATIENCE_MS,
@@ -194,7 +194,7 @@ fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
         copy: config.restored.is_some().then_some(copy),
         bootstrap: config.bootstrap,
         is_non_voter: config.profile.is_non_voter && !restored.is_forced,
-        is_former_member: config.is_former_member,
+        bootstrap_ban: config.bootstrap_ban.clone(),
         restores: config.restored.is_some().then_some(restores),
         seats,
         // A restored copy has a cluster of its own on disk, which no other server knows.

@@ -26,7 +26,7 @@ fn founder(bootstrap: Bootstrap) -> Founder {
         own,
         copy: None,
         bootstrap,
-        is_former_member: false,
+        bootstrap_ban: None,
         is_non_voter: false,
         restores: None,
         seats,
@@ -192,9 +192,27 @@ fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_
 }
 
 #[test]
+fn a_server_beside_etcd_founds_no_empty_cluster_but_helps_a_restore_and_joins() {
+    let ban = Waiting::BesideEtcd("/volume/data".to_owned());
+    for bootstrap in [Bootstrap::Alone, Bootstrap::Together(2), Bootstrap::Majority(2)] {
+        let beside = Founder { bootstrap_ban: Some(ban.clone()), ..founder(bootstrap) };
+        let mut search = Search::new(beside, &[2]);
+        assert_eq!(search.enters(&[empty(2)]), Err(ban.clone()));
+
+        let mut consents = |asker: StateReply, hears_all: bool| {
+            let request = asker.with_search(|search| search.hears_all_seeds = hears_all).from;
+            search.founding.answer(&request.into(), &mut search.discovery, 0).0.consents
+        };
+        assert!(!consents(empty(2), true));
+        assert!(consents(restored(2, 7), false));
+        assert_eq!(search.enters(&[member(2, 7)]), Ok(7));
+    }
+}
+
+#[test]
 fn a_former_member_founds_no_empty_cluster() {
     for bootstrap in [Bootstrap::Alone, Bootstrap::Together(1), Bootstrap::Majority(2)] {
-        let former = Founder { is_former_member: true, ..founder(bootstrap) };
+        let former = Founder { bootstrap_ban: Some(Waiting::FormerMember), ..founder(bootstrap) };
         let mut search = Search::new(former, &[2]);
         assert_eq!(search.enters(&[empty(2)]), Err(Waiting::FormerMember));
         let mut consents = |asker: StateReply| {

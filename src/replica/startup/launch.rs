@@ -1,6 +1,7 @@
 //! Defines the results of a start: the state for its replica, and the events for the log.
 
 use super::address::Advertised;
+use super::foreign::Foreign;
 use super::layout::Home;
 use crate::raft;
 use crate::replica::action::Rejoin;
@@ -25,6 +26,8 @@ pub struct Launch {
     pub seeds: Vec<String>,
     /// It has no cluster, and founds none.
     pub is_former_member: bool,
+    /// The data of another program in its directory.
+    pub foreign: Option<Foreign>,
     /// The cluster that has just removed it for its silence.
     pub rejoins: Option<Rejoin>,
     /// An archive stands for its data until it has caught up.

@@ -16,6 +16,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `layout`, `state`, `legacy` | name the files, and read their state, also as release 0.3.0 leaves it |
+//! | `foreign` | recognizes the data of other programs |
 //! | `settings` | derives the intent and the configuration of the replica |
 //! | `table`, `refusal` | choose the next step |
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
@@ -28,6 +29,7 @@ mod address;
 mod decision;
 mod ending;
 mod files;
+mod foreign;
 mod healing;
 mod imported;
 mod launch;
@@ -51,6 +53,7 @@ pub use address::{Advertised, Listing, Lookup, PeerSettings};
 pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
+pub use foreign::Foreign;
 pub use launch::{Launch, Note};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE, is_own};
 pub use rebuilt::{RebuildError, Rebuilt};

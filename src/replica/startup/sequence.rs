@@ -518,6 +518,7 @@ impl Startup {
             home: state.home,
             advertised,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
+            foreign: state.foreign,
             rejoins: self.intent.rejoin.clone(),
             is_healing: !state.awaited.is_empty(),
             was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,

@@ -10,6 +10,7 @@ use super::table::Intent;
 use crate::replica::advice::FlagNames;
 use crate::replica::config::{Bootstrap, Config, MembershipPolicy, SnapshotPolicy};
 use crate::replica::flow::MAX_WINDOW_BYTES;
+use crate::replica::waiting::Waiting;
 use crate::storage::SEGMENT_BYTES;
 use crate::types::{ClusterId, Format, Profile, Seat, Timing};
 use crate::{gossip, raft};
@@ -130,7 +131,7 @@ impl MemberSettings {
             listed: self.listed.clone(),
             profile: self.profile(launch),
             presence: launch.advertised.presence,
-            is_former_member: launch.is_former_member,
+            bootstrap_ban: self.bootstrap_ban(launch),
             is_force_spent: self.force_new_cluster
                 && !launch.restored.as_ref().is_some_and(|copy| copy.is_forced),
             is_healing: launch.is_healing,
@@ -169,6 +170,13 @@ impl MemberSettings {
             expected if self.listed.is_empty() => Bootstrap::Together(expected),
             listed => Bootstrap::Majority(listed),
         }
+    }
+
+    fn bootstrap_ban(&self, launch: &Launch) -> Option<Waiting> {
+        if launch.is_former_member {
+            return Some(Waiting::FormerMember);
+        }
+        launch.foreign?.bootstrap_ban(&self.data_dir)
     }
 
     fn profile(&self, launch: &Launch) -> Profile {

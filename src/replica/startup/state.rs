@@ -15,6 +15,7 @@ use std::fmt;
 use std::io;
 
 use super::files::{Durable, EtcdFiles, EtcdMember, Files, Folder, join};
+use super::foreign::Foreign;
 use super::layout::{self, Archive, Home};
 use super::legacy::{Legacy, RestoreAge};
 use crate::replica::action::Founded;
@@ -80,6 +81,8 @@ pub struct Directory {
     is_imported: bool,
     /// Files of etcd are one folder too deep.
     pub(super) is_misplaced: bool,
+    /// The data of another program, which no start reads.
+    pub(super) foreign: Option<Foreign>,
     /// `force-new-cluster` is spent.
     pub(super) is_forced: bool,
     /// The description of a restored copy, or the reason why it cannot be read.
@@ -127,6 +130,7 @@ impl Directory {
             etcd_member: if may_migrate { files.etcd_member()? } else { None },
             is_imported: false,
             is_misplaced: files.has(layout::MISPLACED)?,
+            foreign: Foreign::find(files),
             is_forced: names.iter().any(|name| name == layout::FORCED),
             restored,
             legacy,
@@ -254,6 +258,7 @@ impl fmt::Display for Directory {
             DirState::Unidentified => "data without a readable identity",
             DirState::FormerMember => "former member",
             DirState::Searching => "in no cluster yet",
+            DirState::Empty if self.foreign.is_some() => "only data of another program",
             DirState::Empty => "empty",
         })
     }

@@ -196,6 +196,9 @@ impl Directory {
             _ if self.is_former_member => {
                 "joins the cluster of its seeds as a new member, and founds none"
             }
+            _ if self.foreign.is_some_and(|data| data.bootstrap_ban(&intent.dir).is_some()) => {
+                "joins the cluster of its seeds, and founds none"
+            }
             _ => "joins the cluster of its seeds, or founds one if its settings allow that",
         }
     }

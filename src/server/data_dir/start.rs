@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::announcer::Announcer;
 use super::files::StdFiles;
-use crate::replica::startup::{Launch, Note, Refusal, Startup};
+use crate::replica::startup::{Foreign, Launch, Note, Refusal, Startup};
 use crate::replica::{SPENT_FORCE_REMEDY, Seeds};
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
@@ -177,6 +177,9 @@ fn log(note: Note, files: &StdFiles) {
         Note::CannotHeal(reason) => error!(%reason, "cannot heal"),
         Note::Healing(archive) => {
             warn!(archive = path(archive), "set the damaged data aside; healing");
+        }
+        Note::New(node) if Foreign::find(files).is_some() => {
+            info!(%node, "the data directory has only data of another program: this is a new server");
         }
         Note::New(node) => info!(%node, "the data directory is empty: this is a new server"),
         Note::Torn(file, offset) => {

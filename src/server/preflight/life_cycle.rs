@@ -2,7 +2,7 @@
 
 use super::data_format::check_formats;
 use super::{Check, Outcome, Settings};
-use crate::replica::startup::{Directory, Home, Refusal, Remedy, Step, next};
+use crate::replica::startup::{Directory, Foreign, Home, Refusal, Remedy, Step, next};
 use crate::server::data_dir::{self, StdFiles};
 
 const NAME: &str = "life cycle";
@@ -18,6 +18,19 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
         }) => Some(Check::fail("data directory", cause, fix)),
         _ => None,
     }
+}
+
+/// Warns of data that the server does not read. A member warns too: it may have begun empty by mistake.
+pub(super) fn check_for_other_data(settings: &Settings) -> Option<Check> {
+    let foreign = Foreign::find(&StdFiles::new(settings))?;
+    let finding = foreign.describe(&settings.data_dir.to_string_lossy());
+    let page = if foreign == Foreign::GoProgram { "go-program" } else { "migrate" };
+
+    Some(Check::warn(
+        "other data",
+        format!("{finding}; this server does not read those keys"),
+        format!("to keep them, follow docs/{page}.md; otherwise move that directory away"),
+    ))
 }
 
 /// Verifies the files of a member, and names its state, which is read unless it is `known`. Changes nothing.
