@@ -148,10 +148,10 @@ export const emptyRow = (columns, text) => h("tr", {}, h("td", { class: "empty",
 
 /**
  * Creates the link of a row in a list.
- * @type {(id: string, href: string, isCurrent: boolean, label: Child) => Element}
+ * @type {(id: string, href: string, isCurrent: boolean, label: Child, after?: Child) => Element}
  */
-export function rowLink(id, href, isCurrent, label) {
-  return h("td", {}, h("a", { href, "data-id": id, "aria-current": isCurrent && "true" }, label));
+export function rowLink(id, href, isCurrent, label, after) {
+  return h("td", {}, h("a", { href, "data-id": id, "aria-current": isCurrent && "true" }, label), after);
 }
 
 /**

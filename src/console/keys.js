@@ -38,6 +38,18 @@ const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", fr
 /** Returns the field by which the address sorts the list, unless that is the name. */
 const sortField = () => /** @type {const} */ (["size_bytes", "memory_bytes"]).find((it) => it === `${place().settings.sort}_bytes`);
 
+/**
+ * Returns the start of a key's value, on one line.
+ * @param {Entry} entry
+ */
+function preview({ name, value = "", size_bytes }) {
+  const start = atob(value);
+  const isCut = atob(name).length + start.length < Number(size_bytes);
+
+  // The server may have cut the last character in two.
+  return h("span", { class: "preview muted" }, keyLabel(isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "") : start), isCut && "…");
+}
+
 /** @type {(entry: Entry, query: Query, selected: Bytes) => Element} */
 function entryRow(entry, { prefix, search }, selected) {
   const name = atob(entry.name);
@@ -46,7 +58,7 @@ function entryRow(entry, { prefix, search }, selected) {
   return h(
     "tr",
     { class: entry.is_folder ? "folder" : "key" },
-    rowLink(entry.name, href, !entry.is_folder && name === selected, label),
+    rowLink(entry.name, href, !entry.is_folder && name === selected, label, !entry.is_folder && preview(entry)),
     numberCell(entry.is_folder ? count(entry.keys) : entry.lease && h("span", { class: "tag", title: leaseId(entry.lease) }, "leased")),
     numberCell(size(Number(entry.size_bytes)), entry.is_folder ? "" : "muted"),
     numberCell(sortField() ? size(Number(entry.memory_bytes ?? 0)) : !entry.is_folder && count(entry.mod_revision), "muted wide"),
@@ -56,9 +68,11 @@ function entryRow(entry, { prefix, search }, selected) {
 function showHead() {
   const field = sortField();
   const memory = sortHeader("Memory", "memory", field === "memory_bytes" && "descending", { class: "number medium wide", title: "Without earlier versions" });
+  const name = sortHeader("Name", "name", !field && "ascending");
+  name.append(h("span", { class: "preview" }, "Value"));
   show(
     "key-head",
-    sortHeader("Name", "name", !field && "ascending"),
+    name,
     h("th", { class: "number short" }, "Keys"),
     sortHeader("Size", "size", field === "size_bytes" && "descending", { class: "number short", title: "Keys and values" }),
     field ? memory : h("th", { class: "number medium wide" }, "Revision"),

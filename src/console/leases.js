@@ -84,6 +84,8 @@ export function showLeases(signal) {
     rows.classList.remove("stale");
   };
   void repeat(INTERVAL_MS, signal, step, (error) => {
+    // A key or a lock leads here, and its user may see that one lease.
+    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(5, "Only users who may read all keys see the list of all leases."));
     show("leases-error", describe(error));
     rows.classList.add("stale");
   });

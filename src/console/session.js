@@ -1,13 +1,15 @@
-// Signs the user in when the gateway asks for it, and finds the keys that the user may read.
+// Signs the user in when the gateway asks for it, and finds the keys and the views that the user may open.
 
 import { byId, describe, nameLabel, show } from "./dom.js";
-import { call, callOnce, Code, credentials, hasCode } from "./gateway.js";
-import { below, fromFields } from "./ranges.js";
+import { call, callOnce, Code, credentials, hasCode, repeat } from "./gateway.js";
+import { below, clip, END, fromFields } from "./ranges.js";
 
 /** @import { KeyRange } from "./ranges.js" */
 
 /** The time for which the user's rights are remembered. */
 const RIGHTS_MS = 20_000;
+/** The interval at which the offered views follow these rights. */
+const OFFER_MS = 5_000;
 
 const dialog = byId("login", HTMLDialogElement);
 const name = byId("login-name", HTMLInputElement);
@@ -17,8 +19,10 @@ const signOut = byId("sign-out", HTMLButtonElement);
 let user = "";
 /** @type {PromiseWithResolvers<void> | undefined} */
 let login;
-/** @type {{ ranges: KeyRange[], untilMs: number } | undefined} */
+/** @type {{ ranges: KeyRange[], isRoot: boolean, untilMs: number } | undefined} */
 let rights;
+/** Aborts at the next login. */
+let session = new AbortController();
 
 /**
  * Keeps a login until the tab closes.
@@ -34,6 +38,24 @@ function remember(newUser, token) {
   }
   show("user", user && nameLabel(user));
   signOut.hidden = !user;
+
+  session.abort();
+  const { signal } = (session = new AbortController());
+  void repeat(OFFER_MS, signal, () => readableRanges({ isOutdated: false, isStale: false }, signal).then(offerViews), offerViews);
+}
+
+/** Returns whether the user may read all keys, as the list of leases requires, or the roles are unknown. */
+function readsAllKeys() {
+  const parts = clip(rights?.ranges ?? [below("")], below(""));
+  return parts.at(-1)?.end === END && parts.every(({ start }, at) => start === (parts[at - 1]?.end ?? "\0"));
+}
+
+/** Hides what the user's roles forbid. They cannot be read without a quorum, and root must then still find the backup. */
+function offerViews() {
+  const link = (/** @type {string} */ view) => document.querySelector(`.top nav a[href^="#${view}"]`);
+  link("top")?.toggleAttribute("hidden", rights?.isRoot === false);
+  link("leases")?.toggleAttribute("hidden", !readsAllKeys());
+  byId("backup", HTMLElement).hidden = rights?.isRoot === false;
 }
 
 async function submit() {
@@ -104,12 +126,13 @@ export async function readableRanges({ isOutdated, isStale }, signal) {
   if (isStale) return (!isOutdated && rights?.ranges) || [below("")];
   if (isOutdated || !rights || performance.now() > rights.untilMs) {
     const { roles = [] } = await call("auth/user/get", { name: user }, signal);
+    const isRoot = roles.includes("root");
     let ranges = [below("")];
-    if (!roles.includes("root")) {
+    if (!isRoot) {
       const answers = await Promise.all(roles.map((role) => call("auth/role/get", { role }, signal)));
       ranges = answers.flatMap(({ perm = [] }) => perm.filter((it) => it.permType !== "WRITE")).map(fromFields);
     }
-    rights = { ranges, untilMs: performance.now() + RIGHTS_MS };
+    rights = { ranges, isRoot, untilMs: performance.now() + RIGHTS_MS };
   }
   return rights.ranges;
 }

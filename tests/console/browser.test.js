@@ -85,7 +85,7 @@ test("keys are shown as folders with counts and sizes, and found by a part of th
   const page = await open(t, "keys");
   await shows(page, "#key-rows tr:has-text('shop/') > :is(:nth-child(2), :nth-child(3))", ["6", "104 B"]);
   await page.getByRole("link", { name: "shop/" }).click();
-  await shows(page, "#key-rows td:not(:last-child)", ["shop/", "", "10 B", "carts/", "3", "57 B", "motd", "", "14 B", "stock/", "1", "23 B"]);
+  await shows(page, "#key-rows :is(a, .number:not(:last-child))", ["shop/", "", "10 B", "carts/", "3", "57 B", "motd", "", "14 B", "stock/", "1", "23 B"]);
   await page.getByRole("link", { name: "motd" }).click();
   await shows(page, "#value", ["12345"]);
   await shoot(page, "folders");

@@ -99,8 +99,7 @@ test("users and roles are shown, and each view keeps to the user's rights", asyn
 
   await press(page, "Sign out");
   await signIn(page, "alice");
-  await press(page, "Download backup");
-  await shows(page, "#backup-state", ["No backup was saved. Permission denied."]);
+  await shows(page, ".top nav a:visible, #backup:visible", ["Cluster", "Keys", "Locks", "Access", "Help"]);
   await page.getByRole("link", { name: "Access" }).click();
   await shows(page, "#user-rows td", ["alice", "alice"]);
   await shows(page, "#role-rows div", own);
@@ -110,6 +109,7 @@ test("users and roles are shown, and each view keeps to the user's rights", asyn
   await shows(page, "#lock-detail", ["Permission denied."]);
   await page.goto(`${first().url}/ui/#leases?lease=d`);
   await shows(page, "#lease-detail p", ["Permission denied."]);
+  await shows(page, "#lease-rows", /^Only users who may read all keys/);
   assert.equal((await get("team/b/lock/d")).lease, "13");
 });
 

@@ -187,7 +187,7 @@ test("keys are sorted by size, with the parts of a folder added up", async (t) =
     await route.fulfill({ json: { ...(await call("mokv/browse", { ...request, end: next })), next } }).catch(() => {});
   });
   await press(page, "Size");
-  await shows(page, "#key-rows td:not(:last-child)", ["b", "", "1.96 KiB", "c/", "100", "1.46 KiB", "d", "", "507 B", "a", "", "8 B"]);
+  await shows(page, "#key-rows :is(a, .number:not(:last-child))", ["b", "", "1.96 KiB", "c/", "100", "1.46 KiB", "d", "", "507 B", "a", "", "8 B"]);
   await shows(page, "#key-head [aria-sort] :focus", ["Size"]);
   await put("sized/a", "x".repeat(1_000));
   await shows(page, "#key-rows a", ["b", "c/", "a", "d"]);

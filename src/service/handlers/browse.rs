@@ -135,7 +135,7 @@ impl Listing {
         if entry.keys == 0 || item.created.0 < entry.create_revision {
             (entry.create_revision, entry.mod_revision) = (item.created.0, item.revision.0);
             (entry.version, entry.lease) = (item.writes, item.lease);
-            if self.grouping == Grouping::Queues {
+            if !is_folder || self.grouping == Grouping::Queues {
                 let value = item.value.unwrap_or_default();
                 entry.value = Bytes::copy_from_slice(&value[..value.len().min(MAX_VALUE_BYTES)]);
             }

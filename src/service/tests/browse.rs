@@ -152,3 +152,15 @@ fn missing_revisions_and_malformed_requests_are_refused() {
         assert!(matches!(solo.browse(&request), Err(Error::MalformedMessage(_))));
     }
 }
+
+#[test]
+fn a_key_has_the_start_of_its_value_and_a_folder_has_none() {
+    let mut solo = ready(Limits::default());
+    solo.put_key(b"a", "on", 0);
+    solo.put_key(b"b/c", "off", 0);
+    solo.fill(1, 1_000);
+
+    let entries = solo.browse(&BrowseRequest::default()).unwrap().entries;
+    assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.value.len())), [2, 0, 128]);
+    assert_eq!(entries[0].value, "on");
+}
