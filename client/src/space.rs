@@ -1,4 +1,4 @@
-//! Finds out how much more a cluster of mökv or etcd can store.
+//! Finds out how full a cluster is.
 
 use tonic::Code;
 
@@ -40,6 +40,23 @@ impl Client {
             }
         }
         Ok(self.reported_space().await?.0)
+    }
+
+    /// Returns the number of leases, as one member of mökv has them. Unlike [`Client::leases`], it is open
+    /// to every user, and its cost does not grow with that number.
+    ///
+    /// # Errors
+    /// When no member answered in time, or the cluster is one of etcd.
+    pub async fn lease_count(&self) -> Result<u64, Error> {
+        self.call(Intent::Read, |this| async move {
+            let request = this.request(OverviewRequest::default());
+            let overview = AdminClient::new(this.channel).overview(request).await?.into_inner();
+            if overview.recovering {
+                return Err(tonic::Status::unavailable("the member is still loading its data"));
+            }
+            Ok(overview.leases)
+        })
+        .await
     }
 
     /// Returns the space, and whether all members have measured their disks.

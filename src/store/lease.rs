@@ -30,7 +30,7 @@ const RENEWED: u64 = u64::MAX;
 /// The expiry of a lease that is being revoked.
 const REVOKED: u64 = 0;
 /// The memory of a lease in both indexes, and in the view of a snapshot.
-const LEASE_BYTES: usize = 112;
+pub const LEASE_BYTES: usize = 112;
 /// The memory of an attached key in its index.
 const ATTACHED_BYTES: usize = 32;
 

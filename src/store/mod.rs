@@ -76,7 +76,7 @@ pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use found::{has_filters, is_by_key};
 pub use garbage::Garbage;
-pub use lease::Expiry;
+pub use lease::{Expiry, LEASE_BYTES};
 pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
 pub use query::Query;

@@ -9,15 +9,17 @@ use serde_json::{Value, json};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::server::LEASE_BYTES;
 
 const HELP: &str = "\
 Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
-values need on each member, and SIZE their length. The history is the memory that a compaction frees.
+values need on each member, and SIZE their length. The history is the memory that a compaction frees. \
+A lease takes memory until it ends, also without keys.
 
 Output:
-  table  MEMORY, SIZE, KEYS, NAME; then the other entries, the total and the history (the default)
+  table  MEMORY, SIZE, KEYS, NAME; then the other entries, the total, the history and any leases (the default)
   plain  a line an entry: MEMORY and SIZE in bytes, KEYS, NAME
-  json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"keys\", \"history_bytes\"}";
+  json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"keys\", \"history_bytes\", \"leases\", \"lease_bytes\"}";
 
 /// Shows what takes the memory.
 #[derive(Debug, clap::Args)]
@@ -62,6 +64,7 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
                     return print(
                         &request.prefix,
                         &folder,
+                        client.lease_count().await?,
                         args.client.output.unwrap_or(Format::Table),
                     );
                 }
@@ -118,8 +121,9 @@ fn add(sum: &mut BrowseEntry, entry: &BrowseEntry) {
     sum.memory_bytes += entry.memory_bytes;
 }
 
-fn print(prefix: &[u8], folder: &Folder, format: Format) -> Result<(), CliError> {
+fn print(prefix: &[u8], folder: &Folder, leases: u64, format: Format) -> Result<(), CliError> {
     let Folder { entries, count, total, history_bytes } = folder;
+    let lease_bytes = leases * LEASE_BYTES as u64;
     let size = |bytes: u64| {
         if format == Format::Table { HumanBytes(bytes).to_string() } else { bytes.to_string() }
     };
@@ -144,6 +148,10 @@ fn print(prefix: &[u8], folder: &Folder, format: Format) -> Result<(), CliError>
             String::new(),
             "(history of all keys)".to_owned(),
         ]);
+        if leases > 0 {
+            let name = format!("(leases of all keys: {leases})");
+            rows.push([size(lease_bytes), String::new(), String::new(), name]);
+        }
     }
     let sizes = |it: &BrowseEntry, field: &str, name: &[u8]| {
         let (name, encoding) = json_value(name);
@@ -152,6 +160,8 @@ fn print(prefix: &[u8], folder: &Folder, format: Format) -> Result<(), CliError>
     let mut json = sizes(total, "prefix", prefix);
     json["entries"] = Value::from_iter(entries.iter().map(|it| sizes(it, "name", &it.name)));
     json["history_bytes"] = (*history_bytes).into();
+    json["leases"] = leases.into();
+    json["lease_bytes"] = lease_bytes.into();
     let mut printer = Printer::stdout();
     printer.rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], rows.into_iter(), &json)?;
     printer.finish()
