@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
-use mokv_client::{Client, Compare, Error, Keys, PutRequest, RangeRequest, TxnRequest};
+use mokv_client::{Client, Compare, Error, KeyValue, Keys, PutRequest, RangeRequest, TxnRequest};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
@@ -48,6 +48,9 @@ pub(crate) struct ExportArgs {
     /// Export this revision, unless compacted
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
+    /// Leave out keys with a lease, such as locks; an import cannot restore their leases
+    #[arg(long)]
+    skip_leased: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -56,6 +59,9 @@ const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
 empty lines and # comments. Overwrites existing keys by default. Written keys get new revisions.
 
+A key that has the value already is not written, so it keeps its lease and causes no event. That needs the \
+permission to read. Overwriting a key removes its lease, and stderr says so.
+
 Also reads the JSON array of `consul kv export`. Consul's flags, namespace and partition are dropped, \
 and stderr says so. Its folders become keys with empty values.
 
@@ -63,7 +69,7 @@ A file is checked before the first write; a pipe is not. An import is not atomic
 after a failure.
 
 Output:
-  plain  the number of written keys (the default)
+  plain  the number of written and equal keys (the default)
   table  KEYS
   json   {\"keys\"}, and with --if-absent \"skipped\"";
 
@@ -100,13 +106,17 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     };
 
     tell(&format!("mokv: exported {keys} keys"));
-    if leased > 0 {
-        tell(&format!("mokv: {leased} of them have a lease, and will not expire after an import"));
+    if leased > 0 && args.skip_leased {
+        tell(&format!("mokv: skipped {leased} keys that have a lease"));
+    } else if leased > 0 {
+        tell(&format!(
+            "mokv: {leased} of them have a lease, and will not expire after an import that writes them; --skip-leased leaves them out"
+        ));
     }
     Ok(())
 }
 
-/// Returns the number of keys, and of those with a lease.
+/// Returns the number of written keys, and of all keys with a lease.
 fn write_lines(
     args: &ExportArgs,
     out: impl Write,
@@ -125,14 +135,15 @@ fn write_lines(
             bar.set_length(pages.total());
             bar.inc(page.len() as u64);
             leased += page.iter().filter(|pair| pair.lease != 0).count();
-            for pair in page {
+            for pair in page.iter().filter(|pair| pair.lease == 0 || !args.skip_leased) {
                 let line = Line::new(&pair.key, &pair.value, pair.mod_revision);
                 write_json(&mut out, &line).map_err(&failed)?;
             }
         }
         out.flush().map_err(failed)?;
         bar.finish_and_clear();
-        *counted = (bar.position(), leased);
+        let skipped = if args.skip_leased { leased as u64 } else { 0 };
+        *counted = (bar.position() - skipped, leased);
         Ok(())
     })?;
     Ok(counts)
@@ -188,6 +199,7 @@ async fn store(
     bar: &ProgressBar,
 ) -> Result<(), CliError> {
     let mut pairs = pairs.peekable();
+    let mut has_told_denial = false;
     while pairs.peek().is_some() {
         // A transaction may put a key only once.
         let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
@@ -201,11 +213,70 @@ async fn store(
                 batch.insert(key, value);
             }
         }
-        let response = client.txn(transaction(&batch, skipped.is_some())).await?;
+
         if let Some(skipped) = &mut skipped {
+            let response = client.txn(transaction(&batch, true)).await?;
             **skipped += (count - response.inner().filter(|it| it.succeeded).count()) as u64;
+        } else {
+            let present = read_present(&client, &batch).await?;
+            if present.is_none() && !std::mem::replace(&mut has_told_denial, true) {
+                bar.suspend(|| tell("mokv: warning: this user may not read all these keys, so equal ones are written too, and lose any lease"));
+            }
+            overwrite(&client, batch, &present.unwrap_or_default(), bar).await?;
         }
         bar.inc(count as u64);
+    }
+    Ok(())
+}
+
+/// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
+async fn read_present(
+    client: &Client,
+    batch: &BTreeMap<Bytes, Bytes>,
+) -> Result<Option<Vec<KeyValue>>, Error> {
+    let reads = || batch.keys().map(RangeRequest::new);
+    let one_by_one = async {
+        let mut present = Vec::new();
+        for read in reads() {
+            present.extend(client.range(read).await?.kvs);
+        }
+        Ok(present)
+    };
+
+    let result = match client.txn(reads().fold(TxnRequest::new(), TxnRequest::then)).await {
+        Ok(response) => Ok(response.pairs().cloned().collect()),
+        // The old values may be too large for one response, and the client repeats no transaction.
+        Err(Error::Invalid { .. } | Error::OutcomeUnknown { .. }) => one_by_one.await,
+        Err(error) => Err(error),
+    };
+    match result {
+        Err(error) if error.is_permission_denied() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Writes the pairs that differ from the `present` ones. A put of an equal value would make a lock permanent.
+async fn overwrite(
+    client: &Client,
+    mut batch: BTreeMap<Bytes, Bytes>,
+    present: &[KeyValue],
+    bar: &ProgressBar,
+) -> Result<(), Error> {
+    for pair in present {
+        if batch.get(&pair.key) == Some(&pair.value) {
+            batch.remove(&pair.key);
+        }
+    }
+    if batch.is_empty() {
+        return Ok(());
+    }
+
+    client.txn(transaction(&batch, false)).await?;
+    for pair in present.iter().filter(|pair| pair.lease != 0 && batch.contains_key(&pair.key)) {
+        let key = escape(&pair.key);
+        bar.suspend(|| {
+            tell(&format!("mokv: warning: {key} has lost its lease, and no longer expires"))
+        });
     }
     Ok(())
 }
@@ -242,7 +313,7 @@ async fn check_size(client: &Client, pair: (Bytes, Bytes), if_absent: bool) -> R
 
 /// Returns whether a server has refused a request for its size. The code does not tell: a full store
 /// has that of a large message, and every invalid request that of a large request.
-fn is_too_large(error: &Error) -> bool {
+pub(super) fn is_too_large(error: &Error) -> bool {
     let (Error::Invalid { message } | Error::Other { message, .. }) = error else { return false };
     let Some((_addr, text)) = message.split_once(": ") else { return false };
 
