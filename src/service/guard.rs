@@ -49,7 +49,7 @@ pub(super) fn admit(
     if let Credential::Password(login) = credential
         && !(has_begun && cx.progress.caller.was_valid)
     {
-        handlers::auth::log_in(login, *request_bytes as usize, cx)?;
+        handlers::auth::log_in(login, *request_bytes as usize, is_stale(request), cx)?;
     }
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_begun, cx);

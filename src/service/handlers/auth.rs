@@ -125,7 +125,12 @@ fn stored_hash(name: &str, auth: &Auth) -> (Option<UserId>, Bytes) {
 }
 
 /// Waits until the password of a connection is proven, unless access control is off.
-pub(crate) fn log_in(login: &Login, request_bytes: usize, cx: &mut Context<'_>) -> Handled<()> {
+pub(crate) fn log_in(
+    login: &Login,
+    request_bytes: usize,
+    is_stale: bool,
+    cx: &mut Context<'_>,
+) -> Handled<()> {
     let auth = cx.replica.store().auth();
     if auth.is_enabled() && login.user(auth).is_none() {
         // In the queue, it would hold the budget that the large requests of all users need.
@@ -137,8 +142,9 @@ pub(crate) fn log_in(login: &Login, request_bytes: usize, cx: &mut Context<'_>) 
             return Err(Error::Overloaded(Overload::Logins).into());
         }
 
-        // Another member may have confirmed a new user or password already.
-        cx.read(false)?;
+        // Another member may have confirmed a new user or password already. Without a leader, a stale
+        // read is checked against this member's users, as it is with a token.
+        cx.read(is_stale && !cx.has_leader())?;
         login.prove(verify(&login.name, &login.password, cx)?);
     }
 

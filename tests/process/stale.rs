@@ -1,0 +1,41 @@
+//! Tests that a program can read its settings from `/kv/` while the cluster has no majority.
+
+use mokv_test_support::auth::{self, PASSWORD};
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::base64;
+
+#[tokio::test]
+async fn a_stale_read_needs_a_password_and_a_permission_but_no_majority() {
+    let (mut cluster, addr) = auth::start(3, "").await;
+    cluster.client().set("app/mode", "live").await.unwrap();
+    auth::enable(&addr).await;
+
+    let get = |target: &str, password: &str| {
+        let login = format!("Basic {}", base64(format!("alice:{password}")));
+        let request =
+            ureq::get(format!("http://{addr}/kv/{target}")).header("Authorization", login);
+        let request = request.config().proxy(None).http_status_as_error(false).build();
+        let mut response = request.call().unwrap();
+        (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
+    };
+
+    cluster.kill(1);
+    cluster.kill(2);
+    poll::until("the member has no leader", READY_LIMIT, async || {
+        let status = cluster.status(0).await;
+        ensure(status.as_ref().is_ok_and(|status| status.leader.is_empty()), status)
+    })
+    .await;
+
+    for (target, password, status, text) in [
+        ("app/mode?stale", PASSWORD, 200, "live"),
+        ("app/?prefix&stale", PASSWORD, 200, "live"),
+        ("app/mode?stale", "wrong", 401, "wrong user name"),
+        ("?prefix&stale", PASSWORD, 403, "denied"),
+        ("app/mode", PASSWORD, 503, "not_done"),
+    ] {
+        let answer = get(target, password);
+        assert!(answer.0 == status && answer.1.contains(text), "{target}: {answer:?}");
+    }
+}
