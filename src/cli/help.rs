@@ -5,9 +5,20 @@ use std::ffi::OsString;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use super::exit;
+
+const CLUSTER: &str = "\
+Commands call 127.0.0.1:8400. Name another cluster with --endpoints HOST:PORT or MOKV_ENDPOINTS,
+and add --cacert for TLS and --user for access control.";
+
+const MORE: &str = "\
+`mokv COMMAND --help` explains a command. Without a command, mokv starts a server:
+`mokv --help` has its options, and the exit codes.";
+
 /// The headings of the help, each with its commands.
-const GROUPS: [(&str, &str); 8] = [
+const GROUPS: [(&str, &str); 9] = [
     ("Key", "get set delete list edit incr ttl watch txn"),
+    ("File", "push pull"),
     ("Coordination", "lease lock elect"),
     ("Backup", "undo export import snapshot archive"),
     ("Server", "dev serve etcd doctor config seccomp-profile"),
@@ -56,7 +67,8 @@ const ETCDCTL: &[(&str, &str, &str)] = &[
     ("--keepalive-time --keepalive-timeout --discovery-srv --debug", "", USE_ETCDCTL),
 ];
 
-/// Replaces the list of commands by [`GROUPS`]. clap has headings only for flags.
+/// Replaces the list of commands by [`GROUPS`]. clap has headings only for flags. `-h` omits the
+/// server's options, which would push the commands off the screen.
 pub(super) fn grouped(program: Command) -> Command {
     let (header, literal) = (program.get_styles().get_header(), program.get_styles().get_literal());
     let width = program.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or(0);
@@ -74,6 +86,9 @@ pub(super) fn grouped(program: Command) -> Command {
     }
     program
         .mut_subcommands(|command| command.hide(true))
+        .mut_args(|option| option.hide_short_help(true))
+        .after_help(format!("{CLUSTER}\n\n{MORE}"))
+        .after_long_help(format!("{CLUSTER}\n\n{}", exit::HELP))
         .override_usage("mokv [OPTIONS]\n       mokv <COMMAND>\n       mokv help <COMMAND>")
         .help_template(template + "{all-args}{after-help}")
 }
@@ -143,6 +158,18 @@ mod tests {
             }
         }
         assert!(answer("mokv help lease").contains("Commands:\n  grant "));
+    }
+
+    #[test]
+    fn only_the_long_help_has_the_options_of_a_server() {
+        let short = answer("mokv -h");
+        assert!(short.contains("--endpoints") && short.contains("mokv --help"), "{short}");
+        assert!(!short.contains("--data-dir") && short.lines().count() < 80, "{short}");
+
+        for help in ["mokv --help", "mokv help", "mokv serve -h"].map(answer) {
+            assert!(help.contains("--data-dir"), "{help}");
+        }
+        assert!(answer("mokv --help").contains("Exit codes:"));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
 //!   mokv incr|edit          changes a value in place        incr.rs, edit.rs
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
+//!   mokv push|pull          keeps settings as files         files/
 //!   mokv undo               puts keys back after a mistake  undo/
 //!   mokv watch|lease|ttl    follows keys, or expires them   watch.rs, lease.rs
 //!   mokv lock|elect         runs a command under a lock     lock.rs
@@ -61,7 +62,7 @@ pub use exit::Exit;
 pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};
 
 use commands::{
-    access, bench, check, dev, doctor, du, edit, etcd, export, incr, kv, lease, list, lock,
+    access, bench, check, dev, doctor, du, edit, etcd, export, files, incr, kv, lease, list, lock,
     members, migrate, pre_stop, resume, seccomp, serve, snapshot, status, tls, top, txn, undo,
     upgrade, watch,
 };
@@ -80,7 +81,7 @@ To see a cluster at work on this machine, run `mokv dev`, and then, in another t
 
 /// The arguments of the program.
 #[derive(Debug, Parser)]
-#[command(name = "mokv", version, about = ABOUT, long_about = LONG_ABOUT, after_help = exit::HELP)]
+#[command(name = "mokv", version, about = ABOUT, long_about = LONG_ABOUT)]
 #[command(args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
@@ -129,6 +130,10 @@ enum Command {
     Txn(txn::TxnArgs),
     /// Print the changes of keys, or run a command for each
     Watch(watch::WatchArgs),
+    /// Write the files of a directory to keys, in one transaction
+    Push(files::push::PushArgs),
+    /// Write keys as files, and reload a program when they change
+    Pull(files::pull::PullArgs),
     /// Manage leases, which remove their keys when they expire
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
@@ -293,6 +298,8 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Undo(args)) => undo::run(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
         Some(Command::Watch(args)) => watch::run(args),
+        Some(Command::Push(args)) => files::push::run(&args),
+        Some(Command::Pull(args)) => files::pull::run(&args),
         Some(Command::Lease(command)) => lease::run(&command),
         Some(Command::Lock(args)) => lock::lock(&args),
         Some(Command::Elect(args)) => lock::elect(&args),

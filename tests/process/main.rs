@@ -22,6 +22,7 @@
 //! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `everyday`     | `mokv incr`, `edit` and `ttl`, and the hints after common mistakes      |
+//! | `files`        | `mokv push` and `pull` deliver whole states; imports keep leases        |
 //! | `client_crate` | the calls and the examples of the client crate                          |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
@@ -41,6 +42,7 @@
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
 //! | `zeroing`      | a bulk load does not outrun the preparation of the next segment         |
 //! | `serving`      | a member that cannot serve says so everywhere, and sends clients away   |
+//! | `stale`        | `/kv/` serves stale reads without a majority, also with a password      |
 //! | `memory`       | deletes return memory; a replay stays within the limit                  |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
@@ -80,6 +82,7 @@ mod everyday;
 mod executors;
 mod failover;
 mod file_modes;
+mod files;
 mod flood;
 mod forged;
 mod frozen;
@@ -105,6 +108,7 @@ mod same_flags;
 mod serving;
 mod settings;
 mod shutdown;
+mod stale;
 mod tls;
 mod tools;
 mod typed_input;

@@ -1,0 +1,124 @@
+//! Maps the keys below a prefix to the paths below a directory.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::Path;
+
+use bytes::Bytes;
+use mokv_client::{Client, Error, KeyValue, Keys, RangeRequest};
+
+use crate::cli::exit::CliError;
+use crate::cli::output::escape;
+
+/// The longest name in Linux's file systems.
+const MAX_NAME_BYTES: usize = 255;
+/// The longest path below the directory. It leaves 1 KiB of `PATH_MAX` to the directory itself.
+const MAX_PATH_BYTES: usize = 3072;
+/// The most names in a path. Removing a tree takes a file descriptor for each level.
+const MAX_DEPTH: usize = 100;
+/// The most attempts at a read or a push that other clients keep disturbing.
+pub(super) const MAX_ATTEMPTS: usize = 10;
+
+/// The contents of files, by their paths below a directory.
+pub(super) type Files = BTreeMap<Bytes, Bytes>;
+
+/// The start of the keys of a directory. It ends with a slash, so `app` never touches `apple`.
+#[derive(Clone, Debug)]
+pub(super) struct Prefix(pub(super) String);
+
+impl Prefix {
+    /// Refuses what an unset variable leaves of `$APP` or `/$APP/`. Those would prune `/registry`.
+    pub(super) fn parse(text: &str) -> Result<Prefix, &'static str> {
+        if text.chars().all(|letter| letter == '/' || letter.is_whitespace()) {
+            return Err("the prefix has no name; give one such as app/");
+        }
+        Ok(Prefix(format!("{}/", text.strip_suffix('/').unwrap_or(text))))
+    }
+
+    pub(super) fn key(&self, path: &[u8]) -> Bytes {
+        [self.0.as_bytes(), path].concat().into()
+    }
+
+    pub(super) fn path(&self, key: &Bytes) -> Bytes {
+        key.strip_prefix(self.0.as_bytes()).map_or_else(Bytes::new, |path| key.slice_ref(path))
+    }
+
+    /// Returns the present revision, and the keys at it.
+    pub(super) async fn read(&self, client: &Client) -> Result<(u64, Vec<KeyValue>), Error> {
+        let read = async || {
+            let mut pages = client.pages(RangeRequest::new(Keys::prefix(&self.0)));
+            let mut pairs = Vec::new();
+            while let Some(page) = pages.next().await? {
+                pairs.extend(page);
+            }
+            Ok::<_, Error>((pages.revision(), pairs))
+        };
+
+        for _ in 1..MAX_ATTEMPTS {
+            match read().await {
+                Err(error) if error.is_compacted() => {}
+                result => return result,
+            }
+        }
+        read().await
+    }
+}
+
+pub(super) fn names(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/')
+}
+
+/// Returns the folders that contain `path`, the outermost first.
+pub(super) fn folders(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    (0..path.len()).filter(|at| path[*at] == b'/').map(|at| &path[..at])
+}
+
+/// Checks that `path` names a file below any directory, and that no other such path names the same file.
+pub(super) fn check_path(path: &[u8]) -> Result<(), String> {
+    if path.contains(&0) || names(path).any(|name| matches!(name, b"" | b"." | b"..")) {
+        Err("its path has a zero byte, or a name that is empty, . or ..".to_owned())
+    } else if names(path).any(|name| name.len() > MAX_NAME_BYTES) {
+        Err(format!("its path has a name of more than {MAX_NAME_BYTES} bytes"))
+    } else if path.len() > MAX_PATH_BYTES || names(path).count() > MAX_DEPTH {
+        Err(format!("its path has more than {MAX_PATH_BYTES} bytes or {MAX_DEPTH} levels"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether any of the files is below `path`.
+pub(super) fn is_folder(files: &Files, path: &[u8]) -> bool {
+    let start = Bytes::from([path, b"/"].concat());
+    files.range(start.clone()..).next().is_some_and(|(next, _)| next.starts_with(&start))
+}
+
+/// Returns a path for the terminal. Others have chosen the names in a repository or a cluster.
+pub(super) fn shown(path: &Path) -> Cow<'_, str> {
+    escape(path.as_os_str().as_encoded_bytes())
+}
+
+pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
+    CliError::Failed(format!("{}: {problem}", shown(path)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Component;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn an_accepted_path_consists_of_plain_names(text in "[a./\\x00]{0,8}") {
+            let plain = Path::new(&text).components().filter_map(|component| match component {
+                Component::Normal(name) => name.to_str().filter(|name| !name.contains('\0')),
+                _ => None,
+            });
+            let is_plain = !text.is_empty() && Vec::from_iter(plain).join("/") == text;
+            prop_assert_eq!(check_path(text.as_bytes()).is_ok(), is_plain);
+        }
+    }
+}

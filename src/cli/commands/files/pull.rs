@@ -1,0 +1,274 @@
+//! Writes the keys below a prefix as files, and tells a program about them: `mokv pull`.
+//!
+//! With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores. Each round takes
+//! its latest state, so the changes that arrive during a slow command become one switch.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mokv_client::{Cache, Client, Error, KeyValue};
+use serde_json::json;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::paths::{Files, Prefix, about, check_path, is_folder, shown};
+use super::target::{self, Target};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, Exit, tell};
+use crate::cli::output::{Format, Printer, escape};
+use crate::cli::process::job::{self, Group, Job};
+use crate::cli::process::signals::Signals;
+
+/// The pause after a failure. It doubles while the same state keeps failing.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+const HELP: &str = "\
+Writes the keys of one revision as files. DIR must be missing, empty, or from an earlier pull. It becomes \
+a link that is switched atomically, and only if something differs. The files stay while the cluster is \
+away or the prefix is empty; without --watch, these are failures.
+
+Leaves out keys with a lease, and keys that end in a slash. Skips a key with a warning if it is no safe \
+relative path, or also a folder.
+
+COMMAND runs after each switch, without a shell, and gets the client options as under `mokv lock`. If it \
+fails, the pull exits with its code, and the next pull runs it again. --watch repeats it instead, after 1 to 30 s.
+
+Output, a line a switch:
+  plain  only a message on stderr (the default)
+  json   {\"revision\", \"files\"}";
+
+/// Writes keys as the files of a directory.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct PullArgs {
+    /// The start of the keys; it gets a trailing slash
+    #[arg(value_parser = Prefix::parse)]
+    prefix: Prefix,
+    /// The directory to write
+    dir: PathBuf,
+    /// A program and its arguments, after two dashes
+    #[arg(last = true)]
+    command: Vec<OsString>,
+    /// Follow the changes, through any outage
+    #[arg(long)]
+    watch: bool,
+    /// The permissions of the files; their readers may also enter the folders
+    #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = mode)]
+    mode: u32,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+fn mode(text: &str) -> Result<u32, &'static str> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| (0o400..=0o777).contains(mode));
+    mode.ok_or("give an octal mode that lets the owner read, such as 600 or 644")
+}
+
+struct Pull<'a> {
+    args: &'a PullArgs,
+    target: Target,
+    signals: Signals,
+    /// The skipped keys of the last state, with their faults. Each gets one warning.
+    skipped: BTreeMap<Bytes, String>,
+}
+
+/// The reason why a round has not ended well.
+enum Failure {
+    Error(CliError),
+    /// The command has failed with this code.
+    Command(i32),
+    /// A signal, or a command that cannot start, ends the pull with this code.
+    Fatal(i32),
+}
+
+impl<E: Into<CliError>> From<E> for Failure {
+    fn from(error: E) -> Failure {
+        Failure::Error(error.into())
+    }
+}
+
+pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
+    args.client.streams_json()?;
+    args.client.run(|client| async move {
+        let target = Target::open(&args.dir, args.mode)?;
+        let pull = Pull { args, target, signals: Signals::forwarded()?, skipped: BTreeMap::new() };
+
+        let result = if args.watch { pull.follow(&client).await } else { pull.once(&client).await };
+        match result {
+            Ok(()) => Ok(()),
+            Err(Failure::Error(error)) => Err(error),
+            Err(Failure::Command(code) | Failure::Fatal(code)) => std::process::exit(code),
+        }
+    })
+}
+
+impl Pull<'_> {
+    async fn once(mut self, client: &Client) -> Result<(), Failure> {
+        let (revision, pairs) = self.wait(self.args.prefix.read(client)).await??;
+        let files = self.select(pairs);
+        if files.is_empty() {
+            return Err(CliError::Failed(self.no_files()).into());
+        }
+        self.deliver(revision, &files).await
+    }
+
+    async fn follow(mut self, client: &Client) -> Result<(), Failure> {
+        let mut cache = self.connect(client).await?;
+        let mut last_files = None;
+        let mut was_away = false;
+        let mut retry_at = None;
+        let mut pause = FIRST_PAUSE;
+
+        loop {
+            match (cache.error(), was_away) {
+                (Some(error), false) => self.tell_outage(&error),
+                (None, true) => tell("mokv: following the cluster again"),
+                _ => {}
+            }
+            was_away = cache.error().is_some();
+
+            // Locks and expiring keys wake the cache too, and must not hasten a retry.
+            let files = self.select(cache.pairs());
+            let is_new = last_files.as_ref() != Some(&files);
+            if is_new || retry_at.is_some_and(|at| Instant::now() >= at) {
+                pause = if is_new { FIRST_PAUSE } else { LONGEST_PAUSE.min(2 * pause) };
+                let result = self.deliver(cache.revision(), &files).await;
+                retry_at = must_retry(result)?.then(|| Instant::now() + pause);
+            }
+            last_files = Some(files);
+
+            self.wait(async {
+                tokio::select! {
+                    () = cache.changed() => {}
+                    () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
+                }
+            })
+            .await?;
+        }
+    }
+
+    /// Waits for the first state. A machine may start before its cluster, but a refused user is a mistake.
+    async fn connect(&mut self, client: &Client) -> Result<Cache, Failure> {
+        let mut has_told = false;
+        loop {
+            match self.wait(client.cache(&self.args.prefix.0)).await? {
+                Err(error) if error.is_compacted() => {}
+                Err(error) if Exit::from(&error) == Exit::Unavailable => {
+                    if !std::mem::replace(&mut has_told, true) {
+                        self.tell_outage(&error);
+                    }
+                    must_retry(self.run_command().await)?;
+                }
+                cache => return Ok(cache?),
+            }
+            self.wait(sleep(FIRST_PAUSE)).await?;
+        }
+    }
+
+    /// Waits for `work`, unless a signal ends the pull.
+    async fn wait<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        tokio::select! {
+            biased;
+            code = job::wait_between_jobs(&mut self.signals) => Err(Failure::Fatal(code?)),
+            result = work => Ok(result),
+        }
+    }
+
+    /// Returns the keys that become files.
+    fn select(&mut self, pairs: Vec<KeyValue>) -> Files {
+        let mut files = Files::new();
+        let mut skipped = BTreeMap::new();
+
+        // In descending order, a key comes after those that make it a folder.
+        for pair in
+            pairs.into_iter().rev().filter(|pair| pair.lease == 0 && !pair.key.ends_with(b"/"))
+        {
+            let path = self.args.prefix.path(&pair.key);
+            if let Err(fault) = check_path(&path) {
+                skipped.insert(pair.key, fault);
+            } else if is_folder(&files, &path) {
+                skipped.insert(pair.key, "it is also the folder of other keys".to_owned());
+            } else {
+                files.insert(path, pair.value);
+            }
+        }
+
+        for (key, fault) in skipped.iter().filter(|(key, _)| !self.skipped.contains_key(*key)) {
+            tell(&format!("mokv: warning: skipping the key {}: {fault}", escape(key)));
+        }
+        self.skipped = skipped;
+        files
+    }
+
+    /// Switches to the files, and runs the command. An empty cluster at the same address must not take the
+    /// settings from every program, so no switch leads to an empty state.
+    async fn deliver(&mut self, revision: u64, files: &Files) -> Result<(), Failure> {
+        let dir = shown(&self.args.dir);
+        if files.is_empty() {
+            tell(&format!("mokv: warning: {}", self.no_files()));
+        } else if !self.target.update(files)? {
+            tell(&format!("mokv: {dir} is up to date"));
+        } else if self.args.client.output == Some(Format::Json) {
+            // The command must run also if the reader of this line is gone.
+            let mut printer = Printer::stdout();
+            let line = json!({"revision": revision, "files": files.len()});
+            Exit::report(printer.json(&line).and_then(|()| printer.finish()));
+        } else {
+            tell(&format!("mokv: switched {dir} to revision {revision}"));
+        }
+        self.run_command().await
+    }
+
+    /// Runs the command, unless it has succeeded for the present state.
+    async fn run_command(&mut self) -> Result<(), Failure> {
+        let Some((program, arguments)) = self.args.command.split_first() else { return Ok(()) };
+        let Some(mark) = self.target.missing_mark()? else { return Ok(()) };
+
+        let mut command = Command::new(program);
+        command.args(arguments).envs(self.args.client.variables_for_command());
+        let mut job = Job::start(command, Group::Shared)
+            .map_err(|error| Failure::Fatal(job::cannot_run(program, &error)))?;
+        let code = job.wait(&mut self.signals).await;
+
+        // A command that handles a signal may end with 0 before its work is done.
+        if let Some(code) = job.interruption_code() {
+            return Err(Failure::Fatal(code));
+        }
+        if code != 0 {
+            let next =
+                if self.args.watch { "trying again soon" } else { "the next pull runs it again" };
+            tell(&format!("mokv: {program:?} ended with code {code}; {next}"));
+            return Err(Failure::Command(code));
+        }
+        Ok(target::create_file(&mark, b"", 0o600).map_err(|error| about(&mark, error))?)
+    }
+
+    fn no_files(&self) -> String {
+        let prefix = escape(self.args.prefix.0.as_bytes());
+        format!("no key below {prefix} makes a file; {} stays as it is", shown(&self.args.dir))
+    }
+
+    fn tell_outage(&self, error: &Error) {
+        tell(&format!(
+            "mokv: warning: {error}; {} stays as it is meanwhile",
+            shown(&self.args.dir)
+        ));
+    }
+}
+
+/// Returns whether a watch must repeat a round. Fails if the watch must end.
+fn must_retry(result: Result<(), Failure>) -> Result<bool, Failure> {
+    match result {
+        Ok(()) => Ok(false),
+        Err(Failure::Command(_)) => Ok(true),
+        Err(Failure::Error(error)) => {
+            tell(&format!("mokv: {error}; trying again soon"));
+            Ok(true)
+        }
+        Err(fatal @ Failure::Fatal(_)) => Err(fatal),
+    }
+}

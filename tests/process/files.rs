@@ -1,0 +1,363 @@
+//! Tests `mokv push` and `mokv pull`. `make recipes` also runs them against etcd.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mokv_client::{Client, PutRequest, RangeRequest};
+use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::process::Process;
+use mokv_test_support::{auth, skip};
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// A working directory, and the variables of the commands in it.
+struct Desk {
+    dir: TempDir,
+    endpoints: String,
+    user: String,
+}
+
+impl Desk {
+    fn new(cluster: &Cluster) -> Desk {
+        let endpoints = Vec::from_iter(cluster.nodes.iter().map(|node| &*node.rpc_addr)).join(",");
+        Desk { dir: TempDir::new().unwrap(), endpoints, user: String::new() }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), content).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    fn list(&self, name: &str) -> String {
+        let entries = fs::read_dir(self.path(name)).unwrap();
+        let mut names =
+            Vec::from_iter(entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()));
+        names.sort();
+        names.join(" ")
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = cli::command(&format!("--timeout=30s {line}"));
+        command
+            .current_dir(&self.dir)
+            .env("MOKV_ENDPOINTS", &self.endpoints)
+            .env("MOKV_USER", &self.user);
+        command
+    }
+
+    async fn run(&self, line: &str) -> Ran {
+        cli::run(&mut self.command(line), b"").await
+    }
+
+    fn spawn(&self, line: &str) -> Process {
+        Process::spawn(self.command(line).as_std_mut(), &self.path("log")).unwrap()
+    }
+
+    async fn until_has(&self, name: &str, text: &str) {
+        let seen = || [self.read(name), self.read("log")];
+        poll::until(text, 2 * READY_LIMIT, async || ensure(self.read(name).contains(text), seen()))
+            .await;
+    }
+}
+
+async fn revision(client: &Client) -> u64 {
+    client.range(RangeRequest::new("any")).await.unwrap().revision()
+}
+
+async fn set_leased(client: &Client, key: &str) {
+    client.set_with_lease(key, "held", client.grant(HOUR).await.unwrap().id).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let kept = ["app", "app/", "app/.env", "app//x", "app/folder/", "apple"];
+    for key in kept.iter().chain(&["app/old", "app/equal", "app/db/host"]) {
+        client.set(*key, "").await.unwrap();
+    }
+    set_leased(&client, "app/lock/1").await;
+
+    let content = b"\xef\xbb\xbfa\r\n\0\xff";
+    for name in ["real/db/host", "real/.git/config", "real/db/.swp", "real/\x1b \u{f6}"] {
+        desk.write(name, content);
+    }
+    desk.write("real/equal", "");
+    symlink("db", desk.path("real/alias")).unwrap();
+    symlink("real", desk.path("in")).unwrap();
+
+    let before = revision(&client).await;
+    let puts = "create\tapp/\\x1b ö\ncreate\tapp/alias/host\nupdate\tapp/db/host\n";
+    assert_eq!(desk.run("push in app --dry-run").await.ok(), puts);
+    assert_eq!(desk.run("push in/ app/ --prune").await.ok(), format!("{puts}delete\tapp/old\n"));
+    desk.run("push in app --prune").await.says(0, "nothing to change");
+    assert_eq!(revision(&client).await, before + 1);
+
+    desk.run("pull app out/").await.ok();
+    assert_eq!(fs::read(desk.path("out/alias/host")).unwrap(), content);
+    desk.run("push out app --prune").await.says(0, "nothing to change");
+}
+
+#[tokio::test]
+async fn a_bad_file_or_argument_is_named_before_any_write() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_leased(&client, "app/lock").await;
+    for name in ["in/a", "in/.git/config", "secret", "bare/.gitkeep", "leased/a", "leased/lock"] {
+        desk.write(name, "x");
+    }
+    let before = revision(&client).await;
+
+    for (target, fault) in [
+        ("../secret", "outside"),
+        (".git/config", "in .git"),
+        (".", "contains it"),
+        ("none", "cannot follow"),
+    ] {
+        symlink(target, desk.path("in/z")).unwrap();
+        let ran = desk.run("push in app").await;
+        ran.says(FAILED, "in/z: ");
+        ran.says(FAILED, fault);
+        fs::remove_file(desk.path("in/z")).unwrap();
+    }
+
+    desk.write("in/z", vec![0; 3 << 20]);
+    symlink("bare", desk.path("foreign")).unwrap();
+    symlink("bare", desk.path(".planted.mokv")).unwrap();
+    for (line, code, text) in [
+        ("push in app --split", FAILED, "in/z: it has 3145728 bytes"),
+        ("push leased app", FAILED, "leased/lock: its key app/lock has a lease"),
+        ("push bare app --prune", FAILED, "bare: it has no files"),
+        ("push none app", FAILED, "none: No such file"),
+        ("push secret app", FAILED, "secret: it is no directory"),
+        ("push in ", 2, "the prefix has no name"),
+        ("push in //", 2, "the prefix has no name"),
+        ("pull / out", 2, "the prefix has no name"),
+        ("pull app out --mode 4755", 2, "octal mode"),
+        ("pull app in", FAILED, "pull into in/current"),
+        ("pull app .", FAILED, "pull into ./current"),
+        ("pull app secret", FAILED, "secret: it is a file"),
+        ("pull app foreign/", FAILED, "foreign: it is a link"),
+        ("pull app planted", FAILED, "no directory of this user"),
+        ("pull app out", FAILED, "no key below app/"),
+    ] {
+        desk.run(line).await.says(code, text);
+    }
+    assert_eq!(revision(&client).await, before);
+    assert_eq!(desk.list(""), ".planted.mokv bare foreign in leased secret");
+}
+
+#[tokio::test]
+async fn a_large_push_is_one_revision_or_needs_split() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    (0..900).for_each(|number| desk.write(&format!("first/a{number}"), "1"));
+    (0..200).for_each(|number| desk.write(&format!("second/b{number}"), "2"));
+
+    let before = revision(&client).await;
+    assert_eq!(desk.run("push first app --dry-run").await.ok().lines().count(), 900);
+    assert_eq!(desk.run("push first app").await.ok().lines().count(), 900);
+    for line in ["push second app --prune", "push second app --prune --dry-run"] {
+        desk.run(line).await.says(FAILED, "give --split");
+    }
+    assert_eq!(revision(&client).await, before + 1);
+
+    let mut watch = client.watch_prefix("app/").await.unwrap();
+    desk.run("push second app --prune --split").await.ok();
+    let mut events = Vec::new();
+    while events.len() < 1100 {
+        events.extend(watch.next().await.unwrap());
+    }
+    assert_eq!(events.iter().position(|event| event.is_delete()), Some(200));
+}
+
+#[tokio::test]
+async fn a_pull_writes_private_files_and_none_outside_its_directory() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    let absolute = desk.path("escaped").display().to_string();
+    let (long, deep) = ("n".repeat(256), "d/".repeat(2000) + "f");
+    let skipped = [
+        "../../escaped",
+        "a/../../../escaped",
+        &absolute,
+        "..",
+        "./b",
+        "a//b",
+        "\0",
+        &long,
+        &deep,
+        "a",
+    ];
+    for path in skipped.iter().chain(&["a/b", "a.b", "folder/", ""]) {
+        client.send_put(PutRequest::new(format!("app/{path}"), "1")).await.unwrap();
+    }
+    set_leased(&client, "app/a.b/lock").await;
+
+    fs::create_dir(desk.path("out")).unwrap();
+    let ran = desk.run("pull app out").await;
+    assert_eq!(ran.stderr.matches("skipping the key").count(), skipped.len(), "{ran:?}");
+    assert_eq!(
+        ["", ".out.mokv", "out", "out/a"].map(|name| desk.list(name)),
+        [".out.mokv out", "1", "a a.b", "b"]
+    );
+
+    let modes = || {
+        [".out.mokv", "out/a", "out/a/b"]
+            .map(|name| desk.path(name).metadata().unwrap().mode() & 0o777)
+    };
+    assert_eq!(modes(), [0o700, 0o700, 0o600]);
+    desk.run("pull app out --mode 0640").await.ok();
+    assert_eq!(modes(), [0o750, 0o750, 0o640]);
+
+    // A local edit, and what a kill leaves at each step of a switch.
+    for name in ["out/a/b", ".out.mokv/3/half", ".out.mokv/old/half", ".out.mokv/link"] {
+        desk.write(name, "2");
+    }
+    desk.run("pull app out --mode 640").await.says(0, "switched");
+    assert_eq!(
+        [desk.list(".out.mokv"), desk.list("out"), desk.read("out/a/b")],
+        ["2 3", "a a.b", "1"]
+    );
+}
+
+#[tokio::test]
+async fn the_command_runs_until_it_has_succeeded_for_the_present_state() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    client.set("app/a", "1").await.unwrap();
+
+    for (end, code, runs) in [
+        ("exit 9", Some(9), "1"),
+        ("kill -9 $PPID", None, "11"),
+        ("", Some(0), "111"),
+        ("", Some(0), "111"),
+    ] {
+        desk.write("reload", format!("cat out/a >>runs; {end}"));
+        assert_eq!(desk.run("pull app out -- /bin/sh reload").await.code, code);
+        assert_eq!(desk.read("runs"), runs);
+    }
+
+    desk.write("reload", "cat out/a >>runs; ! mkdir failed-once");
+    let _pull = desk.spawn("pull app out --watch -- /bin/sh reload");
+    desk.until_has("log", "up to date").await;
+    desk.run("pull app out").await.says(FAILED, "another `mokv pull`");
+    client.set("app/a", "2").await.unwrap();
+    desk.until_has("runs", "22").await;
+
+    set_leased(&client, "app/lock").await;
+    client.set("app/a", "2").await.unwrap();
+    client.delete("app/a").await.unwrap();
+    desk.until_has("log", "no key below").await;
+    assert_eq!([desk.read("out/a"), desk.read("runs")], ["2", "11122"]);
+}
+
+#[tokio::test]
+async fn a_full_disk_leaves_the_last_state_until_there_is_space() {
+    skip::unless!(skip::mounts());
+    let cluster = Cluster::start(1).await;
+    let (desk, volume) = (Desk::new(&cluster), skip::Volume::new(512 << 10));
+    symlink(volume.path(""), desk.path("volume")).unwrap();
+    desk.write("volume/ballast", vec![0; 300 << 10]);
+    desk.write("in/a", "old");
+    desk.run("push in app").await.ok();
+
+    let _pull = desk.spawn("pull app volume/out --watch");
+    desk.until_has("volume/out/a", "old").await;
+    desk.write("in/a", "new");
+    desk.write("in/b", vec![0; 300 << 10]);
+    desk.run("push in app").await.ok();
+    desk.until_has("log", "volume/out/b: No space left").await;
+    assert_eq!([desk.list("volume/out"), desk.read("volume/out/a")], ["a", "old"]);
+
+    fs::remove_file(desk.path("volume/ballast")).unwrap();
+    desk.until_has("volume/out/a", "new").await;
+}
+
+#[tokio::test]
+async fn a_user_of_one_prefix_reloads_whole_pushes_through_kills_and_compactions() {
+    let (mut cluster, addr) = auth::start(3, "").await;
+    auth::enable(&addr).await;
+    let desk = Desk { user: format!("alice:{}", auth::PASSWORD), ..Desk::new(&cluster) };
+    desk.write("reload", "echo $(cat out/*) >>runs");
+    let mut pull = desk.spawn("pull app out --watch -- /bin/sh reload");
+
+    for round in 1..=6 {
+        let _first = fs::remove_dir_all(desk.path("in"));
+        for name in ["a", "b", &format!("only-{round}")] {
+            desk.write(&format!("in/{name}"), format!("{round}\n"));
+        }
+
+        // A stopped pull misses changes, which are then compacted.
+        pull.signal(if matches!(round, 2..=4) { Signal::STOP } else { Signal::CONT });
+        let victim = round % 3;
+        let (pushed, ()) =
+            tokio::join!(desk.run("push in app --prune"), async { cluster.kill(victim) });
+        assert!(pushed.ok().contains(&format!("create\tapp/only-{round}")));
+        cluster.start_node(victim);
+        cluster.wait_until_ready().await;
+
+        let root = cluster
+            .client()
+            .with_credentials(mokv_client::Credentials::new("root", auth::PASSWORD));
+        poll::until("a compaction", READY_LIMIT, async || {
+            root.compact(root.set("other", "").await?).await
+        })
+        .await;
+        if matches!(round, 1 | 6) {
+            desk.until_has("runs", &format!("{round} {round} {round}\n")).await;
+        }
+    }
+
+    let runs = desk.read("runs");
+    assert!(runs.lines().all(|line| line == [&line[..1]; 3].join(" ")), "{runs}");
+    assert!(runs.lines().is_sorted_by(|earlier, later| earlier < later), "{runs}");
+    desk.run("pull other denied --watch").await.says(6, "permission denied");
+}
+
+#[tokio::test]
+async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_removes() {
+    let (cluster, addr) = auth::start(1, "").await;
+    let (mut desk, client) = (Desk::new(&cluster), cluster.client());
+    client.set("app/mode", "test").await.unwrap();
+    set_leased(&client, "app/lock").await;
+    assert!(desk.run("du").await.ok().contains("(leases of all keys: 1)"));
+    assert_eq!(desk.run("export --skip-leased").await.ok().lines().count(), 1);
+    desk.run("export all").await.says(0, "--skip-leased");
+
+    let before = client.get_prefix("app/lock").await.unwrap();
+    desk.write("all", desk.read("all").replace("test", "live"));
+    for _ in 0..2 {
+        let ran = desk.run("import all").await;
+        assert_eq!([ran.stdout, ran.stderr], ["2\n", ""]);
+        assert_eq!(client.get_prefix("app/lock").await.unwrap(), before);
+        assert_eq!(revision(&client).await, before[0].revision() + 1);
+    }
+    desk.write("all", desk.read("all").replace("held", "taken"));
+    desk.run("import all").await.says(0, "app/lock has lost its lease");
+
+    for line in
+        ["role add drop", "role grant-permission drop write box", "user grant-role alice drop"]
+    {
+        desk.run(line).await.ok();
+    }
+    auth::enable(&addr).await;
+    desk.user = format!("alice:{}", auth::PASSWORD);
+    desk.write("blind", r#"{"key":"box","value":"1"}"#);
+    desk.run("import blind").await.says(0, "may not read");
+}
