@@ -12,6 +12,9 @@ replicas: 3
 storage: 1Gi
 # The storage class of the volumes; empty is the cluster's default.
 storageClass: ""
+# The members' data directory within each volume; empty is its root. The volumes of Bitnami's etcd need
+# data. It cannot change while members serve.
+dataSubdirectory: ""
 # Whether volumes outlive the release (whenDeleted) and a scale-down (whenScaled): Retain or Delete. With
 # Delete, a scale-down while members are down can destroy the only copies of the data.
 persistentVolumeClaimRetentionPolicy:

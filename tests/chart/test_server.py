@@ -50,6 +50,14 @@ class Server(unittest.TestCase):
             if variable["name"].startswith("MOKV_"):
                 self.assertRegex(known, rf"\[env: {variable['name']}\b")
 
+    def test_the_server_and_commands_in_its_pod_use_one_directory_of_the_volume(self):
+        for value, below in [("", ""), ("data", "/data"), ("etcd/default.etcd/", "/etcd/default.etcd")]:
+            pod = render({"dataSubdirectory": value})["StatefulSet", "kv-mokv"]["spec"]["template"]["spec"]
+            (member,) = pod["containers"]
+            self.assertIn({"name": "data", "mountPath": "/var/lib/mokv"}, member["volumeMounts"])
+            self.assertIn(f"--data-dir=/var/lib/mokv{below}", member["args"])
+            self.assertIn({"name": "MOKV_DATA_DIR", "value": f"/var/lib/mokv{below}"}, member["env"])
+
 
 if __name__ == "__main__":
     unittest.main()

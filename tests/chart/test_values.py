@@ -38,6 +38,7 @@ REFUSED = [
     ({"storage": "1 Gi"}, "/storage"),
     ({"storage": "0Gi"}, "/storage"),
     ({"storageClass": 1}, "/storageClass"),
+    *(({"dataSubdirectory": path}, "/dataSubdirectory") for path in ["/bitnami/etcd/data", "data/../..", "a b"]),
     ({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Keep"}}, "whenScaled"),
     ({"persistentVolumeClaimRetentionPolicy": {"whenLost": "Retain"}}, "'whenLost'"),
     ({"rpcPort": 0}, "/rpcPort"),

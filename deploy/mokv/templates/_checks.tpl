@@ -5,6 +5,7 @@ statefulset.yaml, which every release renders.
 
 {{- define "mokv.checks" -}}
 {{- include "mokv.checkSettings" . }}
+{{- include "mokv.checkInstalled" . }}
 {{- include "mokv.checkUsers" (.Values.auth | default dict) }}
 {{- if and .Values.image.digest (contains "@" .Values.image.tag) }}
 {{- fail "image.digest: image.tag has a digest too. Remove one." }}
@@ -32,9 +33,30 @@ statefulset.yaml, which every release renders.
 {{- end }}
 {{- end }}
 
+{{/*
+Compares with the installed StatefulSet, where Helm can read it. Kubernetes refuses a new selector only
+after Helm has pointed the Services away from the running pods.
+*/}}
+{{- define "mokv.checkInstalled" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) }}
+{{- if ne (dig "spec" "selector" "matchLabels" "app.kubernetes.io/component" "" .) "member" }}
+{{- fail (printf "the StatefulSet %s is from another chart, and cannot be upgraded. For Bitnami's etcd, follow docs/migrate.md; for the Go program, docs/go-program.md." .metadata.name) }}
+{{- end }}
+{{- $dir := "/var/lib/mokv" }}
+{{- range .spec.template.spec.containers }}
+{{- range .env }}
+{{- if eq .name "MOKV_DATA_DIR" }}{{ $dir = .value }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if and (dig "status" "readyReplicas" 0 .) (ne $dir (include "mokv.dataDir" $)) }}
+{{- fail (printf "dataSubdirectory: the members serve the data in %s, and would restart without it. Keep the earlier value; to leave that data behind, first scale the StatefulSet to 0." $dir) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The server's settings that the chart sets, each with the value that changes it. */}}
 {{- define "mokv.ownSettings" -}}
-data-dir: ""
+data-dir: dataSubdirectory
 node-name: fullnameOverride
 bind-addr: serfPort
 rpc-port: rpcPort

@@ -7,6 +7,10 @@ What the server is told, worked out from the values. Used by statefulset.yaml an
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
+{{- define "mokv.dataDir" -}}
+{{- printf "/var/lib/mokv/%s" (.Values.dataSubdirectory | default "") | clean }}
+{{- end }}
+
 {{/* The name that resolves to all members. */}}
 {{- define "mokv.membersHost" -}}
 {{- printf "%s.%s.svc.%s" (include "mokv.headless" .) .Release.Namespace .Values.clusterDomain }}

@@ -11,11 +11,15 @@ metadata:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
   replicas: {{ $archive.replicas | default 1 }}
-  {{- if $archive.volume }}
-  # The volume may be one that only a single node can mount.
   strategy:
+    {{- if $archive.volume }}
+    # The volume may be one that only a single node can mount.
     type: Recreate
-  {{- end }}
+    {{- else }}
+    # Kubernetes' defaults. Recreate forbids them, and Helm 4 removes only fields that it has set.
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 25%, maxUnavailable: 25%}
+    {{- end }}
   selector:
     matchLabels:
       {{- include "mokv.archiveLabels" . | nindent 6 }}

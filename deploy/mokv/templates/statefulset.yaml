@@ -50,7 +50,7 @@ spec:
           args:
             - serve
             - --node-name=$(POD_NAME)
-            - --data-dir=/var/lib/mokv
+            - --data-dir={{ include "mokv.dataDir" . }}
             - --bind-addr=$(POD_NAME).{{ include "mokv.membersHost" . }}:{{ .Values.serfPort }}
             - "--listen-ip={{ .Values.listenIP }}"
             - --rpc-port={{ .Values.rpcPort }}
@@ -110,6 +110,8 @@ spec:
             # For the preStop hook, and for `kubectl exec POD -- /mokv ...`.
             - name: MOKV_ENDPOINTS
               value: {{ include "mokv.ownEndpoint" . | quote }}
+            - name: MOKV_DATA_DIR
+              value: {{ include "mokv.dataDir" . }}
             {{- with include "mokv.clientVariables" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}

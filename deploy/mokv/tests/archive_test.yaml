@@ -25,7 +25,7 @@ tests:
             - --endpoints
             - kv-mokv-0.kv-mokv-headless.shop.svc.cluster.local:8400
       - equal: {path: "spec.template.spec.containers[0].envFrom", value: [{secretRef: {name: s3}}]}
-      - notExists: {path: spec.strategy}
+      - equal: {path: spec.strategy, value: {type: RollingUpdate, rollingUpdate: {maxSurge: 25%, maxUnavailable: 25%}}}
   - it: goes to a directory of a volume, which one pod mounts at a time
     set: {archive: {volume: {persistentVolumeClaim: {claimName: archive}}}}
     documentIndex: 0

@@ -31,3 +31,11 @@ tests:
     set: {seccompProfile.type: RuntimeDefault, io: uring}
     asserts:
       - matchRegexRaw: {pattern: "WARNING: io is uring"}
+  - it: names the global values that it ignores
+    set:
+      global: {storageClass: fast, imageRegistry: "", imagePullSecrets: [pull], team: shop}
+    asserts:
+      - matchRegexRaw: {pattern: '(?m)^  global\.storageClass: set storageClass instead$'}
+      - matchRegexRaw: {pattern: '(?m)^  global\.imagePullSecrets: set imagePullSecrets instead$'}
+      - matchRegexRaw: {pattern: '(?m)^  global\.team$'}
+      - notMatchRegexRaw: {pattern: imageRegistry}
