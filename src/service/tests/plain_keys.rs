@@ -58,6 +58,12 @@ impl Solo {
         answer
     }
 
+    /// Makes a put of the key `k`, and returns the lease that the key then has.
+    fn lease_after(&mut self, request: Request) -> i64 {
+        self.call_as(ROOT, request).unwrap();
+        self.service.replica.get(b"k").unwrap().item().lease
+    }
+
     fn waited_after(&mut self, request: Request) -> Option<Result<usize, Error>> {
         self.begin_as(0, &ROOT, request);
         self.waited(0)
@@ -111,6 +117,10 @@ fn a_wait_begins_only_if_the_history_shows_no_change() {
         ("k0000?prefix&since=103", Some(10)),
         ("k0000?prefix&since=18446744073709551615", Some(10)),
         ("k0009?prefix&since=101", Some(0)),
+        ("k00003?since=4", Some(1)),
+        ("k00003?since=5", None),
+        ("k00003?since=6", Some(1)),
+        ("k00003?prefix&since=5", Some(1)),
         ("k00099?since=101", Some(0)),
         ("k00099?since=102", None),
         ("?prefix&since=101", Some(20)),
@@ -170,12 +180,78 @@ fn a_put_that_is_refused_or_cancelled_leaves_no_lease() {
 }
 
 #[test]
+fn a_rewritten_key_keeps_one_lease_which_only_accepted_puts_renew() {
+    let mut solo = ready(Limits::default());
+    let put = |tag: Option<&str>| conditional(KeyVerb::Put, "k?ttl=1", tag.map(str::as_bytes));
+    let lease = solo.lease_after(put(None));
+
+    for tag in [None, Some("\"3\""), Some("*"), Some("\"1\", \"5\""), None] {
+        solo.waited(1_000);
+        assert_eq!(solo.lease_after(put(tag)), lease, "{tag:?}");
+        assert_eq!(solo.service.replica.store().leases().len(), 1);
+    }
+    assert_eq!(solo.service.replica.get(b"k").unwrap().item().writes, 6);
+
+    for _ in 0..4 {
+        solo.waited(1_000);
+        solo.call_as(ROOT, put(Some("\"2\""))).unwrap();
+    }
+    assert_eq!(solo.service.replica.get(b"k"), None);
+}
+
+#[test]
+fn a_put_keeps_no_lease_of_a_client_of_another_key_or_with_another_time() {
+    let mut solo = ready(Limits::default());
+    let put = || plain(KeyVerb::Put, "k?ttl=60");
+    let attach = |key: &'static str, lease| {
+        Request::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() })
+    };
+
+    solo.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();
+    assert_ne!(solo.lease_after(attach("k", 7)), solo.lease_after(put()));
+    assert_ne!(solo.lease_after(plain(KeyVerb::Put, "k?ttl=61")), solo.lease_after(put()));
+
+    let shared = solo.lease_after(put());
+    assert_ne!(solo.lease_after(attach("other", shared)), solo.lease_after(put()));
+
+    solo.call::<()>(plain(KeyVerb::Put, "other?ttl=60")).unwrap();
+    assert_ne!(solo.service.replica.get(b"other").unwrap().item().lease, shared);
+}
+
+#[test]
+fn a_put_replaces_a_lease_that_ends_meanwhile_and_never_revokes_a_kept_one() {
+    let mut solo = ready(Limits::default());
+    let put = || plain(KeyVerb::Put, "k?ttl=60");
+    let lease = solo.lease_after(put());
+    let present = |solo: &mut Solo| {
+        assert_eq!(solo.waited(50), None);
+        solo.service.replica.get(b"k").unwrap().item().lease
+    };
+
+    // Both see the revision that they name, and one fails at apply.
+    for slot in [0, 1] {
+        solo.begin_as(slot, &ROOT, conditional(KeyVerb::Put, "k?ttl=60", Some(b"\"2\"")));
+    }
+    assert_eq!(present(&mut solo), lease);
+
+    solo.begin_as(0, &ROOT, put());
+    solo.input(0, Input::Cancel);
+    assert_eq!(present(&mut solo), lease);
+
+    solo.begin_as(0, &ROOT, put());
+    solo.begin_as(1, &ROOT, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: lease }));
+    assert_ne!(present(&mut solo), lease);
+    assert_eq!(solo.service.replica.store().leases().len(), 1);
+}
+
+#[test]
 fn no_step_of_a_renewal_or_of_a_put_with_a_time_to_live_waits_for_a_turn() {
     let mut solo = ready(Limits::default());
     solo.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 60 })).unwrap();
     let renewal = || Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
 
-    for request in [plain(KeyVerb::Put, "k?ttl=1h"), plain(KeyVerb::Post, "k?renew"), renewal()] {
+    let put = || plain(KeyVerb::Put, "k?ttl=1h");
+    for request in [put(), put(), plain(KeyVerb::Post, "k?renew"), renewal()] {
         solo.input(0, Input::open(HEAD, request));
         let is_answered = (0..10).any(|_| {
             let mut observe = |it: &Service| assert!(!it.has_work(), "a call waits for a turn");
