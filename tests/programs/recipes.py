@@ -9,6 +9,7 @@ import subprocess
 import sys
 from typing import Any
 
+import pushed_settings
 from curl_keys import curl, put
 from manual import DOCS
 from sandbox import Failed, Sandbox, sandbox
@@ -139,6 +140,51 @@ def kill_each_member(app: Application) -> None:
         raise Failed(f"a living entry was put again: {living}, then {app.living_revisions()}")
 
 
+def elect_leaders(app: Application) -> None:
+    """Pauses the leader of each language until the other leads. Only the new fence then passes."""
+
+    def fence_of(name: str) -> int:
+        return max((int(line.split()[-1]) for line in app.printed(name, "leading")), default=0)
+
+    def writes_with(fence: int) -> Any:
+        token = app.call("auth/authenticate", name="alice", password=PASSWORD)["token"]
+        variables = {"PATH": os.environ["PATH"], "MEMBERS": app.url(), "SSL_CERT_FILE": app.box.ca, "TOKEN": token}
+        command = ["bash", "fenced.sh", str(fence), "app/report", "done"]
+        return json.loads(subprocess.check_output(command, cwd=app.box.directory, env=variables))
+
+    def replace(leader: str, successor: str) -> None:
+        app.box.until(f"{successor} follows", lambda: app.printed(successor, "")[-1:] == ["following"])
+        old = fence_of(leader)
+        app.box.until(f"{leader} keeps its key", lambda: len(app.printed(leader, f"leading with fence {old}")) > 2)
+        with app.box.paused([leader]):
+            app.box.until(f"{successor} leads", lambda: fence_of(successor) > old)
+        app.box.until(f"{leader} steps down", lambda: app.printed(leader, "")[-1:] == ["following"])
+        if writes_with(old) or not writes_with(fence_of(successor)):
+            raise Failed(f"the fence {old} passes, or the later one of {successor} does not")
+        print(f"{successor} has replaced and fenced {leader}")
+
+    app.run("elect.py", "elect.py", "ann")
+    app.box.until("the first candidate leads", lambda: fence_of("elect.py"))
+    app.run("elect.sh", "elect.sh", "bob")
+    replace("elect.py", "elect.sh")
+    replace("elect.sh", "elect.py")
+
+
+def start_without_a_majority(app: Application) -> None:
+    survivor, *others = app.urls
+    app.await_page(survivor, "readyz")
+    for member in others:
+        app.box.kill(member)
+    app.end("config.sh")
+    (app.box.directory / "app.conf").unlink()
+
+    for language in LANGUAGES:
+        app.run(f"late.{language}", f"config.{language}")
+    loaded = f"loaded {app.config}"
+    app.box.until("new readers load", lambda: all(app.printed(f"late.{language}", loaded) for language in LANGUAGES))
+    print("new readers start without a majority")
+
+
 def restore(app: Application, name: str, *options: str) -> None:
     client = ["--endpoints", app.url(), "--cacert", app.box.ca, "--user", f"root:{PASSWORD}"]
     subprocess.run([os.environ["MOKV"], "snapshot", "save", name, *client], cwd=app.box.directory, check=True)
@@ -168,6 +214,7 @@ def check_that_no_list_lacks_a_living_entry(app: Application) -> None:
 
 
 def main() -> None:
+    pushed_settings.main()
     with sandbox("recipes") as box:
         app = Application(box)
         # These make the list longer than a page.
@@ -183,12 +230,14 @@ def main() -> None:
             app.change("first")
             app.await_readers("the start")
 
+            elect_leaders(app)
             kill_each_member(app)
             restore(app, "plain")
             restore(app, "bumped", "--bump-revision=1000000000", "--mark-compacted")
             app.change("last")
             app.await_readers("a last change")
             check_that_no_list_lacks_a_living_entry(app)
+            start_without_a_majority(app)
         finally:
             for name in set(box.processes) - set(app.urls):
                 if box.processes[name].poll() is None:
