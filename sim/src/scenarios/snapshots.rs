@@ -52,7 +52,7 @@ fn the_files_of_all_members_shrink_with_the_store() {
     let mut cluster = Cluster::planned(3, |plan| {
         plan.snapshot_log_bytes = SEGMENT_BYTES;
         plan.segment_bytes = SEGMENT_BYTES;
-        plan.history_bytes = 1;
+        plan.history_ms = 0;
     })
     .settle();
     let file_bytes = |cluster: &Cluster, at| cluster.replica(at).storage().space().total_bytes;
