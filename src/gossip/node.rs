@@ -261,6 +261,9 @@ impl Gossip {
             self.next_push_pull_ms += late_ms;
             self.health.worsen();
             self.round_trips.stalled(late_ms);
+
+            // The dead are forgotten on time, or a machine that was suspended would gossip of them again.
+            self.table.forget(now_ms);
         }
     }
 

@@ -193,15 +193,11 @@ impl Table {
         others.filter_map(Entry::deadline_ms).min()
     }
 
-    /// Postpones every deadline.
+    /// Postpones the end of every suspicion.
     pub(super) fn postpone(&mut self, by_ms: u64) {
         for entry in self.entries.values_mut() {
-            match &mut entry.standing {
-                Standing::Alive => {}
-                Standing::Suspect(suspicion) => suspicion.postpone(by_ms),
-                Standing::Dead { forget_at_ms } | Standing::Left { forget_at_ms } => {
-                    *forget_at_ms += by_ms;
-                }
+            if let Standing::Suspect(suspicion) = &mut entry.standing {
+                suspicion.postpone(by_ms);
             }
         }
     }
