@@ -27,7 +27,7 @@ use mokv::replica::startup::{
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, RecoveryError};
-use mokv::types::{Format, NodeId, Profile, Seat, SnapshotMeta, Timing};
+use mokv::types::{Format, NodeId, Profile, Revision, Seat, SnapshotMeta, Timing};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
 const HEAL_TIMEOUT_MS: u64 = 10_000;
@@ -57,6 +57,10 @@ pub(super) struct Host {
     pub(super) timing: Timing,
     /// Set between its removal by the timeout and the start that joins again.
     pub(super) rejoin: Option<Rejoin>,
+    /// The order of `mokv recover` for which its process drains.
+    pub(super) order: Option<replica::RecoveryOrder>,
+    /// The outcome of that order in its last start.
+    pub(super) outcome: Option<Result<Revision, String>>,
     /// Its setting `non-voter`.
     pub(super) is_non_voter: bool,
     /// Its setting `leader-priority`.
@@ -144,6 +148,8 @@ pub(super) enum Process {
 #[derive(Debug)]
 pub(super) struct Asking {
     pub(super) startup: Startup,
+    /// The number that a force in this start must add to the revision.
+    pub(super) bump: u64,
     /// True if an earlier process has found damage.
     pub(super) has_damage: bool,
     /// True if it has sent requests.
@@ -193,6 +199,8 @@ impl Host {
             restore_expect: 0,
             timing: Timing::default(),
             rejoin: None,
+            order: None,
+            outcome: None,
             is_non_voter: plan.non_voter_hosts().contains(&number),
             leader_priority: if plan.has_priorities { number as u64 % 3 } else { 0 },
             generation: Profile::GENERATION,
@@ -312,6 +320,7 @@ impl Host {
         self.process = Process::Down;
         self.life += 1;
         self.announcement = None;
+        self.order = None;
         self.is_turn_planned = false;
         self.timer_at_us = u64::MAX;
         self.busy_until_us = 0;
@@ -322,10 +331,18 @@ impl Host {
         assert!(self.is_down(), "one process at a time");
         self.life += 1;
         let has_damage = damage.is_some();
-        let intent = Intent { damage, rejoin: self.rejoin.take(), ..self.intent(plan) };
+        let recovery = self.order.take();
+        let bump = recovery.map_or(0, |order| order.bump);
+        let intent = Intent { damage, recovery, rejoin: self.rejoin.take(), ..self.intent(plan) };
         let startup = Startup::new(intent, self.prng.next_u64());
-        let asking =
-            Asking { startup, has_damage, has_asked: false, committed: 0, is_dispensable: false };
+        let asking = Asking {
+            startup,
+            bump,
+            has_damage,
+            has_asked: false,
+            committed: 0,
+            is_dispensable: false,
+        };
         self.process = Process::Asking(Box::new(asking));
     }
 

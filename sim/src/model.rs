@@ -64,6 +64,12 @@ impl Model {
         self.compacted = self.compacted.max(revision);
     }
 
+    /// Raises the revision, and drops the history, as `mokv recover` must.
+    pub(super) fn bump(&mut self, revisions: u64) {
+        self.revision += revisions.cast_signed();
+        self.compacted = self.revision;
+    }
+
     /// Returns whether a store has the revision, the present keys and the leases of this model.
     pub(super) fn is_in(&self, store: &Store) -> bool {
         let present = self.within(&[0], &[0], i64::MAX);

@@ -54,6 +54,7 @@ pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
         if !matches!(
             procedure,
             Procedure::Force
+                | Procedure::Recover
                 | Procedure::ForceByMistake
                 | Procedure::RollBack
                 | Procedure::Rehearsal

@@ -137,6 +137,8 @@ pub enum Procedure {
     RollBack,
     /// Empty all machines, and found a new cluster.
     Found,
+    /// Lose some machines, and run `mokv recover` on the others.
+    Recover,
     /// Empty all machines, one at a time. From here on, no remedy and no other procedure follows.
     UnattendedFound,
     /// Set the force flag on some machines, and leave it there.
@@ -151,7 +153,7 @@ pub enum Procedure {
 
 impl Procedure {
     /// Every procedure.
-    pub const ALL: [Procedure; 10] = [
+    pub const ALL: [Procedure; 11] = [
         Procedure::Restore,
         Procedure::Force,
         Procedure::ForceByMistake,
@@ -162,15 +164,17 @@ impl Procedure {
         Procedure::UnattendedRestore,
         Procedure::Rehearsal,
         Procedure::Migration,
+        Procedure::Recover,
     ];
 
     /// Draws no attended one for half of the seeds, and two for some. The first two have the most variants.
-    /// Most seeds end with an unattended one.
+    /// A fifth of all seeds then run `mokv recover`. Most seeds end with an unattended one.
     fn draw(seed: u64) -> Vec<Procedure> {
         let mut prng = Prng::new(seed ^ 0x7072_6f63);
         let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
         let weighted = [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 3, 4];
         let mut drawn = Vec::from_iter((0..count).map(|_| weighted[prng.below(12) as usize]));
+        drawn.extend((Prng::new(seed ^ 0x7265_636f).below(5) == 0).then_some(10));
         drawn.extend([5, 5, 6, 6, 6, 6, 6, 7, 7, 8, 9, 9, 9].get(prng.below(20) as usize));
         drawn.into_iter().map(|at| Procedure::ALL[at]).collect()
     }

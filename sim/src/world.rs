@@ -20,6 +20,7 @@ mod etcd;
 mod links;
 mod operations;
 mod processes;
+pub(crate) mod recovery;
 mod releases;
 mod sessions;
 mod start;
@@ -454,7 +455,7 @@ impl World {
     fn exits(&mut self, host: usize, exit: Exit) {
         self.say(|| format!("n{} exits: {exit:?}", host + 1));
         match exit {
-            Exit::Drained => self.kill(host),
+            Exit::Drained => self.drained(host),
             Exit::Ended { ending, is_wanted } => self.ends(host, &ending, is_wanted),
             Exit::Damaged { is_on_disk } => {
                 self.tally.differed += u64::from(!is_on_disk);

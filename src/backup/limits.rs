@@ -9,8 +9,6 @@ use foldhash::quality::FixedState;
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
-/// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.
-pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
 /// The most bytes of a key that a message shows.
 const SHOWN_KEY_BYTES: usize = 80;
 

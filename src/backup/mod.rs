@@ -28,9 +28,10 @@ pub mod undo;
 mod verified;
 mod writer;
 
+pub use crate::types::MAX_BUMPED_REVISION;
 pub use error::Error;
 pub use etcd::{ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember};
-pub use limits::{MAX_BUMPED_REVISION, Oversized};
+pub use limits::Oversized;
 pub use plan::{Plan, Target, recommended_memory_bytes};
 pub use replay::Changes;
 pub use select::{Parts, load};

@@ -7,8 +7,8 @@
 //!
 //! The newest history that fits is kept. None of mökv's limits applies to a file for etcd.
 
+use super::MAX_BUMPED_REVISION;
 use super::error::Error;
-use super::limits::MAX_BUMPED_REVISION;
 use super::source::Kind;
 use super::survey::Survey;
 use crate::store::TxnLimits;

@@ -24,7 +24,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Server", "dev serve etcd doctor config seccomp-profile"),
     ("Security", "tls user role auth"),
     ("Diagnostic", "status servers top du check bench"),
-    ("Cluster", "leave remove transfer-leadership upgrade migrate resume pre-stop"),
+    ("Cluster", "leave remove transfer-leadership upgrade migrate recover resume pre-stop"),
     ("Other", "completion version"),
 ];
 

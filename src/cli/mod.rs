@@ -17,6 +17,7 @@
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv archive            keeps and reads an archive      archive.rs
 //!   mokv migrate            checks and freezes etcd         migrate/
+//!   mokv recover            replaces a lost majority        recover.rs
 //!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv tls                makes certificates              tls.rs
@@ -63,8 +64,8 @@ pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_fl
 
 use commands::{
     access, bench, check, dev, doctor, du, edit, etcd, export, files, incr, kv, lease, list, lock,
-    members, migrate, pre_stop, resume, seccomp, serve, snapshot, status, tls, top, txn, undo,
-    upgrade, watch,
+    members, migrate, pre_stop, recover, resume, seccomp, serve, snapshot, status, tls, top, txn,
+    undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -159,6 +160,8 @@ enum Command {
     /// Migrate an etcd cluster in place: freeze it, then replace its image or binary
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
+    /// Make a new cluster of a survivor, after the loss of a majority
+    Recover(recover::RecoverArgs),
     /// Unfence a member that a forced recovery has stopped
     Resume(resume::ResumeArgs),
     /// Create and renew certificates
@@ -307,6 +310,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Snapshot(command)) => snapshot::run(command),
         Some(Command::Archive(command)) => commands::archive::run(&command),
         Some(Command::Migrate(command)) => migrate::run(&command),
+        Some(Command::Recover(args)) => recover::run(&args),
         Some(Command::Resume(args)) => resume::run(&args),
         Some(Command::Tls(command)) => tls::run(&command),
         Some(Command::User(command)) => access::user(command),

@@ -136,7 +136,7 @@ impl Waiting {
             ),
             Waiting::Leaderless(other) => format!(
                 "the cluster of {other:?} has no leader that could admit this server; start its other members. If most \
-                 of them are lost, restart the survivor with --force-new-cluster (docs/lost-majority.md)"
+                 of them are lost, run `mokv recover` on the survivor, or restart it with --force-new-cluster (docs/lost-majority.md)"
             ),
             Waiting::ClusterFull(other) => format!(
                 "the cluster of {other:?} has {MAX_MEMBERS} members, which is the limit; remove one with `mokv remove`"

@@ -5,8 +5,13 @@ use thiserror::Error;
 
 use crate::types::HUNG_DISK_MS;
 
-/// The advice for a cluster that has lost its majority. `mokv` 0.4.0 recognizes that state by this text.
+/// The advice for a cluster that has lost its majority.
 pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
+    are lost for good, run `mokv recover` on a survivor's machine, or recover with --force-new-cluster \
+    (docs/lost-majority.md)";
+
+/// The same in a member's status. `mokv` 0.4.0 recognizes that state by this text.
+const RELEASED_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
     are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
     docs/backup.md)";
 
@@ -15,7 +20,8 @@ pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored
     first start this server once without it, or delete its file `forced`";
 
 /// The advice for a member whose cluster was replaced.
-pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, move this member's data \
+pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv recover --rejoin` here, \
+    or move this member's data \
     directory aside and start it with an empty one, and with a member of that cluster among its seeds; \
     under etcd's flags, run `etcdctl member add` \
     first. If that cluster is a mistake, stop all its members, run `mokv resume --data-dir DIR` here, \
@@ -66,7 +72,9 @@ pub enum Unready {
     CatchingUp = 6,
     #[error("it does not vote yet")]
     NotVoting = 7,
-    #[error("it knows no leader, and reaches no majority of the voters; {LOST_MAJORITY_REMEDY}")]
+    #[error(
+        "it knows no leader, and reaches no majority of the voters; {RELEASED_MAJORITY_REMEDY}"
+    )]
     NoMajority = 8,
     #[error(
         "it is restored and lacks a majority (start the other members, empty or with the same backup)"

@@ -75,6 +75,7 @@ pub use membership::admission::LeaveError;
 pub use membership::neighbours::Neighbour;
 #[cfg(feature = "searches")]
 pub use membership::random as random_foundings;
+pub use membership::recovery::{MemberLog, Objection, RecoveryOrder, RecoveryPlan};
 pub use message::{Condition, PeerMessage, PeerMessageError, Proposal, Receipt};
 pub use node::Replica;
 pub use peers::MAX_SKEW_MS;

@@ -1,10 +1,10 @@
 //! Creates the files and directories that hold data, for their owner alone. These calls block, and
 //! need no executor.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
 
 /// The permissions of users who are neither the owner nor in the group.
 const OTHERS: u32 = 0o007;
@@ -46,4 +46,12 @@ pub fn exclude_others(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS))
+}
+
+/// Gives files to the owner of another one, if root has made them for a server that runs as that user.
+pub fn give_to(owner: &Metadata, mut paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
+    if !rustix::process::geteuid().is_root() || owner.uid() == 0 {
+        return Ok(());
+    }
+    paths.try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))
 }

@@ -30,6 +30,7 @@ mod plan;
 pub mod preflight;
 mod progress;
 mod readiness;
+pub mod recovery;
 mod retry;
 mod settings;
 mod shared;
@@ -94,6 +95,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let checks = preflight::run_at(&settings, own.clone());
     report(&checks)?;
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
+    recovery::respond(&settings, Arc::clone(&shared)).map_err(runtime_failed)?;
     let own = own.transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
@@ -171,14 +173,19 @@ fn refuse(refusal: &Refusal, lock: Lock) -> ServeError {
     refusal.to_string().into()
 }
 
-/// Sets the data of a removed server aside, and starts it again if it rejoins.
+/// Sets the data of a removed server aside, and starts it again if it rejoins or is being recovered.
 fn record_ending(
     files: &mut StdFiles,
     home: Home,
     node: NodeId,
     shared: &Shared,
 ) -> Result<(), String> {
-    let Some(ending) = shared.ending.get() else { return Ok(()) };
+    let Some(ending) = shared.ending.get() else {
+        let Some(order) = shared.recovery_order() else { return Ok(()) };
+        data_dir::restart_to_recover(order);
+        return Err("cannot restart; start this server again, and repeat `mokv recover`".to_owned());
+    };
+
     let archive = startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?;
     if let Some(archive) = &archive {
         tracing::info!(archive = %files.path(archive).display(), "set this server's data aside");

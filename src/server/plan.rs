@@ -53,7 +53,9 @@ pub(super) struct Start {
 impl Start {
     /// Observes the directory and the machine, and decides on the first step and the address.
     pub(super) fn decide(settings: &Settings) -> std::io::Result<Start> {
-        let (intent, hosts) = (settings.member().intent(), Rc::new(Hosts::default()));
+        let intent =
+            Intent { recovery: data_dir::inherited_recovery(), ..settings.member().intent() };
+        let hosts = Rc::new(Hosts::default());
         let decision = Decision::read(&StdFiles::new(settings), &intent, &|it| hosts.local(it))?;
         Ok(Start { decision, intent, hosts })
     }
@@ -94,6 +96,11 @@ pub(super) fn prepare(
         PeerConfig { listeners, node: startup.asker(), seed: random_u64(), tls, tunnel_from };
     let (launch, announcer) =
         data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)?;
+    if let Some(outcome) = launch.recovery.clone()
+        && let Err(reason) = shared.recovery.outcome.get_or_init(|| outcome)
+    {
+        tracing::warn!(reason, "`mokv recover` has changed nothing");
+    }
     peers.node = launch.storage.identity().node;
     let (name, addr) = sender(&launch.advertised);
     if name != given.addr && given.is_implied {

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
+use super::recovery::Handoff;
+use crate::replica::RecoveryOrder;
 use crate::replica::startup::{Ending, Rejoin};
 use crate::service::Probe;
 
@@ -37,6 +39,8 @@ pub(super) struct Shared {
     pub(super) ending: OnceLock<Ending>,
     /// A signal has asked the process to end.
     pub(super) is_signalled: AtomicBool,
+    /// The state of `mokv recover`.
+    pub(super) recovery: Handoff,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
     phases: [CancellationToken; 3],
     /// The last time when the replica's executor ran. `None` before it serves.
@@ -67,6 +71,11 @@ impl Shared {
             }
             _ => None,
         }
+    }
+
+    /// Returns the order with which this process starts again after its drain.
+    pub(super) fn recovery_order(&self) -> Option<&RecoveryOrder> {
+        if self.is_signalled.load(Ordering::Relaxed) { None } else { self.recovery.order.get() }
     }
 
     /// Notes that the replica's executor runs.

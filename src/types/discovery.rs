@@ -122,6 +122,21 @@ pub struct MemberState {
     pub members: Vec<ListedMember>,
     /// The voters have announced that they would not promote a non-voter.
     pub admits_non_voters: bool,
+    /// The end of its log, unless it has a leader. Release 0.8.0 and earlier ones state none.
+    pub log_end: Option<LogEnd>,
+}
+
+/// The last entry of a log. The greater one belongs to the newer log (Raft §5.4.1).
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message, serde::Deserialize, serde::Serialize,
+)]
+pub struct LogEnd {
+    /// Its term.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// Its index.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
 }
 
 /// A member or a reservation, as servers outside its cluster see it.
@@ -303,6 +318,7 @@ impl MemberState {
             replaces: predecessors.map(|predecessor| ClusterId(predecessor.cluster)).collect(),
             forcing: None,
             admits_non_voters: false,
+            log_end: None,
             members: ListedMember::all(configuration),
         }
     }

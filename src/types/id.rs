@@ -55,6 +55,9 @@ impl Format {
     pub const LATEST: Format = Format(4);
 }
 
+/// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.
+pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
+
 impl Revision {
     /// Returns the next revision.
     #[must_use]

@@ -30,15 +30,15 @@ pub use command::{
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use discovery::{
-    ListedMember, MemberState, RestoredCopy, SearchState, ServerInfo, ServerState, StateReply,
-    StateRequest,
+    ListedMember, LogEnd, MemberState, RestoredCopy, SearchState, ServerInfo, ServerState,
+    StateReply, StateRequest,
 };
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
 pub use founding::{Acceptor, Ballot, CopyState, FirstEntry};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
-pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
+pub use id::{ClusterId, Format, Index, MAX_BUMPED_REVISION, NodeId, Revision, Term};
 pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
     addresses, are_urls, host_and_port, overlap,

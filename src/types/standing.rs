@@ -7,8 +7,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Acceptor, ClusterId, CopyState, HealRequest, ListedMember, MemberState, NodeId, Predecessor,
-    RestoredCopy, SearchState, Seat, ServerInfo, ServerState, StateReply, StateRequest,
+    Acceptor, ClusterId, CopyState, HealRequest, ListedMember, LogEnd, MemberState, NodeId,
+    Predecessor, RestoredCopy, SearchState, Seat, ServerInfo, ServerState, StateReply,
+    StateRequest,
 };
 
 /// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
@@ -87,6 +88,8 @@ struct Standing {
     admits_non_voters: bool,
     #[prost(fixed64, repeated, tag = "35")]
     surviving: Vec<u64>,
+    #[prost(message, optional, tag = "36")]
+    log_end: Option<LogEnd>,
 }
 
 impl PushPull<'_> {
@@ -216,6 +219,7 @@ impl Standing {
                 forces: member.forcing,
                 members: member.members,
                 admits_non_voters: member.admits_non_voters,
+                log_end: member.log_end,
                 ..sender
             },
         }
@@ -234,6 +238,7 @@ impl Standing {
                 forcing: self.forces,
                 members: self.members,
                 admits_non_voters: self.admits_non_voters,
+                log_end: self.log_end,
             })
         } else if self.origin == 0 && self.etcd_id != 0 {
             ServerState::Unfrozen(self.etcd_id)

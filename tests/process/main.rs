@@ -92,6 +92,7 @@ mod healing;
 mod http2;
 mod import;
 mod logs;
+mod lost_majority;
 mod machine;
 mod membership;
 mod memory;

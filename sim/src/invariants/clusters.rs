@@ -312,7 +312,11 @@ impl Watch {
             Some((NodeId(it.node), Point { cluster, index: Index(it.index), term: Term(it.term) }))
         });
         known.inspect(|(id, point)| self.check_forced(*id, *point));
-        self.begin(known.map(|(_, point)| point).or(self.geneses[restore].source))
+        let genesis = self.begin(known.map(|(_, point)| point).or(self.geneses[restore].source));
+        if let Some(bump @ 1..) = known.and_then(|(id, _)| self.bumps.get(&id).copied()) {
+            self.geneses[genesis].model.bump(bump);
+        }
+        genesis
     }
 
     /// Returns the number of the records of a cluster that server `id` is the first to name.

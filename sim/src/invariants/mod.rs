@@ -76,6 +76,8 @@ pub(super) struct Watch {
     pub(super) is_unattended: bool,
     /// The clusters whose data the operator has started with `force-new-cluster`.
     pub(super) forced: BTreeSet<ClusterId>,
+    /// The number that the last force of each member adds to the revision.
+    pub(super) bumps: BTreeMap<NodeId, u64>,
     /// The number of snapshots that servers have installed.
     pub(super) installed: u64,
     /// Dead voters may be removed while more than this many are left.

@@ -56,6 +56,7 @@ situations! {
     Import "restores of etcdutl taken over",
     ReplacedCopy "restored copies replaced by another",
     Force "clusters forced",
+    RecoverCommand "clusters forced by `mokv recover`",
     Superseded "superseded members stopped",
     Resumed "superseded members resumed",
     Blank "empty servers that gave their cluster up",

@@ -1,6 +1,6 @@
 //! The procedures of docs/backup.md and of etcd's tools, with the mistakes that operators make in them.
 
-use super::Operator;
+use super::{LOOK_US, Operator};
 use crate::disk::Lie;
 use crate::invariants::Seen;
 use crate::plan::{Founding, Procedure};
@@ -20,6 +20,7 @@ impl Operator<'_> {
             Procedure::Found => self.found(),
             Procedure::Restore => self.restore()?,
             Procedure::Force => self.force()?,
+            Procedure::Recover => self.recover_by_command()?,
             Procedure::ForceByMistake => return self.force_by_mistake(),
             Procedure::RollBack => self.roll_back()?,
             _ => unreachable!("{procedure:?} is unattended"),
@@ -166,6 +167,56 @@ impl Operator<'_> {
             self.force_on(survivor)?;
         }
         self.start_in_any_order(replaced, &lost)
+    }
+
+    /// Loses some machines, which may be too few for a recovery, and tries `mokv recover` on each of the others.
+    fn recover_by_command(&mut self) -> Result<(), Violation> {
+        self.pause(STEP_US)?;
+        self.world.is_fragile = true;
+        let mut machines = self.machines();
+        machines.sort_by_key(|at| self.world.save(*at).is_none());
+        let count = 1 + self.prng.below(machines.len().div_ceil(2) as u64) as usize;
+        let (survivors, gone) = machines.split_at(count);
+        gone.iter().for_each(|at| self.stop(*at));
+
+        let (replaced, lost) = gone.split_at(self.prng.below(gone.len() as u64 + 1) as usize);
+        replaced.iter().for_each(|at| self.empty(*at));
+        if self.one_in(3) {
+            self.start_in_any_order(replaced, &[])?;
+        }
+        if self.one_in(3) {
+            survivors.iter().try_for_each(|at| self.restart(*at))?;
+        }
+
+        for at in survivors {
+            if self.recover_on(*at)? {
+                break;
+            }
+        }
+        for at in survivors.iter().chain(lost) {
+            if self.world.hosts[*at].is_down() && self.one_in(2) {
+                self.world.rejoin(*at);
+            }
+        }
+        self.start_in_any_order(&[survivors, replaced].concat(), lost)
+    }
+
+    /// Runs `mokv recover`, and confirms any plan. Returns whether it has acted in time.
+    fn recover_on(&mut self, at: usize) -> Result<bool, Violation> {
+        let newest = self.world.watch.newest_genesis();
+        for _ in 0..RESULT_US / LOOK_US {
+            match self.world.plan_recovery(at) {
+                None => _ = self.wait(LOOK_US, |_| false)?,
+                Some(Err(_)) => break,
+                Some(Ok(plan)) => {
+                    self.world.order_recovery(at, &plan);
+                    self.wait(2 * RESULT_US, |world| world.hosts[at].outcome.is_some())?;
+                    self.pause(STEP_US)?;
+                    break;
+                }
+            }
+        }
+        Ok(self.world.watch.newest_genesis() != newest)
     }
 
     /// Damages the log of a member, and waits until it has set its files aside.

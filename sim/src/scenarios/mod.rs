@@ -14,6 +14,7 @@ mod latency;
 mod liveness;
 mod locks;
 mod log_end;
+mod lost_majority;
 mod migration;
 mod outages;
 mod placement;

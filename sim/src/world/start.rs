@@ -10,7 +10,7 @@ use crate::violation::Property;
 use mokv::replica::startup::{self, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup};
 use mokv::replica::{self, DiskQueue};
 use mokv::storage::Storage;
-use mokv::types::{ClusterId, Index, host_and_port};
+use mokv::types::{ClusterId, Index, StateReply, host_and_port};
 
 /// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
 /// server that bootstraps waits less for them.
@@ -38,7 +38,7 @@ impl World {
             self.hosts.iter().filter(is_seed).map(Host::peer_addr).collect();
         let listed = self.hosts.iter().take(self.hosts[at].listed).filter(|it| it.number != at);
         self.hosts[at].list = listed.filter(|_| self.plan.is_managed()).map(Host::seat).collect();
-        if self.hosts[at].is_forced {
+        if self.hosts[at].is_forced || self.hosts[at].order.is_some() {
             self.watch.forced.extend(self.hosts[at].holding().map(|it| it.cluster));
         }
         self.hosts[at].start(&self.plan, damage);
@@ -73,6 +73,11 @@ impl World {
                 self.resolve(at, &asking.startup.names());
                 asking.has_asked = true;
                 self.hosts[at].announcement = asking.startup.announcement();
+                if let Some(reply) =
+                    self.hosts[at].announcement.as_deref().and_then(StateReply::from_bytes)
+                {
+                    self.watch.bumps.insert(reply.from.id, asking.bump);
+                }
                 self.hosts[at].process = Process::Asking(asking);
                 self.plan_event(Startup::INTERVAL_MS * 1_000, Event::Advance { host: at, life });
             }
@@ -173,6 +178,7 @@ impl World {
                 let detail = format!("n{} is forced by a flag that was refused", at + 1);
                 self.report(Property::Verdict, detail);
             }
+            Note::Forced(_) if asking.bump > 0 => self.watch.counts.add(Seen::RecoverCommand),
             Note::Forced(_) => self.watch.counts.add(Seen::Force),
             Note::Adopted(_, false) => self.watch.counts.add(Seen::ReplacedCopy),
             _ => {}
@@ -217,6 +223,7 @@ impl World {
         }
         let host = &mut self.hosts[at];
         (host.identity, host.refusal) = (Some(id), None);
+        host.outcome.clone_from(&launch.recovery);
         host.disk.enter(launch.home, is_new);
         // The launch has only the terms of the entries.
         let found = Storage::recover(host.disk.files(), self.plan.segment_bytes);

@@ -11,8 +11,9 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::LeaseRecord;
 use super::bolt::{Bolt, Cursor};
+use crate::backup::MAX_BUMPED_REVISION;
 use crate::backup::error::Error;
-use crate::backup::limits::{MAX_BUMPED_REVISION, OversizedKeys};
+use crate::backup::limits::OversizedKeys;
 use crate::backup::source::{
     Contents, Inspected, Kind, PART_LEASES, PIECE_BYTES, PartReader, Progress,
 };

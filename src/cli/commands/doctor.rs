@@ -30,8 +30,8 @@ pub(crate) struct DoctorArgs {
 }
 
 /// The server that the command examines.
-struct Examined {
-    settings: Settings,
+pub(super) struct Examined {
+    pub(super) settings: Settings,
     /// Says whether etcd's flags and variables were used, if there are any.
     source: Option<Check>,
     warnings: Vec<Check>,
@@ -44,13 +44,18 @@ pub(crate) fn with_word_etcd(words: &[OsString]) -> Option<Vec<OsString>> {
     Some([command, &["etcd".into()], flags].concat())
 }
 
-fn examined(args: &DoctorArgs, env: &[(OsString, OsString)]) -> Result<Examined, CliError> {
+/// Returns the server that these options name, or the `flags` of etcd after them.
+pub(super) fn examined(
+    serve: &ServeArgs,
+    flags: &[OsString],
+    env: &[(OsString, OsString)],
+) -> Result<Examined, CliError> {
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
     let mut sources = etcd::variables(env);
-    let own = args.serve.own_server(&variable)?;
+    let own = serve.own_server(&variable)?;
     let check = |outcome, detail, fix| Check { name: "settings", outcome, detail, fix };
-    if args.etcd.is_empty() && (sources.is_empty() || own.is_some()) {
-        let Resolved { settings, warnings, .. } = config::resolve_with(&args.serve, &variable)?;
+    if flags.is_empty() && (sources.is_empty() || own.is_some()) {
+        let Resolved { settings, warnings, .. } = config::resolve_with(serve, &variable)?;
         let source = own.filter(|_| !sources.is_empty()).map(|own| {
             let detail =
                 format!("those of `mokv serve`, because of {own}; ignored: {}", sources.join(", "));
@@ -62,13 +67,13 @@ fn examined(args: &DoctorArgs, env: &[(OsString, OsString)]) -> Result<Examined,
         });
         return Ok(Examined { settings, source, warnings });
     }
-    if let Some(own) = args.serve.own_server(&|_| None)? {
+    if let Some(own) = serve.own_server(&|_| None)? {
         return Err(CliError::Usage(format!(
             "{own} is not among the flags of etcd; put those after the word `etcd`"
         )));
     }
-    let words = &args.etcd[usize::from(args.etcd.first().is_some_and(|word| is_etcd(word)))..];
-    let env = [&args.serve.to_variables(), env].concat();
+    let words = &flags[usize::from(flags.first().is_some_and(|word| is_etcd(word)))..];
+    let env = [&serve.to_variables(), env].concat();
     let Plan { settings, warnings, .. } = etcd::plan_of(words, &env).map_err(CliError::Usage)?;
     if !words.is_empty() {
         sources.insert(0, "the flags");
@@ -80,7 +85,7 @@ fn examined(args: &DoctorArgs, env: &[(OsString, OsString)]) -> Result<Examined,
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
-    let Examined { settings, source, warnings } = examined(&args, &env)?;
+    let Examined { settings, source, warnings } = examined(&args.serve, &args.etcd, &env)?;
     let mut checks = Vec::from_iter(source);
     checks.extend(preflight::examine(&settings, warnings));
     let mut printer = Printer::stdout();
@@ -125,7 +130,7 @@ mod tests {
         let cli = parse(syntax(), words).map_err(|it| it.to_string())?;
         let Some(Command::Doctor(args)) = cli.command else { panic!("{line}") };
         let Examined { settings, source, .. } =
-            examined(&args, &env).map_err(|it| it.to_string())?;
+            examined(&args.serve, &args.etcd, &env).map_err(|it| it.to_string())?;
         let source = source.map(|it| it.detail).unwrap_or_default();
         Ok(format!("{} {:?} {source}", settings.data_dir.display(), settings.io))
     }

@@ -20,6 +20,7 @@ pub(super) mod lock;
 pub(super) mod members;
 pub(super) mod migrate;
 pub(super) mod pre_stop;
+pub(super) mod recover;
 pub(super) mod resume;
 pub(super) mod seccomp;
 pub(super) mod serve;

@@ -9,4 +9,4 @@ mod question;
 pub(super) mod values;
 pub(super) mod words;
 
-pub(super) use question::confirm;
+pub(super) use question::{confirm, confirm_blocking};

@@ -8,13 +8,19 @@ const MAX_ANSWER_BYTES: u64 = 64;
 
 /// Fails unless the answer is yes.
 pub(crate) async fn confirm(question: &str) -> Result<(), CliError> {
+    let question = question.to_owned();
+    tokio::task::spawn_blocking(move || confirm_blocking(&question))
+        .await
+        .expect("the read does not panic")
+}
+
+/// Does the same for a command that has no runtime.
+pub(crate) fn confirm_blocking(question: &str) -> Result<(), CliError> {
     let _unread = write!(io::stderr(), "{question} [y/N] ");
-    let read = || {
-        let mut answer = Vec::new();
-        io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer).map(|_| answer)
-    };
-    let answer = tokio::task::spawn_blocking(read).await.expect("the read does not panic");
-    let answer = answer.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    let mut answer = Vec::new();
+    let read = io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer);
+    read.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+
     if !io::stdin().is_terminal() || !answer.ends_with(b"\n") {
         tell("");
     }

@@ -3,6 +3,7 @@
 use super::blank::{self, LossTimer, is_blank};
 use super::discovery::Discovery;
 use super::newcomer::{LISTEN_MS, Newcomer};
+use super::recovery::leaderless_log_end;
 use super::reminder::{PATIENCE_MS, Reminder};
 use super::scope::{Effect, Scope};
 use super::search::Search;
@@ -115,10 +116,16 @@ impl Lifecycle {
                 has_leader: raft.leadership().1.is_some(),
                 is_blank: is_blank(raft),
                 admits_non_voters: admits_non_voters(cx),
+                log_end: leaderless_log_end(raft),
                 seeds_lack_data: self.discovery.all_answer(|seed| !seed.has_data_of(cluster)),
                 ..MemberState::new(cluster, raft.configuration())
             })),
         }
+    }
+
+    /// Returns the addresses of the seeds, and of the members that this server may contact.
+    pub(super) fn seeds(&self) -> impl Iterator<Item = &String> {
+        self.discovery.others()
     }
 
     /// Asks the server at `to` for its state.

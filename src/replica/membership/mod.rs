@@ -23,6 +23,7 @@
 //! | `priority` | moves leadership to the preferred voter |
 //! | `reminder` | logs the reasons for a wait |
 //! | `links` | chooses the peers to dial |
+//! | `recovery` | decides whether `mokv recover` may force a new cluster |
 //! | `succession`, `neighbours` | fence a replaced cluster, and report other clusters |
 
 pub(super) mod admission;
@@ -43,6 +44,7 @@ mod poll;
 mod priority;
 #[cfg(feature = "searches")]
 pub mod random;
+pub(super) mod recovery;
 mod reminder;
 pub(super) mod scope;
 mod search;
@@ -71,6 +73,7 @@ use lifecycle::Lifecycle;
 use links::Links;
 use neighbours::Neighbours;
 use priority::Priorities;
+use recovery::{Objection, RecoveryPlan, Survey};
 use reminder::Obstacles;
 use scope::Scope;
 use seating::Seating;
@@ -86,6 +89,8 @@ pub(crate) struct Membership {
     pub(super) succession: Succession,
     pub(super) neighbours: Neighbours,
     priorities: Priorities,
+    /// The questions for `mokv recover`, while it waits for a plan.
+    survey: Option<Survey>,
     obstacles: Obstacles,
     /// The obstacle to the role in this server's settings.
     own_obstacle: Obstacles,
@@ -109,6 +114,7 @@ impl Membership {
             succession: Succession::new(config.raft.id, raft),
             neighbours: Neighbours::default(),
             priorities: Priorities::default(),
+            survey: None,
             obstacles: Obstacles::default(),
             own_obstacle: Obstacles::default(),
             // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
@@ -120,6 +126,7 @@ impl Membership {
     /// Runs the timers.
     pub(super) fn advance<R>(&mut self, cx: &mut Scope<'_, R>) {
         self.resolve_seeds(cx);
+        self.survey.take_if(|survey| survey.is_abandoned(cx.now_ms));
         if !self.departures.has_left() {
             self.lifecycle.advance(cx);
         }
@@ -254,7 +261,29 @@ impl Membership {
                 cx.output.event(warning);
             }
         }
+        if let Some(survey) = &mut self.survey {
+            survey.answered(from, Some(&reply.from));
+        }
         self.lifecycle.answered(from, reply, cx);
+    }
+
+    /// Notes that an exchange with the server at `from` has failed.
+    pub(super) fn unanswered(&mut self, from: &str) {
+        if let Some(survey) = &mut self.survey {
+            survey.answered(from, None);
+        }
+        self.lifecycle.unanswered(from);
+    }
+
+    /// Begins or continues to ask the peers whether this member may be recovered. Returns the verdict once it is due.
+    pub(super) fn plan_recovery<R>(
+        &mut self,
+        cx: &mut Scope<'_, R>,
+    ) -> Option<Result<RecoveryPlan, Objection>> {
+        let survey = self.survey.get_or_insert_with(|| Survey::new(cx.now_ms));
+        let verdict = survey.advance(&self.lifecycle, cx)?;
+        self.survey = None;
+        Some(verdict)
     }
 
     /// Asks the server at the address of a member that takes no link. It may be empty, or in another cluster.

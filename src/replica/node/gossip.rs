@@ -82,7 +82,7 @@ impl<R> Replica<R> {
     pub(super) fn push_pull_reply(&mut self, from: String, reply: Option<Bytes>, now_ms: u64) {
         let Some(bytes) = reply else {
             self.gossip.push_pull_failed(now_ms);
-            return self.membership.lifecycle.unanswered(&from);
+            return self.membership.unanswered(&from);
         };
         if let Some(reply) = StateReply::from_bytes(&bytes) {
             return self
@@ -92,7 +92,7 @@ impl<R> Replica<R> {
         match self.gossip.push_pull_reply(&bytes, now_ms) {
             Ok((node, cluster)) => self.membership.lifecycle.gossiped(&from, node, cluster),
             Err(error) => {
-                self.membership.lifecycle.unanswered(&from);
+                self.membership.unanswered(&from);
                 self.refuse_gossip(from, error);
             }
         }

@@ -9,6 +9,7 @@ use crate::replica::failure::Failure;
 use crate::replica::membership::admission::LeaveError;
 use crate::replica::membership::departure::is_alive;
 use crate::replica::membership::neighbours::Neighbour;
+use crate::replica::membership::recovery::{Objection, RecoveryPlan};
 use crate::replica::membership::scope::{Effect, Scope};
 use crate::replica::membership::seating::seats;
 use crate::replica::membership::succession::predecessor_for;
@@ -236,6 +237,35 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn is_alive(&self, id: NodeId, now_ms: u64) -> bool {
         id == self.id || is_alive(id, &self.gossip, &self.raft, now_ms)
+    }
+}
+
+/// The recovery from a lost majority.
+impl<R> Replica<R> {
+    /// Asks the peers whether a new cluster may be forced from this member. The caller repeats this several times a
+    /// second, until it returns the verdict. Nothing changes.
+    pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
+        let verdict = self.with_membership(now_ms, Membership::plan_recovery)?;
+        Some(verdict.and_then(|plan| self.check_own_files().map(|()| plan)))
+    }
+
+    /// Objects if a force would fail, or would lack entries that this member has only in memory.
+    fn check_own_files(&self) -> Result<(), Objection> {
+        // This is the least that it needs. If the disk fills all the same, the member runs as before.
+        let needed_bytes = self.store().payload_bytes() as u64 + self.storage().segment_bytes();
+        let disk = self.persistence.disk_use();
+
+        if self.membership.lifecycle.is_healing() || self.raft.is_installing() {
+            Err(Objection::NoData)
+        } else if disk.disk_bytes > 0 && disk.free_bytes < needed_bytes {
+            Err(Objection::NoRoom {
+                missing_mib: (needed_bytes - disk.free_bytes).div_ceil(1 << 20),
+            })
+        } else if self.raft.durable_index() < self.raft.outline().last.index {
+            Err(Objection::Unstored)
+        } else {
+            Ok(())
+        }
     }
 }
 

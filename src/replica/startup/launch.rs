@@ -30,6 +30,8 @@ pub struct Launch {
     pub foreign: Option<Foreign>,
     /// The cluster that has just removed it for its silence.
     pub rejoins: Option<Rejoin>,
+    /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.
+    pub recovery: Option<Result<Revision, String>>,
     /// An archive stands for its data until it has caught up.
     pub is_healing: bool,
     /// An earlier process has enforced a quota.

@@ -21,15 +21,17 @@
 //! | `table`, `refusal` | choose the next step |
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
-//! | `restore`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
+//! | `restore`, `force`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
 //! | `watching`, `healing`, `listening` | hear other servers before a force, before damaged data is set aside, and before a copy begins alone |
-//! | `ending` | records how a replica has ended |
+//! | `ending`, `former` | record how a replica has ended, and let a fenced member join its successor |
 
 mod address;
 mod decision;
 mod ending;
 mod files;
+mod force;
 mod foreign;
+mod former;
 mod healing;
 mod imported;
 mod launch;
@@ -54,6 +56,7 @@ pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
 pub use foreign::Foreign;
+pub use former::FormerMember;
 pub use launch::{Launch, Note};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE, is_own};
 pub use rebuilt::{RebuildError, Rebuilt};

@@ -6,7 +6,8 @@ use super::files::Parts;
 use crate::storage::{Disk, FileName, Recovered, RecoveryError, SnapshotPart, read_parts};
 use crate::store::{Page, Reader, Store, messages};
 use crate::types::{
-    AuthPart, ClusterId, Command, CommandError, Entry, Format, SnapshotMeta, StoredLog, UserId,
+    AuthPart, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
+    UserId,
 };
 
 /// The payload of one page.
@@ -107,15 +108,23 @@ impl Rebuilt {
         Ok(())
     }
 
-    /// Returns the state as the parts of a backup, which lacks the key of tokens.
+    /// Returns the state as the parts of a backup, which lacks the key of tokens. A `bump` above 0 raises the revision,
+    /// and drops the history: a client that has seen a lost revision then learns that it must list again.
     #[must_use]
-    pub fn into_parts(self) -> Parts {
+    pub fn into_parts(self, bump: u64) -> Parts {
         let Rebuilt { cluster, meta, mut store, .. } = self;
-        let meta = SnapshotMeta { revision: store.revision(), ..meta };
-        let (compacted, keys) = (store.history_start(), store.len());
+        let meta = SnapshotMeta { revision: Revision(store.revision().0 + bump), ..meta };
+        let (mut compacted, keys) = (store.history_start(), store.len());
+        if bump > 0
+            && let Some(start) = &mut compacted
+        {
+            start.revision = meta.revision;
+        }
+
         let mut view = Some(store.open_snapshot(Reader::Server));
         let pages = std::iter::from_fn(move || {
-            let page = store.next_page(view.as_mut()?, PAGE_BYTES).expect("the view is open");
+            let mut page = store.next_page(view.as_mut()?, PAGE_BYTES).expect("the view is open");
+            page.versions.retain(|version| bump == 0 || store.get(version.key()) == Some(version));
             view.take_if(|_| page.is_last);
             Some(page)
         });

@@ -9,29 +9,29 @@ use super::address::{Advertised, Lookup};
 use super::decision::{Decision, check_room};
 use super::ending::supersede;
 use super::files::{Durable, EtcdMember, Files, Folder, join};
+use super::force;
 use super::healing::HealRequester;
 use super::imported::{import_record, remember_etcd};
 use super::launch::{Launch, Note};
 use super::layout::{self, Archive, Home};
 use super::listening::Listening;
-use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
 use super::restore::{draw, draw_cluster};
 use super::stage::{Source, StageError, Successor, guard};
 use super::state::{DirState, Directory, find_home};
 use super::switch::{self, free_archive};
 use super::table::{Intent, Step};
-use super::watching::{WATCH_MS, Watching};
+use super::watching::Watching;
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::action::Founded;
 use crate::replica::config::Restored;
 use crate::replica::failure::SPENT_FORCE_REMEDY;
+use crate::replica::membership::recovery::{Objection, RecoveryOrder, WATCH_MS};
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, Storage, remains};
 use crate::types::{
-    Index, Member, NodeId, Predecessor, Roster, ServerInfo, ServerState, StateReply, StateRequest,
-    StoredLog,
+    Index, Member, NodeId, Revision, ServerInfo, ServerState, StateReply, StateRequest, StoredLog,
 };
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
@@ -48,6 +48,8 @@ pub struct Startup {
     inquiry: Option<Inquiry>,
     /// `force-new-cluster` has acted in this start, or has found nothing to act on.
     has_forced: bool,
+    /// The order of `mokv recover`, and the reason to give if it has no effect. The intent has it until its verdict.
+    order: Option<(RecoveryOrder, String)>,
     /// A copy without seeds has listened for others.
     has_listened: bool,
     seeds: Vec<String>,
@@ -75,6 +77,7 @@ impl Startup {
         let new = Identity { cluster: None, ..draw(&mut prng) };
         let (seeds, notes) = Default::default();
         Startup {
+            order: intent.recovery.map(|order| (order, Objection::Outdated.to_string())),
             intent,
             prng,
             new,
@@ -103,7 +106,16 @@ impl Startup {
         lookup: Lookup<'_>,
         now_ms: u64,
     ) -> Result<Option<Launch>, Refusal> {
-        self.run(files, lookup, now_ms).or_else(|refusal| Err(self.spend_force(files, refusal)?))
+        self.run(files, lookup, now_ms).or_else(|refusal| {
+            let Some(order) = self.intent.recovery.take() else {
+                return Err(self.spend_force(files, refusal)?);
+            };
+
+            // The next call starts the old member. A flag must not force what the command has refused.
+            self.order = Some((order, refusal.to_string()));
+            self.has_forced = true;
+            Ok(None)
+        })
     }
 
     /// Records a refusal as the verdict on `force-new-cluster`. A supervisor restarts with the same flags, and
@@ -126,7 +138,7 @@ impl Startup {
     fn conclude(&mut self, files: &mut impl Files, now_ms: u64) -> Result<(), Refusal> {
         match self.inquiry.take() {
             None => switch::settle(files)?,
-            Some(Inquiry::Leader(it)) if it.is_decided() => self.force(files, *it)?,
+            Some(Inquiry::Leader(it)) if it.is_decided() => self.force(files, &it)?,
             Some(Inquiry::Leader(mut watching)) => {
                 watching.judge(now_ms)?;
                 self.inquiry = Some(Inquiry::Leader(watching));
@@ -189,12 +201,19 @@ impl Startup {
                     self.notes.push_back(Note::RestoreIgnored);
                 }
                 Step::FinishForce => {
-                    let backup = Source::stored(state.home.path(layout::FORCED_BACKUP));
-                    self.stage_forced(files, state.home, advertised, backup, Roster::default())?;
+                    let old = state.identity.unwrap_or(self.new).node;
+                    let revision = force::stage_backup(
+                        files,
+                        (state.home, old),
+                        advertised,
+                        &self.intent,
+                        &mut self.prng,
+                    )?;
+                    self.note_forced(revision);
                 }
                 Step::Force => match Watching::new(files, decision, &self.intent)? {
                     Some(watching) => self.inquiry = Some(Inquiry::Leader(watching.into())),
-                    None => self.has_forced = true,
+                    None => (self.has_forced, self.intent.recovery) = (true, None),
                 },
                 Step::Adopt => match self.intent.lone_copy(state) {
                     Some(copy) if !self.has_listened => {
@@ -353,38 +372,16 @@ impl Startup {
         Ok(())
     }
 
-    /// Stages all that the member has in its log as the first state of a new cluster. That gets new ids,
-    /// so the former members cannot join it with their logs.
-    fn force(&mut self, files: &mut impl Files, survivor: Watching) -> Result<(), Refusal> {
-        let Watching { home, log, last, configuration, advertised, .. } = survivor;
-        let earlier = configuration.roster.predecessors;
-        let state = Rebuilt::of(&Folder(&*files, home.dir()), &log, self.prng.next_u64());
-        let state = state.map_err(|error| Refusal::not_rebuilt(&error, home))?;
-        let mut roster = Roster { predecessors: earlier, ..Roster::default() };
-        roster.succeed(Predecessor { revision: state.store.revision().0, ..last });
-        self.stage_forced(files, home, &advertised, Source::Parts(state.into_parts()), roster)
+    fn force(&mut self, files: &mut impl Files, survivor: &Watching) -> Result<(), Refusal> {
+        let revision = force::stage_log(files, survivor, &self.intent, &mut self.prng)?;
+        self.note_forced(revision);
+        Ok(())
     }
 
-    fn stage_forced(
-        &mut self,
-        files: &mut impl Files,
-        home: Home,
-        advertised: &Advertised,
-        state: Source,
-        roster: Roster,
-    ) -> Result<(), Refusal> {
-        let old = Directory::read(files, home)?.identity.unwrap_or(self.new);
-        let forced = Successor {
-            marks: vec![(layout::FORCED, Vec::new())],
-            archive: Some(free_archive(files, old.node)?),
-            ..Successor::alone(draw(&mut self.prng), &self.intent, advertised, state, roster)
-        };
-        let revision = forced.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
-            Refusal::failed(format!("force-new-cluster: {cause}; nothing was changed"))
-        })?;
+    fn note_forced(&mut self, revision: Revision) {
         self.has_forced = true;
+        self.intent.recovery = None;
         self.notes.push_back(Note::Forced(revision));
-        Ok(())
     }
 
     /// Makes a restored copy a member. Without a decision of several founders, its own cluster counts.
@@ -514,7 +511,13 @@ impl Startup {
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         self.seeds.extend(self.intent.rejoin.iter().flat_map(|rejoin| rejoin.seeds.clone()));
+        // A step can fail after the new files are complete, so only the files tell the outcome.
+        let recovery = self.order.take().map(|(order, reason)| match storage.identity().cluster {
+            Some(cluster) if cluster.0 != order.log.cluster => Ok(recovered.snapshot.revision),
+            _ => Err(reason),
+        });
         Ok(Launch {
+            recovery,
             home: state.home,
             advertised,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),

@@ -89,6 +89,7 @@ impl MemberSettings {
             heal_timeout_ms: self.heal_timeout_ms,
             damage: None,
             rejoin: None,
+            recovery: None,
             segment_bytes: SEGMENT_BYTES,
         }
     }

@@ -12,6 +12,7 @@ use super::state::{DirState, Directory, Staged};
 use crate::replica::action::Rejoin;
 use crate::replica::config::Restored;
 use crate::replica::membership::newcomer::is_local;
+use crate::replica::membership::recovery::RecoveryOrder;
 use crate::types::{Member, NodeId, ServerInfo};
 
 /// The settings that a start depends on.
@@ -43,6 +44,8 @@ pub struct Intent {
     pub damage: Option<String>,
     /// It has just been removed for its silence.
     pub rejoin: Option<Rejoin>,
+    /// `mokv recover` has just stopped it for this order.
+    pub recovery: Option<RecoveryOrder>,
     /// The size of a segment of the log.
     pub segment_bytes: u64,
 }
@@ -146,6 +149,7 @@ pub fn next(dir: &Directory, intent: &Intent) -> Step {
         // A forced copy takes part in the ballots too, or other copies would found a second cluster.
         DirState::Restored { .. } => Step::Open,
 
+        DirState::Member(_) if intent.recovery.is_some() => Step::Force,
         DirState::Healing if forces => Step::Refuse(Refusal::still_healing(path, &dir.awaited)),
         _ if forces && dir.has_data => Step::Force,
         DirState::Healing

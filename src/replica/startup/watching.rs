@@ -5,6 +5,8 @@
 //!
 //! Of members that are forced together, the one with the latest log goes on. The others wait for its verdict, because
 //! it may yet find that the cluster works. If they had stopped for good by then, that cluster could lack its majority.
+//!
+//! `mokv recover` has stricter rules, and a member that they refuse runs as before (`membership/recovery.rs`).
 
 use std::collections::BTreeSet;
 
@@ -17,15 +19,16 @@ use super::layout::Home;
 use super::refusal::{Refusal, Remedy};
 use super::table::Intent;
 use crate::replica::config::Presence;
+use crate::replica::membership::recovery::{
+    MemberLog, Objection, Survivors, WATCH_MS, serves_in_place,
+};
 use crate::replica::seeds::Seeds;
 use crate::storage::{Recovered, remains};
 use crate::types::{
-    Configuration, Index, MemberState, NodeId, Predecessor, ServerInfo, ServerState, StateReply,
-    StateRequest, StoredLog, Term,
+    Configuration, Index, LogEnd, MemberState, NodeId, Predecessor, ServerInfo, ServerState,
+    StateReply, StateRequest, StoredLog, Term,
 };
 
-/// The time for which the other members are watched. They may be starting, or electing a leader.
-pub(super) const WATCH_MS: u64 = 3_000;
 /// The silence after which a rival counts as forced. A supervisor restarts one that was refused within this time.
 const RIVAL_SILENCE_MS: u64 = 30_000;
 
@@ -47,6 +50,8 @@ pub(super) struct Watching {
     /// The members that have answered, and are not being forced.
     running: BTreeSet<NodeId>,
     rivals: Option<Rivals>,
+    /// The answers, if `mokv recover` has ordered this force.
+    survivors: Option<Survivors>,
     refusal: Option<Refusal>,
     end_ms: Option<u64>,
 }
@@ -77,6 +82,10 @@ impl Watching {
         let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
         // The revision is known only once the log is applied.
         let last = Predecessor { cluster: cluster.0, node: id.0, index, term, revision: 0 };
+        let own_log = MemberLog { cluster: cluster.0, node: id.0, end: LogEnd { term, index } };
+        if intent.recovery.is_some_and(|order| order.log != own_log) {
+            return Err(Refusal::failed(Objection::Outdated));
+        }
 
         let configuration = found.configuration;
         let is_displaced = advertised.presence == Presence::Displaced
@@ -89,6 +98,7 @@ impl Watching {
         let state = MemberState {
             origin: 0,
             forcing: Some(last),
+            log_end: Some(own_log.end),
             ..MemberState::new(cluster, &configuration)
         };
         Ok(Some(Watching {
@@ -103,6 +113,7 @@ impl Watching {
             members,
             running: BTreeSet::new(),
             rivals: None,
+            survivors: intent.recovery.map(|_| Survivors::default()),
             refusal: None,
             end_ms: None,
         }))
@@ -140,6 +151,10 @@ impl Watching {
 
     /// Notes the objection that follows from the state of another server, if there is one.
     fn meet(&mut self, server: &ServerInfo, is_displaced: bool) {
+        if let Some(survivors) = &mut self.survivors {
+            return survivors.meet(server);
+        }
+
         let Some(other) = server.as_member() else { return };
         let own = &self.state;
         let is_member = other.cluster == own.cluster;
@@ -149,10 +164,7 @@ impl Watching {
         }
         let was_rival = self.rivals.as_ref().is_some_and(|it| it.ids.contains(&server.id));
 
-        let Configuration { members, voters, .. } = &self.configuration;
-        let name = &server.name;
-        let is_peer =
-            members.values().any(|peer| peer.name == *name || peer.peer_addr == server.peer_addr);
+        let (name, voters) = (&server.name, &self.configuration.voters);
         let rank = |member: &MemberState| member.forcing.map(|log| (log.term, log.index, log.node));
         let has_majority = self.running.intersection(voters).count() > voters.len() / 2;
         let refusal = if other.replaces.contains(&own.cluster) {
@@ -167,7 +179,7 @@ impl Watching {
             Refusal::needless(name, "has a leader or can elect one, so the cluster works")
         } else if is_running && was_rival {
             Refusal::needless(name, "has all that this one has, and was not forced after all")
-        } else if is_peer && other.has_leader && !own.replaces.contains(&other.cluster) {
+        } else if serves_in_place(server, own, &self.configuration) {
             Refusal::needless(name, "serves another cluster, and this would be a second one")
         } else {
             return;
@@ -181,6 +193,10 @@ impl Watching {
 
     /// Refuses the force or decides on it, if that is due.
     pub(super) fn judge(&mut self, now_ms: u64) -> Result<(), Refusal> {
+        if let Some(survivors) = &self.survivors {
+            survivors.judge(&self.describe(), &self.configuration).map_err(Refusal::failed)?;
+        }
+
         let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
         let refusal = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce);
         if let Some(refusal) = refusal.or_else(|| self.rivals.as_mut()?.refusal(now_ms)) {

@@ -1,11 +1,11 @@
 //! Passes a backup to the code that writes a restored member.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::PathBuf;
 
 use crate::backup::{self, Progress, Target};
 use crate::replica::startup::{self, Files, GUARD, Home, find_home};
+use crate::runtime::private;
 use crate::server::data_dir::{self, LOCK_FILE, StdFiles, source};
 use crate::server::error::{ServeError, cannot_open};
 use crate::server::host::machine::random_u64;
@@ -42,13 +42,12 @@ pub fn restore(
     }
     let (identity, _) = restored?;
     // Root gives the files to the owner of the directory around them, who is the server's user.
-    if let Some(owner) = owner.filter(|it| rustix::process::geteuid().is_root() && it.uid() != 0) {
+    if let Some(owner) = owner {
         let is_new =
             |name: &String| !before.contains(name) || name == LOCK_FILE || startup::is_own(name);
         let names = files.list(home.dir())?.into_iter().filter(is_new);
         let around = missing.iter().filter(|path| path.exists()).map(PathBuf::from);
-        let mut paths = names.map(|it| path.join(it)).chain(around);
-        paths.try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))?;
+        private::give_to(&owner, names.map(|it| path.join(it)).chain(around))?;
     }
     Ok(identity)
 }

@@ -1,4 +1,4 @@
-//! Starts a server again in its own process: to heal, to rejoin, or because its cluster has changed.
+//! Starts a server again in its own process: to heal, to rejoin, to recover, or because its cluster has changed.
 //!
 //! So every change of a member has one path, through the start. It needs no supervisor, and keeps no
 //! damaged memory. The reason is passed on in the environment.
@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
 
+use crate::replica::RecoveryOrder;
 use crate::replica::startup::Rejoin;
 use crate::server::{fail_stop, logging};
 use crate::storage::RecoveryError;
@@ -21,6 +22,8 @@ const FINDING_ENV: &str = "_MOKV_FINDING";
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
 /// The variable with the process id and a line for each archive of that rejoin. Release 0.8.0 does not set it.
 const ARCHIVES_ENV: &str = "_MOKV_ARCHIVES";
+/// The variable with the process id and the order of `mokv recover`, in JSON.
+const RECOVERY_ENV: &str = "_MOKV_RECOVERY";
 
 /// Damage that a server has found after its recovery.
 #[derive(Debug)]
@@ -70,6 +73,11 @@ pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
     Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect(), archives })
 }
 
+/// Returns the order for which this process has started again.
+pub(in crate::server) fn inherited_recovery() -> Option<RecoveryOrder> {
+    serde_json::from_str(&inherited(RECOVERY_ENV)?).ok()
+}
+
 /// Returns a variable that this process has set before it started again.
 fn inherited(name: &str) -> Option<String> {
     env::var(name).ok()?.strip_prefix(&format!("{} ", process::id())).map(str::to_owned)
@@ -91,6 +99,11 @@ pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, archives }: 
     ]);
 }
 
+/// Does the same for `mokv recover`.
+pub(in crate::server) fn restart_to_recover(order: &RecoveryOrder) {
+    exec([(RECOVERY_ENV, serde_json::to_string(order).expect("these are plain values"))]);
+}
+
 fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
     logging::flush();
     crate::runtime::unpin();
@@ -106,6 +119,7 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
         .env_remove(FINDING_ENV)
         .env_remove(REJOIN_ENV)
         .env_remove(ARCHIVES_ENV)
+        .env_remove(RECOVERY_ENV)
         .envs(variables.into_iter().map(|(name, text)| (name, format!("{} {text}", process::id()))))
         .exec();
     tracing::error!(%error, "cannot restart");

@@ -160,6 +160,10 @@ async fn run_replica(driver: Rc<Driver>, clients: Option<Clients>) -> Result<(),
                 contact.poll(replica.is_serving(), &taken, is_majority, publisher.now_ms());
             finding.into_iter().for_each(contact::Finding::log);
         }
+        publisher.common.shared.recovery.poll(|| {
+            publisher.has_input.raise();
+            publisher.service.borrow_mut().plan_recovery(publisher.now_ms())
+        });
         publish_certificates(&publisher);
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());
         publisher.service.borrow_mut().tell(Input::Traffic(traffic), publisher.now_ms());

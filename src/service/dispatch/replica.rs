@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::Service;
-use crate::replica::{self, Answer, Replica};
+use crate::replica::{self, Answer, Objection, RecoveryPlan, Replica};
 use crate::service::call_id::CallId;
 
 impl Service {
@@ -16,6 +16,11 @@ impl Service {
     /// Returns the reply to a peer's push-pull, or `None` to refuse.
     pub fn push_pull(&mut self, from: String, request: &[u8], now_ms: u64) -> Option<Bytes> {
         self.replica.push_pull_request(from, request, now_ms)
+    }
+
+    /// Continues [`Replica::plan_recovery`]. No call of a client leads here.
+    pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
+        self.replica.plan_recovery(now_ms)
     }
 
     /// Advances the replica, and passes its answers to their handlers after `observe` has seen them.

@@ -1,0 +1,154 @@
+//! Scenarios for `mokv recover`.
+
+use super::cluster::Cluster;
+use super::recovery::SAVED;
+use crate::disk::Crash;
+use crate::invariants::Seen;
+use crate::plan::Founding;
+use crate::world::recovery::BUMP;
+use mokv::replica::startup::Remedy;
+use mokv::replica::{Objection, RecoveryPlan};
+use mokv::types::Revision;
+
+impl Cluster {
+    /// Returns a cluster with key 0 of which only the first `survivors` run.
+    fn after_loss(size: usize, survivors: usize) -> Cluster {
+        let mut cluster = Cluster::with_key(size, Founding::Together, 0);
+        cluster.world.is_fragile = true;
+        (survivors..size).for_each(|at| cluster.stop(at));
+        cluster
+    }
+
+    fn plan(&mut self, at: usize) -> Result<RecoveryPlan, Objection> {
+        let verdict = (0..100).find_map(|_| {
+            self.run_for(250);
+            self.world.plan_recovery(at)
+        });
+        verdict.expect("the server runs")
+    }
+
+    fn outcome(&mut self, at: usize) -> Result<Revision, String> {
+        self.run_until("it has restarted", |cluster| {
+            cluster.world.hosts[at].outcome.is_some() && cluster.runs(at)
+        });
+        self.world.hosts[at].outcome.clone().expect("it has restarted")
+    }
+
+    fn recover_by_command(&mut self, at: usize) -> Revision {
+        let plan = self.plan(at).expect("nothing speaks against it");
+        self.world.order_recovery(at, &plan);
+        self.outcome(at).expect("it is forced")
+    }
+}
+
+#[test]
+fn a_restarted_survivor_is_recovered_twice_beside_empty_replacements() {
+    let mut cluster = Cluster::after_loss(3, 3);
+    for round in 1..=2 {
+        (1..3).for_each(|at| cluster.stop(at));
+        cluster.restart(0);
+        for at in 1..3 {
+            cluster.world.wipe(at);
+            cluster.start(at);
+        }
+
+        let revision = cluster.recover_by_command(0);
+        assert_eq!(revision, Revision(2 + round * BUMP));
+        assert_eq!([0, 1, 2].map(|at| cluster.served(at)), [SAVED; 3]);
+        assert_eq!(cluster.replica(0).store().compacted(), revision);
+        assert!(!cluster.has_file(0, "forced"));
+        cluster = cluster.settle();
+    }
+}
+
+#[test]
+fn of_two_survivors_the_newer_is_recovered_and_the_other_rejoins() {
+    let mut cluster = Cluster::after_loss(5, 5);
+    cluster.stop(0);
+    cluster.run_until("another leads", |cluster| cluster.world.leader().is_some());
+    let later = cluster.write(1, 0);
+    cluster.run_for(200);
+    (2..5).for_each(|at| cluster.stop(at));
+    cluster.restart(1);
+    assert!(!cluster.world.rejoin(0), "there is no successor");
+    cluster.start(0);
+
+    assert_eq!(cluster.plan(0), Err(Objection::NewerLog("n2".to_owned())));
+    cluster.recover_by_command(1);
+    assert_eq!(cluster.served(1), Some(later));
+    assert_eq!(cluster.refused(0), Remedy::RejoinOrResume);
+
+    cluster.stop(0);
+    assert!(cluster.world.rejoin(0));
+    cluster.start(0);
+    assert_eq!(cluster.served(0), Some(later));
+    assert!(cluster.has_file(0, "left-"));
+}
+
+#[test]
+fn of_two_orders_at_once_only_one_acts() {
+    for delay_ms in [0, 100, 1_500, 3_000] {
+        let mut cluster = Cluster::after_loss(5, 2);
+        let plans = [0, 1].map(|at| cluster.plan(at).expect("the logs are equal"));
+        for (at, plan) in plans.iter().enumerate() {
+            cluster.world.order_recovery(at, plan);
+            cluster.run_for(delay_ms);
+        }
+        cluster.run_for(20_000);
+        let serves = |at: &usize| cluster.runs(*at) && cluster.replica(*at).is_serving();
+        assert_eq!((0..2).filter(serves).count(), 1, "{delay_ms} ms");
+    }
+}
+
+#[test]
+fn a_majority_that_returns_after_the_plan_keeps_its_cluster() {
+    for elects_first in [false, true] {
+        let mut cluster = Cluster::after_loss(3, 1);
+        let (id, plan) = (cluster.id(0), cluster.plan(0).expect("it is alone"));
+        cluster.start(1);
+        if elects_first {
+            cluster.served(0);
+            assert_eq!(cluster.plan(0), Err(Objection::HasLeader("n1".to_owned())));
+        }
+
+        cluster.world.order_recovery(0, &plan);
+        let expected = if elects_first { Objection::Outdated } else { Objection::MajorityRuns };
+        assert_eq!(cluster.outcome(0), Err(expected.to_string()));
+        assert_eq!((cluster.served(0), cluster.id(0)), (SAVED, id));
+    }
+}
+
+#[test]
+fn a_full_disk_leaves_the_old_member_running() {
+    let mut cluster = Cluster::after_loss(3, 1);
+    let (id, plan) = (cluster.id(0), cluster.plan(0).expect("it is alone"));
+    cluster.world.hosts[0].disk.set_full(true);
+    cluster.world.order_recovery(0, &plan);
+    assert!(cluster.outcome(0).is_err() && cluster.id(0) == id);
+
+    cluster.world.hosts[0].disk.set_full(false);
+    cluster.recover_by_command(0);
+    assert_eq!(cluster.served(0), SAVED);
+}
+
+#[test]
+fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
+    let crashes = (0..)
+        .flat_map(|ops| [false, true].map(|is_torn| Crash { ops, is_torn, loses_power: is_torn }));
+    let strikes = |crash: &Crash| {
+        let mut cluster = Cluster::after_loss(3, 1);
+        let (id, plan) = (cluster.id(0), cluster.plan(0).expect("it is alone"));
+        cluster.world.hosts[0].disk.planned_crash = Some(*crash);
+        cluster.world.order_recovery(0, &plan);
+        cluster.run_for(12_000);
+
+        cluster.world.hosts[0].disk.planned_crash = None;
+        if cluster.id(0) == id {
+            cluster.recover_by_command(0);
+        }
+        assert_eq!(cluster.served(0), SAVED, "{crash:?}");
+        assert_eq!(cluster.replica(0).store().revision(), Revision(2 + BUMP), "{crash:?}");
+        cluster.world.watch.counts[Seen::CrashInDirectory] > 0
+    };
+    assert!(crashes.take_while(strikes).count() > 50, "the force changes the directory");
+}

@@ -1,0 +1,165 @@
+//! Brings a cluster back that has lost its majority: `mokv recover`.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+
+use super::doctor::examined;
+use crate::backup::MAX_BUMPED_REVISION;
+use crate::cli::config::ServeArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::about;
+use crate::cli::input::confirm_blocking;
+use crate::cli::output::{escape, print};
+use crate::server::Settings;
+use crate::server::recovery::{self, Outcome, RecoveryOrder, RecoveryPlan, Rejoined, Session};
+
+const HELP: &str = "\
+Run it on the machine of a running survivor, as root or as the server's user, with the server's --data-dir or \
+--config-file. If the missing members can start again, start them instead: that loses nothing.
+
+The member asks its peers, and refuses if one has a leader or a newer log, or if a majority runs. After your \
+confirmation, it becomes the only member of a new cluster with all its data. The other survivors then stop; run \
+`mokv recover --rejoin` on each. With TLS, that needs the member's settings, which for etcd's flags follow the word `etcd`.
+
+docs/lost-majority.md has the whole procedure.";
+
+/// The arguments of `mokv recover`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct RecoverArgs {
+    /// Print what would happen, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask; needs --lost, since silence does not prove that a member is lost
+    #[arg(short, long)]
+    yes: bool,
+    /// The members that are lost for good; they must be exactly those that do not answer
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "rejoin")]
+    lost: Vec<String>,
+    /// Add this to the revision, so that none repeats, and drop the history; 0 keeps both
+    #[arg(long, value_name = "N", default_value_t = 1_000_000_000, conflicts_with = "rejoin")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..MAX_BUMPED_REVISION))]
+    bump_revision: u64,
+    /// Quarantine the data of a fenced or stopped member, so that it joins the recovered cluster
+    #[arg(long)]
+    rejoin: bool,
+    /// The word `etcd`, and the flags of etcd
+    #[arg(value_name = "ETCD", trailing_var_arg = true)]
+    etcd: Vec<OsString>,
+    #[command(flatten)]
+    serve: ServeArgs,
+}
+
+pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
+    let env = Vec::from_iter(std::env::vars_os());
+    let settings = examined(&args.serve, &args.etcd, &env)?.settings;
+    if args.rejoin {
+        return rejoin(&settings, args.dry_run);
+    }
+    let lost = BTreeSet::from_iter(
+        args.lost.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()),
+    );
+    if args.yes && lost.is_empty() && !args.dry_run {
+        return Err(CliError::Usage(
+            "--yes needs --lost NAME,...; --dry-run names the silent members".to_owned(),
+        ));
+    }
+
+    let failed = |error| about(&settings.data_dir, error);
+    let session = Session::open(&settings.data_dir).map_err(failed)?;
+    tell("mokv: asking the other members");
+    let plan = session
+        .plan()
+        .map_err(|error| CliError::Failed(format!("nothing was changed: {error}")))?;
+    print(describe(&plan, args.bump_revision).as_bytes())?;
+    if !lost.is_empty() && lost != plan.silent {
+        let silent = list(&plan.silent);
+        return Err(CliError::Failed(format!(
+            "nothing was changed: --lost must name exactly the silent members, {silent}"
+        )));
+    }
+
+    if args.dry_run {
+        return Ok(());
+    } else if !args.yes {
+        confirm_blocking("Are the silent members lost for good?")?;
+    }
+    tell("mokv: restarting the member in a new cluster");
+    let outcome = session
+        .execute(RecoveryOrder { log: plan.log, bump: args.bump_revision })
+        .map_err(failed)?;
+    print(next_steps(&plan, outcome).as_bytes())
+}
+
+fn describe(RecoveryPlan { name, log, survivors, silent }: &RecoveryPlan, bump: u64) -> String {
+    let revisions = match bump {
+        0 => "New writes will reuse the revisions of lost ones.".to_owned(),
+        _ => format!("The revision will rise by {bump}, and watchers must list their keys again."),
+    };
+    format!(
+        "this member:      {name}, whose log ends in term {}, at index {}\n\
+         other survivors:  {}\n\
+         silent members:   {}\n\n\
+         {name} will be the only member of a new cluster, without the writes that only the silent members have.\n\
+         {revisions}\n\
+         If the silent members still run, they will be stopped when they reach it, and lose their later writes.\n",
+        log.end.term,
+        log.end.index,
+        list(survivors),
+        list(silent),
+        name = escape(name.as_bytes()),
+    )
+}
+
+fn next_steps(plan: &RecoveryPlan, Outcome { revision, is_managed }: Outcome) -> String {
+    let name = escape(plan.name.as_bytes());
+    let mut text = format!(
+        "\n{name} leads a new cluster, at revision {revision}. Keep it running, and add the other members:\n"
+    );
+    if is_managed {
+        text += "- run `etcdctl member add NAME --peer-urls=URL` for each\n";
+    }
+    if !plan.survivors.is_empty() {
+        let survivors = list(&plan.survivors);
+        text += &format!(
+            "- run `mokv recover --rejoin` on {survivors}; with the Helm chart, delete their claims and pods\n"
+        );
+    }
+    text + &format!(
+        "- start empty servers in place of {}, with {name} among their seeds\n",
+        list(&plan.silent)
+    )
+}
+
+fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
+    let Rejoined { seed, archive, is_managed } =
+        recovery::rejoin(settings, is_dry_run).map_err(|error| about(&settings.data_dir, error))?;
+    let seed = seed.map(|addr| escape(addr.as_bytes()).into_owned());
+
+    let mut text = match (archive, &seed) {
+        (Some(archive), _) => format!("The old data is quarantined in {}.\n", archive.display()),
+        (None, Some(seed)) => {
+            return print(
+                format!("The old data would be quarantined, to join the cluster of {seed}.\n")
+                    .as_bytes(),
+            );
+        }
+        (None, None) => "The old data is quarantined already.\n".to_owned(),
+    };
+    if is_managed {
+        text += "Run `etcdctl member add NAME --peer-urls=URL` for this member.\n";
+    }
+    let seed = seed.as_deref().unwrap_or("one of its members");
+    text += &format!(
+        "At its next start, the server joins the new cluster; {seed} must be among its seeds.\n"
+    );
+    print(text.as_bytes())
+}
+
+/// Returns names as `--lost` takes them.
+fn list(names: &BTreeSet<String>) -> String {
+    if names.is_empty() {
+        return "none".to_owned();
+    }
+    Vec::from_iter(names.iter().map(|name| escape(name.as_bytes()))).join(",")
+}

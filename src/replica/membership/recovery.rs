@@ -1,0 +1,316 @@
+//! Decides whether `mokv recover` may force a new cluster from this member.
+//!
+//! ```text
+//!   running:   ask the peers ──> RecoveryPlan ──> the operator confirms ──> RecoveryOrder ──> drain
+//!   starting:  ask them again ──> force, or else run as before
+//! ```
+//!
+//! Both rounds are judged by [`Survivors`]. The first one changes nothing. The second one counts, because the operator
+//! may take long to answer, and only a stopped member's log is sure not to grow (`startup/watching.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::lifecycle::Lifecycle;
+use super::scope::Scope;
+use crate::raft::Raft;
+use crate::types::{Configuration, LogEnd, MemberState, NodeId, ServerInfo};
+
+/// The time for which the other members are asked before a force. They may be starting, or electing a leader.
+pub(crate) const WATCH_MS: u64 = 3_000;
+
+/// The log of one member at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct MemberLog {
+    /// The id of its cluster.
+    pub cluster: u64,
+    /// The id of the member.
+    pub node: u64,
+    /// Its last entry.
+    pub end: LogEnd,
+}
+
+/// A recovery that nothing speaks against, for the operator to confirm.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct RecoveryPlan {
+    /// The name of this member.
+    pub name: String,
+    /// The log that the new cluster would begin with.
+    pub log: MemberLog,
+    /// The names of the other members that answer.
+    pub survivors: BTreeSet<String>,
+    /// The names of those that do not. Only the operator can know whether they are lost.
+    pub silent: BTreeSet<String>,
+}
+
+/// The request that one start forces a new cluster. No file records it, so it cannot act on a later day.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct RecoveryOrder {
+    /// The log that the operator has confirmed.
+    pub log: MemberLog,
+    /// If above 0, the revision is raised by this, and the history is dropped.
+    pub bump: u64,
+}
+
+/// The reason why a member is not recovered. A text in it is the name of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Objection {
+    #[error("{0:?} has a leader, so the cluster works; see `mokv status`")]
+    HasLeader(String),
+    #[error("a majority of the voters runs; if it elects no leader, check its disks and links")]
+    MajorityRuns,
+    #[error("{0:?} has a newer log; run `mokv recover` there")]
+    NewerLog(String),
+    #[error(
+        "{0:?} runs a release that does not tell the end of its log; stop it, and compare the logs by hand \
+         (docs/lost-majority.md)"
+    )]
+    UnknownLog(String),
+    #[error("{0:?} is being recovered, and has all that this member has; wait for it")]
+    Rival(String),
+    #[error(
+        "{0:?} belongs to a cluster that was forced from this one; join it with `mokv recover --rejoin`"
+    )]
+    Replaced(String),
+    #[error(
+        "{0:?} serves another cluster, and this would be a second one; stop that cluster first"
+    )]
+    OtherCluster(String),
+    #[error(
+        "this server has no whole copy of a cluster's data; recover another member, or restore a backup"
+    )]
+    NoData,
+    #[error(
+        "this member's disk has not stored its whole log; free some space or check the disk, and try again"
+    )]
+    Unstored,
+    #[error("the new cluster needs {missing_mib} MiB more free space in the data directory")]
+    NoRoom { missing_mib: u64 },
+    #[error("this member's log has changed since the plan; see `mokv status`, and try again")]
+    Outdated,
+}
+
+/// The last answer of each server that a member has heard from.
+#[derive(Debug, Default)]
+pub(crate) struct Survivors(BTreeMap<NodeId, ServerInfo>);
+
+impl Survivors {
+    pub(crate) fn meet(&mut self, server: &ServerInfo) {
+        self.0.insert(server.id, server.clone());
+    }
+
+    /// Returns the plan for the member `own`, which has this configuration.
+    pub(crate) fn judge(
+        &self,
+        own: &ServerInfo,
+        configuration: &Configuration,
+    ) -> Result<RecoveryPlan, Objection> {
+        let state = own.as_member().filter(|state| !state.is_blank).ok_or(Objection::NoData)?;
+        let others = self.0.values().filter(|server| server.id != own.id);
+        for server in [own].into_iter().chain(others.clone()) {
+            let (Some(other), name) = (server.as_member(), server.name.clone()) else { continue };
+            if other.replaces.contains(&state.cluster) {
+                return Err(Objection::Replaced(name));
+            } else if other.cluster == state.cluster && other.has_leader {
+                return Err(Objection::HasLeader(name));
+            } else if serves_in_place(server, state, configuration) {
+                return Err(Objection::OtherCluster(name));
+            }
+        }
+
+        // Empty replacements have the names and the cluster id of lost voters, so only node ids count.
+        let peers = others.filter(|server| server.cluster() == Some(state.cluster));
+        let running = BTreeSet::from_iter(peers.clone().chain([own]).map(|server| server.id));
+        let decides =
+            |voters: &BTreeSet<NodeId>| voters.intersection(&running).count() > voters.len() / 2;
+        let Configuration { voters, outgoing, members, .. } = configuration;
+        if decides(voters) && (outgoing.is_empty() || decides(outgoing)) {
+            return Err(Objection::MajorityRuns);
+        }
+
+        let end = state.log_end.expect("a member without a leader states its log");
+        let log = MemberLog { cluster: state.cluster.0, node: own.id.0, end };
+        compare_logs(log, peers)?;
+
+        let names = |answers: bool| {
+            let found =
+                members.iter().filter(|(id, _)| **id != own.id && running.contains(id) == answers);
+            found.map(|(_, member)| member.name.clone()).collect()
+        };
+        Ok(RecoveryPlan {
+            name: own.name.clone(),
+            log,
+            survivors: names(true),
+            silent: names(false),
+        })
+    }
+}
+
+/// Objects if a peer may have writes that `log` lacks. Of equal members that are forced together, the higher id goes on.
+fn compare_logs<'a>(
+    log: MemberLog,
+    peers: impl Iterator<Item = &'a ServerInfo>,
+) -> Result<(), Objection> {
+    let mut newest = None;
+    for peer in peers {
+        let Some(state) = peer.as_member().filter(|state| !state.is_blank) else { continue };
+        let end = state.log_end.ok_or_else(|| Objection::UnknownLog(peer.name.clone()))?;
+        if state.forcing.is_some() && (end, peer.id.0) > (log.end, log.node) {
+            return Err(Objection::Rival(peer.name.clone()));
+        }
+        newest = newest.max(Some((end, &peer.name)));
+    }
+
+    match newest {
+        Some((end, name)) if end > log.end => Err(Objection::NewerLog(name.clone())),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether a server with the name or the address of a member has a leader, in a cluster that the member `own`
+/// has not replaced.
+pub(crate) fn serves_in_place(
+    server: &ServerInfo,
+    own: &MemberState,
+    configuration: &Configuration,
+) -> bool {
+    let mut members = configuration.members.values();
+    members.any(|member| member.name == server.name || member.peer_addr == server.peer_addr)
+        && server
+            .as_member()
+            .is_some_and(|other| other.has_leader && !own.replaces.contains(&other.cluster))
+}
+
+/// Returns the end of the log of a member that has no leader. Under a leader, it would change with each answer.
+pub(super) fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
+    let last = raft.outline().last;
+    raft.leadership().1.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
+}
+
+/// The round of questions of a running member.
+#[derive(Debug)]
+pub(super) struct Survey {
+    survivors: Survivors,
+    /// The addresses whose answer is outstanding. Questions to lost machines must not use up the connections.
+    asked: BTreeSet<String>,
+    end_ms: u64,
+}
+
+impl Survey {
+    pub(super) fn new(now_ms: u64) -> Survey {
+        Survey {
+            survivors: Survivors::default(),
+            asked: BTreeSet::new(),
+            end_ms: now_ms + WATCH_MS,
+        }
+    }
+
+    /// Returns whether its caller has stopped waiting for the verdict, so that the answers are outdated.
+    pub(super) fn is_abandoned(&self, now_ms: u64) -> bool {
+        now_ms >= self.end_ms + WATCH_MS
+    }
+
+    /// Handles the answer of the server at `from`, or `None` if it gave none.
+    pub(super) fn answered(&mut self, from: &str, server: Option<&ServerInfo>) {
+        self.asked.remove(from);
+        if let Some(server) = server {
+            self.survivors.meet(server);
+        }
+    }
+
+    /// Asks the peers again, or returns the verdict. Only last answers count: a leader that has just lost its majority
+    /// needs a moment to notice.
+    pub(super) fn advance<R>(
+        &mut self,
+        lifecycle: &Lifecycle,
+        cx: &mut Scope<'_, R>,
+    ) -> Option<Result<RecoveryPlan, Objection>> {
+        if cx.now_ms >= self.end_ms {
+            return Some(self.survivors.judge(&lifecycle.describe(cx), cx.raft.configuration()));
+        }
+
+        let living =
+            cx.gossip.members().filter(|server| server.state.is_live() && server.id != cx.id());
+        let addrs = living.map(|server| &server.peer_addr).chain(lifecycle.seeds());
+        for addr in Vec::from_iter(addrs.cloned()) {
+            if self.asked.insert(addr.clone()) {
+                lifecycle.ask(addr, cx);
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{ClusterId, Member, Predecessor, ServerState};
+
+    const CLUSTER: ClusterId = ClusterId(7);
+
+    /// Returns a member whose log ends at entry 10 of term 2. Ids above 10 are replacements under the same names.
+    fn server(id: u64, change: fn(&mut MemberState)) -> ServerInfo {
+        let mut state = MemberState::new(CLUSTER, &Configuration::default());
+        state.log_end = Some(LogEnd { term: 2, index: 10 });
+        change(&mut state);
+        let name = format!("n{}", id % 10);
+        let member = Member { peer_addr: format!("{name}:1"), name, ..Member::default() };
+        ServerInfo::new(NodeId(id), member).in_state(ServerState::Member(state))
+    }
+
+    /// Judges for member 2 of five voters.
+    fn judge(answers: &[ServerInfo], outgoing: &[u64]) -> Result<RecoveryPlan, Objection> {
+        let configuration = Configuration {
+            voters: (1..=5).map(NodeId).collect(),
+            outgoing: outgoing.iter().copied().map(NodeId).collect(),
+            members: (1..=5).map(|id| (NodeId(id), server(id, |_| {}).to_member())).collect(),
+            ..Configuration::default()
+        };
+        let mut survivors = Survivors::default();
+        answers.iter().for_each(|answer| survivors.meet(answer));
+        survivors.judge(&server(2, |_| {}), &configuration)
+    }
+
+    #[test]
+    fn a_majority_is_counted_by_node_id_in_both_halves_of_a_change() {
+        let empty = |id| server(id, |state| (state.is_blank, state.log_end) = (true, None));
+        let plan = judge(&[server(1, |_| {}), empty(13), empty(14)], &[]).expect("two of five run");
+        assert!(plan.survivors.iter().eq(["n1"]) && plan.silent.iter().eq(["n3", "n4", "n5"]));
+
+        let three = [server(1, |_| {}), server(3, |_| {})];
+        assert_eq!(judge(&three, &[]), Err(Objection::MajorityRuns));
+        assert_eq!(judge(&three, &[2, 3, 4]), Err(Objection::MajorityRuns));
+        assert!(judge(&three, &[3, 4, 5]).is_ok());
+    }
+
+    #[test]
+    fn one_peer_can_object() {
+        let objection = |id, change| judge(&[server(id, change)], &[]).err();
+        let name = || "n3".to_owned();
+
+        assert_eq!(objection(3, |peer| peer.has_leader = true), Some(Objection::HasLeader(name())));
+        assert_eq!(objection(3, |peer| peer.log_end = None), Some(Objection::UnknownLog(name())));
+        assert_eq!(
+            objection(3, |peer| peer.log_end = Some(LogEnd { term: 3, index: 9 })),
+            Some(Objection::NewerLog(name()))
+        );
+        assert_eq!(objection(3, |peer| peer.log_end = Some(LogEnd { term: 1, index: 99 })), None);
+        assert_eq!(
+            objection(3, |peer| peer.replaces.push(CLUSTER)),
+            Some(Objection::Replaced(name()))
+        );
+
+        let forces = |peer: &mut MemberState| peer.forcing = Some(Predecessor::default());
+        assert_eq!([1, 3].map(|id| objection(id, forces)), [None, Some(Objection::Rival(name()))]);
+
+        let serves =
+            |peer: &mut MemberState| (peer.cluster, peer.has_leader) = (ClusterId(8), true);
+        assert_eq!(
+            [9, 13].map(|id| objection(id, serves)),
+            [None, Some(Objection::OtherCluster(name()))]
+        );
+    }
+}

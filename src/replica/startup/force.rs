@@ -1,0 +1,75 @@
+//! Stages the data of one member as the first state of a new cluster.
+//!
+//! The cluster and the member get new ids, so the former members cannot join with their logs.
+
+use super::address::Advertised;
+use super::files::{Files, Folder};
+use super::layout::{self, Home};
+use super::rebuilt::Rebuilt;
+use super::refusal::Refusal;
+use super::restore::draw;
+use super::stage::{Source, Successor};
+use super::switch::free_archive;
+use super::table::Intent;
+use super::watching::Watching;
+use crate::prng::Prng;
+use crate::types::{MAX_BUMPED_REVISION, NodeId, Predecessor, Revision, Roster};
+
+/// Stages all that the member has in its log, committed or not. Returns the revision of the new cluster.
+pub(super) fn stage_log(
+    files: &mut impl Files,
+    survivor: &Watching,
+    intent: &Intent,
+    prng: &mut Prng,
+) -> Result<Revision, Refusal> {
+    let Watching { home, ref log, last, ref configuration, ref advertised, .. } = *survivor;
+    let state = Rebuilt::of(&Folder(&*files, home.dir()), log, prng.next_u64());
+    let state = state.map_err(|error| Refusal::not_rebuilt(&error, home))?;
+
+    let Revision(revision) = state.store.revision();
+    let bump = intent.recovery.map_or(0, |order| order.bump);
+    let max_bump = MAX_BUMPED_REVISION.saturating_sub(revision);
+    if bump > max_bump {
+        return Err(Refusal::failed(format!(
+            "--bump-revision {bump} is too large; give at most {max_bump}"
+        )));
+    }
+
+    let mut roster =
+        Roster { predecessors: configuration.roster.predecessors.clone(), ..Roster::default() };
+    roster.succeed(Predecessor { revision, ..last });
+    let parts = Source::Parts(state.into_parts(bump));
+    let member = Successor::alone(draw(prng), intent, advertised, parts, roster);
+    stage(files, (home, NodeId(last.node)), member, intent)
+}
+
+/// Stages the backup with which release 0.3.0 has begun to force the member `old`.
+pub(super) fn stage_backup(
+    files: &mut impl Files,
+    (home, old): (Home, NodeId),
+    advertised: &Advertised,
+    intent: &Intent,
+    prng: &mut Prng,
+) -> Result<Revision, Refusal> {
+    let backup = Source::stored(home.path(layout::FORCED_BACKUP));
+    let member = Successor::alone(draw(prng), intent, advertised, backup, Roster::default());
+    stage(files, (home, old), member, intent)
+}
+
+fn stage(
+    files: &mut impl Files,
+    (home, old): (Home, NodeId),
+    mut member: Successor,
+    intent: &Intent,
+) -> Result<Revision, Refusal> {
+    let is_by_flag = intent.recovery.is_none();
+    member.archive = Some(free_archive(files, old)?);
+    if is_by_flag {
+        member.marks.push((layout::FORCED, Vec::new()));
+    }
+
+    member.stage(files, home, intent.segment_bytes).map_err(|cause| match is_by_flag {
+        true => Refusal::failed(format!("force-new-cluster: {cause}; nothing was changed")),
+        false => Refusal::failed(cause),
+    })
+}

@@ -1,0 +1,121 @@
+//! Runs `mokv recover --rejoin` on a real directory and network.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::replica::startup::{self, Files, FormerMember, Home, Startup, find_home};
+use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
+use crate::runtime::{self, Io, Timer, private, wait};
+use crate::server::data_dir::{LOCK_FILE, StdFiles, lock_to_read};
+use crate::server::error::{ServeError, cannot_open};
+use crate::server::host::machine::random_u64;
+use crate::server::names;
+use crate::server::retry::retry;
+use crate::server::settings::Settings;
+use crate::types::{NodeId, ServerInfo};
+
+/// The longest wait for the directory. A member needs some seconds to find that it is fenced, and a supervisor may then
+/// keep starting it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time in which a member of the new cluster must answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A directory whose next server joins the new cluster.
+#[derive(Debug)]
+pub struct Rejoined {
+    /// `host:port` of a member of that cluster, unless an earlier run has found it.
+    pub seed: Option<String>,
+    /// The folder to which this run has moved the old files.
+    pub archive: Option<PathBuf>,
+    /// The member has etcd's flags, so it needs `member add`.
+    pub is_managed: bool,
+}
+
+/// Sets the files of a stopped member aside, if the cluster that has replaced its own has a leader.
+///
+/// # Errors
+/// When its server runs, no such cluster answers, or the directory cannot be written.
+pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeError> {
+    let (dir, mut files) = (&settings.data_dir, StdFiles::new(settings));
+    let home = find_home(&files, Home::Top).map_err(cannot_open)?;
+    let path = files.path(home.dir());
+    let _lock = retry(LOCK_TIMEOUT, || lock_to_read(dir)).map_err(|error| {
+        format!("{}; only a member that is fenced or stopped can rejoin", error.problem)
+    })?;
+
+    let former = FormerMember::read(&files).map_err(|refusal| refusal.to_string())?;
+    let successor = former.as_ref().map(|former| find_successor(former, settings)).transpose()?;
+    let rejoined = Rejoined {
+        seed: successor.map(|server| server.peer_addr),
+        archive: None,
+        is_managed: settings.is_managed || home == Home::Member,
+    };
+    if is_dry_run {
+        return Ok(rejoined);
+    }
+
+    // A volume often belongs to root, and only the files in it to the server.
+    let owner = path.join(LOCK_FILE).metadata().or_else(|_| path.metadata())?;
+    let archive = match former {
+        Some(former) => former.set_aside(&mut files).map(Some),
+        None => FormerMember::finish(&mut files).map(|()| None),
+    };
+    let names = files.list(home.dir())?.into_iter().filter(|name| startup::is_own(name));
+    private::give_to(&owner, names.map(|name| path.join(name)))?;
+    Ok(Rejoined { archive: archive?.map(|archive| files.path(&archive)), ..rejoined })
+}
+
+/// Asks the seeds and the former peers, as the server would, but without listening.
+fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerInfo, ServeError> {
+    let peers = [&settings.start_join_addrs[..], &former.peers].concat();
+    let (seeds, _) = names::resolve_seeds(&peers, &BTreeSet::new());
+    let tls = settings.network.start_tls()?.peers;
+    tls.iter().for_each(|tls| tls.set_members(peers.clone()));
+    let node = NodeId(random_u64().max(1));
+    let config =
+        PeerConfig { listeners: Vec::new(), node, seed: random_u64(), tls, tunnel_from: None };
+
+    runtime::block_on(Io::Epoll, async {
+        let replies = Rc::new(Replies::default());
+        let transport = PeerTransport::start(config, Rc::clone(&replies) as _)?;
+        let ask = async {
+            let mut idle = Vec::from_iter(seeds.addrs().into_iter().cloned());
+            loop {
+                idle.drain(..).for_each(|addr| transport.push_pull(addr, former.request()));
+                Timer::new(Duration::from_millis(Startup::INTERVAL_MS)).await;
+                for (addr, reply) in replies.0.take() {
+                    match reply.and_then(|bytes| former.successor_in(&bytes)) {
+                        Some(successor) => return successor,
+                        None => idle.push(addr),
+                    }
+                }
+            }
+        };
+        let successor = wait::within(ANSWER_TIMEOUT, ask).await;
+        transport.shutdown().await;
+
+        Ok(successor.ok_or(
+            "no cluster that has replaced this member's answers with a leader, so nothing was changed; run `mokv \
+             recover` on one survivor first. With TLS, give this member's settings, such as its --config-file",
+        )?)
+    })?
+}
+
+/// The ended exchanges, by address.
+#[derive(Default)]
+struct Replies(RefCell<Vec<(String, Option<Bytes>)>>);
+
+impl PeerEvents for Replies {
+    fn push_pull_request(&self, _: &str, _: Bytes) -> Option<Bytes> {
+        None
+    }
+
+    fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
+        self.0.borrow_mut().push((to.to_owned(), result.ok()));
+    }
+}

@@ -1,0 +1,88 @@
+//! `mokv recover` on real servers.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+
+use mokv::server::certificates::Authority;
+use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::{Site, url};
+use mokv_test_support::tls::{Files, trusting};
+use serde_json::json;
+
+async fn recover(cluster: &Cluster, number: usize, flags: &str) -> Ran {
+    let line = format!("recover --config-file={} {flags}", cluster.nodes[number].config.display());
+    cli::run(&mut cli::command(&line), b"").await
+}
+
+#[tokio::test]
+async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
+    let (mut cluster, authority) = (Cluster::empty(), Authority::new("authority").unwrap());
+    cluster.settings = Files::new(&cluster, &authority).settings();
+    cluster.options.tls = Some(trusting(&[&authority]));
+    let mut cluster = cluster.grow(1).await;
+    cluster.settings += "non-voter: true\n";
+    let standby = cluster.add_node();
+    cluster.start_node(standby);
+    cluster.wait_until_ready().await;
+    client_of(&cluster, standby).set("kept", "yes").await.unwrap();
+    recover(&cluster, standby, "--yes --lost=node-0").await.says(FAILED, "has a leader");
+
+    cluster.kill_all();
+    recover(&cluster, 0, "--rejoin").await.says(FAILED, "nothing was changed");
+    cluster.start_node(standby);
+    recover(&cluster, standby, "--yes").await.says(2, "--yes needs --lost");
+    recover(&cluster, standby, "--yes --lost=node-7")
+        .await
+        .says(FAILED, "exactly the silent members, node-0");
+    let output = recover(&cluster, standby, "--yes --lost=node-0").await.ok();
+    assert!(output.contains("node-1 leads a new cluster, at revision 1000000002"), "{output}");
+
+    recover(&cluster, 0, "--rejoin").await.ok();
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    let status = cluster.status(0).await.unwrap();
+    assert_eq!((status.keys, status.revision), (1, 1_000_000_002));
+}
+
+#[tokio::test]
+async fn a_survivor_with_etcds_flags_and_a_long_path_is_recovered_after_a_killed_command() {
+    let mut site = Site::new();
+    let dir = site.machine.path().join("long".repeat(40));
+    let data_dir = format!("--data-dir={}", dir.display());
+    site.start('a', "abc", &data_dir);
+    "bc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_voters("abc").await;
+    ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
+    site.servers.retain(|name, _| *name == 'a');
+
+    let (line, socket) = (format!("recover {data_dir}"), dir.join("recover.sock"));
+    let mut asking = cli::command(&line).stdin(Stdio::piped()).spawn().unwrap();
+    poll::until("it has a socket", READY_LIMIT, async || ensure(socket.exists(), "none")).await;
+    assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
+    site.run(&line).await.says(FAILED, "another `mokv recover` runs");
+    asking.kill().await.unwrap();
+    poll::until("the socket goes", READY_LIMIT, async || ensure(!socket.exists(), "it stays"))
+        .await;
+
+    // The majority must be missed for longer than the election timeout, which grows on a busy machine.
+    poll::until("it has a plan", READY_LIMIT, async || {
+        let ran = site.run(&format!("{line} --dry-run")).await;
+        ensure(ran.stdout.contains("silent members:   b,c"), ran.stderr)
+    })
+    .await;
+    let output = cli::run(&mut cli::command(&line), b"y\n").await.ok();
+    assert!(output.contains("etcdctl member add") && !socket.exists(), "{output}");
+    assert_eq!(site.get('a', "kept", 0), "new");
+    assert!(site.get('a', "kept", 3).contains("compacted"));
+
+    site.start('b', "abc", "");
+    assert!(site.until_exit('b').await.1.contains("mokv recover --rejoin"));
+    assert!(site.run("recover --rejoin --data-dir=b.etcd").await.ok().contains("member add"));
+    site.ok('a', "cluster/member/add", &json!({ "peerURLs": [url('b')] }));
+    site.start('b', "abc", "");
+    site.until_voters("ab").await;
+    assert_eq!(site.get('b', "kept", 0), "new");
+}
