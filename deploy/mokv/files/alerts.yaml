@@ -16,8 +16,8 @@ groups:
             down, cut off, or has stalled disks.
             Look at: how many servers run and reach each other on port 8401 (`mokv status`).
             Do: bring servers back until a majority runs; they elect a leader by themselves.
-            Only if a majority is lost for good, recover with --force-new-cluster
-            (docs/backup.md#recover-from-a-lost-majority).
+            Only if a majority is lost for good, run `mokv recover` on a survivor
+            (docs/lost-majority.md).
           runbook: docs/runbook.md#mokvnoleader
 
       - alert: MokvSecondCluster
