@@ -3,10 +3,12 @@
 import json
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import cluster
 import manual
-from cluster import helm, kubectl, run
+from cluster import Failed, helm, kubectl, run
 
 ROOT = cluster.HERE.parent.parent
 CHART = str(ROOT / "deploy/mokv")
@@ -49,8 +51,57 @@ def parent() -> str:
     return str(path)
 
 
-def follow(page: str, heading: str) -> str:
+def upgrade_with_helm_4() -> None:
+    """Helm 4 applies objects on the server, where each field has an owner. No node takes these pods."""
+
+    def upgrade(values: str, *flags: str) -> None:
+        run(os.environ["HELM_4"], "upgrade", "--install", "kv", CHART, "--reset-then-reuse-values", values, *flags)
+
+    def check(name: str, field: str, expected: str) -> None:
+        if (found := kubectl("get", name, f"--output=jsonpath={{.spec.{field}}}")) != expected:
+            raise Failed(f"{name} has the {field} {found}, not {expected}")
+
+    with namespace("helm-4"):
+        upgrade("--set=nodeSelector.node=none,archive.enabled=true,archive.url=s3://backups/kv")
+        upgrade("--set=archive.url=,archive.volume.persistentVolumeClaim.claimName=archive")
+        check("deployment/kv-mokv-archive", "strategy.type", "Recreate")
+
+        for replicas, flags in [("3", ["--force-conflicts"]), ("5", ["--set=replicas=5"])]:
+            kubectl("scale", "statefulset/kv-mokv", "--replicas=5")
+            upgrade("--set=logLevel=debug", *flags)
+            check("statefulset/kv-mokv", "replicas", replicas)
+    print("Helm 4 moves the archive to a volume, and upgrades after `kubectl scale`", flush=True)
+
+
+@contextmanager
+def namespace(name: str) -> Iterator[None]:
+    """Makes kubectl and Helm work in a new namespace during the block."""
+    kubectl("create", "namespace", name)
+    kubectl("config", "set-context", "--current", f"--namespace={name}")
+    yield
+    kubectl("config", "set-context", "--current", f"--namespace={cluster.NAMESPACE}")
+    kubectl("delete", "namespace", name, "--wait=false")
+
+
+def check_refusal(reason: str, *arguments: str) -> None:
+    """Fails unless Helm refuses a command for this reason."""
+    try:
+        helm(*arguments)
+    except Failed as refusal:
+        if reason not in str(refusal):
+            raise
+    else:
+        raise Failed(f"helm {' '.join(arguments)} was not refused")
+
+
+def follow(page: str, heading: str, **variables: str) -> str:
     """Runs the commands below a heading of the manual in one shell, and returns their output."""
+    # The commands name the chart as in a checkout, and may write files.
+    if not (cluster.CONTROL / "deploy").exists():
+        (cluster.CONTROL / "deploy").symlink_to(ROOT / "deploy")
+
     blocks = manual.scripts(page, heading)
-    path = f"PATH={cluster.PROGRAMS}:{os.path.dirname(os.environ['HELM'])}:{os.environ['PATH']}"
-    return run("env", f"--chdir={ROOT}", path, *blocks[0][:-1], "\n".join(block[-1] for block in blocks))
+    variables["PATH"] = f"{cluster.PROGRAMS}:{os.path.dirname(os.environ['HELM'])}:{os.environ['PATH']}"
+    settings = [f"{name}={value}" for name, value in variables.items()]
+    script = "\n".join(block[-1] for block in blocks)
+    return run("env", f"--chdir={cluster.CONTROL}", *settings, *blocks[0][:-1], script)

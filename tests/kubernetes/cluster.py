@@ -31,7 +31,7 @@ LOGS = WORK / "logs"
 CONTROL = WORK / "control-plane"
 
 NODES = [1, 2, 3]
-VOLUMES_PER_NODE = 12
+VOLUMES_PER_NODE = 20
 HOST = "10.97.0.1"
 URL = f"https://{HOST}:6443"
 ETCD = "http://127.0.0.1:2379"

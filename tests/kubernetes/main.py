@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import arrivals
 import certificates
 import charts
 import cluster
@@ -574,6 +575,9 @@ def check_network_policy(release: Release) -> None:
 
 STEPS: dict[str, Callable[[Release], None]] = {
     "released": released,
+    "helm-4": lambda _: charts.upgrade_with_helm_4(),
+    "go-program": lambda _: arrivals.go_program(),
+    "bitnami": lambda _: arrivals.bitnami(),
     "test": test,
     "upgrade": upgrade,
     "upgrade-twice": upgrade_twice,
@@ -602,13 +606,13 @@ STEPS: dict[str, Callable[[Release], None]] = {
 def main() -> int:
     began = time.monotonic()
     is_secure = "--secure" in sys.argv
-    steps = [name for name in STEPS if not (is_secure and name in {"released", "resize", "tls", "auth"})]
+    steps = [name for name in STEPS if not (is_secure and name in {"released", "bitnami", "resize", "tls", "auth"})]
     names = [name for name in sys.argv[1:] if name != "--secure"] or steps
     if unknown := [name for name in names if name not in steps]:
         print(f"cannot run: {' '.join(unknown)}; choose from: {' '.join(steps)}", file=sys.stderr)
         return 2
     try:
-        cluster.start()
+        cluster.start(arrivals.etcd_image())
         print(f"{len(cluster.NODES)} nodes are ready after {time.monotonic() - began:.1f} s", flush=True)
         release = Release(is_secure, charts.released()[-1] if "released" in names else charts.CHART)
         print(f"the release is ready after {time.monotonic() - began:.1f} s", flush=True)
