@@ -1,13 +1,17 @@
-"""Deletes a namespace's ConfigMaps and Deployments in the store of a running control plane, and undoes that."""
+"""Deletes a namespace's ConfigMaps and Deployments in the store of a running control plane, and undoes that.
+
+Then the store loses its majority, and `mokv recover` brings it back. The API server runs throughout.
+"""
 
 import argparse
 import os
+import shutil
 import subprocess
 from typing import Any
 
 from control_plane import CONFIG_MAPS, DEPLOYMENTS, DIRECTORIES, Phase
-from kubernetes import PODS
-from sandbox import Failed, flags, sandbox
+from kubernetes import ELECTED, PODS
+from sandbox import Failed, flags, sandbox, until
 
 SETTINGS = 300
 REWRITTEN = "settings-7"
@@ -29,6 +33,41 @@ class Undo(Phase):
         if (now := self._api.leases()) != leases:
             raise Failed(f"a component lost its lease: {leases} became {now}")
         self._api.check_store_errors()
+
+    def recover(self) -> None:
+        """The survivor lacks a write that the API server has cached, so that cache must be built again."""
+        box, store = self._box, self._store
+        survivor, *lost = store.members
+        # These exit by themselves if an outage outlasts their leader lease.
+        for component in ELECTED:
+            box.kill(component)
+
+        # The survivor applies all earlier writes for this read, and stores them as it stops.
+        expected = self._objects(resource_version="")
+        store.call("KV", "Range", survivor, key=b"k")
+        box.terminate(survivor)
+        last = self._api.create(CONFIG_MAPS, "lost", {})
+        box.until("the API server has cached the last write", lambda: (CONFIG_MAPS, "lost") in self._objects())
+        for member in lost:
+            box.kill(member)
+            shutil.rmtree(box.directory / member)
+
+        store.start(survivor)
+        recover = [os.environ["MOKV"], "recover", f"--data-dir={survivor}"]
+        until("the survivor can be recovered", lambda: self._run(*recover, "--dry-run") or True, retried=(Failed,))
+        self._run(*recover, "--yes", f"--lost={','.join(lost)}")
+        box.until("the API server's cache has the survivor's objects", lambda: self._objects() == expected)
+        first = self._api.create(CONFIG_MAPS, "recovered", {})
+        if int(first["metadata"]["resourceVersion"]) <= int(last["metadata"]["resourceVersion"]):
+            raise Failed(f"a resource version repeats: {last} was followed by {first}")
+        self._report("recovered from one of three: the same API server takes writes, and has dropped the lost one")
+
+        for member in lost:
+            store.start(member)
+        store.wait_until_ready()
+        self._api.start_controllers()
+        self._roll_out("4")
+        self._check_objects()
 
     def _delete_and_undo(self, version: str, source: list[str]) -> None:
         """Without a source, the undo reads the cluster's history."""
@@ -73,10 +112,12 @@ class Undo(Phase):
         options = flags(
             endpoints=",".join(store.endpoints.values()), cacert=self._box.ca, cert=store.certificate, key=store.key
         )
-        command = [os.environ["MOKV"], *words, *options]
+        return self._run(os.environ["MOKV"], *words, *options)
+
+    def _run(self, *command: str) -> str:
         ran = subprocess.run(command, cwd=self._box.directory, env={}, capture_output=True, text=True, check=False)
         if ran.returncode:
-            raise Failed(f"mokv {' '.join(words)} exits with {ran.returncode}: {ran.stderr}")
+            raise Failed(f"{' '.join(command)} exits with {ran.returncode}: {ran.stderr}")
         return ran.stdout
 
 
@@ -86,7 +127,9 @@ def content(item: Any) -> tuple[Any, ...]:
 
 def main() -> None:
     with sandbox("undo-kubernetes") as box:
-        Undo(box, "mokv", argparse.Namespace(nodes=3, pods=10, no_kwok=True)).undo()
+        phase = Undo(box, "mokv", argparse.Namespace(nodes=3, pods=10, no_kwok=True))
+        phase.undo()
+        phase.recover()
 
 
 if __name__ == "__main__":
