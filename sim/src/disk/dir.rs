@@ -205,8 +205,10 @@ impl Dir<'_> {
         let bytes = &self.disk.bytes;
         let mut dirs = Vec::from_iter(doomed.iter().filter_map(|path| {
             let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-            let is_data =
-                matches!(FileName::parse(name), Some(FileName::Segment(_) | FileName::Snapshot(_)));
+            let is_data = match FileName::parse(name) {
+                Some(FileName::Snapshot(index)) => !has_later_snapshot(bytes, dir, index),
+                file => matches!(file, Some(FileName::Segment(_))),
+            };
             (is_data && bytes.bytes_of(path).is_ok()).then_some(dir)
         }));
         dirs.dedup();
@@ -323,6 +325,17 @@ fn holding(disk: &CrashDisk, dir: &str) -> Option<Holding> {
     let found = salvage(&Within(disk, dir), true).ok()?;
     let term = found.entries.last().map_or(found.snapshot.term, |entry| entry.term());
     (found.last() > Index(0)).then_some(Holding { cluster, index: found.last(), term })
+}
+
+/// Returns whether a folder has a snapshot after `index`, also after a power loss. No recovery reads an earlier one.
+fn has_later_snapshot(disk: &CrashDisk, dir: &str, index: Index) -> bool {
+    let mut durable = disk.clone();
+    durable.lose_names();
+
+    let is_later = |name: &String| matches!(FileName::parse(name), Some(FileName::Snapshot(other)) if other > index);
+    [disk, &durable]
+        .iter()
+        .all(|disk| disk.names_in(dir).is_ok_and(|names| names.iter().any(is_later)))
 }
 
 fn origin_in(file: &[u8]) -> u64 {
