@@ -49,7 +49,7 @@ function quorumFinding(overview) {
   if (!members.length) return { tone: "bad", title: "No cluster.", text: "This server has not joined one yet.", topic: "quorum" };
   if (!leader_id) {
     const [title, cause] = spare < 0 ? ["No quorum.", `${tally}, and ${up - spare} are needed`] : ["No leader.", `${tally}, but this member knows no leader`];
-    const remedy = spare < 0 ? " Start the missing members. If they are lost for good, recover with --force-new-cluster." : "";
+    const remedy = spare < 0 ? " Start the missing members. If they are lost for good, run mokv recover on a survivor, or use --force-new-cluster." : "";
     return { tone: "bad", title, text: `${cause}. Writes and linearizable reads fail.${silent}${remedy}`, topic: "quorum" };
   }
   if (spare <= 0 && up < voters.length) {
