@@ -89,7 +89,9 @@ pub(crate) enum Refusal {
         "the cluster has {MAX_MEMBERS} members, which is the limit; remove one with `mokv remove`"
     )]
     TooManyMembers,
-    #[error("the server's format or addresses are not known yet")]
+    #[error(
+        "the server's format or addresses are not known yet; check DNS, and that it reaches the leader's peer port"
+    )]
     Unintroduced,
     #[error("the learner has not caught up")]
     Behind,

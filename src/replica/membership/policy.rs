@@ -757,7 +757,7 @@ mod tests {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.hear_of(4, "n4", gossip::State::Alive);
         scene.formats.remove(&NodeId(4));
-        assert_eq!((scene.change(), scene.view().obstacles().len()), (None, 0));
+        assert_eq!((scene.change(), scene.view().obstacles().len()), (None, 1));
         for older in 0..Format::LATEST.0 {
             scene.formats.insert(NodeId(4), Format(older));
             assert_eq!((scene.change(), scene.view().obstacles().len()), (None, 1));
