@@ -55,7 +55,7 @@ fn a_transfer_prefers_a_voter_whose_disk_was_slow_to_one_that_is_behind() {
     cluster.run_for(3_000);
     let (slow, late) = (cluster.id(1), cluster.id(2));
     let fitness = |cluster: &Cluster, id| cluster.replica(0).raft().rank_of(id).fitness;
-    assert_eq!(fitness(&cluster, slow), Fitness::Slow);
+    cluster.run_until("the leader knows", |cluster| fitness(cluster, slow) == Fitness::Slow);
 
     cluster.start(2);
     cluster.world.hosts[2].log_hung_until_us = u64::MAX;
