@@ -119,8 +119,10 @@ impl<T: Keyed> Table<T> {
         let hash = self.hasher.hash_one(key);
         let slot = &mut self.slots[slot_of(hash)];
         let (removed, _) = slot.find_entry(hash, |element| element.key() == key).ok()?.remove();
-        if slot.capacity() > 8 * (slot.len() + 1) {
-            slot.shrink_to(2 * slot.len(), |other| self.hasher.hash_one(other.key()));
+
+        // The capacity would hide the waste: the tombstones of removed keys lower it.
+        if slot.num_buckets() > 4 * (slot.len() + 2) {
+            slot.shrink_to(slot.len() * 3 / 2, |other| self.hasher.hash_one(other.key()));
         }
         Some(removed)
     }
@@ -162,4 +164,28 @@ fn touch<'a, T: Keyed + 'a>(elements: impl Iterator<Item = &'a T>) {
 /// hashbrown uses the lowest and the highest bits of a hash.
 fn slot_of(hash: u64) -> usize {
     (hash >> 40) as usize % SLOTS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Keyed for [u8; 4] {
+        fn key(&self) -> &[u8] {
+            self
+        }
+    }
+
+    #[test]
+    fn a_slot_that_was_full_shrinks_with_its_keys() {
+        let mut table = Table::new(1);
+        let is_in_first = |key: &[u8; 4]| slot_of(table.hasher.hash_one(key.key())) == 0;
+        let keys = Vec::from_iter((0..).map(u32::to_be_bytes).filter(is_in_first).take(220));
+        keys.iter().for_each(|key| _ = table.insert(*key));
+        assert_eq!(table.slots[0].num_buckets(), 256);
+
+        keys[20..].iter().for_each(|key| _ = table.remove(key));
+        assert_eq!(table.slots[0].num_buckets(), 64);
+        assert!(keys[..20].iter().all(|key| table.get(key).is_some()));
+    }
 }
