@@ -28,6 +28,7 @@ PORT = 8400
 SETTLE_LIMIT_S = 180
 WATCH_PERIOD_S = 0.2
 MIN_BACKED_UP_KEYS = 100
+REVISION_BUMP = 1_000_000_000
 SERVICE = f"{SET}.{NAMESPACE}.svc.cluster.local:{PORT}"
 # The nodes' default seccomp profile blocks io_uring, and the namespace demands a profile.
 VALUES = {"image.repository": "mokv", "image.tag": "one", "seccompInstaller.enabled": "true"}
@@ -321,21 +322,47 @@ def resize(release: Release) -> None:
 
 
 def lose_majority(release: Release) -> None:
-    """Pods 0 and 2 lose their volumes at once. The manual's commands recover from pod 1."""
-    load, watch, lost = release.load, release.watch, [f"{SET}-0", f"{SET}-2"]
-    with release.step("lost majority", most_down=None):
-        until("the clients have written", lambda: len(load.written) >= MIN_BACKED_UP_KEYS, SETTLE_LIMIT_S)
-        load.stop()
-        load.check(endpoints()[f"{SET}-1"])
-        kubectl("delete", "pvc", *(f"data-{pod}" for pod in lost), "--wait=false")
-        kubectl("delete", "pod", *lost, "--grace-period=1")
-        survivor = endpoints()[f"{SET}-1"]
-        until("the majority is lost", lambda: (it := status(survivor)) and not it.leader, SETTLE_LIMIT_S)
-        watch.catch_up()
-        watch.clusters = set()
-        said = charts.follow("lost-majority.md", "With the Helm chart")
+    """Pod 0 returns empty. Pod 2 is away during `mokv recover`, and then returns with its old data."""
+    away = f"{SET}-2"
+    node = node_of(away)
+    kubectl("cordon", node)
+    with majority_lost(release, "lost majority", emptied=[f"{SET}-0"]) as revision:
+        charts.follow("lost-majority.md", "With the Helm chart")
+        written = Client(release.load).call("Set", kv_pb2.SetRequest(key=f"{users.PREFIX}recovered"))
+        if written.revision <= revision + REVISION_BUMP:
+            raise Wrong(f"the revision has only risen from {revision} to {written.revision}")
+
+        kubectl("uncordon", node)
+        fenced = "has replaced this member's cluster"
+        until("pod 2 is fenced", lambda: fenced in kubectl("logs", away), SETTLE_LIMIT_S, (Failed,))
+        charts.follow("lost-majority.md", "Replace the remaining pods")
+
+
+def force_by_flag(release: Release) -> None:
+    with majority_lost(release, "lost majority, by the flag", emptied=[f"{SET}-0", f"{SET}-2"]):
+        said = charts.follow("lost-majority.md", "In the chart, by the flag")
         if "the log ends in term" not in said or "forced a new cluster" not in said:
             raise Wrong(f"the recovery says: {said}")
+
+
+@contextmanager
+def majority_lost(release: Release, name: str, emptied: list[str]) -> Iterator[int]:
+    """Deletes pods 0 and 2 at once, and yields the last revision. The block must recover all writes from pod 1."""
+    load, watch, survivor = release.load, release.watch, endpoints()[f"{SET}-1"]
+    with release.step(name, most_down=None):
+        until("the clients have written", lambda: len(load.written) >= MIN_BACKED_UP_KEYS, SETTLE_LIMIT_S)
+        load.stop()
+        revision = Client(load).call("Set", kv_pb2.SetRequest(key=f"{users.PREFIX}last")).revision
+        load.check(survivor)
+
+        kubectl("delete", "pvc", *(f"data-{pod}" for pod in emptied), "--wait=false")
+        kubectl("delete", "pod", f"{SET}-0", f"{SET}-2", "--grace-period=1")
+        until("the majority is lost", lambda: (it := status(survivor)) and not it.leader, SETTLE_LIMIT_S)
+        until("pod 0 is back", lambda: (it := endpoints().get(f"{SET}-0")) and status(it), SETTLE_LIMIT_S)
+        watch.catch_up()
+        watch.clusters = set()
+        yield revision
+
         release.settle()
         for endpoint in endpoints().values():
             load.check(endpoint)
@@ -591,6 +618,7 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "crash": crash,
     "lose-volume": lose_volume,
     "lost-majority": lose_majority,
+    "force-by-flag": force_by_flag,
     "resize": resize,
     "bad-image": bad_image,
     "reinstall": reinstall,
