@@ -1,4 +1,7 @@
-"""Runs the commands of docs/production.md, in an empty network namespace. A machine is a mount namespace in it."""
+"""Builds the cluster of docs/production.md in an empty network namespace, and follows the manual's procedures on it.
+
+With RELEASED_BINARY, the machines begin with that release. Otherwise the upgrade installs the same one again.
+"""
 
 import json
 import os
@@ -8,95 +11,15 @@ import ssl
 import urllib.parse
 from pathlib import Path
 
+import procedures
 import user_commands
 from cluster import DIRECT, ETCDCTL_TIMEOUTS
-from manual import DOCS
-from sandbox import Failed, Sandbox, sandbox
+from machines import NUMBERS, ROOT, STEP, boot, execute, follow, on, read, succeed
+from sandbox import Sandbox, sandbox
 from tutorial import run
 
-ROOT = DOCS.parent
-NUMBERS = [1, 2, 3]
 MAX_COMMANDS = 10
-ARCHIVE = "/var/lib/mokv-archive"
-# The prompt, the command with its continued lines, and its output.
-PROMPT = r"(?:\$|[\w-]+#)"
-STEP = re.compile(rf"^({PROMPT}) ((?:.*\\\n)*.*)\n((?:(?!{PROMPT} |```).*\n)*)", re.MULTILINE)
 FILE = re.compile(r"^```\w+\n# (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-DATE = re.compile(r"\d{4}-\d\d-\d\d")
-MACHINE = """
-cd "$0"
-mkdir -p layers
-mount -t tmpfs layers layers
-mkdir layers/upper layers/work
-mount -t overlay etc -o lowerdir=/etc,upperdir=layers/upper,workdir=layers/work /etc
-mkdir -p /etc/systemd/system
-for path in /var/lib /var/cache /var/log /usr/local/bin; do mkdir -p ".$path"; mount --bind ".$path" "$path"; done
-echo booted
-exec sleep infinity
-"""
-
-
-def succeed(box: Sandbox, command: str) -> str:
-    printed = run(box, f"{{ {command}\n}} && echo SUCCEEDED")
-    if not printed.endswith("SUCCEEDED\n"):
-        raise Failed(f"$ {command}\n{printed}")
-    return printed.removesuffix("SUCCEEDED\n")
-
-
-def boot(box: Sandbox, number: int) -> None:
-    name = f"node-{number}"
-    succeed(box, f"ip address add 10.0.0.{number}/32 dev lo && mkdir {name}")
-    succeed(box, f"ln -s ../mokv {name}/mokv && ln -s '{ROOT}/packaging' {name}/systemd")
-    box.start(name, ["unshare", "--mount", "sh", "-ec", MACHINE, name])
-    box.until(f"{name} has its mounts", lambda: "booted" in box.log(name).read_text())
-
-
-def enter(box: Sandbox, machine: str) -> list[str]:
-    return ["nsenter", "--mount", "--wd", f"--target={box.processes[machine].pid}"]
-
-
-def on(box: Sandbox, machine: str, command: str) -> str:
-    return succeed(box, f"{' '.join(enter(box, machine))} sh -ec '{command}'")
-
-
-def start_unit(box: Sandbox, machine: str, unit: str) -> None:
-    """Starts a unit with its user, directories and variables."""
-    text = on(box, machine, f"cat /etc/systemd/system/{unit}.service")
-    settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
-    user = dict(settings)["User"]
-    steps = {
-        "Environment": "export {}",
-        "EnvironmentFile": ". {}",
-        "StateDirectory": f"install -d -o {user} -m 700 /var/lib/{{}}",
-        "CacheDirectory": f"install -d -o {user} -m 700 /var/cache/{{}}",
-    }
-    lines = [steps[key].format(value) for key, value in settings if key in steps]
-    lines += ["cd /", f"exec setpriv --reuid={user} --regid={user} --clear-groups {dict(settings)['ExecStart']}"]
-    box.start(f"{machine}.{unit}", [*enter(box, machine), "sh", "-aec", "\n".join(lines)])
-
-
-def execute(box: Sandbox, prompt: str, command: str, shown: str) -> None:
-    machine = prompt.removesuffix("#")
-    if command == "systemctl reload prometheus":
-        shutil.copy(ROOT / "deploy/mokv/files/alerts.yaml", box.directory)
-        # A new Prometheus records no alert in its first two evaluations.
-        succeed(box, "echo 'global: {evaluation_interval: 2s}' >>prometheus.yml")
-        options = ["--config.file=prometheus.yml", "--storage.tsdb.path=series", "--web.listen-address=127.0.0.1:9090"]
-        box.start("prometheus", [os.environ["PROMETHEUS"], *options])
-    elif command.startswith("systemctl enable --now "):
-        start_unit(box, machine, command.split()[-1])
-    elif prompt != "$":
-        succeed(box, f"cp -r tls/{machine} cluster.yaml archive* {machine}/")
-        on(box, machine, command)
-    elif DATE.sub("", printed := succeed(box, command)) != DATE.sub("", shown):
-        raise Failed(f"$ {command}\nprinted:\n{printed}\nbut the page shows:\n{shown}")
-
-
-def follow(box: Sandbox, text: str) -> None:
-    """Runs the commands of a part of the page. Those for node-1 are repeated for the others."""
-    for step in STEP.findall(text):
-        for number in NUMBERS if "node-1" in step[0] + step[1] else [1]:
-            execute(box, *(re.sub(r"(node-|10\.0\.0\.)1", rf"\g<1>{number}", part) for part in step))
 
 
 def certificates() -> set[str]:
@@ -104,27 +27,10 @@ def certificates() -> set[str]:
 
 
 def renew_under_load(box: Sandbox, text: str) -> None:
-    # Each write opens new connections. A failed one ends its writer, and so the test.
-    writer = 'source ./variables; until [[ -e stop ]]; do mokv incr "app/$0"; done; echo stopped; exec sleep infinity'
-    writers = ["writer-1", "writer-2"]
-    for name in writers:
-        box.start(name, ["bash", "-ec", writer, name])
-
-    def writes(name: str) -> int:
-        return len(re.findall(r"^\d+$", box.log(name).read_text(), re.MULTILINE))
-
-    box.until("all write", lambda: all(map(writes, writers)))
-    old = certificates()
-    follow(box, text)
-    box.until("all members show new certificates", lambda: not certificates() & old)
-    before = max(map(writes, writers))
-    box.until("the writes go on", lambda: min(map(writes, writers)) > before + 10)
-
-    box.write("stop", "")
-    box.until("the writers stop", lambda: all("stopped" in box.log(name).read_text() for name in writers))
-    for name in writers:
-        assert int(succeed(box, f"mokv get app/{name}")) == writes(name), name
-    print(f"none of {sum(map(writes, writers))} writes failed during the renewal")
+    with procedures.under_load(box, "renewal"):
+        old = certificates()
+        follow(box, text, repeats=True)
+        box.until("all members show new certificates", lambda: not certificates() & old)
 
 
 def query(expression: str) -> list[object]:
@@ -150,7 +56,7 @@ urllib.request.urlopen("{url}/version", context=context)
 
     # The console of one member must report the wrong certificate of another.
     succeed(box, "mokv tls member node-2 elsewhere.example.com --renew")
-    execute(box, "node-2#", "cp node-2/tls.crt /etc/mokv/tls/", "")
+    execute(box, "node-2#", "cp node-2/tls.crt /etc/mokv/tls/")
     certutil = "certutil -d sql:.pki/nssdb"
     succeed(box, f"mkdir -p .pki/nssdb && {certutil} -N --empty-password && {certutil} -A -n ca -t C,, -i tls/ca.crt")
     browser = f"node '{ROOT}/tests/console/sign-in.js' {shutil.which('chromium')} {url}"
@@ -158,8 +64,25 @@ urllib.request.urlopen("{url}/version", context=context)
     print("etcdctl, curl, Python 3.13 and Chromium accept the certificates")
 
 
+def check_unusable_files(box: Sandbox, renewal: str) -> None:
+    """Gives one member the certificate of another, and one a file that only root can read."""
+
+    def reported() -> list[str]:
+        return re.findall(r"(node-\d): the certificate or key files cannot be used", run(box, "mokv status"))
+
+    alerts = 'ALERTS{alertname="MokvCertificateFilesUnusable"}'
+    on(box, "node-2", "install -o mokv -m 600 ../tls/node-1/tls.crt /etc/mokv/tls/")
+    on(box, "node-3", "install -m 600 node-3/tls.crt /etc/mokv/tls/")
+    box.until("two alerts report the files", lambda: len(query(alerts)) == 2)
+    assert reported() == ["node-2", "node-3"]
+
+    follow(box, renewal, repeats=True)
+    box.until("the warnings end", lambda: not query(alerts) and not reported())
+    print("the status and an alert report unusable certificate files until they are replaced")
+
+
 def main() -> None:
-    page = (DOCS / "production.md").read_text().replace("s3://backups/mokv", ARCHIVE)
+    page = read("production.md")
     set_up, rest = page.split("\n## Checklist\n")
     commands = [command for _, command, _ in STEP.findall(set_up) if "install " not in command]
     assert len(commands) <= MAX_COMMANDS, commands
@@ -173,19 +96,29 @@ def main() -> None:
 
         for number in NUMBERS:
             boot(box, number)
-        follow(box, set_up)
-        box.until("all members serve", lambda: run(box, "mokv status &>/dev/null && echo healthy"))
+            if released := os.environ.get("RELEASED_BINARY"):
+                succeed(box, f"ln -sf '{released}' node-{number}/mokv")
+        follow(box, set_up, repeats=True)
+        procedures.wait_until_healthy(box)
         for command in re.findall(r"\. \| `(mokv .*?)`", rest):
             succeed(box, f"{command} --timeout 50s")
         print(f"{len(commands)} commands make a cluster that passes the commands of the checklist")
 
+        procedures.upgrade(box)
         renew_under_load(box, rest)
-        revision = json.loads(succeed(box, "mokv set app/last v -o json"))["revision"]
-        archived = re.compile(rf"restorable\s+\d+\s+{revision}\s")
-        box.until("the archive is current", lambda: archived.search(run(box, f"mokv archive status node-3{ARCHIVE}")))
+        procedures.wait_for_archive(box)
         box.until("Prometheus scrapes all four targets", lambda: query("sum(up) == 4"))
+        check_unusable_files(box, rest)
         check_other_programs(box)
         box.until("an alert names the wrong certificate", lambda: query('ALERTS{alertname="MokvCertificateLacksHost"}'))
+        succeed(box, "mokv tls member node-2 10.0.0.2 --renew")
+        execute(box, "node-2#", "cp node-2/tls.crt /etc/mokv/tls/")
+        procedures.wait_until_healthy(box)
+
+        procedures.restore(box)
+        procedures.recover(box)
+        procedures.replace(box)
+        box.until("Prometheus scrapes the new machine", lambda: query('sum(up{instance=~"10.0.0.5:.*"}) == 2'))
 
 
 if __name__ == "__main__":
