@@ -73,7 +73,7 @@ async fn a_survivor_with_etcds_flags_and_a_long_path_is_recovered_after_a_killed
         ensure(ran.stdout.contains("silent members:   b,c"), ran.stderr)
     })
     .await;
-    let output = cli::run(&mut cli::command(&line), b"y\n").await.ok();
+    let output = cli::run(cli::command(&line).env("MOKV_BOOTSTRAP_EXPECT", "3"), b"y\n").await.ok();
     assert!(output.contains("etcdctl member add") && !socket.exists(), "{output}");
     assert_eq!(site.get('a', "kept", 0), "new");
     assert!(site.get('a', "kept", 3).contains("compacted"));

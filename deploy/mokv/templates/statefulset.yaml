@@ -112,9 +112,6 @@ spec:
               value: {{ include "mokv.ownEndpoint" . | quote }}
             - name: MOKV_DATA_DIR
               value: {{ include "mokv.dataDir" . }}
-            {{- /* Commands that read the server's settings refuse MOKV_BOOTSTRAP_EXPECT without seeds. */}}
-            - name: MOKV_START_JOIN_ADDRS
-              value: {{ include "mokv.seeds" . | quote }}
             {{- with include "mokv.clientVariables" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use super::doctor::examined;
 use crate::backup::MAX_BUMPED_REVISION;
-use crate::cli::config::ServeArgs;
+use crate::cli::config::{ServeArgs, given_data_dir};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::confirm_blocking;
@@ -52,10 +52,15 @@ pub(crate) struct RecoverArgs {
 
 pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
-    let settings = examined(&args.serve, &args.etcd, &env)?.settings;
+    let settings = || examined(&args.serve, &args.etcd, &env).map(|server| server.settings);
     if args.rejoin {
-        return rejoin(&settings, args.dry_run);
+        return rejoin(&settings()?, args.dry_run);
     }
+    let dir = match given_data_dir(&args.serve)? {
+        Some(dir) if args.etcd.is_empty() => dir,
+        _ => settings()?.data_dir,
+    };
+
     let lost = BTreeSet::from_iter(
         args.lost.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()),
     );
@@ -65,8 +70,8 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
         ));
     }
 
-    let failed = |error| about(&settings.data_dir, error);
-    let session = Session::open(&settings.data_dir).map_err(failed)?;
+    let failed = |error| about(&dir, error);
+    let session = Session::open(&dir).map_err(failed)?;
     tell("mokv: asking the other members");
     let plan = session
         .plan()

@@ -21,7 +21,7 @@ pub(super) mod yaml;
 
 pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
-pub(super) use resolve::{Resolved, resolve, resolve_with};
+pub(super) use resolve::{Resolved, given_data_dir, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
 #[cfg(test)]
 pub(super) use {sources::HEADING, table::SETTINGS};

@@ -1,6 +1,7 @@
 //! Turns the texts of the settings into valid settings, and warns of those that are probably not meant.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use super::former;
 use super::layer::{ConfigError, Given, Layer};
@@ -32,6 +33,17 @@ pub(crate) fn resolve_with(
     env: &dyn Fn(&str) -> Option<OsString>,
 ) -> Result<Resolved, ConfigError> {
     apply(Settings::default(), merge(args, env)?, Options::derive_network)
+}
+
+/// Returns the data directory, if a source gives one. The other settings need not make a whole server: in its container,
+/// a command gets the server's variables, but not its flags.
+pub(crate) fn given_data_dir(args: &ServeArgs) -> Result<Option<PathBuf>, ConfigError> {
+    let mut merged = merge(args, &|name| std::env::var_os(name))?;
+    merged.retain(|name, _| *name == "data-dir");
+    if merged.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(apply(Settings::default(), merged, Options::derive_network)?.settings.data_dir))
 }
 
 /// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
