@@ -3,7 +3,6 @@
 use super::blank::{self, LossTimer, is_blank};
 use super::discovery::Discovery;
 use super::newcomer::{LISTEN_MS, Newcomer};
-use super::recovery::leaderless_log_end;
 use super::reminder::{PATIENCE_MS, Reminder};
 use super::scope::{Effect, Scope};
 use super::search::Search;
@@ -16,8 +15,8 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::store::Store;
 use crate::types::{
-    Acceptor, ClusterId, Entry, Format, HardState, Index, Member, MemberState, NodeId, ServerInfo,
-    ServerState, StateReply, StateRequest, Term,
+    Acceptor, ClusterId, Entry, Format, HardState, Index, LogEnd, Member, MemberState, NodeId,
+    ServerInfo, ServerState, StateReply, StateRequest, Term,
 };
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
@@ -358,6 +357,12 @@ fn admits_non_voters<R>(cx: &Scope<'_, R>) -> bool {
     let mut voters = configuration.voters.iter().chain(&configuration.outgoing);
     cx.format >= Format::SEATED
         && voters.all(|id| supports(*id).unwrap_or_else(|| leader_supports && is_dead(*id)))
+}
+
+/// Returns the end of the log of a member that has no leader. Under a leader, it would change with each answer.
+fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
+    let last = raft.outline().last;
+    raft.leadership().1.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
 }
 
 /// Returns the reply of the member `own`, with what its configuration says about the asker.

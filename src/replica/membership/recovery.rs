@@ -15,7 +15,6 @@ use thiserror::Error;
 
 use super::lifecycle::Lifecycle;
 use super::scope::Scope;
-use crate::raft::Raft;
 use crate::types::{Configuration, LogEnd, MemberState, NodeId, ServerInfo};
 
 /// The time for which the other members are asked before a force. They may be starting, or electing a leader.
@@ -182,12 +181,6 @@ pub(crate) fn serves_in_place(
         && server
             .as_member()
             .is_some_and(|other| other.has_leader && !own.replaces.contains(&other.cluster))
-}
-
-/// Returns the end of the log of a member that has no leader. Under a leader, it would change with each answer.
-pub(super) fn leaderless_log_end(raft: &Raft) -> Option<LogEnd> {
-    let last = raft.outline().last;
-    raft.leadership().1.is_none().then_some(LogEnd { term: last.term.0, index: last.index.0 })
 }
 
 /// The round of questions of a running member.
