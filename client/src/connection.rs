@@ -48,8 +48,15 @@ pub(crate) struct Connection {
 #[derive(Debug, Default)]
 struct State {
     /// Empty for a server or proxy that does not serve `Admin.Status`.
-    cluster: OnceCell<String>,
+    cluster: OnceCell<Lineage>,
     is_closed: AtomicBool,
+}
+
+/// The id of a cluster, and those of the clusters from which it was recovered.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lineage {
+    pub(crate) id: String,
+    pub(crate) former_ids: Vec<String>,
 }
 
 impl Connection {
@@ -94,12 +101,15 @@ impl Connection {
         let ask = || async {
             match AdminClient::new(self.channel.clone()).status(StatusRequest {}).await {
                 Ok(status) if status.get_ref().cluster_id.is_empty() => Err(None),
-                Ok(status) => Ok(status.into_inner().cluster_id),
+                Ok(status) => {
+                    let status = status.into_inner();
+                    Ok(Lineage { id: status.cluster_id, former_ids: status.former_cluster_ids })
+                }
                 Err(status) if status.source().is_some() => Err(Some(status)),
                 Err(status)
                     if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
                 {
-                    Ok(String::new())
+                    Ok(Lineage::default())
                 }
                 Err(_) => Err(None),
             }
@@ -115,7 +125,12 @@ impl Connection {
 
     /// Returns the cluster id, if it is known.
     pub(crate) fn cluster(&self) -> Option<&str> {
-        self.state.cluster.get().map(String::as_str)
+        self.lineage().map(|cluster| cluster.id.as_str())
+    }
+
+    /// Returns the same with the ids of its predecessors.
+    pub(crate) fn lineage(&self) -> Option<&Lineage> {
+        self.state.cluster.get()
     }
 
     /// Returns whether a call found the connection closed, or could not open it. The pool then replaces it.
@@ -125,7 +140,10 @@ impl Connection {
 
     #[cfg(test)]
     pub(crate) fn assume_cluster(&self, id: &str) {
-        self.state.cluster.set(id.to_owned()).expect("the connection is new");
+        self.state
+            .cluster
+            .set(Lineage { id: id.to_owned(), former_ids: Vec::new() })
+            .expect("the connection is new");
     }
 }
 

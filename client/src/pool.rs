@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::connection::{Connection, TlsSource};
+use crate::connection::{Connection, Lineage, TlsSource};
 use crate::failure::{Error, Intent};
 use crate::options::Options;
 use crate::pipeline::Pipelines;
@@ -159,16 +159,23 @@ impl Pool {
         (!is_claimed).then(|| state.candidates(Intent::Read, &self.seeds).cloned().collect())
     }
 
-    /// Changes to another cluster if all seeds lead there, and no address leads to the present one.
-    /// `clusters` has the id at each address that answered.
-    pub(crate) fn end_survey(&self, clusters: &BTreeMap<String, String>) {
+    /// Changes to another cluster if no address leads to the present one. `clusters` has the answer at each address.
+    ///
+    /// A stranger may have taken one address during an outage, so all seeds must lead to the new cluster. After a
+    /// lost majority most seeds never answer again, so one is enough if its cluster was recovered from the present one.
+    pub(crate) fn end_survey(&self, clusters: &BTreeMap<String, Lineage>) {
         let mut state = self.lock();
         state.is_surveying = false;
-        if let Some(new) = clusters.get(&self.seeds[0])
-            && self.seeds.iter().all(|seed| clusters.get(seed) == Some(new))
-            && clusters.values().all(|cluster| Some(cluster) != state.cluster.as_ref())
-        {
-            *state = State { cluster: Some(new.clone()), ..State::default() };
+        let is_present = |id: &String| state.cluster.as_ref() == Some(id);
+        if clusters.values().any(|cluster| is_present(&cluster.id)) {
+            return;
+        }
+
+        let at_seeds = Vec::from_iter(self.seeds.iter().filter_map(|seed| clusters.get(seed)));
+        let is_proven = at_seeds.len() == self.seeds.len()
+            || at_seeds.iter().any(|cluster| cluster.former_ids.iter().any(is_present));
+        if is_proven && at_seeds.iter().all(|cluster| cluster.id == at_seeds[0].id) {
+            *state = State { cluster: Some(at_seeds[0].id.clone()), ..State::default() };
         }
     }
 
@@ -336,6 +343,11 @@ mod tests {
         }
     }
 
+    fn answer(addr: &str, id: &str, former_ids: &[&str]) -> (String, Lineage) {
+        let former_ids = former_ids.iter().map(ToString::to_string).collect();
+        (addr.to_owned(), Lineage { id: id.to_owned(), former_ids })
+    }
+
     fn pool_of_three() -> Pool {
         let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
         learn(
@@ -387,10 +399,26 @@ mod tests {
             (&[("a:1", "new"), ("b:1", "new"), ("c:1", "ours")], false),
             (&[("a:1", "new"), ("b:1", "new")], true),
         ] {
-            pool.end_survey(&answers.iter().map(|&(addr, id)| (addr.into(), id.into())).collect());
+            pool.end_survey(&answers.iter().map(|&(addr, id)| answer(addr, id, &[])).collect());
             let connection = pool.connection("b:1").expect("valid");
             connection.assume_cluster("new");
             assert_eq!(pool.admit("b:1", &connection), is_admitted, "{answers:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_recovered_cluster_is_admitted_at_one_seed_once_the_old_one_is_gone() {
+        let pool = Pool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
+        learn(&pool, &[server("a:1", true, true), server("c:1", false, true)]);
+        let recovered = || answer("b:1", "new", &["ours", "interim"]);
+        for (answers, cluster) in [
+            (vec![answer("b:1", "new", &["theirs"])], "ours"),
+            (vec![recovered(), answer("c:1", "ours", &[])], "ours"),
+            (vec![recovered(), answer("a:1", "rival", &["ours"])], "ours"),
+            (vec![recovered()], "new"),
+        ] {
+            pool.end_survey(&answers.into_iter().collect());
+            assert_eq!(pool.lock().cluster.as_deref(), Some(cluster));
         }
     }
 

@@ -8,7 +8,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use crate::client::Client;
-use crate::connection::Connection;
+use crate::connection::{Connection, Lineage};
 use crate::failure::{Error, Failure, Intent, never_sent};
 use crate::login::{Login, Session};
 use crate::options::Options;
@@ -319,12 +319,12 @@ impl Client {
         }
     }
 
-    async fn cluster_at(&self, addr: &str, connection: Connection) -> Option<String> {
+    async fn cluster_at(&self, addr: &str, connection: Connection) -> Option<Lineage> {
         let options = self.pool.options();
         let limit =
             options.connect_timeout.saturating_add(options.try_timeout).min(options.timeout);
         self.identify(addr, &connection, Instant::now() + limit).await.ok()?;
-        connection.cluster().map(str::to_owned)
+        connection.lineage().cloned()
     }
 
     /// Requests the cluster id at all known addresses anew: a restore may have replaced the cluster.

@@ -5,7 +5,7 @@ use crate::raft::TransferError;
 use crate::replica::{Alarms, Event, Finishing, LeaveError, MAX_SKEW_MS};
 use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::service::error::Error;
-use crate::types::NodeId;
+use crate::types::{ClusterId, NodeId};
 
 /// The interval at which the request for a removal is repeated.
 const REMOVAL_INTERVAL_MS: u64 = 100;
@@ -25,6 +25,7 @@ pub(crate) fn status(
     let (unready, caveat) = (cx.shared.unready(cx.replica), cx.replica.advice());
     let preface = caveat.as_ref().map(|text| format!("{text}; ")).unwrap_or_default();
     let former_members = cx.replica.former_members(cx.now_ms);
+    let predecessors = cx.replica.raft().configuration().roster.predecessors.iter();
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,
@@ -63,6 +64,9 @@ pub(crate) fn status(
         certificate_warnings: certificate_warnings(status.id, cx),
         occupied_memory_bytes: cx.replica.occupied_memory_bytes() as u64,
         max_memory_bytes: cx.replica.max_memory_bytes() as u64,
+        former_cluster_ids: predecessors
+            .map(|former| ClusterId(former.cluster).to_string())
+            .collect(),
     }))
 }
 
