@@ -149,6 +149,8 @@ def recover(box: Sandbox) -> None:
     start_unit(box, "node-1", "mokv")
     box.until("the survivor runs", lambda: "candidate" in run(box, "mokv status"))
     follow(box, choose + force)
+    wait_for_event("DELETE\tapp/lost")
+    write_and_follow("app/alone")
 
     start_unit(box, "node-2", "mokv")
     assert wait_for_exit(box, "node-2.mokv") == 1, "systemd must restart a fenced member"
@@ -157,7 +159,6 @@ def recover(box: Sandbox) -> None:
     start_empty("node-3")
     follow(box, check)
 
-    wait_for_event("DELETE\tapp/lost")
     assert succeed(box, "mokv ls app/ --user app --password-file app.password") == keys
     succeed(box, "! env -u MOKV_USER -u MOKV_PASSWORD_FILE mokv get app/mode")
     assert write_and_follow("app/after") > lost_revision
