@@ -4,6 +4,7 @@ use mokv_test_support::auth::{self, PASSWORD};
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::site::base64;
+use rustix::process::Signal;
 
 #[tokio::test]
 async fn a_stale_read_needs_a_password_and_a_permission_but_no_majority() {
@@ -19,6 +20,11 @@ async fn a_stale_read_needs_a_password_and_a_permission_but_no_majority() {
         let mut response = request.call().unwrap();
         (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
     };
+
+    assert_eq!(get("app/mode?stale", "wrong").0, 401);
+    cluster.signal(1, Signal::STOP);
+    cluster.signal(2, Signal::STOP);
+    assert_eq!(get("app/mode?stale", PASSWORD).0, 200, "the member has yet to notice the loss");
 
     cluster.kill(1);
     cluster.kill(2);

@@ -142,10 +142,15 @@ pub(crate) fn log_in(
             return Err(Error::Overloaded(Overload::Logins).into());
         }
 
-        // Another member may have confirmed a new user or password already. Without a leader, a stale
-        // read is checked against this member's users, as it is with a token.
-        cx.read(is_stale && !cx.has_leader())?;
-        login.prove(verify(&login.name, &login.password, cx)?);
+        // Another member may have confirmed a new user or password already. A stale read waits for that only before
+        // it is refused, as with a token: the leader that this member knows may have just been lost.
+        cx.read(is_stale)?;
+        let user = verify(&login.name, &login.password, cx);
+        if matches!(user, Err(Halt::Fail(_))) && cx.has_leader() && !cx.progress.has_read_index {
+            cx.release(Resource::PasswordJobs);
+            return Err(Halt::ReadIndex);
+        }
+        login.prove(user?);
     }
 
     // The call may also have queued while another one proved the password.
