@@ -55,6 +55,15 @@ async fn the_start_and_doctor_name_the_files_of_the_go_program() {
 }
 
 #[tokio::test]
+async fn no_cluster_begins_above_the_subdirectory_of_a_member() {
+    let mut cluster = Cluster::empty();
+    let number = cluster.add_node();
+    create(&cluster.nodes[number], "data/identity");
+    cluster.start_node(number);
+    assert!(until_waiting(&cluster.nodes[number]).await.contains("dataSubdirectory=data"));
+}
+
+#[tokio::test]
 async fn other_files_hinder_no_bootstrap() {
     for files in [["lost+found/1", "data/notes"], ["data", "raft/notes"]] {
         let mut cluster = Cluster::empty();

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 
 use super::files::Files;
 use crate::replica::waiting::Waiting;
+use crate::storage::FileName;
 
 /// The folder of a volume in which Bitnami's image of etcd has its data directory.
 const NESTED: &str = "data";
@@ -15,6 +16,8 @@ const GO_FILES: [&str; 2] = ["raft/log", "raft/stable"];
 pub enum Foreign {
     /// `data/member` exists.
     NestedEtcd,
+    /// A server has had `data` as its directory, as under the chart's `dataSubdirectory`.
+    NestedMember,
     /// This user may not enter `data`. etcd closes its directory to others, and not every volume gets the pod's group.
     ClosedFolder,
     /// The Go program that mökv replaces has run here.
@@ -30,6 +33,9 @@ impl Foreign {
             Err(error) if error.kind() == ErrorKind::PermissionDenied && exists(NESTED) => {
                 Some(Foreign::ClosedFolder)
             }
+            Err(_) if exists(&format!("{NESTED}/{}", FileName::Identity)) => {
+                Some(Foreign::NestedMember)
+            }
             Err(_) => GO_FILES.into_iter().any(exists).then_some(Foreign::GoProgram),
         }
     }
@@ -42,6 +48,7 @@ impl Foreign {
             Foreign::NestedEtcd => {
                 format!("{dir}/{NESTED} is a data directory of etcd, as on Bitnami's volumes")
             }
+            Foreign::NestedMember => format!("{dir}/{NESTED} is the data directory of a server"),
             Foreign::ClosedFolder => format!(
                 "{dir}/{NESTED} is closed to this user, and may be a data directory of etcd, as on Bitnami's volumes"
             ),
