@@ -147,6 +147,7 @@ async fn a_bad_file_or_argument_is_named_before_any_write() {
         ("push secret app", FAILED, "secret: it is no directory"),
         ("push in ", 2, "the prefix has no name"),
         ("push in //", 2, "the prefix has no name"),
+        ("push in app//", 2, "two slashes"),
         ("pull / out", 2, "the prefix has no name"),
         ("pull app out --mode 4755", 2, "octal mode"),
         ("pull app in", FAILED, "pull into in/current"),
@@ -268,6 +269,23 @@ async fn the_command_runs_until_it_has_succeeded_for_the_present_state() {
 }
 
 #[tokio::test]
+async fn a_watch_outlasts_the_removal_of_its_files_and_drops_none_in_silence() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    client.set("app/a", "1").await.unwrap();
+    let _pull = desk.spawn("pull app work/out --watch");
+    desk.until_has("log", "switched").await;
+    desk.run("pull app work/out/inner").await.says(FAILED, "inside the directory of another pull");
+
+    fs::remove_dir_all(desk.path("work")).unwrap();
+    client.set("app/b", "2").await.unwrap();
+    desk.until_has("work/out/b", "2").await;
+
+    set_leased(&client, "app/a").await;
+    desk.until_has("log", "app/a: it now has a lease").await;
+}
+
+#[tokio::test]
 async fn a_full_disk_leaves_the_last_state_until_there_is_space() {
     skip::unless!(skip::mounts());
     let cluster = Cluster::start(1).await;
@@ -344,7 +362,10 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
     desk.write("all", desk.read("all").replace("test", "live"));
     for _ in 0..2 {
         let ran = desk.run("import all").await;
-        assert_eq!([ran.stdout, ran.stderr], ["2\n", ""]);
+        assert_eq!(
+            [ran.stdout, ran.stderr],
+            ["2\n", "mokv: 1 keys had their value already, and still expire\n"]
+        );
         assert_eq!(client.get_prefix("app/lock").await.unwrap(), before);
         assert_eq!(revision(&client).await, before[0].revision() + 1);
     }

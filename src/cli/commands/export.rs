@@ -200,6 +200,7 @@ async fn store(
 ) -> Result<(), CliError> {
     let mut pairs = pairs.peekable();
     let mut has_told_denial = false;
+    let mut kept_leases = 0;
     while pairs.peek().is_some() {
         // A transaction may put a key only once.
         let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
@@ -222,9 +223,15 @@ async fn store(
             if present.is_none() && !std::mem::replace(&mut has_told_denial, true) {
                 bar.suspend(|| tell("mokv: warning: this user may not read all these keys, so equal ones are written too, and lose any lease"));
             }
-            overwrite(&client, batch, &present.unwrap_or_default(), bar).await?;
+            kept_leases += overwrite(&client, batch, &present.unwrap_or_default(), bar).await?;
         }
         bar.inc(count as u64);
+    }
+
+    if kept_leases > 0 {
+        bar.suspend(|| {
+            tell(&format!("mokv: {kept_leases} keys had their value already, and still expire"))
+        });
     }
     Ok(())
 }
@@ -256,19 +263,22 @@ async fn read_present(
 }
 
 /// Writes the pairs that differ from the `present` ones. A put of an equal value would make a lock permanent.
+/// Returns the number of equal ones that have a lease.
 async fn overwrite(
     client: &Client,
     mut batch: BTreeMap<Bytes, Bytes>,
     present: &[KeyValue],
     bar: &ProgressBar,
-) -> Result<(), Error> {
+) -> Result<usize, Error> {
+    let mut kept_leases = 0;
     for pair in present {
         if batch.get(&pair.key) == Some(&pair.value) {
             batch.remove(&pair.key);
+            kept_leases += usize::from(pair.lease != 0);
         }
     }
     if batch.is_empty() {
-        return Ok(());
+        return Ok(kept_leases);
     }
 
     client.txn(transaction(&batch, false)).await?;
@@ -278,7 +288,7 @@ async fn overwrite(
             tell(&format!("mokv: warning: {key} has lost its lease, and no longer expires"))
         });
     }
-    Ok(())
+    Ok(kept_leases)
 }
 
 fn size((key, value): &(Bytes, Bytes)) -> usize {

@@ -33,6 +33,11 @@ impl Prefix {
         if text.chars().all(|letter| letter == '/' || letter.is_whitespace()) {
             return Err("the prefix has no name; give one such as app/");
         }
+        if text.ends_with("//") {
+            return Err(
+                "the prefix ends with two slashes; remove one, or set the variable between them",
+            );
+        }
         Ok(Prefix(format!("{}/", text.strip_suffix('/').unwrap_or(text))))
     }
 

@@ -4,7 +4,8 @@
 //! its latest state, so the changes that arrive during a slow command become one switch.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -184,11 +185,16 @@ impl Pull<'_> {
         let mut skipped = BTreeMap::new();
 
         // In descending order, a key comes after those that make it a folder.
-        for pair in
-            pairs.into_iter().rev().filter(|pair| pair.lease == 0 && !pair.key.ends_with(b"/"))
-        {
+        for pair in pairs.into_iter().rev().filter(|pair| !pair.key.ends_with(b"/")) {
             let path = self.args.prefix.path(&pair.key);
-            if let Err(fault) = check_path(&path) {
+            if pair.lease != 0 {
+                // A lock needs no warning, but a setting that loses its file does.
+                if check_path(&path).is_ok()
+                    && self.args.dir.join(OsStr::from_bytes(&path)).is_file()
+                {
+                    skipped.insert(pair.key, "it now has a lease".to_owned());
+                }
+            } else if let Err(fault) = check_path(&path) {
                 skipped.insert(pair.key, fault);
             } else if is_folder(&files, &path) {
                 skipped.insert(pair.key, "it is also the folder of other keys".to_owned());

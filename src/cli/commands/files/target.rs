@@ -32,6 +32,7 @@ use crate::cli::file::directory_of;
 const MAX_SINGLE_FLUSHES: usize = 100;
 /// The bit with which a folder passes its group on.
 const SET_GROUP_ID: u32 = 0o2000;
+const HOME_SUFFIX: &str = ".mokv";
 const NEXT_LINK: &str = "link";
 const OLD_STATE: &str = "old";
 
@@ -50,40 +51,27 @@ impl Target {
 
         // With a trailing slash, every call would follow the link.
         let link = dir.with_file_name(name);
-        let home = dir.with_file_name(OsString::from_iter([".".as_ref(), name, ".mokv".as_ref()]));
+        let home =
+            dir.with_file_name(OsString::from_iter([".".as_ref(), name, HOME_SUFFIX.as_ref()]));
         present_state(&link, &home)?;
-
-        let created =
-            fs::create_dir_all(directory_of(&home)).and_then(|()| create_folder(&home, file_mode));
-        match created {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) if link.is_dir() => {
-                return Err(unusable(&link, &format!("cannot write beside it: {error}")));
-            }
-            created => created.map_err(|error| about(&link, error))?,
-        }
-
-        // In a shared directory, another user could have prepared the home.
-        let metadata = home.symlink_metadata().map_err(|error| about(&home, error))?;
-        if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
+        if is_within_state(&home) {
             return Err(about(
-                &home,
-                "it is no directory of this user; pull as its owner, or remove it",
+                &link,
+                "it is inside the directory of another pull, whose next switch would drop it",
             ));
         }
 
-        let handle = File::open(&home).map_err(|error| about(&home, error))?;
-        match handle.try_lock() {
-            Ok(()) => Ok(Target { link, home, handle, file_mode }),
-            Err(TryLockError::WouldBlock) => {
-                Err(about(&link, "another `mokv pull` is using it; stop that first"))
-            }
-            Err(TryLockError::Error(error)) => Err(about(&home, error)),
-        }
+        let handle = lock_home(&link, &home, file_mode)?;
+        Ok(Target { link, home, handle, file_mode })
     }
 
     /// Switches to `files`. Returns false if the directory has them already.
-    pub(super) fn update(&self, files: &Files) -> Result<bool, CliError> {
+    pub(super) fn update(&mut self, files: &Files) -> Result<bool, CliError> {
+        // A deployment may empty the parent while a pull watches.
+        if !self.home.exists() {
+            self.handle = lock_home(&self.link, &self.home, self.file_mode)?;
+        }
+
         let present = present_state(&self.link, &self.home)?;
         let clean = |present| self.clean(present).map_err(|error| about(&self.home, error));
         clean(present)?;
@@ -205,6 +193,48 @@ impl Drop for Target {
     fn drop(&mut self) {
         let _not_empty = fs::remove_dir(&self.home);
     }
+}
+
+/// Creates the home if it is missing, and locks it.
+fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError> {
+    let created =
+        fs::create_dir_all(directory_of(home)).and_then(|()| create_folder(home, file_mode));
+    match created {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) if link.is_dir() => {
+            return Err(unusable(link, &format!("cannot write beside it: {error}")));
+        }
+        created => created.map_err(|error| about(link, error))?,
+    }
+
+    // In a shared directory, another user could have prepared the home.
+    let metadata = home.symlink_metadata().map_err(|error| about(home, error))?;
+    if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
+        return Err(about(
+            home,
+            "it is no directory of this user; pull as its owner, or remove it",
+        ));
+    }
+
+    let handle = File::open(home).map_err(|error| about(home, error))?;
+    match handle.try_lock() {
+        Ok(()) => Ok(handle),
+        Err(TryLockError::WouldBlock) => {
+            Err(about(link, "another `mokv pull` is using it; stop that first"))
+        }
+        Err(TryLockError::Error(error)) => Err(about(home, error)),
+    }
+}
+
+/// Returns whether a path leads into a state of some pull.
+fn is_within_state(path: &Path) -> bool {
+    let is_state = |folder: &Path| {
+        let is_number = folder.file_name()?.to_str()?.parse::<u64>().is_ok();
+        let parent = folder.parent()?.file_name()?.as_bytes().strip_prefix(b".")?;
+        Some(is_number && parent.ends_with(HOME_SUFFIX.as_bytes()))
+    };
+    let real = Path::new(".").join(path).ancestors().find_map(|part| part.canonicalize().ok());
+    real.is_some_and(|real| real.ancestors().any(|folder| is_state(folder) == Some(true)))
 }
 
 /// Returns the number of the state that `link` names, or 0 before the first one. Fails if it is not a pull's to replace.
