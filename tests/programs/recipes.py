@@ -150,7 +150,10 @@ def elect_leaders(app: Application) -> None:
         token = app.call("auth/authenticate", name="alice", password=PASSWORD)["token"]
         variables = {"PATH": os.environ["PATH"], "MEMBERS": app.url(), "SSL_CERT_FILE": app.box.ca, "TOKEN": token}
         command = ["bash", "fenced.sh", str(fence), "app/report", "done"]
-        return json.loads(subprocess.check_output(command, cwd=app.box.directory, env=variables))
+        ran = subprocess.run(command, cwd=app.box.directory, env=variables, stdout=subprocess.PIPE, check=False)
+        has_written = json.loads(ran.stdout)
+        assert has_written == (ran.returncode == 0), ran
+        return has_written
 
     def replace(leader: str, successor: str) -> None:
         app.box.until(f"{successor} follows", lambda: app.printed(successor, "")[-1:] == ["following"])
