@@ -150,7 +150,7 @@ def recover(box: Sandbox) -> None:
     box.until("the survivor runs", lambda: "candidate" in run(box, "mokv status"))
     follow(box, choose + force)
     wait_for_event("DELETE\tapp/lost")
-    write_and_follow("app/alone")
+    wait_for_archive(box)
 
     start_unit(box, "node-2", "mokv")
     assert wait_for_exit(box, "node-2.mokv") == 1, "systemd must restart a fenced member"
