@@ -172,7 +172,8 @@ groups:
           runbook: docs/runbook.md#mokvdiskfilling
 
       - alert: MokvMemoryFilling
-        expr: mokv_store_memory_occupied_bytes / mokv_store_memory_limit_bytes > 0.8
+        # Members of 0.8.0 have only the second series.
+        expr: (mokv_store_memory_occupied_bytes or mokv_store_memory_bytes) / mokv_store_memory_limit_bytes > 0.8
         for: 10m
         labels:
           severity: warning
