@@ -142,7 +142,10 @@ fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
     let seed = seed.map(|addr| escape(addr.as_bytes()).into_owned());
 
     let mut text = match (archive, &seed) {
-        (Some(archive), _) => format!("The old data is quarantined in {}.\n", archive.display()),
+        (Some(archive), _) => format!(
+            "The old data is quarantined in {}. It may have writes that the new cluster lacks.\n",
+            archive.display()
+        ),
         (None, Some(seed)) => {
             return print(
                 format!("The old data would be quarantined, to join the cluster of {seed}.\n")

@@ -101,7 +101,8 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
 
         Ok(successor.ok_or(
             "no cluster that has replaced this member's answers with a leader, so nothing was changed; run `mokv \
-             recover` on one survivor first. With TLS, give this member's settings, such as its --config-file",
+             recover` on one survivor first. With TLS, give this member's settings, such as its --config-file. If that \
+             cluster is lost too, run `mokv resume` here, start the member, and recover it with a larger --bump-revision",
         )?)
     })?
 }
