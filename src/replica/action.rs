@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::advice::Caveat;
+use super::config::Rejoin;
 use super::failure::{Failure, Unready};
 use super::file_read::FileRead;
 use super::log::{Persist, Rejection};
@@ -147,18 +148,6 @@ pub enum Ending {
     /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again as a new server,
     /// of this cluster if there is one.
     Blank(Option<ClusterId>),
-}
-
-/// Lets a server that the timeout for dead members has removed join the same cluster again, as a new member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rejoin {
-    /// The cluster that has removed it.
-    pub cluster: ClusterId,
-    /// The addresses of living members. Its own seeds may be outdated, or none.
-    pub seeds: Vec<String>,
-    /// The archives with its old files, to which the driver adds that of this removal. There are several if another
-    /// outage came before it had caught up. No file records them, so after a crash only the operator deletes them.
-    pub archives: Vec<String>,
 }
 
 /// The cluster that a server has founded or found.

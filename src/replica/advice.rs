@@ -1,6 +1,5 @@
 //! Words the advice that the log, `/readyz` and `mokv status` show, with the flags that this server has.
 
-use super::config::MAX_MEMBERS;
 use super::failure::SPENT_FORCE_REMEDY;
 use super::waiting::Waiting;
 
@@ -139,7 +138,7 @@ impl Waiting {
                  of them are lost, run `mokv recover` on the survivor, or restart it with --force-new-cluster (docs/lost-majority.md)"
             ),
             Waiting::ClusterFull(other) => format!(
-                "the cluster of {other:?} has {MAX_MEMBERS} members, which is the limit; remove one with `mokv remove`"
+                "the cluster of {other:?} is at its limit of members; remove one with `mokv remove`"
             ),
             Waiting::Unadmitted(other) => format!(
                 "the leader of {other:?} has yet to admit this server; if this lasts, the leader's log has the reason"

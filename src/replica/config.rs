@@ -63,7 +63,7 @@ pub struct Config {
     /// The seeds in the settings. The driver resolves them.
     pub seeds: Vec<String>,
     /// The cluster that has removed the earlier server of this process for its silence.
-    pub rejoins: Option<super::action::Rejoin>,
+    pub rejoins: Option<Rejoin>,
     /// The other listed servers, as reservations without an id.
     pub listed: Vec<Seat>,
     /// The URLs of this server, and whether a tool manages it.
@@ -152,6 +152,18 @@ impl Config {
         self.history_bytes = self.history_bytes.min(share(4));
         self
     }
+}
+
+/// Lets a server that the timeout for dead members has removed join the same cluster again, as a new member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejoin {
+    /// The cluster that has removed it.
+    pub cluster: ClusterId,
+    /// The addresses of living members. Its own seeds may be outdated, or none.
+    pub seeds: Vec<String>,
+    /// The archives with its old files, to which the driver adds that of this removal. There are several if another
+    /// outage came before it had caught up. No file records them, so after a crash only the operator deletes them.
+    pub archives: Vec<String>,
 }
 
 /// Describes a restored copy. The keys are a format on disk.

@@ -29,9 +29,9 @@ use super::scope::{Effect, Scope};
 use super::view::{LeaveRequest, follows};
 use crate::gossip::{Gossip, State};
 use crate::raft::{Fitness, Raft, Rank, TransferError};
-use crate::replica::action::{Action, Ending, Event, Rejoin};
+use crate::replica::action::{Action, Ending, Event};
 use crate::replica::advice::Caveat;
-use crate::replica::config::MAX_MEMBERS;
+use crate::replica::config::{MAX_MEMBERS, Rejoin};
 use crate::replica::message::PeerMessage;
 use crate::types::{Format, NodeId, Profile, ServerInfo, StateRequest};
 

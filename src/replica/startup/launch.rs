@@ -4,8 +4,7 @@ use super::address::Advertised;
 use super::foreign::Foreign;
 use super::layout::Home;
 use crate::raft;
-use crate::replica::action::Rejoin;
-use crate::replica::config::Restored;
+use crate::replica::config::{Rejoin, Restored};
 use crate::storage::{DiskOp, FileName, Storage};
 use crate::types::{ClusterId, Index, NodeId, Revision};
 

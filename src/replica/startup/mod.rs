@@ -49,8 +49,8 @@ mod switch;
 mod table;
 mod watching;
 
-pub use super::action::{Ending, Founded, Rejoin};
-pub use super::config::Restored;
+pub use super::action::{Ending, Founded};
+pub use super::config::{Rejoin, Restored};
 pub use address::{Advertised, Listing, Lookup, PeerSettings};
 pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
