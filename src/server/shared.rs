@@ -1,15 +1,15 @@
-//! The state that the executors and the thread for signals share.
+//! The state that the executors share with the threads for signals and for `mokv recover`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use super::recovery::Handoff;
-use crate::replica::RecoveryOrder;
 use crate::replica::startup::{Ending, Rejoin};
+use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
 use crate::service::Probe;
+use crate::types::Revision;
 
 /// The interval at which an executor polls this state while the server starts or stops.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,5 +94,39 @@ impl Shared {
                 Probe::Ready => self.serving.load(Ordering::Relaxed),
                 Probe::Intact => !self.corrupt.load(Ordering::Relaxed),
             }
+    }
+}
+
+type Verdict = Result<RecoveryPlan, Objection>;
+
+/// The values that pass between the thread of `mokv recover`, the start and the first executor.
+#[derive(Debug, Default)]
+pub(super) struct Handoff {
+    /// The receiver of the next plan, while one is wanted.
+    waiter: Mutex<Option<mpsc::Sender<Verdict>>>,
+    /// The order for which this process drains.
+    pub(super) order: OnceLock<RecoveryOrder>,
+    /// The result of the order with which it has started.
+    pub(super) outcome: OnceLock<Result<Revision, String>>,
+}
+
+impl Handoff {
+    /// Asks the first executor for a plan.
+    pub(super) fn request_plan(&self) -> mpsc::Receiver<Verdict> {
+        let (sender, receiver) = mpsc::channel();
+        *self.waiter.lock().expect("a panic ends the process") = Some(sender);
+        receiver
+    }
+
+    /// Calls `plan` if a command waits for that, and passes its verdict on.
+    pub(super) fn poll(&self, plan: impl FnOnce() -> Option<Verdict>) {
+        let mut waiter = self.waiter.lock().expect("a panic ends the process");
+        if let Some(sender) = &*waiter
+            && let Some(verdict) = plan()
+        {
+            // The command may have given up.
+            let _ = sender.send(verdict);
+            *waiter = None;
+        }
     }
 }

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::replica::{RecoveryOrder, RecoveryPlan};
 pub use command::Session;
 pub use rejoin::{Rejoined, rejoin};
-pub(super) use responder::{Handoff, respond};
+pub(super) use responder::respond;
 
 /// The name of the socket in the data directory.
 const SOCKET: &str = "recover.sock";

@@ -3,19 +3,18 @@
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::{Outcome, Request, SOCKET, at_socket, receive, send};
-use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
+use crate::replica::{Objection, RecoveryPlan};
 use crate::server::retry::retry;
 use crate::server::settings::Settings;
 use crate::server::shared::{POLL_INTERVAL, Phase, Shared};
-use crate::types::Revision;
 
 /// The interval at which the server looks for the socket.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,33 +22,6 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const PLAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time in which the only member of a new cluster serves, once it has loaded its data.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(20);
-
-type Verdict = Result<RecoveryPlan, Objection>;
-
-/// The values that pass between this thread, the start and the first executor.
-#[derive(Debug, Default)]
-pub(in crate::server) struct Handoff {
-    /// The receiver of the next plan, while one is wanted.
-    waiter: Mutex<Option<mpsc::Sender<Verdict>>>,
-    /// The order for which this process drains.
-    pub(in crate::server) order: OnceLock<RecoveryOrder>,
-    /// The result of the order with which it has started.
-    pub(in crate::server) outcome: OnceLock<Result<Revision, String>>,
-}
-
-impl Handoff {
-    /// Calls `plan` if a command waits for that, and passes its verdict on.
-    pub(in crate::server) fn poll(&self, plan: impl FnOnce() -> Option<Verdict>) {
-        let mut waiter = self.waiter.lock().expect("a panic ends the process");
-        if let Some(sender) = &*waiter
-            && let Some(verdict) = plan()
-        {
-            // The command may have given up.
-            let _ = sender.send(verdict);
-            *waiter = None;
-        }
-    }
-}
 
 /// Starts the thread. The caller has locked the data directory.
 pub(in crate::server) fn respond(settings: &Settings, shared: Arc<Shared>) -> io::Result<()> {
@@ -121,9 +93,7 @@ impl Responder {
     }
 
     fn plan(&self) -> Result<RecoveryPlan, String> {
-        let (sender, receiver) = mpsc::channel();
-        *self.shared.recovery.waiter.lock().expect("a panic ends the process") = Some(sender);
-        match receiver.recv_timeout(PLAN_TIMEOUT) {
+        match self.shared.recovery.request_plan().recv_timeout(PLAN_TIMEOUT) {
             Ok(verdict) => verdict.map_err(|objection| objection.to_string()),
             Err(_) => {
                 Err("the server has not finished its start; see its log, and try again".to_owned())
