@@ -7,12 +7,11 @@
 //!
 //! The newest history that fits is kept. None of mökv's limits applies to a file for etcd.
 
-use super::MAX_BUMPED_REVISION;
 use super::error::Error;
 use super::source::Kind;
 use super::survey::Survey;
 use crate::store::TxnLimits;
-use crate::types::{Format, Lease};
+use crate::types::{Format, Lease, MAX_BUMPED_REVISION};
 
 /// The member or the file that a backup becomes.
 #[derive(Clone, Copy, Debug)]

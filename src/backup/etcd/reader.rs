@@ -11,7 +11,6 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::LeaseRecord;
 use super::bolt::{Bolt, Cursor};
-use crate::backup::MAX_BUMPED_REVISION;
 use crate::backup::error::Error;
 use crate::backup::limits::OversizedKeys;
 use crate::backup::source::{
@@ -21,7 +20,7 @@ use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Auth;
-use crate::types::{AuthPart, ClusterId, Lease, Role, SnapshotMeta, User};
+use crate::types::{AuthPart, ClusterId, Lease, MAX_BUMPED_REVISION, Role, SnapshotMeta, User};
 
 /// The newest version of etcd whose files are known.
 const NEWEST: (u32, u32) = (3, 7);

@@ -12,7 +12,8 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::process::{geteuid, umask};
 use serde::de::DeserializeOwned;
 
-use super::{Outcome, RecoveryOrder, RecoveryPlan, Request, SOCKET, at_socket, receive, send};
+use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
+use crate::replica::{RecoveryOrder, RecoveryPlan};
 use crate::server::data_dir::{LOCK_FILE, home_of};
 use crate::server::error::ServeError;
 

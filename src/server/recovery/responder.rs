@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use nix::sys::socket::{getsockopt, sockopt};
 
-use super::{Outcome, Request, SOCKET, at_socket, receive, send};
+use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
 use crate::replica::{Objection, RecoveryPlan};
 use crate::server::retry::retry;
 use crate::server::settings::Settings;
