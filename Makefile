@@ -138,7 +138,7 @@ release-check: override export PGO = on
 release-check: override export CHAOS_MINUTES = 15
 release-check: override export JEPSEN_ARGS = test-all --only-mixed
 release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
-	@packaging/release-check target/release-check $(FULL) chaos power-loss kernels nodes kubeadm ghz jepsen
+	@packaging/release-check target/release-check $(FULL) chaos age power-loss kernels nodes kubeadm ghz jepsen
 
 setup: ## Install the Debian packages without which `make test-all` skips tests
 	tests/setup $(TOOLS)
@@ -413,6 +413,10 @@ chaos: setup release-server process-tests ## Run clusters under faults for CHAOS
 chaos-mutations: setup process-tests ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
 	$(MUTATIONS) --build
 	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(PROCESS) chaos::mutations:: --ignored --nocapture
+
+AGE_ARGS ?=
+age: server ## Age a cluster by twelve months, and compare it with its fourth month and a restored twin; needs root
+	tests/age/run $(TOOLS) $(SERVER) $(AGE_ARGS)
 
 POWER_LOSS_ARGS ?=
 power-loss: release-server ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root

@@ -91,6 +91,7 @@ class Sandbox:
         self._cleanup = ExitStack()
         self.directory = directory or Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="mokv-")))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.certificate_days = 30
 
     def __enter__(self) -> Self:
         return self
@@ -143,7 +144,7 @@ class Sandbox:
     def _create_certificate(self, name: str, subject: str, *options: str) -> tuple[str, str]:
         certificate, key = f"{self.directory}/{name}.crt", f"{self.directory}/{name}.key"
         command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
-        command += ["-subj", subject, "-keyout", key, "-out", certificate, *options]
+        command += ["-subj", subject, "-days", str(self.certificate_days), "-keyout", key, "-out", certificate, *options]
         if not Path(certificate).exists():
             subprocess.run(command, check=True, capture_output=True)
         return certificate, key

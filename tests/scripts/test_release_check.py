@@ -18,6 +18,8 @@ dist:
 > @tar -czf target/dist/mokv-1-linux.tar.gz release
 good: dist
 > @echo $@ >>ran; test "$$($(MOKV_BINARY))" = "commit: $(DIST_COMMIT)"
+age:
+> @echo $@ >>ran; test -z "$(MOKV_BINARY)$(AGE_ARGS)"
 bad:
 > @echo $@ >>ran; test -e fixed
 replacing:
@@ -127,6 +129,9 @@ class ReleaseCheck(unittest.TestCase):
 
     def test_the_flags_of_make_hide_no_failure(self):
         self.assertEqual(self.check("bad", MAKEFLAGS="i", GNUMAKEFLAGS="-i")[0], 1)
+
+    def test_age_runs_in_full_on_a_server_that_it_builds(self):
+        self.assertEqual(self.check("age", MOKV_BINARY="other", AGE_ARGS="--months=5"), (0, ["dist", "age"]))
 
     def test_no_suite_runs_without_a_release(self):
         self.commit("Makefile", MAKEFILE.replace("$(MEANWHILE)", "exit 1"))
