@@ -34,7 +34,8 @@ use crate::types::{Format, Revision};
 /// The most keys that a transaction may be charged for.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
 /// The most bytes that a transaction with writes may be charged for its sorts by value. That is enough
-/// to sort all values that it may return.
+/// to sort all values that it may return. A value counts once for each step of a binary search among the
+/// results so far.
 pub(super) const MAX_COMPARED_BYTES: usize = 512 << 20;
 /// The most bytes of its response.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;

@@ -6,7 +6,8 @@
 //! a released format cannot change, so the work that it misses is limited here ([`Store::check_work`]).
 //!
 //! A put with `ignore_value` copies a value that the log does not have. So it counts as the largest
-//! value until it is applied.
+//! value until it is applied. A member therefore has only about 30 such puts in flight, and fewer near
+//! its memory limit. Further ones wait for memory, as other puts do.
 
 use bytes::Bytes;
 

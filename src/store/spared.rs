@@ -2,6 +2,9 @@
 //!
 //! Such a view lasts long, and needs few of the versions that are written meanwhile. So the store trims as
 //! if it were not there, and hands those few over. Each is freed as soon as the view has read it.
+//!
+//! A slow client of a backup makes these versions pile up. A member that lacks the memory for them ends the
+//! backup (`replica/capacity/memory.rs`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;

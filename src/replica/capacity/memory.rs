@@ -11,8 +11,17 @@
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! Keys may take 7/8 of the limit. The history gives way to them, and to running snapshots and backups
-//! (`upkeep`). An operator can limit them further (`quota`).
+//! A follower at the last step falls behind, and catches up after its snapshot (`node/deferral.rs`). Waiting
+//! values fail once the memory has been full for two seconds with nothing being freed.
+//!
+//! Keys may take 7/8 of the limit. The history gives way to them, down to 1/32 of the limit, and to running
+//! snapshots and backups (`upkeep`). An operator can limit the keys further (`quota`).
+//!
+//! A delete needs memory until it is compacted, and for a tiny value more than it frees. So the memory for a
+//! delete of all keys counts as used, as far as it exceeds 1/8 of the limit. Otherwise the delete that should
+//! relieve a full store could get the process killed.
+//!
+//! Far from the limit, the store is defragmented once its gaps exceed the remaining data by 32 MiB.
 
 use super::Capacity;
 use crate::raft::Raft;

@@ -13,7 +13,9 @@ use crate::raft::Message;
 use crate::replica::capacity::{Pressure, needed_room_of_batch};
 use crate::types::{Entry, EntryKind, LogRoom, Term};
 
-/// A follower that holds values still takes one in this many parts of a segment. The margin of the disk covers that.
+/// A follower that is short of space asks the leader to pause puts. Some are already in flight, and dropping them
+/// would block later deletes. So the follower still accepts one in this many parts of a WAL segment. The margin of
+/// the disk covers that.
 const GRACE_PARTS: usize = 4;
 
 /// The appends since this follower has last had room.

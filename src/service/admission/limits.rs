@@ -1,4 +1,24 @@
-//! Every limit for clients. `docs/limits.md` lists them for users.
+//! Every limit for clients. `docs/limits.md` explains those that users can set or must act on.
+//!
+//! Most limits are budgets of memory. Without them, a burst of large requests or a client that reads nothing
+//! would take the memory that the keys need. Each budget is a share of the memory limit, with a floor so that
+//! a small server still takes a large request, and a ceiling:
+//!
+//! | budget | share | range | beyond it |
+//! |---|---|---|---|
+//! | requests above 2 KiB, once decoded | 1/16 | 8 to 128 MiB | a request waits in its client |
+//! | responses above 8 KiB | 1/16 | 8 to 512 MiB | a call waits |
+//! | open calls and waiting requests | 1/8 | 16 to 512 MiB | a call is refused |
+//! | what busy pipelines send ahead, 2 to 8 MiB each | 1/16 | 8 to 512 MiB | each large message takes a round trip |
+//! | watches | 1/8 | 8 MiB to 1 GiB | a new watch is cancelled |
+//! | unread events above 8 KiB | 1/32 | 8 to 256 MiB | responses get smaller, and a stream waits |
+//! | events and large values of one worker shard | 1/64, divided by the executors | 1 to 64 MiB | the first executor sends them |
+//! | compacted history that watchers still read | 1/16; 1/64 while memory is scarce | | a watch ends as compacted |
+//!
+//! An open call counts as 2 KiB, and a request that waits for admission as up to 64 KiB more. Events count
+//! until the client has read them. In gRPC, their values of 4 KiB or more do not count, because the response
+//! shares them with the store. The executors share the limits for connections, requests and open calls, so
+//! more cores lower none of them.
 //!
 //! The limits of keys and values, and the ceilings of transactions, are part of the log's format, so
 //! `types` and `store` define them.
@@ -67,7 +87,8 @@ pub struct Limits {
     pub own_request_bytes: usize,
     /// Requests up to this size skip admission, so that deletes and reads pass waiting values.
     pub small_request_bytes: usize,
-    /// The budget for responses, until the client has taken them. A call waits for it.
+    /// The budget for responses, until the client has taken them. A call waits for it. The response of an
+    /// executed write cannot wait, so it is dropped as `UNSENT` once its client holds twice this budget.
     pub response_bytes: usize,
     /// Responses up to this size skip admission.
     pub small_response_bytes: usize,
@@ -79,6 +100,8 @@ pub struct Limits {
     /// The limits of one transaction. That of every request follows from them.
     pub txn: TxnLimits,
     /// The key budget of logged transactions in flight. It bounds the delay of the writes behind them.
+    /// A transaction counts with an estimate of the keys that it reads. The estimate stops at 4,096 keys, and
+    /// a larger transaction counts as the largest possible one, which is a third of this budget.
     pub txn_keys: usize,
     /// Transactions up to this many keys skip admission. Those of Kubernetes read one.
     pub small_txn_keys: usize,
@@ -98,7 +121,8 @@ pub struct Limits {
     pub max_unread_stream_ms: u64,
     /// The same while other calls need the memory that the response holds.
     pub max_unread_contended_ms: u64,
-    /// The interval at which a connection checks the four times above.
+    /// The interval at which a connection checks the four times above. The keepalive times have this
+    /// resolution too.
     pub tick_ms: u64,
     /// The time that open calls have to finish after a shutdown begins.
     pub drain_ms: u64,

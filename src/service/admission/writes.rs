@@ -6,6 +6,11 @@
 //! ```
 //!
 //! Within a lane, clients get equal shares of the bytes, by self-clocked fair queueing (Golestani, 1994).
+//!
+//! A write that would probably miss its deadline is refused. Otherwise an overloaded cluster would spend its
+//! capacity on writes whose clients have left. With commits of 100 ms, that is a write that has waited for 200 ms
+//! and has less than 200 ms left, or one that has waited for 50 ms and has less than 100 ms left. An election or
+//! a stall of the disks refuses no write early, because that queue may drain at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -9,6 +9,10 @@
 //! | [`Windows`] | Streams begin with 65,535 bytes, and are narrowed at most once. | The waiting requests of a burst exceed their budget, and are refused. |
 //! | [`Stall`] | Requests stop waiting if they block admitted ones. | A burst through a proxy deadlocks. |
 //!
+//! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member with a memory
+//! limit below 1.5 GiB narrows the streams to between 5 and 64 KiB. It does so at a connection's first call of
+//! gRPC, or when the connection has several incomplete requests and its executor has over 100.
+//!
 //! SETTINGS never widen a window, because Java's HTTP client does not resume an upload after that.
 //! They narrow only where it is needed, because httpx fails an upload whose window becomes negative.
 //!
