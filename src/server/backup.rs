@@ -7,6 +7,9 @@
 //!   etcd ────────────────────────────────────┘     └── convert ──> file in the other format
 //! ```
 //!
+//! A salvage reads a corrupt directory. It needs neither the identity nor the vote, and falls back to the older
+//! snapshot if the newer one is corrupt.
+//!
 //! [`crate::backup`] has the formats and the rules, and this module the files. A restored backup is the
 //! first snapshot of a new cluster (`replica/startup/stage.rs`).
 

@@ -8,6 +8,11 @@
 //! The driver calls [`Archiver::poll`] after each input and several times a second, and reports the
 //! result of each action. After [`Action::End`] it drops all work, and begins with a new [`Start`].
 //!
+//! A base is due after a day or half the retention, whichever is shorter, and after a hole, a seam or a change
+//! of users. It is also due once the log since the last one has outgrown both that base and 16 MiB, which bounds
+//! the replay of a restore. Every 30 s the archiver lists the archive as a reader would. If an object that the
+//! latest moment needs is missing, the lag rises until a new base is stored.
+//!
 //! A base is stored only once the log has its revision. Otherwise a source that is restored in between
 //! could continue the log below a base of another history. The name of a base has its time and the
 //! count of changes of users, because those have no revision.

@@ -14,7 +14,8 @@ use super::clock::Now;
 use super::events::Events;
 use super::segment::{Change, Content, Head, Position, Probe, Segment};
 
-/// The longest time without a stored probe.
+/// The longest time without a stored probe. The archive of an idle source therefore looks up to this old, or
+/// half its retention if that is less.
 pub(super) const PROBE_INTERVAL_MS: u64 = 30_000;
 /// The memory at which a segment is closed. One revision may exceed it.
 const FULL_BYTES: usize = 4 << 20;

@@ -182,7 +182,7 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
             }
         }
 
-        // A timeline without an heir is spared the whole listing.
+        // Listing a whole timeline is slow, and it cannot be outlived unless another has a later state.
         if named.is_none() && heir(catalog, &all).is_some() {
             pruned.outlived = Outlived::of(&Catalog::read(timeline, None)?, &all);
         }
@@ -211,7 +211,7 @@ fn heir<'a>(ended: &Catalog, all: &'a [Catalog]) -> Option<&'a Catalog> {
     (is_other && is_later).then_some(latest)
 }
 
-/// Returns true if the operator may delete a timeline: all of it has expired, and it has an heir.
+/// Returns true if the operator may delete a timeline: all of it has expired, and another has a later state.
 fn can_remove(whole: &Catalog, all: &[Catalog], retention_ms: u64) -> bool {
     let Catalog { timeline, bases, tip, .. } = whole;
     let by = Pruner::Operator(Some(timeline.number));
@@ -225,7 +225,8 @@ fn can_remove(whole: &Catalog, all: &[Catalog], retention_ms: u64) -> bool {
         && heir(whole, all).is_some()
 }
 
-/// Returns all objects of a timeline, if the operator may delete it and its heir's newest base is intact.
+/// Returns all objects of a timeline, if the operator may delete it and the newest base of the timeline with
+/// the later state is intact. Otherwise the deletion could remove the only backup that can be restored.
 fn removable(
     timeline: &Timeline,
     all: &[Catalog],

@@ -4,6 +4,10 @@
 //! probe shows that it had *not passed* one. A time selects the last revision that was reached, and the
 //! first probe after it tells whether that is exact.
 //!
+//! An archiver probes four times a second. If the probes around a time differ, the source may have had any
+//! revision between them. A restore accepts that in silence if they lie within 2 s, and otherwise warns and names
+//! both revisions. It also warns if no probe follows the time.
+//!
 //! Times need not rise with revisions, since a clock can be wrong. So only the evidence near the time
 //! counts, and a wrong date costs no moment outside of the period that it labelled.
 
