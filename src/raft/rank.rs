@@ -1,4 +1,11 @@
 //! Ranks the voters as leaders, for every transfer and for ties in elections. No promise of safety depends on it.
+//!
+//! A transfer goes to a voter that is neither stopping nor full, and has caught up. If it fails, the next
+//! one prefers another voter. Among the rest, a fast disk wins, then the higher `leader-priority`, and then
+//! the shorter `election-timeout`.
+//!
+//! After a crash, only those two settings count, and only among equal logs. A preferred voter that campaigns
+//! gets two more heartbeats to win (`election`). No election waits for a preferred voter that is down.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;

@@ -3,6 +3,10 @@
 //! It gives way to a majority with much faster disks. It also gives way to any majority that can commit without it:
 //! after some seconds, or at once if its disk hangs.
 //!
+//! With the default settings, the first case takes four election timeouts, or 1.2 s, and the second about 4 s.
+//! A higher election timeout or long round trips lengthen both. At 12 s the disk counts as hung, which ends
+//! the second wait.
+//!
 //! If all disks are slow or stalled, it stays. No server could store a vote, and without a leader reads would stop too.
 //! Shared storage stalls its disks at slightly different times, so an earlier acknowledgement proves nothing.
 

@@ -1,5 +1,11 @@
 //! Holds the requests of clients from their admission to their answer: proposes writes, starts read
 //! rounds, and expires both.
+//!
+//! A request waits for as long as the cluster is likely to answer it. While this server has a leader and
+//! a working disk, that is up to a minute. Once it has lacked either for the timeout of a call
+//! (`types/timing.rs`), it fails all waiting requests, so that their clients can try another member.
+//! An election among a living majority does not count towards that timeout, because slow disks can make
+//! it take longer. `serving` and `majority` find the cases in which clients are sent away.
 
 mod delegate;
 mod forwarding;
@@ -25,9 +31,12 @@ use reads::Reads;
 use serving::Serving;
 use writes::{Class, Placement, Proposed, Writes};
 
-/// The further time for which a request waits while the cluster works, but is behind.
+/// The further time for which a request waits while the cluster works, but is behind. With the least
+/// timeout of a call, 5 s, this makes a minute.
 const MAX_BACKLOG_MS: u64 = 55_000;
-/// The longest election on the slowest disks and links.
+/// The longest election on the slowest disks and links. This long after the loss of its leader, a server
+/// stops treating an election as progress, whether it votes or not. Without that limit, elections that
+/// keep failing would hold every call until its deadline.
 const MAX_ELECTION_MS: u64 = 20_000;
 /// The time after a stale read in which a follower takes entries and commit notices at once.
 const STALE_READER_MS: u64 = 10_000;
@@ -353,7 +362,7 @@ impl<R> Requests<R> {
 
     /// Returns whether an election has begun since the last leader, and may still succeed.
     /// A non-voter receives no vote requests, so its term does not rise during an election. It assumes that
-    /// an election is running whenever it has no leader.
+    /// an election is running whenever it has no leader. `MAX_ELECTION_MS` ends the wait of both kinds.
     pub(crate) fn awaits_election(
         &self,
         leadership: &Leadership,

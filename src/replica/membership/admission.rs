@@ -12,9 +12,13 @@
 //! - At the limit of members, a new one displaces a dead non-voter that only might be a [standby](super::standby).
 //! - A server with a member's name and a new id has lost its disk. It replaces the old member in
 //!   one joint change, once it has caught up and the old member is not alive. A server that rejoins by itself replaces none.
-//! - A server with damaged data becomes a learner at its request, while no other member heals.
+//! - A server with damaged data becomes a learner at its request, while no other member heals. With
+//!   `confirm-moves`, the cluster or the server's own files must list its address. Otherwise a damaged copy
+//!   of a directory could replace its original.
 //! - A voter is removed only if a majority is healthy before and after, and `min-voters` remain.
 //!   Force and `MemberRemove` ignore `min-voters`. A request to leave may promote a learner to keep that number.
+//! - If a leaving voter would leave only two, a dead learner gets the third vote. Three voters need no larger
+//!   quorum than two, and that member can help to elect a leader as soon as it returns.
 //!
 //! A living voter is removed only at its own request, or by `MemberRemove`. A dead one is removed at an
 //! operator's request, or after `dead-server-timeout-ms`.

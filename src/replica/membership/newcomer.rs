@@ -13,6 +13,9 @@
 //! A voter is listed if the list has its name with its address, in any spelling, or with an address at which it
 //! has answered. A server with another `cluster-name` always counts as silent.
 //!
+//! An initial member that has never started has only a reservation. Its name counts as free, so that it can
+//! still join from another address.
+//!
 //! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster. So does a
 //! non-voter, which an earlier release would admit and promote.
 

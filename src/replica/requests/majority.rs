@@ -1,5 +1,9 @@
 //! Tells a lost majority from an election, so that only the former sends clients away and gets the advice to
 //! recover. No vote depends on the result.
+//!
+//! A server reports a lost majority once too few voters have been reachable for an election timeout. After
+//! a start its links are not up yet, so it waits for half the timeout of a call, at least 2.5 s. It rejects
+//! calls only after the whole timeout, so that a quick restart of the other voters fails none.
 
 use std::collections::BTreeSet;
 

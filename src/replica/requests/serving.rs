@@ -2,6 +2,14 @@
 //!
 //! Heartbeats do not show that a follower is behind: their commit index ends where its log does. So a
 //! follower whose log is idle asks the leader for a read index from time to time.
+//!
+//! The evidence gives two reasons to send clients away. Their times grow with the timeout of a call:
+//!
+//! - *Stalled*: a follower lacks committed entries, and has stored none for 5 s. If its disk is known to
+//!   be stalled, one election timeout is enough.
+//! - *Undelivered*: its link to the leader broke with writes overdue, although heartbeats still came. That
+//!   counts for 10 s. The follower also asks for another leader, but at most once a minute: the fault may
+//!   be at its own end, and each transfer pauses the writes of all members.
 
 use super::Requests;
 use super::majority::Majority;
