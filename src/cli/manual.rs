@@ -101,8 +101,11 @@ fn exit_codes() -> impl Iterator<Item = (i32, &'static str)> {
 
 /// Returns the Markdown files of the manual.
 fn pages() -> impl Iterator<Item = PathBuf> {
-    ["", "docs", "deploy/docker", "deploy/mokv", "jepsen", "tests/kubernetes"]
+    let guides = ["", "docs", "deploy/docker", "deploy/mokv"];
+    let for_contributors = ["benches", "jepsen", "sim", "tests", "tests/kubernetes"];
+    guides
         .into_iter()
+        .chain(for_contributors)
         .map(|directory| Path::new(env!("CARGO_MANIFEST_DIR")).join(directory))
         .flat_map(|directory| fs::read_dir(directory).expect("the directory exists"))
         .map(|entry| entry.expect("the directory can be listed").path())
