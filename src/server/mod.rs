@@ -77,10 +77,11 @@ use preflight::{Check, Outcome};
 use shared::Shared;
 
 /// Runs a server until a signal stops it or it is removed from its cluster. Blocks.
+/// `mokv recover` calls `reread` to make sure that the server could start again.
 ///
 /// # Errors
 /// When the server cannot start, or its runtime fails.
-pub fn run(mut settings: Settings) -> Result<(), ServeError> {
+pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), ServeError> {
     let executors = settings.executor_count();
     // The cores of a container may change, and the number of executors must not.
     settings.shards.get_or_insert(executors);
@@ -95,7 +96,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let checks = preflight::run_at(&settings, own.clone());
     report(&checks)?;
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
-    recovery::respond(&settings, Arc::clone(&shared)).map_err(runtime_failed)?;
+    recovery::respond(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;
     let own = own.transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;

@@ -30,6 +30,7 @@ use serde::Serialize;
 pub use data_format::known_formats;
 
 use super::data_dir::lock_to_read;
+use super::jwt::JwtConfig;
 use super::names;
 use super::plan::Start;
 use super::settings::Settings;
@@ -107,6 +108,25 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     }
     checks.extend(life_cycle::check_data(settings, decision.map(|it| it.state)));
     checks
+}
+
+/// Checks that a running member without a leader could start again, with `settings` as they are now.
+///
+/// Such a member cannot heal. If its files are damaged, its memory has the last whole copy of the data.
+pub(super) fn check_restart(settings: &Settings) -> Result<(), String> {
+    if let Some(failure) = failures(&check_tls(settings)).pop() {
+        return Err(failure);
+    }
+    settings.jwt.as_ref().map(JwtConfig::load).transpose()?;
+
+    // A snapshot that ends meanwhile removes files.
+    let verify = || data_format::verify(&settings.data_dir).map(drop);
+    verify().or_else(|_| verify()).map_err(|error| {
+        format!(
+            "{error}. Keep it running, save its data with `mokv snapshot save FILE`, and restore that \
+             (docs/restore.md)"
+        )
+    })
 }
 
 /// Adds a check, in place of a passed one with its name.

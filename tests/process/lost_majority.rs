@@ -7,6 +7,7 @@ use std::process::Stdio;
 use mokv::server::certificates::Authority;
 use mokv_test_support::cli::{self, FAILED, Ran};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::files;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::site::{Site, url};
 use mokv_test_support::tls::{Files, trusting};
@@ -45,6 +46,45 @@ async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
     cluster.wait_until_ready().await;
     let status = cluster.status(0).await.unwrap();
     assert_eq!((status.keys, status.revision), (1, 1_000_000_002));
+}
+
+#[tokio::test]
+async fn a_survivor_that_could_not_start_again_keeps_running() {
+    let (mut cluster, authority) = (Cluster::empty(), Authority::new("authority").unwrap());
+    let certificates = Files::new(&cluster, &authority);
+    cluster.settings = certificates.settings();
+    cluster.options.tls = Some(trusting(&[&authority]));
+    let mut cluster = cluster.grow(3).await;
+    for value in ["first value", "second value"] {
+        client_of(&cluster, 0).set("kept", value).await.unwrap();
+    }
+    [1, 2].into_iter().for_each(|number| cluster.kill(number));
+
+    let (config, dir) = (&cluster.nodes[0].config, &cluster.nodes[0].data_dir);
+    let line = format!("recover --data-dir={}", dir.display());
+    let run =
+        async |flags: &str| cli::run(&mut cli::command(&format!("{line} {flags}")), b"").await;
+    poll::until("it has a plan", READY_LIMIT, async || {
+        let ran = run("--dry-run").await;
+        ensure(ran.code == Some(0), ran.stderr)
+    })
+    .await;
+    let recover = async || run("--yes --lost=node-1,node-2").await;
+
+    let sound = fs::read_to_string(config).unwrap();
+    fs::write(config, format!("{sound}non-votre: false\n")).unwrap();
+    recover().await.says(FAILED, "unknown key non-votre");
+    fs::write(config, sound).unwrap();
+
+    certificates.write("tls.key", "");
+    recover().await.says(FAILED, "tls.key");
+    certificates.sign(&authority);
+
+    let log = dir.join("wal-0000000000000001");
+    let offset = fs::read(&log).unwrap().windows(11).position(|bytes| bytes == b"first value");
+    files::flip(&log, offset.unwrap() as u64);
+    recover().await.says(FAILED, "Keep it running, save its data");
+    assert_eq!(cluster.status(0).await.unwrap().keys, 1);
 }
 
 #[tokio::test]

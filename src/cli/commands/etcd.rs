@@ -43,8 +43,8 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
         return print(text.as_bytes());
     }
     let env: Vec<_> = std::env::vars_os().collect();
-    let Plan { settings, warnings, log_output, ignored, .. } =
-        plan(flags, &env, crate::text::read).map_err(CliError::Usage)?;
+    let read = move || plan(flags.clone(), &env, crate::text::read);
+    let Plan { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         redirect_log(&output).map_err(|error| {
             CliError::Usage(format!(
@@ -53,7 +53,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
         })?;
     }
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
-    serve::start(settings, warnings, warning)
+    serve::start(settings, Box::new(move || Ok(read()?.settings)), warnings, warning)
 }
 
 /// Makes stderr, which the log is written to, lead to stdout or to a file.

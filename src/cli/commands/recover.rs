@@ -157,9 +157,9 @@ fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
     if is_managed {
         text += "Run `etcdctl member add NAME --peer-urls=URL` for this member.\n";
     }
-    let seed = seed.as_deref().unwrap_or("one of its members");
+    let example = seed.map(|seed| format!(", such as {seed},")).unwrap_or_default();
     text += &format!(
-        "At its next start, the server joins the new cluster; {seed} must be among its seeds.\n"
+        "At its next start, the server joins the new cluster. One of its members{example} must be among the seeds.\n"
     );
     print(text.as_bytes())
 }

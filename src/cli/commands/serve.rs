@@ -4,16 +4,22 @@ use crate::cli::config::{self, Resolved, ServeArgs, etcd};
 use crate::cli::exit::{CliError, Exit};
 use crate::cli::process::parent;
 use crate::server::preflight::Check;
+use crate::server::recovery::Reread;
 use crate::server::{self, Settings, logging};
 
 pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
     let Resolved { settings, warnings, .. } = config::resolve(&args)?;
-    start(settings, warnings, etcd::unread_variables())
+    let reread = move || match config::resolve(&args) {
+        Ok(resolved) => Ok(resolved.settings),
+        Err(error) => Err(error.to_string()),
+    };
+    start(settings, Box::new(reread), warnings, etcd::unread_variables())
 }
 
 /// Starts the log, with `warning` as its first line, and runs the server.
 pub(super) fn start(
     settings: Settings,
+    reread: Reread,
     warnings: Vec<Check>,
     warning: Option<String>,
 ) -> Result<(), CliError> {
@@ -24,7 +30,7 @@ pub(super) fn start(
     for warning in warning.into_iter().chain(of_settings) {
         tracing::warn!("{warning}");
     }
-    if let Err(error) = server::run(settings) {
+    if let Err(error) = server::run(settings, reread) {
         logging::fail(Exit::Failure as i32, &error);
     }
     logging::flush();

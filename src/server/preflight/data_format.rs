@@ -1,6 +1,6 @@
 //! Reports the formats of a data directory and of this program.
 //!
-//! Only `mokv doctor` runs this check. A starting server finds the same faults in recovery.
+//! Only `mokv doctor` and `mokv recover` run this check. A starting server finds the same faults in recovery.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -50,13 +50,10 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
     if data_dir::lock_to_read(dir).is_err() {
         return Ok(Check::ok(NAME, format!("{versions}; in use, so not verified")));
     }
-    let Some(found) = Storage::open(&disk, SEGMENT_BYTES)? else {
+    let Some(wal_version) = verify(dir)? else {
         return Ok(Check::ok(NAME, "no data yet"));
     };
-    if let Some(meta) = found.snapshot {
-        read_snapshot(&disk, FileName::Snapshot(meta.index), drop)?;
-    }
-    if found.report.wal_version == 1 {
+    if wal_version == 1 {
         return Ok(Check::warn(
             NAME,
             format!("{versions}; intact, and continued in WAL version 2 at the start"),
@@ -64,4 +61,14 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
         ));
     }
     Ok(Check::ok(NAME, format!("{versions}; intact")))
+}
+
+/// Reads all files in `dir` that a start needs. Returns the version of the log, if there is one.
+pub(super) fn verify(dir: &Path) -> Result<Option<u32>, RecoveryError> {
+    let disk = StdDisk::new(&data_dir::home_of(dir));
+    let Some(found) = Storage::open(&disk, SEGMENT_BYTES)? else { return Ok(None) };
+    if let Some(meta) = found.snapshot {
+        read_snapshot(&disk, FileName::Snapshot(meta.index), drop)?;
+    }
+    Ok(Some(found.report.wal_version))
 }

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same after its restart, which may wait for DNS.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
-const STOPPED: &str = "the server has stopped, and no data is lost; its log says why. If `mokv status` shows no \
+const STOPPED: &str = "the server has stopped; its log says why. If `mokv status` shows no \
     leader after its next start, try again";
 
 /// A connection to the server of a data directory.

@@ -23,4 +23,5 @@ pub use crate::replica::{RecoveryOrder, RecoveryPlan};
 pub use command::Session;
 pub use protocol::Outcome;
 pub use rejoin::{Rejoined, rejoin};
+pub use responder::Reread;
 pub(super) use responder::respond;

@@ -12,9 +12,13 @@ use nix::sys::socket::{getsockopt, sockopt};
 
 use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
 use crate::replica::{Objection, RecoveryPlan};
+use crate::server::preflight::check_restart;
 use crate::server::retry::retry;
 use crate::server::settings::Settings;
 use crate::server::shared::{POLL_INTERVAL, Phase, Shared};
+
+/// Reads the settings of this process again, as its restart would.
+pub type Reread = Box<dyn Fn() -> Result<Settings, String> + Send>;
 
 /// The interval at which the server looks for the socket.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,8 +28,13 @@ const PLAN_TIMEOUT: Duration = Duration::from_secs(60);
 const LEAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts the thread. The caller has locked the data directory.
-pub(in crate::server) fn respond(settings: &Settings, shared: Arc<Shared>) -> io::Result<()> {
+pub(in crate::server) fn respond(
+    settings: &Settings,
+    reread: Reread,
+    shared: Arc<Shared>,
+) -> io::Result<()> {
     let responder = Responder {
+        reread,
         dir: settings.data_dir.clone(),
         name: settings.node_name.clone(),
         is_managed: settings.is_managed,
@@ -35,6 +44,7 @@ pub(in crate::server) fn respond(settings: &Settings, shared: Arc<Shared>) -> io
 }
 
 struct Responder {
+    reread: Reread,
     dir: PathBuf,
     name: String,
     is_managed: bool,
@@ -93,12 +103,15 @@ impl Responder {
     }
 
     fn plan(&self) -> Result<RecoveryPlan, String> {
-        match self.shared.recovery.request_plan().recv_timeout(PLAN_TIMEOUT) {
-            Ok(verdict) => verdict.map_err(|objection| objection.to_string()),
-            Err(_) => {
-                Err("the server has not finished its start; see its log, and try again".to_owned())
-            }
-        }
+        let verdict = self.shared.recovery.request_plan().recv_timeout(PLAN_TIMEOUT);
+        let plan = verdict
+            .map_err(|_| "the server has not finished its start; see its log, and try again")?
+            .map_err(|objection| objection.to_string())?;
+
+        (self.reread)().and_then(|settings| check_restart(&settings)).map_err(|problem| {
+            format!("the recovery restarts this member, and that would fail: {problem}")
+        })?;
+        Ok(plan)
     }
 
     /// Waits until the restarted server has its verdict and, after a force, takes writes.
