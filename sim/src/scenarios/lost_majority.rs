@@ -83,6 +83,8 @@ fn of_two_survivors_the_newer_is_recovered_and_the_other_rejoins() {
     cluster.start(0);
     assert_eq!(cluster.served(0), Some(later));
     assert!(cluster.has_file(0, "left-"));
+    let now_ms = cluster.world.hosts[1].clock.steady_ms(cluster.world.now_us);
+    assert_eq!(cluster.replica(1).neighbours(now_ms).count(), 0, "the old cluster is gone");
 }
 
 #[test]

@@ -242,6 +242,7 @@ impl Membership {
 
     /// Returns the reply to a server that asks for this one's state.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
+        self.neighbours.forget_replaced_by(&request.from);
         let has_removed_requester = self.departures.recall_removed(request, cx);
         StateReply { has_removed_requester, ..self.lifecycle.asked(request, cx) }
     }

@@ -79,7 +79,7 @@ impl Neighbours {
         expected: Option<NodeId>,
         now_ms: u64,
     ) -> Option<Event> {
-        self.0.retain(|(_, id), known| *id == server.id || known.addr != server.peer_addr);
+        self.forget_replaced_by(server);
         let member =
             server.as_member().filter(|member| member.cluster != own && !member.is_blank)?;
 
@@ -95,6 +95,11 @@ impl Neighbours {
             at: server.peer_addr.clone(),
             cluster: member.cluster,
         })
+    }
+
+    /// Forgets the neighbour whose address a server has taken, such as a former member that has rejoined.
+    pub(super) fn forget_replaced_by(&mut self, server: &ServerInfo) {
+        self.0.retain(|(_, id), known| *id == server.id || known.addr != server.peer_addr);
     }
 
     /// Notes a dial from another cluster. Returns a warning if one is due.
