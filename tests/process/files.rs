@@ -1,7 +1,7 @@
 //! Tests `mokv push` and `mokv pull`. `make recipes` also runs them against etcd.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -101,6 +101,10 @@ async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() 
     symlink("db", desk.path("real/alias")).unwrap();
     symlink("real", desk.path("in")).unwrap();
 
+    // This is the layout of a ConfigMap's volume.
+    fs::rename(desk.path("real/equal"), desk.path("real/..data")).unwrap();
+    symlink("..data", desk.path("real/equal")).unwrap();
+
     let before = revision(&client).await;
     let puts = "create\tapp/\\x1b ö\ncreate\tapp/alias/host\nupdate\tapp/db/host\n";
     assert_eq!(desk.run("push in app --dry-run").await.ok(), puts);
@@ -118,14 +122,17 @@ async fn a_bad_file_or_argument_is_named_before_any_write() {
     let cluster = Cluster::start(1).await;
     let (desk, client) = (Desk::new(&cluster), cluster.client());
     set_leased(&client, "app/lock").await;
-    for name in ["in/a", "in/.git/config", "secret", "bare/.gitkeep", "leased/a", "leased/lock"] {
+    for name in
+        ["in/a", "in/.git/config", "in/.env", "secret", "bare/.gitkeep", "leased/a", "leased/lock"]
+    {
         desk.write(name, "x");
     }
     let before = revision(&client).await;
 
     for (target, fault) in [
         ("../secret", "outside"),
-        (".git/config", "in .git"),
+        (".git/config", "hidden"),
+        (".env", "hidden"),
         (".", "contains it"),
         ("none", "cannot follow"),
     ] {
@@ -235,6 +242,23 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
         [desk.list(".out.mokv"), desk.list("out"), desk.read("out/a/b")],
         ["2 3", "a a.b", "1"]
     );
+}
+
+#[tokio::test]
+async fn the_files_get_the_group_of_a_prepared_directory() {
+    skip::unless!(skip::root());
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    fs::create_dir(desk.path("out")).unwrap();
+    chown(desk.path("out"), None, Some(1234)).unwrap();
+
+    for key in ["app/a/first", "app/a/second"] {
+        client.set(key, "1").await.unwrap();
+        desk.run("pull app out --mode 640").await.ok();
+        for name in [".out.mokv", "out", "out/a", "out/a/first"] {
+            assert_eq!(desk.path(name).metadata().unwrap().gid(), 1234, "{name}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -250,7 +250,12 @@ impl Pull<'_> {
             tell(&format!("mokv: {program:?} ended with code {code}; {next}"));
             return Err(Failure::Command(code));
         }
-        Ok(target::create_file(&mark, b"", 0o600).map_err(|error| about(&mark, error))?)
+
+        // A full disk must not make a watch repeat a command that has succeeded.
+        if let Err(error) = target::create_file(&mark, b"", 0o600) {
+            tell(&format!("mokv: warning: {}; the command may run again", about(&mark, error)));
+        }
+        Ok(())
     }
 
     fn no_files(&self) -> String {

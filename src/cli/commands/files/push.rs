@@ -38,7 +38,7 @@ A file's path below DIR is its key below PREFIX, and its bytes are the value. Wr
 in one transaction. With the servers' default limits, that holds about 900 changes and 1.5 MiB; a larger \
 push is refused before any write, unless --split is given.
 
-Skips hidden files and folders. A link out of DIR, or a file whose key has a lease, is an error. \
+Skips hidden files and folders. A link out of DIR or to a hidden file is an error, and so is a file whose key has a lease. \
 --prune keeps keys with a lease, and those that no push could have written.
 
 Output, a line a change:

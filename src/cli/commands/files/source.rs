@@ -93,14 +93,15 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Resolves a link. A commit must not be able to publish the secrets of the machine that pushes it, and
-    /// `.git/config` often has a token. Other hidden targets are allowed, since Kubernetes' volumes use them.
+    /// Resolves a link. A commit must not be able to publish the secrets of the machine that pushes it, which
+    /// are often in `.env` or `.git/config`. Kubernetes' volumes link to names with two dots, so those are allowed.
     fn follow(&self, link: &Path) -> Result<PathBuf, String> {
         let target =
             link.canonicalize().map_err(|error| format!("cannot follow the link: {error}"))?;
+        let is_hidden = |name: &[u8]| name.starts_with(b".") && !name.starts_with(b"..");
         let place = match target.strip_prefix(&self.open[0]) {
             Err(_) => "outside the directory",
-            Ok(inner) if inner.iter().any(|name| name == ".git") => "in .git",
+            Ok(inner) if inner.iter().any(|name| is_hidden(name.as_encoded_bytes())) => "hidden",
             Ok(_) => return Ok(target),
         };
         Err(format!("it links to {}, which is {place}; replace the link by a copy", shown(&target)))

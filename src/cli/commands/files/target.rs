@@ -14,10 +14,12 @@
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{
+    DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink,
+};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
@@ -200,11 +202,12 @@ fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError>
     let created =
         fs::create_dir_all(directory_of(home)).and_then(|()| create_folder(home, file_mode));
     match created {
+        Ok(()) => inherit_group(link, home).map_err(|error| about(home, error))?,
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) if link.is_dir() => {
             return Err(unusable(link, &format!("cannot write beside it: {error}")));
         }
-        created => created.map_err(|error| about(link, error))?,
+        Err(error) => return Err(about(link, error)),
     }
 
     // In a shared directory, another user could have prepared the home.
@@ -224,6 +227,20 @@ fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError>
         }
         Err(TryLockError::Error(error)) => Err(about(home, error)),
     }
+}
+
+/// Gives the group of a prepared directory to a new home, which passes it on to all files. The link replaces that
+/// directory, and a service in its group could otherwise read nothing.
+fn inherit_group(link: &Path, home: &Path) -> io::Result<()> {
+    let Some(prepared) = link.symlink_metadata().ok().filter(Metadata::is_dir) else {
+        return Ok(());
+    };
+
+    // This fails for a user outside that group, and on volumes without owners. The files then get the user's group.
+    if chown(home, None, Some(prepared.gid())).is_err() {
+        return Ok(());
+    }
+    fs::set_permissions(home, Permissions::from_mode(home.metadata()?.mode() | SET_GROUP_ID))
 }
 
 /// Returns whether a path leads into a state of some pull.
