@@ -19,7 +19,7 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 /// A message of the command.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) enum Request {
-    /// Asks for a [`RecoveryPlan`].
+    /// Asks for a [`RecoveryPlan`](super::RecoveryPlan).
     Plan,
     /// Asks to start again with this order.
     Execute(RecoveryOrder),
