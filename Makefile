@@ -119,7 +119,7 @@ test-all: test process process-long sim scenarios doc-tests ## The same, and the
 clear-skipped:
 	@mkdir -p target && : >$(SKIPPED_TESTS)
 
-interop: tool-checks clients ## The checks and suites that need other programs, which they install
+interop: tool-checks scripts clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
@@ -257,7 +257,7 @@ process-long: server $(call built,process-tests) ## Run tests/long: floods, full
 
 ##@ Parts of `make interop`
 
-tool-checks: lint-scripts deny scripts ## Run the checks that need no server
+tool-checks: lint-scripts deny ## Run the static checks that need other programs than Rust
 
 clients: conformance etcd-compat chart ## Run the suites that need a server
 
