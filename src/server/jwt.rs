@@ -30,9 +30,6 @@ impl JwtConfig {
     /// Reads the keys.
     pub(super) fn load(&self) -> Result<Jwt, String> {
         use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512};
-        if !self.unknown.is_empty() {
-            tracing::warn!(options = ?self.unknown, "auth-token: unknown options are ignored");
-        }
         let algorithm: Algorithm = self.method.parse().map_err(|_| {
             format!(
                 "the sign-method {:?} is not supported; give RS256, RS384, RS512, PS256, PS384, PS512, \

@@ -6,7 +6,7 @@
 //! These checks use only std and plain system calls, in this order:
 //!
 //! ```text
-//!   io_uring ─► memlock ─► address ─► data directory ─► disk space ─► TLS files ─► ports
+//!   io_uring ─► memlock ─► address ─► data directory ─► disk space ─► TLS and JWT keys ─► ports
 //! ```
 //!
 //! A failed check does not stop the later ones, so all faults are reported at once. Another process
@@ -79,7 +79,7 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -
     checks.extend(data_dir::check(&settings.data_dir));
     checks.extend(life_cycle::check_for_etcd(settings));
     checks.extend(life_cycle::check_for_other_data(settings));
-    checks.extend(check_tls(settings));
+    checks.extend(check_keys(settings));
     if let Ok(own) = own.transpose() {
         checks.extend(network::check_ports(settings.network.listeners(own)));
     }
@@ -114,10 +114,9 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
 ///
 /// Such a member cannot heal. If its files are damaged, its memory has the last whole copy of the data.
 pub(super) fn check_restart(settings: &Settings) -> Result<(), String> {
-    if let Some(failure) = failures(&check_tls(settings)).pop() {
+    if let Some(failure) = failures(&check_keys(settings)).pop() {
         return Err(failure);
     }
-    settings.jwt.as_ref().map(JwtConfig::load).transpose()?;
 
     // A snapshot that ends meanwhile removes files.
     let verify = || data_format::verify(&settings.data_dir).map(drop);
@@ -194,6 +193,23 @@ fn check_io(settings: &Settings) -> Vec<Check> {
 pub fn failures(checks: &[Check]) -> Vec<String> {
     let failed = checks.iter().filter(|check| check.outcome == Outcome::Fail);
     failed.map(|check| format!("{}: {check}", check.name)).collect()
+}
+
+/// Checks the certificates and keys that the settings name. A start and a recovery both need them.
+fn check_keys(settings: &Settings) -> Vec<Check> {
+    let mut checks = check_tls(settings);
+    checks.extend(settings.jwt.as_ref().and_then(check_jwt));
+    checks
+}
+
+/// Reports keys that cannot be used, or else options that have no effect.
+fn check_jwt(jwt: &JwtConfig) -> Option<Check> {
+    let (outcome, finding) = match jwt.load() {
+        Err(problem) => (Outcome::Fail, problem),
+        Ok(_) if jwt.unknown.is_empty() => return None,
+        Ok(_) => (Outcome::Warn, format!("unknown options are ignored: {:?}", jwt.unknown)),
+    };
+    Some(Check { outcome, ..Check::ok("auth-token", finding) })
 }
 
 fn check_tls(settings: &Settings) -> Vec<Check> {

@@ -107,6 +107,26 @@ async fn a_client_goes_on_when_its_jwt_is_old() {
     .await;
 }
 
+#[tokio::test]
+async fn doctor_and_the_start_name_a_missing_jwt_key_and_an_unknown_option() {
+    let mut cluster = Cluster::empty();
+    let secret = cluster.directory().join("secret");
+    let token = format!("jwt,sign-method=HS256,colour=red,priv-key={}", secret.display());
+    cluster.settings = format!("auth-token: {token}\n");
+    let number = cluster.add_node();
+    let config = &cluster.nodes[number].config;
+    let run = async |line| cli::run(command(line).arg(config), b"").await;
+
+    let missing = format!("{}: No such file", secret.display());
+    let report = run("doctor --config-file").await;
+    assert!(report.code == Some(1) && report.stdout.contains(&missing), "{report:?}");
+    run("--config-file").await.says(1, &format!("auth-token: {missing}"));
+
+    fs::write(&secret, "0123456789abcdef".repeat(4)).expect("the directory is writable");
+    let report = run("doctor --config-file").await.ok();
+    assert!(report.contains("unknown options are ignored: [\"colour\"]"), "{report}");
+}
+
 /// Checks each kind of call after `change`. Each has its own client, so each has to log in.
 async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
     let (ann, ttl) = (|| client_of(cluster, "ann", ANN_PASSWORD), Duration::from_secs(600));
