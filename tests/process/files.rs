@@ -293,6 +293,17 @@ async fn the_command_runs_until_it_has_succeeded_for_the_present_state() {
 }
 
 #[tokio::test]
+async fn a_command_has_succeeded_even_if_that_cannot_be_recorded() {
+    let cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    cluster.client().set("app/a", "1").await.unwrap();
+
+    // A dangling link takes the place of the mark.
+    desk.write("reload", "/bin/ln -s nowhere \"$(cd -P out && pwd).done\"");
+    desk.run("pull app out -- /bin/sh reload").await.says(0, "the command may run again");
+}
+
+#[tokio::test]
 async fn a_watch_outlasts_the_removal_of_its_files_and_drops_none_in_silence() {
     let cluster = Cluster::start(1).await;
     let (desk, client) = (Desk::new(&cluster), cluster.client());

@@ -60,7 +60,7 @@ pub(crate) struct Issuing {
     /// Issue the certificate again, with its names and its key
     #[arg(long)]
     renew: bool,
-    /// The lifetime; Apple's systems refuse a member's above 825 [default: 365, and 3650 for a CA]
+    /// The lifetime in days. Give a member at most 825, or macOS and iOS refuse its certificate [default: 365, and 3650 for a CA]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_DAYS))]
     days: Option<u32>,
 }
