@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::cluster::Cluster;
-use crate::history::Return;
+use super::snapshots::with_short_logs;
+use crate::history::{OperationId, Return};
 use crate::plan::{Fault, Founding};
 use mokv::types::Format;
 
@@ -55,4 +56,51 @@ fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
     cluster.set(follower, 0);
     cluster.run_for(6_000);
     assert_eq!(last(&cluster) - before, 4, "the write, and three empty batches");
+}
+
+/// Lets the others replace the entry of a committed `write` with a snapshot, and reconnects the server at `at`,
+/// which waits for that entry. The server must not take the write for lost, or it would be applied twice.
+fn outcome_is_unknown_after_snapshot(mut cluster: Cluster, at: usize, write: OperationId) {
+    let leader = cluster.leader();
+    assert!(cluster.read(leader, 0).is_some(), "the write is committed");
+    let committed = cluster.replica(leader).status().last_index;
+    while cluster.replica(leader).raft().status().first_index <= committed.next() {
+        cluster.write(leader, 1);
+    }
+
+    cluster.world.network.heal();
+    cluster.step_until(|it| it.replica(at).raft().awaits_snapshot());
+    assert!(cluster.world.workload.is_open(write), "the write has not timed out");
+    cluster.run_until("it is installed", |it| it.replica(at).status().snapshot_index >= committed);
+
+    cluster.write(leader, 1);
+    assert_eq!(cluster.answer(write), Return::Unknown, "the snapshot hides the outcome");
+}
+
+#[test]
+fn a_follower_gives_up_a_write_whose_entry_a_snapshot_replaces() {
+    let mut cluster = with_short_logs(3);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    cluster.write(follower, 1);
+    cluster.world.network.block((leader, follower));
+    let write = cluster.set(follower, 0);
+    cluster.run_for(50);
+    outcome_is_unknown_after_snapshot(cluster, follower, write);
+}
+
+#[test]
+fn a_deposed_leader_gives_up_a_write_whose_entry_a_snapshot_replaces() {
+    let mut cluster = with_short_logs(3);
+    let old = cluster.leader();
+    cluster.write(old, 1);
+
+    // The followers store the entry, but their acknowledgements are lost.
+    for follower in cluster.followers() {
+        cluster.world.network.block((follower, old));
+    }
+    let write = cluster.set(old, 0);
+    cluster.run_for(50);
+    cluster.cut_off(old, true);
+    cluster.run_until("another leads", |it| it.world.leader().is_some_and(|at| at != old));
+    outcome_is_unknown_after_snapshot(cluster, old, write);
 }

@@ -112,6 +112,28 @@ fn a_follower_without_memory_falls_behind_and_catches_up() {
 }
 
 #[test]
+fn a_follower_without_memory_takes_few_values_until_its_snapshot_is_written() {
+    let mut cluster = limited(MEMORY_BYTES);
+    let (leader, short) = (cluster.leader(), cluster.followers()[0]);
+    // Its log stays fast, so only the lack of memory can hold entries back.
+    cluster.world.hosts[short].disk.set_snapshot_delay(2_000_000);
+    fill(&mut cluster, |cluster| cluster.has_file(short, ".local"));
+    let resident = mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES);
+    cluster.tell(short, |replica, _| replica.input(resident, 0));
+
+    // It still accepts a quarter of a segment, for the values that were in flight.
+    let last = |cluster: &Cluster| cluster.replica(short).status().last_index.0;
+    let before = last(&cluster);
+    (0..40).for_each(|_| _ = cluster.write(leader, 0));
+    cluster.run_for(100);
+    let taken = last(&cluster) - before;
+    assert!(taken < 20, "a follower above its memory limit has accepted {taken} entries");
+
+    cluster.world.hosts[short].disk.set_snapshot_delay(0);
+    assert_eq!(cluster.read(short, 0), cluster.read(leader, 0));
+}
+
+#[test]
 fn history_is_kept_for_its_time_and_a_little_of_it_longer() {
     let mut cluster = limited(MEMORY_BYTES);
     assert!((0..30).all(|_| try_write(&mut cluster, 0)));

@@ -31,6 +31,30 @@ fn the_preferred_voter_follows_a_leader_that_stops_or_crashes() {
 }
 
 #[test]
+fn a_longer_log_of_an_earlier_term_wins_no_election() {
+    let mut cluster = Cluster::settled(3);
+    let old = cluster.leader();
+    cluster.cut_off(old, true);
+    // A batch closes after 100 ms, so each write gets an entry of its own.
+    for _ in 0..8 {
+        cluster.set(old, 0);
+        cluster.run_for(101);
+    }
+
+    cluster.run_until("another leads", |it| it.world.leader().is_some_and(|at| at != old));
+    let new = cluster.leader();
+    let third = (0..3).find(|at| ![old, new].contains(at)).expect("there are three");
+    cluster.write(new, 1);
+    let last = |at| cluster.replica(at).status().last_index;
+    assert!(last(old) > last(third), "the deposed leader has the longer log");
+
+    cluster.stop(new);
+    cluster.cut_off(old, false);
+    cluster.run_until("one of the two leads", |it| it.world.leader().is_some());
+    assert_eq!(cluster.leader(), third);
+}
+
+#[test]
 fn a_transfer_passes_over_a_full_voter_even_if_it_is_preferred() {
     let mut cluster = Cluster::planned(3, |plan| plan.segment_bytes = 64 << 10);
     cluster.world.hosts[1].leader_priority = 1;
@@ -85,7 +109,7 @@ fn a_failed_transfer_is_followed_by_one_to_another_voter() {
     cluster.run_for(100);
     cluster.restart(1);
     cluster.run_for(5_000);
-    assert_eq!(transfer(&mut cluster), Ok(cluster.id(2)));
+    assert_eq!(transfer(&mut cluster), Ok(cluster.id(2)), "the first transfer must have expired");
 }
 
 #[test]
