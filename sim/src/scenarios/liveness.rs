@@ -126,8 +126,10 @@ fn a_leader_with_stretched_timeouts_stays_if_its_disk_is_only_slow() {
     for stall_us in [3_500_000, 2_000_000, 2_000_000] {
         cluster.world.hosts[leader].hung_until_us = cluster.world.now_us + stall_us;
         cluster.write(leader, 0);
+        // The followers commit the write without the leader's disk, so its answer comes before the stall ends.
+        cluster.run_for(stall_us / 1_000 + 100);
     }
-    assert_eq!(cluster.replica(leader).status().term, term);
+    assert_eq!(cluster.replica(leader).status().term, term, "a slow write has deposed the leader");
 }
 
 #[test]
