@@ -4,8 +4,10 @@ use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
 use crate::invariants::Seen;
 use crate::plan::Founding;
+use crate::server::Input;
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Caveat, Neighbour, Waiting};
+use mokv::types::{ChangeKind, MemberChange};
 
 /// Returns three members under etcd's flags, each with key 0.
 fn supervised() -> Cluster {
@@ -246,6 +248,33 @@ fn a_removed_member_that_is_forced_stops_no_other() {
     cluster.cut_off(0, false);
     until_reports(&mut cluster, 1);
     assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED, later, later]);
+}
+
+#[test]
+fn an_empty_server_at_the_url_of_a_removed_member_stays_out_until_a_tool_adds_it() {
+    let mut cluster = supervised();
+    let (at, leader) = (cluster.followers()[0], cluster.leader());
+    let old = cluster.id(at);
+    cluster.stop(at);
+    cluster.world.watch.may_go(old);
+    while cluster.replica(leader).raft().configuration().contains(old) {
+        cluster.world.expel(old);
+        cluster.run_for(500);
+    }
+
+    // Its name is free and its list has every voter, so only the leader keeps it out.
+    wipe_and_start(&mut cluster, &[at]);
+    cluster.run_for(8_000);
+    assert!(matches!(cluster.replica(at).waiting(), Some(Waiting::Unadmitted(_))));
+
+    let addition = MemberChange {
+        kind: ChangeKind::AddVoter.into(),
+        id: 1,
+        peer_urls: vec![cluster.world.hosts[at].peer_url()],
+        ..MemberChange::default()
+    };
+    cluster.world.tell(leader, Input::Change(Box::new(addition)));
+    assert_eq!(cluster.served(at), SAVED);
 }
 
 #[test]
