@@ -1,10 +1,11 @@
-//! Scenarios with several candidates for one lock.
+//! Scenarios in which candidates for a lock wait or give up.
 
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
+use crate::values::lock_key;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use mokv::proto::v3lockpb::LockRequest;
-use mokv::service::Request;
+use mokv::service::{Error, Request};
 
 #[test]
 fn a_candidate_gets_the_lock_from_its_holder_and_not_from_one_that_gives_up() {
@@ -23,4 +24,25 @@ fn a_candidate_gets_the_lock_from_its_holder_and_not_from_one_that_gives_up() {
         assert_eq!(is_answered, is_granted, "the last candidate, after the end of lease {lease}");
     }
     cluster.finish(last).expect("it has the lock");
+}
+
+#[test]
+fn a_call_with_an_unknown_outcome_leaves_no_lock_behind() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, followers) = (cluster.leader(), cluster.followers());
+    cluster.call(leader, Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 600 }));
+
+    // The leader logs the claim, but cannot commit it before the call ends.
+    followers.iter().for_each(|at| cluster.stop(*at));
+    let lock = Request::Lock(LockRequest { name: "lock".into(), lease: 1 });
+    let call = cluster.world.open(leader, Rpc::new(0, lock));
+    assert_eq!(cluster.finish(call), Err(Error::OutcomeUnknown));
+
+    // The former leader has the longer log, so it wins the election and commits the claim.
+    let before = cluster.world.watch.model().revision();
+    cluster.start(followers[0]);
+    cluster.run_until("the key is created and deleted", |it| {
+        it.world.watch.model().revision() == before + 2
+    });
+    assert_eq!(cluster.world.watch.model().get(&lock_key(b"lock", 1), i64::MAX), None);
 }

@@ -117,3 +117,19 @@ fn a_full_disk_without_a_mark_keeps_no_member_from_serving() {
     };
     cluster.run_until("it has a mark", |cluster| has_mark(cluster) && is_marked(cluster, 0));
 }
+
+#[test]
+fn a_write_in_a_new_segment_survives_a_power_loss() {
+    let mut cluster = Cluster::planned(1, |plan| plan.segment_bytes = 32 << 10).settle();
+    // Values have up to this size, so about every third write begins a new segment.
+    cluster.world.workload.set_value_bytes(20 << 10);
+
+    // A power loss may keep a rename that is not durable, so one round proves little.
+    for _ in 0..50 {
+        let revision = cluster.write(0, 0);
+        cluster.run_until("the write is marked", |cluster| is_marked(cluster, 0));
+        cluster.world.lose_power(0);
+        cluster.start(0);
+        assert_eq!(cluster.served(0), Some(revision));
+    }
+}

@@ -93,6 +93,19 @@ fn an_outdated_copy_founds_nothing_with_empty_servers() {
 }
 
 #[test]
+fn a_majority_founds_although_an_outdated_copy_answers_from_the_start() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    let (mut etcd, later) = cluster.freeze(&ALL);
+    cluster.start(0);
+    etcd.thaw(&mut cluster.world, &[1, 2], later);
+    etcd.freeze(&mut cluster.world, &[1, 2]);
+
+    (1..3).for_each(|at| cluster.start(at));
+    cluster.run_until("the majority founds a cluster", |it| it.world.leader().is_some());
+    assert_eq!([1, 2].map(|at| cluster.served(at)), [LATER; 2]);
+}
+
+#[test]
 fn an_outdated_copy_blocks_no_majority_and_takes_its_seat() {
     let mut cluster = Cluster::with_key(3, Founding::One, 0);
     let (mut etcd, later) = cluster.freeze(&ALL);

@@ -1,7 +1,7 @@
 //! Scenarios in which calls must succeed, or end at the right time.
 
 use super::cluster::Cluster;
-use crate::history::Return;
+use crate::history::{Call, Return};
 use crate::rpc::{Pace, Reply, Rpc};
 use crate::server::Input;
 use crate::values::decode;
@@ -11,9 +11,9 @@ use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{self as pb, WatchRequest, WatchResponse};
 use mokv::service::{Error, Request};
 
-fn put(key: &'static str, len_bytes: usize) -> Request {
+fn put(key: &str, len_bytes: usize) -> Request {
     Request::Put(pb::PutRequest {
-        key: key.into(),
+        key: key.to_owned().into(),
         value: vec![0; len_bytes].into(),
         ..Default::default()
     })
@@ -95,6 +95,31 @@ fn a_write_whose_response_is_dropped_is_not_reported_as_refused() {
     cluster.call(0, put("large", 4 << 10));
     cluster.call(0, Request::Range(pb::RangeRequest { key: "large".into(), ..Default::default() }));
     assert_eq!(cluster.finish(stalled), Err(Error::Unsent));
+}
+
+#[test]
+fn a_streamed_range_has_the_versions_that_are_compacted_while_it_is_read() {
+    let mut cluster =
+        Cluster::planned(1, |plan| (plan.part_bytes, plan.history_ms) = (256, 600_000)).settle();
+    (0..40).for_each(|number| cluster.call(0, put(&format!("a{number:02}"), 256)));
+    cluster.call(0, put("beyond the range", 1));
+
+    // Each key fills a page. The call is recorded, so the invariants compare its answer with the model.
+    let range = pb::RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
+    let rpc = Rpc::new(0, Request::RangeStream(range));
+    let rpc = Rpc { pace: Pace::Slow, recorded: Some(Call::Range), ..rpc };
+    let client = cluster.world.workload.add_client();
+    let request = cluster.world.workload.send(client, Call::Range, 0, cluster.world.now_us).request;
+    let read = cluster.world.workload.operation(request).expect("it was just sent");
+    cluster.world.tell(0, Input::Open(request, Box::new(rpc)));
+    cluster.run_for(50);
+
+    cluster.call(0, put("a39", 1));
+    let revision = cluster.world.watch.model().revision();
+    cluster.call(0, Request::Compact(pb::CompactionRequest { revision, physical: false }));
+    cluster.run_for(100);
+    assert!(cluster.world.workload.is_open(read), "the client is still reading");
+    assert_eq!(cluster.answer(read), Return::Read(None));
 }
 
 #[test]
