@@ -160,6 +160,7 @@
     :validate [workloads "no such workload"]]
    [nil "--nemesis FAULTS" (str "none, or some of " (str/join "," (map name faults)) "; all: without disk-full")
     :default  mixed-faults
+    :default-desc "all"
     :parse-fn parse-faults
     :validate [(partial every? (set faults)) "no such fault"]]
    [nil "--concurrency NUMBER" "The number of threads: a number, or 4n for 4 a node."
