@@ -116,8 +116,9 @@ impl Discovery {
 
     /// Returns whether a seed is no living member of any cluster. It may start empty at any moment.
     pub(super) fn misses_seed(&self, gossip: &Gossip) -> bool {
-        let has_cluster =
-            |addr: &str| self.poll.at(addr).is_some_and(|answer| answer.from.cluster().is_some());
+        // An answer may be 20 s old, so it counts only for a server that gossip does not watch.
+        let is_foreign = |it: &ServerInfo| it.cluster().is_some() && gossip.member(it.id).is_none();
+        let has_cluster = |addr: &str| self.poll.at(addr).is_some_and(|it| is_foreign(&it.from));
         !self.seeds.are_all(|addr| self.is_alive(addr, gossip) || has_cluster(addr))
     }
 

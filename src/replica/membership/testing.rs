@@ -1,5 +1,6 @@
-//! Builds the replies of other servers for tests.
+//! Builds other servers and their replies for tests.
 
+use crate::gossip::{Config, Gossip, Identity};
 use crate::types::{
     Acceptor, ClusterId, Configuration, CopyState, Member, MemberState, NodeId, RestoredCopy,
     SearchState, ServerInfo, ServerState, StateReply,
@@ -12,6 +13,19 @@ pub(super) fn addr(id: u64) -> String {
 fn server(id: u64) -> ServerInfo {
     let member = Member { name: format!("n{id}"), peer_addr: addr(id), rpc_addr: addr(id) };
     ServerInfo::new(NodeId(id), member)
+}
+
+pub(super) fn gossip(id: u64) -> Gossip {
+    let identity = Identity {
+        id: NodeId(id),
+        name: format!("n{id}"),
+        cluster: None,
+        addr: addr(id).parse().expect("it is an address"),
+        peer_addr: addr(id),
+        rpc_addr: addr(id),
+        incarnation: 1,
+    };
+    Gossip::new(Config::lan(identity, id), 0)
 }
 
 /// Returns the reply of an empty server that takes part in any ballot.

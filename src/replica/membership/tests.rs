@@ -5,7 +5,8 @@ use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
 use super::joining::{Evidence, SearchStep, next_step};
-use super::testing::{addr, empty, member, restored};
+use super::testing::{addr, empty, gossip, member, restored};
+use crate::gossip::Effect;
 use crate::replica::action::Founded;
 use crate::replica::config::{Bootstrap, MAX_MEMBERS};
 use crate::replica::seeds::Seeds;
@@ -342,6 +343,26 @@ fn an_answer_is_as_old_as_its_question() {
         poll.answered(&to, empty(2), asked_ms + 2_900);
         assert_eq!(poll.is_newer_than(1_000), is_newer, "{asked_ms}");
     }
+}
+
+#[test]
+fn a_seed_is_missed_once_gossip_doubts_it_whatever_it_last_answered() {
+    let (mut discovery, mut own, seed) = (discovery(&[2]), gossip(1), addr(2));
+    assert!(discovery.misses_seed(&own));
+
+    discovery.poll.due(&[&seed].into(), 0);
+    discovery.answered(&seed, Some(member(2, 7)), 0);
+    assert!(!discovery.misses_seed(&own), "it may be a member of another cluster");
+
+    own.join(std::slice::from_ref(&seed), 0);
+    let Some(Effect::PushPull { bytes, .. }) = own.poll() else { panic!("it asks the seed") };
+    own.push_pull_reply(&gossip(2).push_pull_request(&bytes, 0).unwrap(), 0).unwrap();
+    assert!(discovery.is_alive(&seed, &own) && !discovery.misses_seed(&own));
+
+    while discovery.is_alive(&seed, &own) {
+        own.tick(own.next_deadline_ms());
+    }
+    assert!(discovery.misses_seed(&own), "an answer from before its silence has counted");
 }
 
 #[test]
