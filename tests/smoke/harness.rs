@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use mokv_test_support::child::ignored_test;
+use mokv_test_support::cluster::Cluster;
 use mokv_test_support::environment::setting;
 use mokv_test_support::ports::free_ports;
 
@@ -39,6 +40,20 @@ fn listen_at_the_next_port() {
     // If this fails, another program is the listener.
     let _listener = TcpListener::bind(("127.0.0.1", next));
     assert!(!free_ports(3).contains(&next));
+}
+
+#[test]
+fn a_second_cluster_does_not_wait_for_the_first_of_the_same_test() {
+    let mut other = ignored_test(&["timeout", "60"], "harness::create_two_clusters");
+    let output = other.env_remove("CONCURRENT_CLUSTERS").output().expect("it starts");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+#[ignore = "runs in a process without other tests, which the test above starts"]
+fn create_two_clusters() {
+    let (first, second) = (Cluster::empty(), Cluster::empty());
+    assert_ne!(first.directory(), second.directory());
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! A cluster of server processes that a test can start, kill, restart and call.
 
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::rc::{Rc, Weak};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -26,7 +28,21 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The lines at the end of each log that a failed test prints.
 const LOG_TAIL_LINES: usize = 60;
 
-static ONE_CLUSTER_AT_A_TIME: Mutex<()> = Mutex::new(());
+/// The right of one test to run servers. All clusters of that test share it.
+type Turn = MutexGuard<'static, ()>;
+
+/// Waits until no other thread has a cluster. A thread that has one keeps its turn, since it would
+/// otherwise wait for itself.
+fn take_turn() -> Rc<Turn> {
+    static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
+    thread_local!(static OWN_TURN: RefCell<Weak<Turn>> = const { RefCell::new(Weak::new()) });
+
+    OWN_TURN.with_borrow(Weak::upgrade).unwrap_or_else(|| {
+        let turn = Rc::new(ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
+        OWN_TURN.set(Rc::downgrade(&turn));
+        turn
+    })
+}
 
 /// A member: its addresses and files, and its process while it runs.
 #[derive(Debug)]
@@ -59,7 +75,7 @@ pub struct Cluster {
     pub options: Options,
     // Dropped after the nodes, because the servers use the directory.
     directory: Option<TempDir>,
-    _alone: Option<MutexGuard<'static, ()>>,
+    _turn: Option<Rc<Turn>>,
 }
 
 impl Cluster {
@@ -89,9 +105,7 @@ impl Cluster {
     /// Returns a cluster without members. Waits until no other test has one, unless
     /// `CONCURRENT_CLUSTERS` is set.
     pub fn empty() -> Cluster {
-        let alone = std::env::var_os("CONCURRENT_CLUSTERS")
-            .is_none()
-            .then(|| ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
+        let turn = std::env::var_os("CONCURRENT_CLUSTERS").is_none().then(take_turn);
         let directory = TempDir::with_prefix_in("cluster-", temporary_directory())
             .expect("the target directory is writable");
         Cluster {
@@ -101,7 +115,7 @@ impl Cluster {
             binary: mokv(),
             options: Options::default(),
             directory: Some(directory),
-            _alone: alone,
+            _turn: turn,
         }
     }
 
