@@ -92,6 +92,11 @@ def at_rest(servers: Sequence[Machine]) -> Census:
     return lows
 
 
+def lowest(censuses: Sequence[Census]) -> Census:
+    """Returns the lowest value of each figure of each server."""
+    return {name: Usage(*map(min, zip(*(census[name] for census in censuses)))) for name in censuses[0]}
+
+
 def print_heading() -> None:
     print(f"month  {'memory, MiB':<27}{'disk, MiB':<22}{'descriptors':<22}threads  series  members")
 

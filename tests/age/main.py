@@ -10,14 +10,13 @@
 
 import argparse
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import census
 import load
 from census import Census, Usage
 from machines import Machine, Network
-from sandbox import Failed, Late, sandbox
+from sandbox import Failed, sandbox
 
 VOTERS = 5
 MONTH_DAYS = 31
@@ -28,7 +27,7 @@ REPLACEMENT_MONTH = 2
 # By then, caches and the list of members have reached their limits.
 BASELINE_MONTH = 4
 FIRST_REVISION = 2**32 - 1000
-SETTLE_LIMIT_S = 60
+MAX_EXTRA_MONTHS = 3
 
 MAX_GROWTH = Usage(memory_mib=1.1, disk_mib=1.1, descriptors=1, threads=1, series=1, members=1)
 MAX_TIMES_TWIN = 2
@@ -145,18 +144,26 @@ def growth(young: Census, old: Census) -> list[str]:
     ]
 
 
-def lasting_growth(voters: Sequence[Machine], young: Census, old: Census) -> list[str]:
-    """Measures again while `old` exceeds the bounds, and updates it. A busy server takes longer to free a peak."""
+def grow_old(voters: list[Machine], months: int) -> tuple[dict[int, Census], list[str]]:
+    """Returns the census of each month, and the figures that have grown beyond their bounds.
 
-    def is_level() -> bool:
-        if growth(young, old):
-            old.update(take_census(voters))
-            census.print_row("again", old)
-        return not growth(young, old)
+    A month can end with some MiB more in the peers' read buffers and the allocator's slabs than the next. Waiting
+    does not free them, but new work replaces them. So a figure that is too high in the last month must be so in some
+    extra months as well. A leak only grows in those.
+    """
+    by_month = {}
+    census.print_heading()
+    for month in range(1, months + MAX_EXTRA_MONTHS + 1):
+        pass_month(voters, month)
+        by_month[month] = take_census(voters)
+        census.print_row(month, by_month[month])
 
-    with suppress(Late):
-        voters[0].box.until("nothing has grown", is_level, SETTLE_LIMIT_S)
-    return growth(young, old)
+        if month >= months:
+            old = census.lowest([by_month[late] for late in range(months, month + 1)])
+            problems = growth(by_month[BASELINE_MONTH], old)
+            if not problems:
+                break
+    return by_month, problems
 
 
 def examine(voters: Sequence[Machine], months: int) -> tuple[int, int]:
@@ -203,24 +210,20 @@ def main() -> None:
         parser.error(f"--months must exceed {BASELINE_MONTH}, the month with which the last is compared")
 
     with sandbox("age") as box:
-        box.certificate_days = 2 * months * MONTH_DAYS
-        voters = found_cluster(Network(box), months)
+        most_months = months + MAX_EXTRA_MONTHS
+        box.certificate_days = 2 * most_months * MONTH_DAYS
+        voters = found_cluster(Network(box), most_months)
         assert voters[0].revision() < 2**32
 
-        by_month = {}
-        census.print_heading()
-        for month in range(1, months + 1):
-            pass_month(voters, month)
-            by_month[month] = take_census(voters)
-            census.print_row(month, by_month[month])
+        by_month, problems = grow_old(voters, months)
+        age = max(by_month)
         assert voters[0].revision() > 2**32
-        assert voters[0].days_in_log() >= months * MONTH_DAYS, "the clocks have not advanced"
+        assert voters[0].days_in_log() >= age * MONTH_DAYS, "the clocks have not advanced"
 
-        problems = lasting_growth(voters, by_month[BASELINE_MONTH], by_month[months])
-        problems += compare_with_twin(voters, by_month[months], months)
+        problems += compare_with_twin(voters, by_month[age], age)
         if problems:
             raise Failed("\n  ".join(["the cluster has aged:", *problems]))
-        print(f"after {months} months, the cluster works like a new one")
+        print(f"after {age} months, the cluster works like a new one")
 
 
 if __name__ == "__main__":
