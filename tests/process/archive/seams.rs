@@ -67,14 +67,14 @@ async fn a_seam_is_not_crossed_if_the_next_base_has_other_keys() {
 
 #[tokio::test]
 async fn an_expired_token_costs_neither_the_watch_nor_a_base() {
-    let files = tempfile::tempdir().expect("a temporary directory");
-    let secret = files.path().join("secret");
+    let files = Cluster::empty();
+    let secret = files.directory().join("secret");
     fs::write(&secret, "0123456789abcdef".repeat(4)).expect("it is writable");
     let token = format!("auth-token: jwt,sign-method=HS256,ttl=2s,priv-key={}\n", secret.display());
     let (cluster, addr) = auth::start(1, &token).await;
     auth::enable(&addr).await;
     let client = cluster.client().with_credentials(Credentials::new("root", auth::PASSWORD));
-    let archive = Archive::at(&files.path().join("archive"), files.path());
+    let archive = Archive::at(&files.directory().join("archive"), files.directory());
     let mut archiver =
         archive.start("a.log", &format!("--endpoints {addr} --user root:{}", auth::PASSWORD));
     archive.until_has(1, 1).await;
