@@ -147,9 +147,8 @@ def growth(young: Census, old: Census) -> list[str]:
 def grow_old(voters: list[Machine], months: int) -> tuple[dict[int, Census], list[str]]:
     """Returns the census of each month, and the figures that have grown beyond their bounds.
 
-    A month can end with some MiB more in the peers' read buffers and the allocator's slabs than the next. Waiting
-    does not free them, but new work replaces them. So a figure that is too high in the last month must be so in some
-    extra months as well. A leak only grows in those.
+    A server's memory at rest varies by some MiB from month to month, and waiting does not lower it. So a figure that
+    is too high in the last month must be so in some extra months as well. A leak only grows in those.
     """
     by_month = {}
     census.print_heading()
