@@ -67,7 +67,7 @@ impl Proxies {
         let list = value("no_proxy").or_else(|| value("NO_PROXY")).unwrap_or_default();
         let entries = list.split(',').flat_map(str::split_whitespace).chain(METADATA_RANGES);
         let exceptions = Vec::from_iter(entries.clone().map(|entry| entry.trim_end_matches('.')));
-        let matcher = Matcher::builder().all("localhost").no(exceptions.join(",")).build();
+        let matcher = Matcher::builder().all("localhost").no(exceptions.join(",")).build_lossy();
         let wildcards =
             entries.fold(Proxy::builder(ProxyProtocol::Http), |all, entry| all.no_proxy(entry));
         let wildcards = wildcards.build().expect("the default address is valid");

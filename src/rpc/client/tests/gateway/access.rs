@@ -50,7 +50,10 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
     );
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(crate::rpc::tls::ring_provider().into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     let mut anonymous = builder.clone().with_no_client_auth();
     anonymous.alpn_protocols = vec![b"http/1.1".to_vec()];
     let chain = vec![CertificateDer::from_pem_slice(&cert).unwrap()];
