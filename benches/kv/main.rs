@@ -46,7 +46,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but ghz, restart, secure-shards, cores, large, recovery, kubernetes, archive, slow-disk, cloud, overload, scale and migrate]
+    /// Parts and rows to measure [default: all but ghz, restart, secure-shards, cores, recovery, kubernetes, archive, slow-disk, cloud, overload and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -66,10 +66,10 @@ struct Options {
     /// Number of keys of memory, tail, recovery-small and migrate-small [default: 1000000] and of restart [10000000]; first size of kubernetes [130000] and of archive [100000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
-    /// Sizes of the values with their history, comma separated [default: 3GB; recovery: 1GB; scale: 1GB,10GB; migrate: 100MB,1GB]
+    /// Sizes of the values with their history, comma separated [default: recovery: 1GB; migrate: 100MB,1GB]
     #[arg(long, value_delimiter = ',', value_parser = size)]
     sizes: Vec<u64>,
-    /// Gives large and recovery values from 300 bytes to 20 KiB, instead of 4 KiB
+    /// Gives recovery and migrate values from 300 bytes to 20 KiB, instead of 4 KiB
     #[arg(long)]
     mixed: bool,
     /// Directory for the results [default: target/bench]

@@ -147,16 +147,6 @@ impl Store {
         self.servers.iter().map(|server| memory_of(server.process.id(), "VmRSS")).sum()
     }
 
-    /// Returns the bytes that the servers have written to their disks so far.
-    pub(crate) fn written_bytes(&self) -> Result<u64> {
-        let written = |server: &Server| -> Result<u64> {
-            let counters = fs::read_to_string(format!("/proc/{}/io", server.process.id()))?;
-            let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-            Ok(bytes.ok_or("no written bytes in /proc")?.parse()?)
-        };
-        self.servers.iter().map(written).sum()
-    }
-
     /// Returns the process id of the leader.
     pub(crate) fn leader_process(&self) -> Result<u32> {
         Ok(self.servers[self.leader_index()?].process.id())

@@ -1,29 +1,22 @@
-//! Measures stores with gigabytes of values and history: the cost of overwriting them, the restart
-//! of a member, and the time in which an empty member catches up.
+//! Fills stores with gigabytes of values and history. Measures the restart of a member, and the time in which an
+//! empty member catches up.
 
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use mokv::prng::Prng;
-use mokv::proto::etcdserverpb::CompactionRequest;
-use prost::Message;
 
 use super::rest::time_restart;
-use super::{Bench, ETCD, Part};
+use super::{Bench, ETCD};
 use crate::http2::{self, Connection, Endpoint};
 use crate::keys::{self, PUT, RANGE, Workload};
-use crate::load::{self, Load, micros_each};
-use crate::report::{cell, number};
+use crate::load::{self, Load};
+use crate::report::number;
 use crate::store::{self, POLL_INTERVAL, Server, Store};
 use crate::{Result, etcd};
 
-pub(super) const LARGE: Part = Part { name: "large", rows: || vec!["large".into()], run: large };
-
-const DEFAULT_BYTES: u64 = 3_000_000_000;
 /// The overwritten values that a compaction leaves, for each key.
 const HISTORY: f64 = 0.6;
-const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
-pub(super) const OVERWRITE_RATE: f64 = 2500.0;
 /// The puts a second while a member catches up. etcd is saturated at about five times as many.
 const CATCH_UP_RATE: f64 = 500.0;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(600);
@@ -199,70 +192,4 @@ impl Data {
 
 fn peak_mb(server: &Server) -> Result<f64> {
     Ok(store::memory_of(server.process.id(), "VmHWM")? as f64 / 1e6)
-}
-
-/// Has one round, in which as many bytes are put as the store has with its history.
-fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
-    for data in Data::select(bench, LARGE.name, &[DEFAULT_BYTES])? {
-        for name in bench.measured() {
-            let store = data.start(bench, name)?;
-            let planned = Duration::from_secs_f64(data.values() as f64 / OVERWRITE_RATE);
-            let endpoints = store.endpoints()?;
-            let overwrite = |is_done: &dyn Fn() -> Result<bool>| {
-                let end = compact(&endpoints[0], data.history, is_done);
-                load::block_on(2 * planned, data.load.open_loop(&endpoints, OVERWRITE_RATE, end))
-            };
-            // The first snapshot of the full size may be still to come.
-            let snapshots = store.newest_snapshots()?;
-            overwrite(&|| {
-                Ok(name == ETCD
-                    || std::iter::zip(store.newest_snapshots()?, &snapshots).all(|it| it.0 > *it.1))
-            })?;
-            let (cpu, disk, began) = (store.cpu()?, store.written_bytes()?, Instant::now());
-            let puts = overwrite(&|| Ok(began.elapsed() >= planned))?.len();
-            let written = (store.written_bytes()? - disk) as f64 / store.servers.len() as f64;
-            let figures = [
-                ("disk_bytes_a_byte", written / (data.bytes * puts as f64 / data.values() as f64)),
-                ("cpu_us", micros_each(store.cpu()? - cpu, puts)),
-            ];
-            bench.report.record(&data.row, name, &figures);
-            data.recover(bench, store)?;
-        }
-        show_large(bench, &data);
-    }
-    Ok(())
-}
-
-fn show_large(bench: &mut Bench<'_>, data: &Data) {
-    let [disk, memory, cpu, restart, catch_up] =
-        ["disk_bytes_a_byte", "resident_bytes_a_byte", "cpu_us", "restart_s", "catch_up_s"]
-            .map(|it| bench.medians(&data.row, it));
-    let line = |title: &str, values: [f64; 3]| {
-        vec![title.to_owned(), cell(values), number(values[0] / values[1])]
-    };
-    let lines = [
-        line("bytes written to a disk for each byte put", disk),
-        line("resident bytes for each byte", memory),
-        line("CPU a put, µs", cpu),
-        line("restart, s", restart),
-        line("catch-up of an empty member, s", catch_up),
-    ];
-    let title = format!("{data}, overwritten at 2,500/s:");
-    let header = format!("measure | {} | of the baseline", bench.legend());
-    bench.report.table(&title, &header, &lines);
-}
-
-/// Compacts all but the last `history` revisions at intervals, until `is_done`.
-async fn compact(
-    member: &Endpoint,
-    history: usize,
-    is_done: impl Fn() -> Result<bool>,
-) -> Result<()> {
-    let mut connection = Connection::open(member, keys::COMPACT).await?;
-    while !is_done()? {
-        tokio::time::sleep(COMPACT_INTERVAL).await;
-        let revision = keys::revisions(member, 0).await?.0 - history as i64;
-        connection.call(&CompactionRequest { revision, physical: false }.encode_to_vec()).await?;
-    }
-    Ok(())
 }

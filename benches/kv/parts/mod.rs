@@ -67,31 +67,27 @@ const PARTS: &[Part] = &[
     rest::RESTART,
     shards::SECURE,
     cores::PART,
-    large::LARGE,
     recovery::PART,
     kubernetes::PART,
     archive::PART,
     sole::SLOW_DISK,
     cloud::PART,
     overload::PART,
-    sole::SCALE,
     migrate::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 13] = [
+const OPTIONAL: [&str; 11] = [
     "ghz",
     "restart",
     "secure-shards",
     "cores",
-    "large",
     "recovery",
     "kubernetes",
     "archive",
     "slow-disk",
     "cloud",
     "overload",
-    "scale",
     "migrate",
 ];
 

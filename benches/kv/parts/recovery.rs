@@ -7,7 +7,7 @@ use mokv::proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
 use mokv_test_support::ports::free_ports;
 use prost::Message;
 
-use super::large::{Data, OVERWRITE_RATE};
+use super::large::Data;
 use super::{Bench, ETCD, MOKV, Part};
 use crate::report::{cell, number};
 use crate::store::{self, POLL_INTERVAL, Server, Store};
@@ -18,6 +18,8 @@ pub(super) const PART: Part =
 
 const ROWS: [&str; 4] = ["recovery-large", "recovery-small", "recovery-far", "recovery-tail"];
 const LIMIT: Duration = Duration::from_secs(600);
+/// The puts a second beside a backup, a snapshot or a catch-up.
+const OVERWRITE_RATE: f64 = 2500.0;
 /// The figures and their titles.
 const FIGURES: [(&str, &str); 7] = [
     ("restart_s", "restart, s"),
