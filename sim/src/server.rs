@@ -148,9 +148,9 @@ pub(super) enum Action {
         after_us: u64,
         input: Input,
     },
-    /// Deletes the archives whose data the server has copied.
+    /// Deletes the quarantines whose data the server has copied.
     Healed,
-    /// Deletes these archives from before a rejoin.
+    /// Deletes these quarantines from before a rejoin.
     Rejoined(Vec<String>),
     Exit(Exit),
 }
@@ -224,7 +224,7 @@ pub(super) struct Server {
     is_dismissed: bool,
     /// The term and the target of its last transfer by priority.
     pub(super) preferred: Option<(mokv::types::Term, NodeId)>,
-    /// True until it has deleted the archives that stand for its data.
+    /// True until it has deleted the quarantines that stand for its data.
     pub(super) is_healing: bool,
     /// Its data is a restored copy, which belongs to no cluster.
     pub(super) is_restored: bool,
@@ -468,7 +468,7 @@ impl Server {
             Do::LostEntries { .. } => self.stop_to_heal(true, turn),
             Do::Guard => self.guard(turn),
             Do::Healed => turn.actions.push(Action::Healed),
-            Do::Rejoined(archives) => turn.actions.push(Action::Rejoined(archives)),
+            Do::Rejoined(quarantines) => turn.actions.push(Action::Rejoined(quarantines)),
             Do::UnknownFormat(format) => self.fence(format!("too old for {format:?}"), turn),
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),

@@ -447,7 +447,7 @@ impl World {
                 self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
             }
             Action::Healed => self.healed(host),
-            Action::Rejoined(archives) => self.rejoined(host, archives),
+            Action::Rejoined(quarantines) => self.rejoined(host, quarantines),
             Action::Exit(exit) => self.exits(host, exit),
         }
     }

@@ -114,9 +114,9 @@ pub enum Action {
         /// The last entry of the log.
         last: Index,
     },
-    /// Delete the damaged files that were set aside. This server has caught up.
+    /// Delete the damaged files that were quarantined. This server has caught up.
     Healed,
-    /// Delete these archives of a [`Rejoin`]. This server has caught up with the cluster whose data they have.
+    /// Delete these quarantines of a [`Rejoin`]. This server has caught up with the cluster whose data they have.
     Rejoined(Vec<String>),
     /// Call [`guard`](super::startup::guard) before any later action.
     Guard,

@@ -161,9 +161,9 @@ pub struct Rejoin {
     pub cluster: ClusterId,
     /// The addresses of living members. Its own seeds may be outdated, or none.
     pub seeds: Vec<String>,
-    /// The archives with its old files, to which the driver adds that of this removal. There are several if another
+    /// The quarantines with its old files, to which the driver adds that of this removal. There are several if another
     /// outage came before it had caught up. No file records them, so after a crash only the operator deletes them.
-    pub archives: Vec<String>,
+    pub quarantines: Vec<String>,
 }
 
 /// Describes a restored copy. The keys are a format on disk.

@@ -81,5 +81,5 @@ pub use node::Replica;
 pub use peers::MAX_SKEW_MS;
 pub use report::{Bucket, DiskUse, MemberProgress, Report, Traffic};
 pub use seeds::Seeds;
-pub use status::{Alarms, Contents, Recovery, Role, ServerView, Slowness, Status};
+pub use status::{Alarms, CatchUp, Contents, Role, ServerView, Slowness, Status};
 pub use waiting::Waiting;

@@ -152,7 +152,7 @@ impl Alarms {
 
 /// The stage of a start or a catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recovery {
+pub enum CatchUp {
     /// This many bytes of the leader's snapshot have arrived.
     Receiving(u64),
     /// This many bytes of a snapshot are in the store.

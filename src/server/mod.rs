@@ -175,7 +175,7 @@ fn refuse(refusal: &Refusal, lock: Lock) -> ServeError {
     refusal.to_string().into()
 }
 
-/// Sets the data of a removed server aside, and starts it again if it rejoins or is being recovered.
+/// Quarantines the data of a removed server, and starts it again if it rejoins or is being recovered.
 fn record_ending(
     files: &mut StdFiles,
     home: Home,
@@ -188,13 +188,13 @@ fn record_ending(
         return Err("cannot restart; start this server again, and repeat `mokv recover`".to_owned());
     };
 
-    let archive = startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?;
-    if let Some(archive) = &archive {
-        tracing::info!(archive = %files.path(archive).display(), "set this server's data aside");
+    let quarantine = startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?;
+    if let Some(quarantine) = &quarantine {
+        tracing::info!(archive = %files.path(quarantine).display(), "set this server's data aside");
     }
 
     let Some(mut rejoin) = shared.rejoin().cloned() else { return Ok(()) };
-    rejoin.archives.extend(archive);
+    rejoin.quarantines.extend(quarantine);
     data_dir::restart_to_rejoin(&rejoin);
     Err("cannot restart; start this server again, and it joins its cluster".to_owned())
 }

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use tracing::info;
 
-use crate::replica::Recovery;
+use crate::replica::CatchUp;
 
 /// The time before the first line, and between two.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The stages of a recovery run one after another, on several threads.
+/// The stages of a catch-up run one after another, on several threads.
 static PACE: Mutex<Pace> = Mutex::new(Pace(None));
 
-/// The time at which the recovery began, or last logged.
+/// The time at which the catch-up began, or last logged.
 struct Pace(Option<Instant>);
 
 impl Pace {
@@ -24,19 +24,19 @@ impl Pace {
     }
 }
 
-/// Returns whether a recovery should log its progress now. The first call begins one.
+/// Returns whether a catch-up should log its progress now. The first call begins one.
 pub(super) fn is_due() -> bool {
     PACE.lock().is_ok_and(|mut pace| pace.is_due(Instant::now()))
 }
 
-/// Logs the stage of the replica if that is due, or ends the recovery.
-pub(super) fn record(recovery: Option<Recovery>) {
-    match recovery {
+/// Logs the stage of the replica if that is due, or ends the catch-up.
+pub(super) fn record(stage: Option<CatchUp>) {
+    match stage {
         None => PACE.lock().into_iter().for_each(|mut pace| pace.0 = None),
         Some(_) if !is_due() => {}
-        Some(Recovery::Receiving(bytes)) => info!(bytes, "receiving a snapshot from the leader"),
-        Some(Recovery::Loading(bytes)) => info!(bytes, "loading a snapshot"),
-        Some(Recovery::Applying(index)) => info!(applied = index.0, "catching up with the log"),
+        Some(CatchUp::Receiving(bytes)) => info!(bytes, "receiving a snapshot from the leader"),
+        Some(CatchUp::Loading(bytes)) => info!(bytes, "loading a snapshot"),
+        Some(CatchUp::Applying(index)) => info!(applied = index.0, "catching up with the log"),
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recovery_logs_after_five_seconds_and_then_at_that_interval() {
+    fn a_catch_up_logs_after_five_seconds_and_then_at_that_interval() {
         let (mut pace, began) = (Pace(None), Instant::now());
         assert!((0..12).filter(|it| pace.is_due(began + Duration::from_secs(*it))).eq([5, 10]));
     }

@@ -361,7 +361,7 @@ fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
-        // Earlier releases leave these behind when they set the other files aside.
+        // Earlier releases leave these behind when they quarantine the other files.
         FileName::LogEnd | FileName::Founding | FileName::FoundingTemp => Ok(false),
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
             Ok(false)

@@ -1,7 +1,9 @@
 //! Defines the messages with which servers find each other's clusters, and bootstrap new ones.
 //!
 //! A server sends a [`StateRequest`] with its own state, and gets a [`StateReply`] with that of the receiver. Both
-//! travel as push-pulls, which need no common cluster. `standing.rs` has their encoding.
+//! travel as push-pulls, which need no common cluster. `discovery/wire.rs` has their encoding.
+
+mod wire;
 
 use std::collections::BTreeSet;
 
@@ -10,6 +12,7 @@ use prost::Message;
 use super::{
     Acceptor, ClusterId, Configuration, CopyState, FirstEntry, Member, NodeId, Predecessor, Seat,
 };
+pub use wire::PushPull;
 
 /// A request for the state of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]

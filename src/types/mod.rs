@@ -15,7 +15,6 @@ mod founding;
 mod healing;
 mod id;
 mod roster;
-mod standing;
 mod stored_log;
 mod succession;
 mod timing;
@@ -30,8 +29,8 @@ pub use command::{
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use discovery::{
-    ListedMember, LogEnd, MemberState, RestoredCopy, SearchState, ServerInfo, ServerState,
-    StateReply, StateRequest,
+    ListedMember, LogEnd, MemberState, PushPull, RestoredCopy, SearchState, ServerInfo,
+    ServerState, StateReply, StateRequest,
 };
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
@@ -43,7 +42,6 @@ pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
     addresses, are_urls, host_and_port, overlap,
 };
-pub use standing::PushPull;
 pub use stored_log::StoredLog;
 pub use succession::{ForeignDial, Successor};
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, Timing};

@@ -29,8 +29,8 @@ async fn an_unknown_flag_is_named() {
 async fn a_former_member_with_the_flags_of_etcd_names_them_and_starts_afresh_once_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
     let (data, log) = (dir.path().join("data"), dir.path().join("log"));
-    // Release 0.2.0 left only the archive.
-    fs::create_dir_all(data.join("left-00000000000000a7")).expect("an archive");
+    // Release 0.2.0 left only the quarantine.
+    fs::create_dir_all(data.join("left-00000000000000a7")).expect("a quarantine");
     let [client, peer] = free_ports(2)[..] else { panic!("two ports") };
     let flags = format!(
         "etcd --name a --listen-client-urls http://127.0.0.1:{client} \

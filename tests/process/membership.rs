@@ -93,8 +93,8 @@ async fn a_first_member_that_left_creates_no_second_cluster_and_can_join_again()
 
     for start in 1..=3 {
         if start == 3 {
-            let archive = cluster.nodes[0].data_dir.join(format!("left-{}", old.node_id));
-            fs::remove_dir_all(archive).expect("its data was set aside");
+            let quarantine = cluster.nodes[0].data_dir.join(format!("left-{}", old.node_id));
+            fs::remove_dir_all(quarantine).expect("its data was set aside");
         }
         cluster.start_node(0);
         poll::until("it says what to do", READY_LIMIT, async || {

@@ -77,9 +77,11 @@ async fn a_server_that_was_removed_while_it_was_dead_comes_back_as_a_new_one() {
     cluster.wait_for_voters(&[0, 1, 2]).await;
     assert_ne!(cluster.status(dead).await.expect("it answers").node_id, old_id);
 
-    let archive = cluster.nodes[dead].data_dir.join(format!("left-{old_id}"));
-    poll::until("its old data goes", READY_LIMIT, async || ensure(!archive.exists(), "it stays"))
-        .await;
+    let quarantine = cluster.nodes[dead].data_dir.join(format!("left-{old_id}"));
+    poll::until("its old data goes", READY_LIMIT, async || {
+        ensure(!quarantine.exists(), "it stays")
+    })
+    .await;
     assert!(cluster.nodes[dead].output().contains(&format!("left-{old_id} has ")));
 }
 

@@ -89,8 +89,8 @@ impl Site {
         mokv::server::data_dir::home_of(&self.dir(name))
     }
 
-    /// Returns the name of an archive of a server.
-    pub fn archive(&self, name: char, prefix: &str) -> Option<String> {
+    /// Returns the name of a quarantine of a server.
+    pub fn quarantine(&self, name: char, prefix: &str) -> Option<String> {
         let entries = self.home(name).read_dir().ok()?.flatten();
         entries.map(|it| it.file_name().display().to_string()).find(|it| it.starts_with(prefix))
     }

@@ -13,7 +13,7 @@
 //! earlier entries are committed on its majorities too.
 //!
 //! # Why it is necessary
-//! A damaged server detects its damage at recovery. It sets its data aside and returns under
+//! A damaged server detects its damage at recovery. It quarantines its data and returns under
 //! another id as a learner. The old id never votes again. More damage would thus not reveal a wrong value.
 //! It would leave a cluster that can never elect a leader, and such a run proves nothing. A wipe
 //! counts as damage for the same reason, whatever the disk held.

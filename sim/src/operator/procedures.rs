@@ -219,7 +219,7 @@ impl Operator<'_> {
         Ok(self.world.watch.newest_genesis() != newest)
     }
 
-    /// Damages the log of a member, and waits until it has set its files aside.
+    /// Damages the log of a member, and waits until it has quarantined its files.
     fn begin_healing(&mut self, at: usize) -> Result<(), Violation> {
         self.world.note_replaced();
         if !self.world.may_damage(at) {

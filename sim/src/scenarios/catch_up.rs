@@ -3,7 +3,7 @@
 use super::cluster::Cluster;
 use crate::rpc::Rpc;
 use mokv::proto::api::{DeleteRequest, SetRequest};
-use mokv::replica::Recovery;
+use mokv::replica::CatchUp;
 use mokv::service::Request;
 use mokv::types::LogRoom;
 
@@ -265,7 +265,7 @@ fn a_follower_catches_up_under_writes_with_one_snapshot_from_a_disk_of_the_manua
     cluster.world.hosts[follower].hung_until_us = 0;
 
     cluster.run_until("it loads the snapshot", |cluster| {
-        matches!(cluster.replica(follower).recovery(), Some(Recovery::Loading(_)))
+        matches!(cluster.replica(follower).catch_up(), Some(CatchUp::Loading(_)))
     });
     assert_eq!(cluster.replica(follower).storage().snapshot_index(), sent);
     cluster.run_until("it has caught up", |cluster| {

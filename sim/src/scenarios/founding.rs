@@ -32,7 +32,7 @@ fn the_first_write_has_revision_2() {
 /// The time in which a server that may create a cluster does so, in µs.
 const FOUNDING_US: u64 = 5_000_000;
 
-/// Makes a server leave and set its data aside. Its machine stays down.
+/// Makes a server leave and quarantine its data. Its machine stays down.
 fn leave(cluster: &mut Cluster, at: usize) {
     cluster.world.watch.may_go(cluster.id(at));
     while !cluster.world.hosts[at].is_retired {

@@ -248,7 +248,7 @@ fn a_server_leaves_only_once_it_is_removed_even_if_it_restarts_meanwhile() {
     let hosts = &cluster.world.hosts;
     assert!(!hosts[follower].is_retired, "it learned of its removal before the restart");
     // The restarted server has forgotten its request to leave, and considers itself a voter. Once
-    // told of its removal, it sets its data aside and returns as a new server.
+    // told of its removal, it quarantines its data and returns as a new server.
     let id = cluster.id(follower);
     cluster.restart(follower);
     cluster.run_until("it is a new server", |cluster| {

@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use mokv::proto::api::SetRequest;
-use mokv::replica::{Contents, Recovery};
+use mokv::replica::{CatchUp, Contents};
 use mokv::service::Request;
 
 /// The size of the log after which a server takes a snapshot.
@@ -159,7 +159,7 @@ fn in_transfer() -> (Cluster, usize) {
     (0..400).for_each(|key| put(&mut cluster, leader, key % 100));
     cluster.start(follower);
     for _ in 0..100_000 {
-        if let Some(Recovery::Receiving(40_000..)) = cluster.replica(follower).recovery() {
+        if let Some(CatchUp::Receiving(40_000..)) = cluster.replica(follower).catch_up() {
             return (cluster, follower);
         }
         cluster.world.run_for(100).expect("all invariants hold");
@@ -203,12 +203,12 @@ fn a_leader_postpones_its_snapshot_until_a_follower_has_passed_the_last_one() {
     let snapshot = |cluster: &Cluster, at| cluster.replica(at).status().snapshot_index;
     let sent = snapshot(&cluster, leader);
     (0..150).for_each(|key| put(&mut cluster, leader, key % 100));
-    assert!(matches!(cluster.replica(follower).recovery(), Some(Recovery::Loading(_))));
+    assert!(matches!(cluster.replica(follower).catch_up(), Some(CatchUp::Loading(_))));
     assert_eq!(snapshot(&cluster, leader), sent);
     cluster.run_until("it has caught up", |it| {
-        let recovery = it.replica(follower).recovery();
-        assert!(!matches!(recovery, Some(Recovery::Receiving(_))), "it needs another snapshot");
-        recovery.is_none()
+        let stage = it.replica(follower).catch_up();
+        assert!(!matches!(stage, Some(CatchUp::Receiving(_))), "it needs another snapshot");
+        stage.is_none()
     });
     cluster.run_until("the leader takes its snapshot", |it| snapshot(it, leader) > sent);
 }

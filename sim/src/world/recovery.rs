@@ -71,7 +71,7 @@ impl World {
         }
 
         let result = self.in_dir(at, |dir| match former {
-            Some(former) => former.set_aside(dir).map(drop),
+            Some(former) => former.move_to_quarantine(dir).map(drop),
             None => FormerMember::finish(dir),
         });
         let is_done = matches!(result, Some(Ok(())));

@@ -312,8 +312,8 @@ impl World {
         }
         let (home, segment_bytes) = (self.hosts[at].disk.home(), self.plan.segment_bytes);
         let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending, segment_bytes));
-        let archive = result.and_then(Result::ok);
-        let is_recorded = archive.is_some();
+        let quarantine = result.and_then(Result::ok);
+        let is_recorded = quarantine.is_some();
         if is_recorded && matches!(ending, Ending::Removed { .. } | Ending::Blank(_)) {
             self.forget_server(at);
         }
@@ -327,7 +327,11 @@ impl World {
             Ending::Founded(_) | Ending::Blank(_) if is_recorded => self.restart(at, None),
             Ending::Removed { rejoin: Some(rejoin), .. } if is_recorded => {
                 self.watch.counts.add(Seen::Rejoin);
-                self.hosts[at].rejoin.insert(rejoin.clone()).archives.extend(archive.flatten());
+                self.hosts[at]
+                    .rejoin
+                    .insert(rejoin.clone())
+                    .quarantines
+                    .extend(quarantine.flatten());
                 self.restart(at, None);
             }
             // The process exits with 0, so the packaged unit leaves it stopped.
@@ -349,12 +353,12 @@ impl World {
         }
     }
 
-    /// Deletes the archives that a server has copied from its cluster. After a failure, its next start tries again.
+    /// Deletes the quarantines that a server has copied from its cluster. After a failure, its next start tries again.
     pub(super) fn healed(&mut self, at: usize) {
         let host = &self.hosts[at];
         let Process::Running(server) = &host.process else { return };
         let (identity, home) = (server.service.replica().storage().identity(), host.disk.home());
-        self.delete_archives(at, |dir| startup::awaited_archives(dir, home, Some(identity)));
+        self.delete_quarantines(at, |dir| startup::awaited_quarantines(dir, home, Some(identity)));
 
         if let Process::Running(server) = &mut self.hosts[at].process {
             self.tally.healed += 1;
@@ -362,15 +366,15 @@ impl World {
         }
     }
 
-    /// Deletes the files that a server has set aside when it was removed for its silence.
-    pub(super) fn rejoined(&mut self, at: usize, archives: Vec<String>) {
+    /// Deletes the files that a server has quarantined when it was removed for its silence.
+    pub(super) fn rejoined(&mut self, at: usize, quarantines: Vec<String>) {
         if self.hosts[at].server().is_some() {
-            self.delete_archives(at, |_| Ok(archives));
+            self.delete_quarantines(at, |_| Ok(quarantines));
         }
     }
 
-    /// Deletes archives of a running server. If that fails, the server is restarted.
-    fn delete_archives(
+    /// Deletes quarantines of a running server. If that fails, the server is restarted.
+    fn delete_quarantines(
         &mut self,
         at: usize,
         find: impl FnOnce(&Dir<'_>) -> std::io::Result<Vec<String>>,

@@ -137,14 +137,14 @@ fn next_steps(plan: &RecoveryPlan, Outcome { revision, is_managed }: Outcome) ->
 }
 
 fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
-    let Rejoined { seed, archive, is_managed } =
+    let Rejoined { seed, quarantine, is_managed } =
         recovery::rejoin(settings, is_dry_run).map_err(|error| about(&settings.data_dir, error))?;
     let seed = seed.map(|addr| escape(addr.as_bytes()).into_owned());
 
-    let mut text = match (archive, &seed) {
-        (Some(archive), _) => format!(
+    let mut text = match (quarantine, &seed) {
+        (Some(quarantine), _) => format!(
             "The old data is quarantined in {}. It may have writes that the new cluster lacks.\n",
-            archive.display()
+            quarantine.display()
         ),
         (None, Some(seed)) => {
             return print(

@@ -136,20 +136,21 @@ impl Departures {
                 cx.effects.push(Effect::FailRequests);
             }
             self.hand_over(cx);
-        } else if let Some(archives) = self.outdated_archives(cx)
+        } else if let Some(quarantines) = self.outdated_quarantines(cx)
             && cx.has_new_copy()
             && cx.applied.contains(cx.id())
         {
             self.has_rejoined = true;
-            cx.output.push(Action::Rejoined(archives));
+            cx.output.push(Action::Rejoined(quarantines));
         }
     }
 
-    /// Returns the archives that this server is to delete after a rejoin. A forced successor may lack their writes,
+    /// Returns the quarantines that this server is to delete after a rejoin. A forced successor may lack their writes,
     /// so there are none in any other cluster than the one that has removed it.
-    fn outdated_archives<R>(&self, cx: &Scope<'_, R>) -> Option<Vec<String>> {
+    fn outdated_quarantines<R>(&self, cx: &Scope<'_, R>) -> Option<Vec<String>> {
         let rejoin = cx.config.rejoins.as_ref()?;
-        (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined).then(|| rejoin.archives.clone())
+        (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined)
+            .then(|| rejoin.quarantines.clone())
     }
 }
 
@@ -353,8 +354,8 @@ impl Departures {
                 .members()
                 .filter(|peer| peer.state.is_live() && cx.peers.has_link(peer.id));
             let seeds = peers.take(MAX_MEMBERS).map(|peer| peer.peer_addr.clone()).collect();
-            let archives = self.outdated_archives(cx).unwrap_or_default();
-            rejoin = Some(Rejoin { cluster, seeds, archives });
+            let quarantines = self.outdated_quarantines(cx).unwrap_or_default();
+            rejoin = Some(Rejoin { cluster, seeds, quarantines });
             cx.output.event(Event::TimedOut);
         } else if !is_final && !is_wanted {
             cx.output.event(Event::Removed);

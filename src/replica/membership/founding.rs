@@ -387,7 +387,7 @@ impl Founding {
         let entry = self.accepted().filter(|entry| entry.origin == census.own.origin())?;
         let agrees =
             |answer: &StateReply| ballots_of(&answer.from).accepted == self.acceptor.accepted;
-        // A copy that is not hashed yet would be set aside as different, and fetched again.
+        // A copy that is not hashed yet would be quarantined as different, and fetched again.
         let is_chosen =
             !census.own.is_hashing() && census.carries(entry, &self.electors(census, agrees));
         is_chosen.then_some(entry)

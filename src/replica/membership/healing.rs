@@ -6,7 +6,7 @@
 //!                                             the hashes of a majority agree      (`comparison`)
 //!                                             logs the new id as a learner        (`policy`)
 //!   HealRequest(new id) ────────────────────> that entry is committed
-//!   sets its files aside <─────────────────── Granted
+//!   quarantines its files <────────────────── Granted
 //!   starts empty, catches up, deletes them    replaces the old member by name     (`policy`)
 //! ```
 //!

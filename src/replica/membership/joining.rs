@@ -129,7 +129,7 @@ impl Situation<'_> {
     fn verdict(&self) -> Verdict {
         let known = self.known_clusters();
 
-        // Rows 1 to 3. A copy that is not hashed yet would be set aside as different.
+        // Rows 1 to 3. A copy that is not hashed yet would be quarantined as different.
         if !self.own.is_hashing() {
             let accepted =
                 self.founding.accepted().filter(|entry| known.contains(&ClusterId(entry.cluster)));

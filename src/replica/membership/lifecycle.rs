@@ -46,7 +46,7 @@ enum Phase {
     Entering(Box<ServerInfo>),
     Member {
         cluster: ClusterId,
-        /// Data of an earlier server is set aside.
+        /// Data of an earlier server is quarantined.
         is_healing: bool,
         loss: LossTimer,
     },

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
-//! restarts or crashes stays a member. The leader notifies a removed server, which sets its data aside, and can
+//! restarts or crashes stays a member. The leader notifies a removed server, which quarantines its data, and can
 //! return only as a new one.
 
 use std::collections::BTreeSet;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Both rounds are judged by [`Survivors`]. The first one changes nothing. The second one counts, because the operator
-//! may take long to answer, and only a stopped member's log is sure not to grow (`startup/watching.rs`).
+//! may take long to answer, and only a stopped member's log is sure not to grow (`startup/force_check.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -67,7 +67,7 @@ impl<R> Scope<'_, R> {
         self.leadership.is_local()
     }
 
-    /// Returns whether this server's data can take the place of the files that it has set aside.
+    /// Returns whether this server's data can take the place of the files that it has quarantined.
     ///
     /// A learner's copy counts for no quorum, so the cluster may still need those files. A non-voter's never will, and
     /// it could not be forced while it heals.

@@ -11,7 +11,7 @@ use crate::replica::capacity::{Pressure, Usage};
 use crate::replica::disk::Piece;
 use crate::replica::file_read::{FileRead, Purpose};
 use crate::replica::log::{LogStep, Rejection};
-use crate::replica::status::Recovery;
+use crate::replica::status::CatchUp;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, entries_in};
 use crate::store::{Reader, View};
 use crate::types::{Format, HashVerdict, Index, LogRoom, SnapshotMeta};
@@ -251,13 +251,13 @@ impl<R> Replica<R> {
         self.continue_log(now_ms);
     }
 
-    /// Returns how far this server has come, while it recovers its data or catches up.
+    /// Returns how far this server has come, while it loads its data or catches up.
     #[must_use]
-    pub fn recovery(&self) -> Option<Recovery> {
+    pub fn catch_up(&self) -> Option<CatchUp> {
         let is_behind = self.leadership.leader.is_some() && !self.is_current();
-        let loading = self.persistence.loaded_bytes().map(Recovery::Loading);
-        let snapshot = loading.or(self.raft.received_bytes().map(Recovery::Receiving));
-        snapshot.or(is_behind.then_some(Recovery::Applying(self.applier.applied().index)))
+        let loading = self.persistence.loaded_bytes().map(CatchUp::Loading);
+        let snapshot = loading.or(self.raft.received_bytes().map(CatchUp::Receiving));
+        snapshot.or(is_behind.then_some(CatchUp::Applying(self.applier.applied().index)))
     }
 
     /// Returns whether loading outruns the freeing of the replaced store. A small store goes on loading.

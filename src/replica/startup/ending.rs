@@ -5,13 +5,13 @@ use std::io;
 use super::files::{Durable, Files};
 use super::layout::{self, Home};
 use super::stage::{Successor, guard};
-use super::switch::{free_archive, set_aside};
+use super::switch::{move_to_quarantine, unused_quarantine};
 use crate::prng::Prng;
 use crate::replica::action::Ending;
 use crate::storage::{FileName, Identity};
 use crate::types::NodeId;
 
-/// Records the ending of the server `node`, which writes no more. Returns the archive with its data, if it
+/// Records the ending of the server `node`, which writes no more. Returns the quarantine with its data, if it
 /// gets one.
 ///
 /// # Errors
@@ -30,8 +30,8 @@ pub fn end(
             } else if rejoin.is_some() {
                 remove_surplus(files, home)?;
             }
-            let archive = free_archive(files, node)?;
-            return set_aside(files, home, archive).map(Some);
+            let quarantine = unused_quarantine(files, node)?;
+            return move_to_quarantine(files, home, quarantine).map(Some);
         }
         Ending::Superseded(text) => supersede(files, home, text)?,
         Ending::Founded(founded) => {
@@ -40,7 +40,7 @@ pub fn end(
             files.replace(&home.path(layout::FOUNDED), founded.encode())?;
         }
         Ending::Blank(cluster) => {
-            // Archives and gossip rely on a node id never changing its cluster.
+            // Quarantines and gossip rely on a node id never changing its cluster.
             let identity = Identity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
             Successor::blank(identity)
                 .stage(files, home, segment_bytes)
@@ -51,7 +51,7 @@ pub fn end(
 }
 
 /// Removes the files that no recovery reads: spare segments, unfinished snapshots and the older one. A member keeps
-/// room for one more snapshot beside the rest, so the next server's copy then fits beside the archive.
+/// room for one more snapshot beside the rest, so the next server's copy then fits beside the quarantine.
 fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<()> {
     // The newest snapshot may have got its name just before the end.
     files.sync(home.dir())?;

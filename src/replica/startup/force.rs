@@ -4,25 +4,25 @@
 
 use super::address::Advertised;
 use super::files::{Files, Folder};
+use super::force_check::ForceCheck;
 use super::layout::{self, Home};
 use super::rebuilt::Rebuilt;
 use super::refusal::Refusal;
 use super::restore::draw;
 use super::stage::{Source, Successor};
-use super::switch::free_archive;
+use super::switch::unused_quarantine;
 use super::table::Intent;
-use super::watching::Watching;
 use crate::prng::Prng;
 use crate::types::{MAX_BUMPED_REVISION, NodeId, Predecessor, Revision, Roster};
 
 /// Stages all that the member has in its log, committed or not. Returns the revision of the new cluster.
 pub(super) fn stage_log(
     files: &mut impl Files,
-    survivor: &Watching,
+    survivor: &ForceCheck,
     intent: &Intent,
     prng: &mut Prng,
 ) -> Result<Revision, Refusal> {
-    let Watching { home, ref log, last, ref configuration, ref advertised, .. } = *survivor;
+    let ForceCheck { home, ref log, last, ref configuration, ref advertised, .. } = *survivor;
     let state = Rebuilt::of(&Folder(&*files, home.dir()), log, prng.next_u64());
     let state = state.map_err(|error| Refusal::not_rebuilt(&error, home))?;
 
@@ -63,7 +63,7 @@ fn stage(
     intent: &Intent,
 ) -> Result<Revision, Refusal> {
     let is_by_flag = intent.recovery.is_none();
-    member.archive = Some(free_archive(files, old)?);
+    member.quarantine = Some(unused_quarantine(files, old)?);
     if is_by_flag {
         member.marks.push((layout::FORCED, Vec::new()));
     }

@@ -1,4 +1,4 @@
-//! Asks the cluster whether a server with damaged data may set it aside, and copy it from the others.
+//! Asks the cluster whether a server with damaged data may quarantine it, and copy it from the others.
 //!
 //! The damaged files may be the last copy, so the server gives up, and changes nothing, if no leader answers
 //! within `heal-timeout`. Each answer that the request is pending, as while another member heals, restarts

@@ -31,7 +31,7 @@ pub struct Launch {
     pub rejoins: Option<Rejoin>,
     /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.
     pub recovery: Option<Result<Revision, String>>,
-    /// An archive stands for its data until it has caught up.
+    /// A quarantine stands for its data until it has caught up.
     pub is_healing: bool,
     /// An earlier process has enforced a quota.
     pub was_quota_enforced: bool,
@@ -54,13 +54,13 @@ pub enum Note {
     ForceIgnored,
     /// A restored server belongs to this cluster. With `true`, its copy is the cluster's first state.
     Adopted(ClusterId, bool),
-    /// It has moved the files of the former server into this archive.
-    SetAside(String),
+    /// It has moved the files of the former server into this quarantine.
+    Quarantined(String),
     /// It has found this damage, and asks to heal.
     Damaged(String),
     /// It may not heal, for this reason.
     CannotHeal(String),
-    /// It has moved the damaged files into this archive.
+    /// It has moved the damaged files into this quarantine.
     Healing(String),
     /// The directory has no data, and the server gets this id.
     New(NodeId),

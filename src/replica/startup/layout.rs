@@ -12,7 +12,7 @@
 //!  a home
 //!  +-- identity, wal-<id>, ...    the files of `storage`
 //!  +-- restored, founded, ...     marks
-//!  +-- left-<node>/, ...          archives: the files of earlier servers
+//!  +-- left-<node>/, ...          quarantines: the files of earlier servers
 //!  +-- mokv-incoming/             the files of the next server
 //! ```
 
@@ -23,7 +23,7 @@ use crate::replica::action::Founded;
 use crate::storage::FileName;
 use crate::types::{ClusterId, Configuration, NodeId};
 
-/// The home has belonged to a cluster, so its server founds no other. This is no archive, because
+/// The home has belonged to a cluster, so its server founds no other. This is no quarantine, because
 /// operators delete those to free space.
 pub(super) const FORMER_MEMBER: &str = "former-member";
 /// The data is restored, and belongs to no cluster yet: [`Restored`](crate::replica::config::Restored).
@@ -61,11 +61,11 @@ pub(super) const MISPLACED: &str = "member/member/snap/db";
 
 /// The folder in which the files of the next server are written.
 pub(super) const STAGED: &str = "mokv-incoming";
-/// In that folder: its files are complete. Names the archive for the old ones, or is empty.
+/// In that folder: its files are complete. Names the quarantine for the old ones, or is empty.
 pub(super) const READY: &str = "ready";
 /// In that folder: the old files are gone.
 pub(super) const MOVING: &str = "moving";
-/// In an archive: not all files are moved into it yet.
+/// In a quarantine: not all files are moved into it yet.
 pub(super) const INCOMPLETE: &str = "incomplete";
 
 /// The folder that has a member's files.
@@ -94,7 +94,7 @@ impl Home {
 
 /// A folder with the files of an earlier server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Archive {
+pub(super) enum Quarantine {
     /// This server was removed or replaced. Only the operator deletes its files, or the process that rejoins.
     Left(NodeId),
     /// The files are damaged, and this server copies their data from the others.
@@ -103,18 +103,18 @@ pub(super) enum Archive {
     Replaced(NodeId),
 }
 
-impl Archive {
-    pub(super) fn parse(name: &str) -> Option<Archive> {
+impl Quarantine {
+    pub(super) fn parse(name: &str) -> Option<Quarantine> {
         let node = NodeId(u64::from_str_radix(name.split_once('-')?.1, 16).ok()?);
-        let kinds = [Archive::Left(node), Archive::Damaged(node), Archive::Replaced(node)];
-        kinds.into_iter().find(|archive| archive.name() == name)
+        let kinds = [Quarantine::Left(node), Quarantine::Damaged(node), Quarantine::Replaced(node)];
+        kinds.into_iter().find(|quarantine| quarantine.name() == name)
     }
 
     pub(super) fn name(self) -> String {
         match self {
-            Archive::Left(node) => format!("left-{node}"),
-            Archive::Damaged(node) => format!("damaged-{node}"),
-            Archive::Replaced(node) => format!("replaced-{node}"),
+            Quarantine::Left(node) => format!("left-{node}"),
+            Quarantine::Damaged(node) => format!("damaged-{node}"),
+            Quarantine::Replaced(node) => format!("replaced-{node}"),
         }
     }
 }
@@ -128,7 +128,7 @@ pub(super) fn is_of_storage(name: &str) -> bool {
 pub fn is_own(name: &str) -> bool {
     let marks = [FORMER_MEMBER, RESTORED, FOUNDED, FORCED, SUPERSEDED, IMPORTED, QUOTA_ENFORCED];
     is_of_storage(name)
-        || Archive::parse(name).is_some()
+        || Quarantine::parse(name).is_some()
         || marks.contains(&name)
         || [FORCED_BACKUP, STAGED].contains(&name)
 }

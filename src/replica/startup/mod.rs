@@ -5,7 +5,7 @@
 //!        v                                                              |
 //!   Directory::read ──> next(state, intent) ──> finish, import, ask for a seat, force, adopt
 //!                                         ├──> open ──> Launch ──> the replica runs ──> Ending
-//!                                         |      └── damage ──> ask to heal ──> archive ──> Launch
+//!                                         |      └── damage ──> ask to heal ──> quarantine ──> Launch
 //!                                         └──> Refusal, with its remedy
 //! ```
 //!
@@ -22,16 +22,16 @@
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
 //! | `restore`, `force`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
-//! | `watching`, `healing`, `listening` | hear other servers before a force, before damaged data is set aside, and before a copy begins alone |
-//! | `ending`, `former` | record how a replica has ended, and let a fenced member join its successor |
+//! | `force_check`, `healing`, `listening` | hear other servers before a force, before damaged data is quarantined, and before a copy begins alone |
+//! | `ending`, `rejoin` | record how a replica has ended, and let a fenced member join its successor |
 
 mod address;
 mod decision;
 mod ending;
 mod files;
 mod force;
+mod force_check;
 mod foreign;
-mod former;
 mod healing;
 mod imported;
 mod launch;
@@ -40,6 +40,7 @@ mod legacy;
 mod listening;
 mod rebuilt;
 mod refusal;
+mod rejoin;
 mod restore;
 mod sequence;
 mod settings;
@@ -47,7 +48,6 @@ mod stage;
 mod state;
 mod switch;
 mod table;
-mod watching;
 
 pub use super::action::{Ending, Founded};
 pub use super::config::{Rejoin, Restored};
@@ -56,14 +56,14 @@ pub use decision::{Decision, import_bytes};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
 pub use foreign::Foreign;
-pub use former::FormerMember;
 pub use launch::{Launch, Note};
 pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE, is_own};
 pub use rebuilt::{RebuildError, Rebuilt};
 pub use refusal::{Refusal, Remedy};
+pub use rejoin::FormerMember;
 pub use restore::restore;
 pub use sequence::Startup;
 pub use settings::{MemberSettings, Retention};
 pub use stage::{guard, snapshot_bytes};
-pub use state::{Directory, awaited_archives, find_home, quarantined};
+pub use state::{Directory, awaited_quarantines, find_home, quarantined};
 pub use table::{Intent, Step, next};

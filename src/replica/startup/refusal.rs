@@ -131,9 +131,9 @@ impl Refusal {
         Refusal { cause, fix: None, remedy: Remedy::RestoreAgain }
     }
 
-    pub(super) fn still_healing(dir: &str, archives: &[String]) -> Refusal {
-        let archive = archives.first().cloned().unwrap_or_default();
-        let path = quoted(&format!("{dir}/{archive}"));
+    pub(super) fn still_healing(dir: &str, quarantines: &[String]) -> Refusal {
+        let quarantine = quarantines.first().cloned().unwrap_or_default();
+        let path = quoted(&format!("{dir}/{quarantine}"));
         Refusal::new(
             format!(
                 "force-new-cluster: this member has not finished healing, and {path} may be the last \
@@ -145,7 +145,7 @@ impl Refusal {
                  in an empty directory",
                 quoted(dir)
             ),
-            Remedy::Salvage(archive),
+            Remedy::Salvage(quarantine),
         )
     }
 

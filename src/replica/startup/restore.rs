@@ -30,8 +30,8 @@ pub fn restore(
         let dir = &intent.dir;
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
-    if let DirState::InterruptedArchive(home, path) = &state.state {
-        switch::finish_archive(files, *home, path)?;
+    if let DirState::InterruptedQuarantine(home, path) = &state.state {
+        switch::finish_quarantine(files, *home, path)?;
     }
     let identity = draw(&mut Prng::new(seed));
     let advertised = intent.peers.advertise(None, &|_| None);

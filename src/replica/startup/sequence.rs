@@ -10,18 +10,18 @@ use super::decision::{Decision, check_room};
 use super::ending::supersede;
 use super::files::{Durable, EtcdMember, Files, Folder, join};
 use super::force;
+use super::force_check::ForceCheck;
 use super::healing::HealRequester;
 use super::imported::{import_record, remember_etcd};
 use super::launch::{Launch, Note};
-use super::layout::{self, Archive, Home};
+use super::layout::{self, Home, Quarantine};
 use super::listening::Listening;
 use super::refusal::{Refusal, Remedy};
 use super::restore::{draw, draw_cluster};
 use super::stage::{Source, StageError, Successor, guard};
 use super::state::{DirState, Directory, find_home};
-use super::switch::{self, free_archive};
+use super::switch::{self, unused_quarantine};
 use super::table::{Intent, Step};
-use super::watching::Watching;
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::action::Founded;
@@ -58,7 +58,7 @@ pub struct Startup {
 
 #[derive(Debug)]
 enum Inquiry {
-    Leader(Box<Watching>),
+    Leader(Box<ForceCheck>),
     Copies(Box<Listening>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
@@ -139,9 +139,9 @@ impl Startup {
         match self.inquiry.take() {
             None => switch::settle(files)?,
             Some(Inquiry::Leader(it)) if it.is_decided() => self.force(files, &it)?,
-            Some(Inquiry::Leader(mut watching)) => {
-                watching.judge(now_ms)?;
-                self.inquiry = Some(Inquiry::Leader(watching));
+            Some(Inquiry::Leader(mut check)) => {
+                check.judge(now_ms)?;
+                self.inquiry = Some(Inquiry::Leader(check));
             }
             Some(Inquiry::Heal(requester, refusal)) => match requester.outcome(now_ms) {
                 None => self.inquiry = Some(Inquiry::Heal(requester, refusal)),
@@ -185,10 +185,12 @@ impl Startup {
             };
             let Decision { state, advertised, .. } = &decision;
             match decision.step.clone() {
-                Step::FinishArchive(home, path) => switch::finish_archive(files, home, &path)?,
+                Step::FinishQuarantine(home, path) => {
+                    switch::finish_quarantine(files, home, &path)?
+                }
                 Step::DropStaged(home) => files.clear(&home.path(layout::STAGED))?,
                 Step::Switch(home) => {
-                    self.notes.extend(switch::switch(files, home)?.map(Note::SetAside));
+                    self.notes.extend(switch::switch(files, home)?.map(Note::Quarantined));
                 }
                 Step::Import => self.import(files, state, advertised)?,
                 Step::AskForSeat(refusal) => {
@@ -211,8 +213,8 @@ impl Startup {
                     )?;
                     self.note_forced(revision);
                 }
-                Step::Force => match Watching::new(files, decision, &self.intent)? {
-                    Some(watching) => self.inquiry = Some(Inquiry::Leader(watching.into())),
+                Step::Force => match ForceCheck::new(files, decision, &self.intent)? {
+                    Some(check) => self.inquiry = Some(Inquiry::Leader(check.into())),
                     None => (self.has_forced, self.intent.recovery) = (true, None),
                 },
                 Step::Adopt => match self.intent.lone_copy(state) {
@@ -245,7 +247,7 @@ impl Startup {
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         match &self.inquiry {
-            Some(Inquiry::Leader(watching)) => watching.members.clone(),
+            Some(Inquiry::Leader(check)) => check.members.clone(),
             Some(Inquiry::Heal(requester, _)) => requester.members(),
             Some(Inquiry::Seat(member, ..)) => member.others.clone(),
             Some(Inquiry::Copies(_)) | None => Vec::new(),
@@ -255,7 +257,7 @@ impl Startup {
     /// Returns the push-pulls to send, given the addresses of the seeds and the names.
     pub fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
+            Some(Inquiry::Leader(check)) => check.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
             Some(Inquiry::Seat(member, addr, end_ms, _)) => {
                 end_ms.get_or_insert(now_ms + 3 * WATCH_MS);
@@ -272,9 +274,9 @@ impl Startup {
     /// Handles the reply of the server at `from`, or `None` if it gave none.
     pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching)) => {
+            Some(Inquiry::Leader(check)) => {
                 if let Some(reply) = reply.and_then(|bytes| StateReply::from_bytes(&bytes)) {
-                    watching.replied(&reply);
+                    check.replied(&reply);
                 }
             }
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
@@ -295,7 +297,7 @@ impl Startup {
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
         let request = StateRequest::from_bytes(request)?;
         match self.inquiry.as_mut()? {
-            Inquiry::Leader(watching) => return Some(watching.asked(&request)),
+            Inquiry::Leader(check) => return Some(check.asked(&request)),
             Inquiry::Seat(member, ..) => member.meet(request.from),
             Inquiry::Copies(listening) => return Some(listening.asked(request)),
             Inquiry::Heal(..) => {}
@@ -307,8 +309,8 @@ impl Startup {
     /// next call of [`advance`](Startup::advance) may take minutes.
     #[must_use]
     pub fn announcement(&self) -> Option<Bytes> {
-        let Some(Inquiry::Leader(watching)) = &self.inquiry else { return None };
-        watching.is_decided().then(|| watching.reply())
+        let Some(Inquiry::Leader(check)) = &self.inquiry else { return None };
+        check.is_decided().then(|| check.reply())
     }
 
     /// Notes the sender of a gossip packet.
@@ -338,7 +340,7 @@ impl Startup {
         }
         let mut copy = Successor::restored(draw(&mut self.prng), &self.intent, advertised, backup);
         copy.marks.push((layout::IMPORTED, import_record(state)));
-        copy.archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
+        copy.quarantine = Some(unused_quarantine(files, state.identity.unwrap_or(self.new).node)?);
         let revision = match copy.stage(files, home, self.intent.segment_bytes) {
             Ok(revision) => revision,
             Err(StageError::Disk(cause)) => return Err(Refusal::failed(cause)),
@@ -364,15 +366,15 @@ impl Startup {
         let state = Directory::read(files, Home::Member)?;
         let marks =
             vec![(layout::IMPORTED, import_record(&state)), (layout::FORMER_MEMBER, vec![])];
-        let archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
-        let member = Successor { marks, archive, ..Successor::blank(self.new) };
+        let quarantine = Some(unused_quarantine(files, state.identity.unwrap_or(self.new).node)?);
+        let member = Successor { marks, quarantine, ..Successor::blank(self.new) };
         guard(files, Home::Member)?;
         member.stage(files, Home::Member, self.intent.segment_bytes).map_err(Refusal::failed)?;
         self.notes.extend(self.new.cluster.map(Note::Seated));
         Ok(())
     }
 
-    fn force(&mut self, files: &mut impl Files, survivor: &Watching) -> Result<(), Refusal> {
+    fn force(&mut self, files: &mut impl Files, survivor: &ForceCheck) -> Result<(), Refusal> {
         let revision = force::stage_log(files, survivor, &self.intent, &mut self.prng)?;
         self.note_forced(revision);
         Ok(())
@@ -412,7 +414,7 @@ impl Startup {
         let copy = Source::stored(old.path(&FileName::Snapshot(Index(1)).to_string()));
         let member = Successor {
             identity: Identity { node: own.node, cluster: Some(cluster) },
-            archive: first.is_none().then_some(Archive::Replaced(own.node)),
+            quarantine: first.is_none().then_some(Quarantine::Replaced(own.node)),
             first: first.map(|first| (copy, first)),
             marks: Vec::new(),
         };
@@ -458,7 +460,7 @@ impl Startup {
         Ok(None)
     }
 
-    /// Sets the damaged files aside for the server that a leader has admitted.
+    /// Quarantines the damaged files for the server that a leader has admitted.
     fn heal(
         &mut self,
         files: &mut impl Files,
@@ -472,8 +474,8 @@ impl Startup {
                 files.clear(&home.path(&name))?;
             }
         }
-        let archive = switch::set_aside(files, home, Archive::Damaged(new.node))?;
-        self.notes.push_back(Note::Healing(archive));
+        let quarantine = switch::move_to_quarantine(files, home, Quarantine::Damaged(new.node))?;
+        self.notes.push_back(Note::Healing(quarantine));
         self.seeds.extend(members.into_iter().filter(|_| !self.intent.has_others));
         self.new = new;
         Ok(())
@@ -538,7 +540,7 @@ impl Startup {
         let is_restored = state.restored.is_some();
         for (name, is_due) in [
             (layout::FORCED, self.intent.is_forced && (state.is_forced || !is_restored)),
-            // Releases up to 0.2.0 left only an archive.
+            // Releases up to 0.2.0 left only a quarantine.
             (layout::FORMER_MEMBER, state.is_former_member),
             (layout::RESTORED, is_restored),
             (layout::FOUNDED, false),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::address::Advertised;
 use super::files::{Backup, BoxedError, Durable, FileOp, Files, Parts, join};
-use super::layout::{self, Archive, Home};
+use super::layout::{self, Home, Quarantine};
 use super::table::Intent;
 use crate::replica::config::Restored;
 use crate::storage::{
@@ -43,8 +43,8 @@ pub(super) struct Successor {
     pub(super) first: Option<(Source, Configuration)>,
     /// The names and contents of its marks.
     pub(super) marks: Vec<(&'static str, Vec<u8>)>,
-    /// The archive for the old files. Without one, they have the same data and are deleted.
-    pub(super) archive: Option<Archive>,
+    /// The quarantine for the old files. Without one, they have the same data and are deleted.
+    pub(super) quarantine: Option<Quarantine>,
 }
 
 /// The origin of a state.
@@ -121,7 +121,7 @@ impl Source {
 impl Successor {
     /// Returns a server without data.
     pub(super) fn blank(identity: Identity) -> Self {
-        Successor { identity, first: None, marks: Vec::new(), archive: None }
+        Successor { identity, first: None, marks: Vec::new(), quarantine: None }
     }
 
     /// Returns the only member of a cluster with this state.
@@ -168,12 +168,12 @@ impl Successor {
         segment_bytes: u64,
     ) -> Result<Revision, StageError> {
         let dir = home.path(layout::STAGED);
-        let archive = self.archive.map(Archive::name).unwrap_or_default();
+        let quarantine = self.quarantine.map(Quarantine::name).unwrap_or_default();
         files.clear(&dir)?;
         // The first error names the cause.
         let revision =
             self.write(files, &dir, segment_bytes).inspect_err(|_| drop(files.clear(&dir)))?;
-        files.replace(&join(&dir, layout::READY), archive)?;
+        files.replace(&join(&dir, layout::READY), quarantine)?;
         Ok(revision)
     }
 

@@ -8,7 +8,7 @@
 //!
 //! A crash during a change of state leaves the directory interrupted, and the next start finishes the change.
 //!
-//! Data that was set aside may be the last copy. So only the operator deletes it, or a voter of the
+//! Data that was quarantined may be the last copy. So only the operator deletes it, or a voter of the
 //! same cluster that has caught up.
 
 use std::fmt;
@@ -16,7 +16,7 @@ use std::io;
 
 use super::files::{Durable, EtcdFiles, EtcdMember, Files, Folder, join};
 use super::foreign::Foreign;
-use super::layout::{self, Archive, Home};
+use super::layout::{self, Home, Quarantine};
 use super::legacy::{Legacy, RestoreAge};
 use crate::replica::action::Founded;
 use crate::replica::config::Restored;
@@ -26,8 +26,8 @@ use crate::types::ClusterId;
 /// The state of a data directory. If several apply, the first one counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DirState {
-    /// This archive of this home lacks some files.
-    InterruptedArchive(Home, String),
+    /// This quarantine of this home lacks some files.
+    InterruptedQuarantine(Home, String),
     /// The files of the next server are complete, and have not replaced those of this home yet.
     InterruptedSwitch(Home),
     /// Both homes have data.
@@ -68,10 +68,10 @@ pub struct Directory {
     pub identity: Option<Identity>,
     /// The home has a file that a server would recover.
     pub has_data: bool,
-    /// A server of this home has set its files aside.
+    /// A server of this home has quarantined its files.
     pub is_former_member: bool,
     pub(super) staged: Staged,
-    /// The archives that stand for the member's data until it has caught up.
+    /// The quarantines that stand for the member's data until it has caught up.
     pub awaited: Vec<String>,
     /// The files of etcd.
     pub(super) etcd: Option<EtcdFiles>,
@@ -117,7 +117,7 @@ impl Directory {
         let may_migrate =
             etcd.is_some_and(|etcd| !etcd.is_restored) && (!has_data || restored.is_some());
         let is_trace =
-            |name: &String| name == layout::FORMER_MEMBER || Archive::parse(name).is_some();
+            |name: &String| name == layout::FORMER_MEMBER || Quarantine::parse(name).is_some();
         let mut dir = Directory {
             state: DirState::Empty,
             home,
@@ -125,7 +125,7 @@ impl Directory {
             has_data,
             is_former_member: names.iter().any(is_trace),
             staged: staged(files)?,
-            awaited: awaited_archives(files, home, identity)?,
+            awaited: awaited_quarantines(files, home, identity)?,
             etcd,
             etcd_member: if may_migrate { files.etcd_member()? } else { None },
             is_imported: false,
@@ -166,8 +166,8 @@ impl Directory {
         let founded = files.read_mark(&self.home.path(layout::FOUNDED))?;
         let has_data_at_top = files.names("")?.iter().any(|name| layout::is_data(name));
 
-        Ok(if let Some((home, path)) = unfinished_archive(files)? {
-            DirState::InterruptedArchive(home, path)
+        Ok(if let Some((home, path)) = unfinished_quarantine(files)? {
+            DirState::InterruptedQuarantine(home, path)
         } else if let Staged::Complete(home) = self.staged {
             DirState::InterruptedSwitch(home)
         } else if self.home == Home::Member && self.has_data && has_data_at_top {
@@ -237,7 +237,7 @@ impl Directory {
 impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
-            DirState::InterruptedArchive(..) => "interrupted while it set files aside",
+            DirState::InterruptedQuarantine(..) => "interrupted while it set files aside",
             DirState::InterruptedSwitch(_) | DirState::InterruptedForce => {
                 "interrupted while it replaced its data"
             }
@@ -283,7 +283,7 @@ fn read_restored(
 /// When a folder cannot be listed.
 pub fn find_home(files: &impl Files, preferred: Home) -> io::Result<Home> {
     let is_trace = |name: &str| {
-        Archive::parse(name).is_some()
+        Quarantine::parse(name).is_some()
             || [layout::FORMER_MEMBER, layout::FORCED_BACKUP, layout::STAGED].contains(&name)
     };
     let (member, top) = (files.names(Home::Member.dir())?, files.names("")?);
@@ -295,18 +295,19 @@ pub fn find_home(files: &impl Files, preferred: Home) -> io::Result<Home> {
     Ok(found.unwrap_or(preferred))
 }
 
-/// Returns the archives whose data the server `identity` copies from its cluster. Only it may delete
+/// Returns the quarantines whose data the server `identity` copies from its cluster. Only it may delete
 /// them, once it votes and has caught up. Before it has a cluster, any may be among them.
 ///
 /// # Errors
 /// When the home cannot be listed.
-pub fn awaited_archives(
+pub fn awaited_quarantines(
     files: &impl Files,
     home: Home,
     identity: Option<Identity>,
 ) -> io::Result<Vec<String>> {
     let is_awaited = |name: &String| {
-        let (Archive::Damaged(successor) | Archive::Replaced(successor)) = Archive::parse(name)?
+        let (Quarantine::Damaged(successor) | Quarantine::Replaced(successor)) =
+            Quarantine::parse(name)?
         else {
             return None;
         };
@@ -319,12 +320,12 @@ pub fn awaited_archives(
     Ok(files.names(home.dir())?.iter().filter_map(is_awaited).collect())
 }
 
-/// Returns the paths and sizes of the archives that only the operator deletes.
+/// Returns the paths and sizes of the quarantines that only the operator deletes.
 ///
 /// # Errors
 /// When a folder or a file cannot be read.
 pub fn quarantined(files: &impl Files, home: Home) -> io::Result<Vec<(String, u64)>> {
-    let is_left = |name: &&String| matches!(Archive::parse(name), Some(Archive::Left(_)));
+    let is_left = |name: &&String| matches!(Quarantine::parse(name), Some(Quarantine::Left(_)));
     let measure = |name: &String| {
         let path = home.path(name);
         let sizes =
@@ -335,9 +336,9 @@ pub fn quarantined(files: &impl Files, home: Home) -> io::Result<Vec<(String, u6
     files.names(home.dir())?.iter().filter(is_left).map(measure).collect()
 }
 
-fn unfinished_archive(files: &impl Files) -> io::Result<Option<(Home, String)>> {
+fn unfinished_quarantine(files: &impl Files) -> io::Result<Option<(Home, String)>> {
     for home in [Home::Top, Home::Member] {
-        for name in files.names(home.dir())?.iter().filter(|it| Archive::parse(it).is_some()) {
+        for name in files.names(home.dir())?.iter().filter(|it| Quarantine::parse(it).is_some()) {
             if files.has(&join(&home.path(name), layout::INCOMPLETE))? {
                 return Ok(Some((home, home.path(name))));
             }

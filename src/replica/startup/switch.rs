@@ -1,7 +1,7 @@
-//! Moves the files of a server into an archive, and those of the next server into their place.
+//! Moves the files of a server into a quarantine, and those of the next server into their place.
 //!
 //! ```text
-//!   write mokv-incoming/ ──> ready ──> archive the old files ──> moving ──> move the new files in
+//!   write mokv-incoming/ ──> ready ──> quarantine the old files ──> moving ──> move the new files in
 //!   a start deletes it       a start continues from here on
 //! ```
 //!
@@ -11,55 +11,56 @@
 use std::io;
 
 use super::files::{Durable, FileOp, Files, join};
-use super::layout::{self, Archive, Home, is_data, is_of_storage};
+use super::layout::{self, Home, Quarantine, is_data, is_of_storage};
 use crate::types::NodeId;
 
-/// Returns the archive for the files of a server that has left. It is never one that has files
+/// Returns the quarantine for the files of a server that has left. It is never one that has files
 /// already, as after an operator has copied those back.
-pub(super) fn free_archive(files: &impl Files, mut node: NodeId) -> io::Result<Archive> {
+pub(super) fn unused_quarantine(files: &impl Files, mut node: NodeId) -> io::Result<Quarantine> {
     let is_used = |node| -> io::Result<bool> {
-        let name = Archive::Left(node).name();
+        let name = Quarantine::Left(node).name();
         let [top, member] = [Home::Top, Home::Member].map(|home| files.names(&home.path(&name)));
         Ok(!top?.is_empty() || !member?.is_empty())
     };
     while is_used(node)? {
         node = NodeId(node.0.wrapping_add(1));
     }
-    Ok(Archive::Left(node))
+    Ok(Quarantine::Left(node))
 }
 
-/// Moves the files of storage into an archive, and returns its path.
-pub(super) fn set_aside(
+/// Moves the files of storage into a quarantine, and returns its path.
+pub(super) fn move_to_quarantine(
     files: &mut impl Files,
     home: Home,
-    archive: Archive,
+    quarantine: Quarantine,
 ) -> io::Result<String> {
-    let path = home.path(&archive.name());
+    let path = home.path(&quarantine.name());
     files.set(&home.path(layout::FORMER_MEMBER))?;
     files.set(&join(&path, layout::INCOMPLETE))?;
-    finish_archive(files, home, &path)?;
+    finish_quarantine(files, home, &path)?;
     Ok(path)
 }
 
-pub(super) fn finish_archive(files: &mut impl Files, home: Home, path: &str) -> io::Result<()> {
+pub(super) fn finish_quarantine(files: &mut impl Files, home: Home, path: &str) -> io::Result<()> {
     files.move_all(home.dir(), path, is_of_storage)?;
     // If a power cut brought the mark back, the files of the next server would be moved.
     files.clear(&join(path, layout::INCOMPLETE))
 }
 
-/// Replaces the old files by those that are staged in `home`. Returns the archive of the old ones, if
+/// Replaces the old files by those that are staged in `home`. Returns the quarantine of the old ones, if
 /// this call has made it.
 pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<String>> {
-    let (staged, mut archived) = (home.path(layout::STAGED), None);
+    let (staged, mut quarantined) = (home.path(layout::STAGED), None);
     let [ready, moving] = [layout::READY, layout::MOVING].map(|name| join(&staged, name));
     if let Some(name) = files.read_mark(&ready)? {
-        let archive = Archive::parse(&String::from_utf8_lossy(&name));
+        let quarantine = Quarantine::parse(&String::from_utf8_lossy(&name));
         for old in [Home::Top, Home::Member] {
-            archived = archived.or(retire(files, old, archive)?.map(|it| home.path(&it.name())));
+            quarantined =
+                quarantined.or(retire(files, old, quarantine)?.map(|it| home.path(&it.name())));
         }
         if home == Home::Member {
             let marks = [layout::FORMER_MEMBER, layout::FORCED, layout::QUOTA_ENFORCED];
-            let is_kept = |name: &str| marks.contains(&name) || Archive::parse(name).is_some();
+            let is_kept = |name: &str| marks.contains(&name) || Quarantine::parse(name).is_some();
             files.move_all("", home.dir(), is_kept)?;
             files.clear(layout::IMPORTED)?;
         }
@@ -72,7 +73,7 @@ pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<St
     }
     files.move_all(&staged, home.dir(), |name| name != layout::MOVING)?;
     files.clear(&staged)?;
-    Ok(archived)
+    Ok(quarantined)
 }
 
 /// Notes that the member in `home` has what `etcdutl` has restored, if there is such a restore.
@@ -86,21 +87,21 @@ pub(super) fn mark_taken_over(files: &mut impl Files, home: Home) -> io::Result<
     Ok(())
 }
 
-/// Empties a home of its server's files and marks. Returns the archive, if it got any.
+/// Empties a home of its server's files and marks. Returns the quarantine, if it got any.
 fn retire(
     files: &mut impl Files,
     home: Home,
-    archive: Option<Archive>,
-) -> io::Result<Option<Archive>> {
+    quarantine: Option<Quarantine>,
+) -> io::Result<Option<Quarantine>> {
     let has_data = files.names(home.dir())?.iter().any(|name| is_data(name));
-    let archive = archive.filter(|_| has_data);
-    archive.map(|archive| set_aside(files, home, archive)).transpose()?;
+    let quarantine = quarantine.filter(|_| has_data);
+    quarantine.map(|quarantine| move_to_quarantine(files, home, quarantine)).transpose()?;
     let marks = [layout::RESTORED, layout::FOUNDED, layout::SUPERSEDED, layout::FORCED_BACKUP];
     let is_old = |name: &String| is_of_storage(name) || marks.contains(&name.as_str());
     for name in files.names(home.dir())?.into_iter().filter(is_old) {
         files.clear(&home.path(&name))?;
     }
-    Ok(archive)
+    Ok(quarantine)
 }
 
 /// Makes all names durable that a killed process may have changed. The next steps rely on them.
@@ -108,7 +109,7 @@ pub(super) fn settle(files: &mut impl Files) -> io::Result<()> {
     let mut dirs = vec!["member".to_owned()];
     dirs.extend(files.has(layout::TAKEN_OVER)?.then(|| "member/snap".to_owned()));
     for home in [Home::Top, Home::Member] {
-        let is_folder = |name: &String| name == layout::STAGED || Archive::parse(name).is_some();
+        let is_folder = |name: &String| name == layout::STAGED || Quarantine::parse(name).is_some();
         dirs.extend(
             files.names(home.dir())?.into_iter().filter(is_folder).map(|it| home.path(&it)),
         );

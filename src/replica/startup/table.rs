@@ -80,8 +80,8 @@ impl Intent {
 /// One step of a start. All but the last two are followed by another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Move the remaining files of a home into this archive.
-    FinishArchive(Home, String),
+    /// Move the remaining files of a home into this quarantine.
+    FinishQuarantine(Home, String),
     /// Delete the unfinished files of the next server.
     DropStaged(Home),
     /// Replace the files of this home by those of the next server.
@@ -110,13 +110,15 @@ pub fn next(dir: &Directory, intent: &Intent) -> Step {
     let path = &intent.dir;
     let forces = intent.is_forced && !dir.is_forced;
     if let Staged::Unfinished(home) = dir.staged
-        && !matches!(dir.state, DirState::InterruptedArchive(..))
+        && !matches!(dir.state, DirState::InterruptedQuarantine(..))
     {
         return Step::DropStaged(home);
     }
 
     match &dir.state {
-        DirState::InterruptedArchive(home, archive) => Step::FinishArchive(*home, archive.clone()),
+        DirState::InterruptedQuarantine(home, quarantine) => {
+            Step::FinishQuarantine(*home, quarantine.clone())
+        }
         DirState::InterruptedSwitch(home) => Step::Switch(*home),
         DirState::TwoMembers => Step::Refuse(Refusal::two_members(path)),
         _ if dir.is_misplaced => Step::Refuse(Refusal::misplaced(path)),
@@ -172,8 +174,8 @@ impl Step {
     /// Returns whether the step only finishes earlier work, and reads no stored address.
     #[must_use]
     pub fn is_preliminary(&self) -> bool {
-        use Step::{Adopt, DropStaged, FinishArchive, IgnoreRestore, Switch};
-        matches!(self, FinishArchive(..) | DropStaged(_) | Switch(_) | IgnoreRestore | Adopt)
+        use Step::{Adopt, DropStaged, FinishQuarantine, IgnoreRestore, Switch};
+        matches!(self, FinishQuarantine(..) | DropStaged(_) | Switch(_) | IgnoreRestore | Adopt)
     }
 }
 
@@ -211,7 +213,7 @@ impl Directory {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Step::FinishArchive(..) => "finishes setting its files aside",
+            Step::FinishQuarantine(..) => "finishes setting its files aside",
             Step::DropStaged(_) => "deletes the files of an unfinished restore or force",
             Step::Switch(_) | Step::FinishForce => "finishes replacing its data",
             Step::Import => "takes the restored data over, and sets any other data aside",

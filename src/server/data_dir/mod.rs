@@ -24,7 +24,7 @@ use super::error::{ServeError, cannot_open};
 use super::settings::Settings;
 use crate::replica::startup::{self, DATABASE, Directory, Home, OUTDATED_DATABASE};
 
-/// Names the copies that earlier servers have set aside, with their sizes, if there are any.
+/// Names the copies that earlier servers have quarantined, with their sizes, if there are any.
 pub(super) fn describe_quarantine(files: &StdFiles, home: Home) -> Option<String> {
     let describe = |(path, bytes): (String, u64)| {
         format!("{} has {} MiB", files.path(&path).display(), bytes.div_ceil(1 << 20))
@@ -39,7 +39,7 @@ pub fn has_data(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).map_or(dir.is_dir(), |state| state.has_data)
 }
 
-/// Returns whether a server of `dir` has set its files aside.
+/// Returns whether a server of `dir` has quarantined its files.
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)

@@ -20,8 +20,8 @@ const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
 const FINDING_ENV: &str = "_MOKV_FINDING";
 /// The variable with the process id, the cluster to join again, and a line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
-/// The variable with the process id and a line for each archive of that rejoin. Release 0.8.0 does not set it.
-const ARCHIVES_ENV: &str = "_MOKV_ARCHIVES";
+/// The variable with the process id and a line for each quarantine of that rejoin. Release 0.8.0 does not set it.
+const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
 /// The variable with the process id and the order of `mokv recover`, in JSON.
 const RECOVERY_ENV: &str = "_MOKV_RECOVERY";
 
@@ -69,8 +69,9 @@ pub(in crate::server) fn inherited_rejoin() -> Option<Rejoin> {
     let value = inherited(REJOIN_ENV)?;
     let mut lines = value.lines();
     let cluster = ClusterId(lines.next()?.parse().ok()?);
-    let archives = inherited(ARCHIVES_ENV).unwrap_or_default().lines().map(str::to_owned).collect();
-    Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect(), archives })
+    let quarantines =
+        inherited(QUARANTINES_ENV).unwrap_or_default().lines().map(str::to_owned).collect();
+    Some(Rejoin { cluster, seeds: lines.map(str::to_owned).collect(), quarantines })
 }
 
 /// Returns the order for which this process has started again.
@@ -92,10 +93,10 @@ pub(in crate::server) fn restart(damage: Option<&Damage>) {
 }
 
 /// Does the same for a server that was removed for its silence.
-pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, archives }: &Rejoin) {
+pub(in crate::server) fn restart_to_rejoin(Rejoin { cluster, seeds, quarantines }: &Rejoin) {
     exec([
         (REJOIN_ENV, format!("{}\n{}", cluster.0, seeds.join("\n"))),
-        (ARCHIVES_ENV, archives.join("\n")),
+        (QUARANTINES_ENV, quarantines.join("\n")),
     ]);
 }
 
@@ -118,7 +119,7 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
         .env_remove(DAMAGE_ENV)
         .env_remove(FINDING_ENV)
         .env_remove(REJOIN_ENV)
-        .env_remove(ARCHIVES_ENV)
+        .env_remove(QUARANTINES_ENV)
         .env_remove(RECOVERY_ENV)
         .envs(variables.into_iter().map(|(name, text)| (name, format!("{} {text}", process::id()))))
         .exec();

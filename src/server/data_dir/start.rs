@@ -145,7 +145,7 @@ impl PeerEvents for Starting {
 
 fn log(note: Note, files: &StdFiles) {
     use tracing::{error, info, warn};
-    let path = |archive: String| files.path(&archive).display().to_string();
+    let path = |quarantine: String| files.path(&quarantine).display().to_string();
     match note {
         Note::Imported(revision, listed) => info!(
             revision = revision.0,
@@ -169,14 +169,16 @@ fn log(note: Note, files: &StdFiles) {
         Note::Adopted(cluster, false) => {
             info!(%cluster, "other servers have founded the restored cluster; joining it");
         }
-        Note::SetAside(archive) => warn!(archive = path(archive), "set the earlier data aside"),
+        Note::Quarantined(quarantine) => {
+            warn!(archive = path(quarantine), "set the earlier data aside")
+        }
         Note::Damaged(finding) => warn!(
             finding,
             "the data is damaged; asking the leader to confirm a majority without it"
         ),
         Note::CannotHeal(reason) => error!(%reason, "cannot heal"),
-        Note::Healing(archive) => {
-            warn!(archive = path(archive), "set the damaged data aside; healing");
+        Note::Healing(quarantine) => {
+            warn!(archive = path(quarantine), "set the damaged data aside; healing");
         }
         Note::New(node) if Foreign::find(files).is_some() => {
             info!(%node, "the data directory has only data of another program: this is a new server");

@@ -154,7 +154,7 @@ impl Driver {
             self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
             self.execute_actions();
             self.execute_service_actions();
-            progress::record(self.replica().recovery());
+            progress::record(self.replica().catch_up());
             self.mesh.has_room().await;
             self.has_input.wait().await;
         }
@@ -202,7 +202,7 @@ impl Driver {
             Timer::lazy(VERIFY_INTERVAL).await;
             let used = self.disk.inspect().await.unwrap_or_else(|it| fail_stop::disk_failed(&it));
             self.service.borrow_mut().tell(Input::DiskUse(used), self.now_ms());
-            progress::record(self.replica().recovery());
+            progress::record(self.replica().catch_up());
         }
     }
 
@@ -302,7 +302,7 @@ impl Driver {
             Action::Guard => startup::guard(&mut self.files.clone(), self.home)
                 .unwrap_or_else(|error| fail_stop::disk_failed(&error)),
             Action::Healed => self.delete_damaged_files(),
-            Action::Rejoined(archives) => self.delete_outdated_files(archives),
+            Action::Rejoined(quarantines) => self.delete_outdated_files(quarantines),
             Action::UnknownFormat(format) => fail_stop::unknown_format(format),
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
             Action::Event(event) => event_log::record(&event, &self.common.flag_names),
@@ -374,12 +374,12 @@ impl Driver {
         let (driver, identity) = (Rc::clone(self), self.replica().storage().identity());
         runtime::spawn(async move {
             let (files, home) = (driver.files.clone(), driver.home);
-            let archives = runtime::unblock(move || {
-                let names = startup::awaited_archives(&files, home, Some(identity));
+            let quarantines = runtime::unblock(move || {
+                let names = startup::awaited_quarantines(&files, home, Some(identity));
                 names.map(|names| names.iter().map(|name| files.path(name)).collect())
             });
-            let archives = archives.await;
-            match async { driver.disk.remove_dirs(archives?).await }.await {
+            let quarantines = quarantines.await;
+            match async { driver.disk.remove_dirs(quarantines?).await }.await {
                 Ok(()) => tracing::info!("healed: caught up, and deleted the damaged files"),
                 Err(error) => tracing::warn!(%error, "healed, but cannot delete the damaged files"),
             }
@@ -387,16 +387,16 @@ impl Driver {
         .detach();
     }
 
-    fn delete_outdated_files(self: &Rc<Self>, archives: Vec<String>) {
+    fn delete_outdated_files(self: &Rc<Self>, quarantines: Vec<String>) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
-            for archive in archives {
-                match driver.disk.remove_dirs(vec![driver.files.path(&archive)]).await {
+            for quarantine in quarantines {
+                match driver.disk.remove_dirs(vec![driver.files.path(&quarantine)]).await {
                     Ok(()) => {
-                        tracing::info!(archive, "rejoined: caught up, and deleted the old files")
+                        tracing::info!(archive = quarantine, "rejoined: caught up, and deleted the old files")
                     }
                     Err(error) => {
-                        tracing::warn!(archive, %error, "rejoined, but cannot delete the old files")
+                        tracing::warn!(archive = quarantine, %error, "rejoined, but cannot delete the old files")
                     }
                 }
             }

@@ -31,12 +31,12 @@ pub struct Rejoined {
     /// `host:port` of a member of that cluster, unless an earlier run has found it.
     pub seed: Option<String>,
     /// The folder to which this run has moved the old files.
-    pub archive: Option<PathBuf>,
+    pub quarantine: Option<PathBuf>,
     /// The member has etcd's flags, so it needs `member add`.
     pub is_managed: bool,
 }
 
-/// Sets the files of a stopped member aside, if the cluster that has replaced its own has a leader.
+/// Quarantines the files of a stopped member, if the cluster that has replaced its own has a leader.
 ///
 /// # Errors
 /// When its server runs, no such cluster answers, or the directory cannot be written.
@@ -52,7 +52,7 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
     let successor = former.as_ref().map(|former| find_successor(former, settings)).transpose()?;
     let rejoined = Rejoined {
         seed: successor.map(|server| server.peer_addr),
-        archive: None,
+        quarantine: None,
         is_managed: settings.is_managed || home == Home::Member,
     };
     if is_dry_run {
@@ -61,13 +61,13 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
 
     // A volume often belongs to root, and only the files in it to the server.
     let owner = path.join(LOCK_FILE).metadata().or_else(|_| path.metadata())?;
-    let archive = match former {
-        Some(former) => former.set_aside(&mut files).map(Some),
+    let quarantine = match former {
+        Some(former) => former.move_to_quarantine(&mut files).map(Some),
         None => FormerMember::finish(&mut files).map(|()| None),
     };
     let names = files.list(home.dir())?.into_iter().filter(|name| startup::is_own(name));
     private::give_to(&owner, names.map(|name| path.join(name)))?;
-    Ok(Rejoined { archive: archive?.map(|archive| files.path(&archive)), ..rejoined })
+    Ok(Rejoined { quarantine: quarantine?.map(|quarantine| files.path(&quarantine)), ..rejoined })
 }
 
 /// Asks the seeds and the former peers, as the server would, but without listening.

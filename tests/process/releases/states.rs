@@ -39,7 +39,7 @@ async fn each_state_of_a_released_directory_is_named_and_opens() {
         let is_moved = site.dir('a').join("member/mokv").exists();
         assert_eq!(is_moved, state == "restored", "{state}");
         poll::until("no damaged files are left", READY_LIMIT, async || {
-            ensure(site.archive('a', "damaged-").is_none(), state.to_owned())
+            ensure(site.quarantine('a', "damaged-").is_none(), state.to_owned())
         })
         .await;
     }
@@ -63,8 +63,8 @@ async fn a_member_that_has_not_finished_healing_is_not_forced() {
     let mut site = unpack("healing");
     site.start('a', "a", FORCE);
     let (code, log) = site.until_exit('a').await;
-    let archive = site.archive('a', "damaged-").expect("the archive stays");
-    let salvage = format!("--salvage --data-dir a.etcd/{archive}");
+    let quarantine = site.quarantine('a', "damaged-").expect("the quarantine stays");
+    let salvage = format!("--salvage --data-dir a.etcd/{quarantine}");
     assert!(code == Some(1) && log.contains(&salvage), "{log}");
     site.run(&format!("snapshot save rescued.mokv {salvage}")).await.ok();
 }
@@ -85,7 +85,7 @@ async fn a_restore_replaces_a_released_member_whatever_the_times_of_the_files() 
     assert_eq!(site.get('c', "kept", 0), "v");
     let top = fs::read_dir(site.dir('a')).expect("it exists").flatten().map(|it| it.file_name());
     assert_eq!(Vec::from_iter(top.filter(|name| name != "LOCK")), ["member"]);
-    assert!(site.archive('a', "left-").is_some(), "the earlier data stays");
+    assert!(site.quarantine('a', "left-").is_some(), "the earlier data stays");
 }
 
 #[tokio::test]

@@ -119,7 +119,7 @@ async fn enter(site: &mut Site, release: &str, state: State) -> bool {
             "abc".chars().for_each(|name| site.start(name, "abc", ""));
             return kill_when(site, |site| {
                 let has_ids = |dir: &Path| dir.join("identity").exists();
-                site.archive('a', "damaged-").is_some_and(|it| has_ids(&home.join(it)))
+                site.quarantine('a', "damaged-").is_some_and(|it| has_ids(&home.join(it)))
                     && has_ids(&home)
             });
         }

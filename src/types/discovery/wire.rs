@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::{
+use crate::types::{
     Acceptor, ClusterId, CopyState, HealRequest, ListedMember, LogEnd, MemberState, NodeId,
     Predecessor, RestoredCopy, SearchState, Seat, ServerInfo, ServerState, StateReply,
     StateRequest,
@@ -31,7 +31,7 @@ pub enum PushPull<'a> {
 
 /// The encoding. Earlier releases also use the fields 4, 8, 9, 11, 22, 23 and 25.
 #[derive(Clone, PartialEq, Eq, Message)]
-struct Standing {
+struct Wire {
     #[prost(fixed64, tag = "1")]
     node: u64,
     #[prost(string, tag = "2")]
@@ -117,17 +117,17 @@ impl StateRequest {
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         let StateRequest { from, asks_seed, former_addr } = self;
-        Standing { asks_seed, former_addr, ..Standing::of(from) }.to_bytes()
+        Wire { asks_seed, former_addr, ..Wire::of(from) }.to_bytes()
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<StateRequest> {
-        let mut standing = Standing::from_bytes(bytes)?;
+        let mut wire = Wire::from_bytes(bytes)?;
         Some(StateRequest {
-            asks_seed: standing.asks_seed,
-            former_addr: standing.former_addr.take(),
-            from: standing.into_sender()?,
+            asks_seed: wire.asks_seed,
+            former_addr: wire.former_addr.take(),
+            from: wire.into_sender()?,
         })
     }
 }
@@ -136,8 +136,8 @@ impl StateReply {
     /// Encodes the reply as the body of a push-pull.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
-        let sender = Standing::of(self.from);
-        let standing = Standing {
+        let sender = Wire::of(self.from);
+        let wire = Wire {
             consents: self.consents,
             has_namesake: self.has_namesake,
             forces: self.forced_from.or(sender.forces),
@@ -145,33 +145,33 @@ impl StateReply {
             has_removed_asker: self.has_removed_requester,
             ..sender
         };
-        standing.to_bytes()
+        wire.to_bytes()
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<StateReply> {
-        let mut standing = Standing::from_bytes(bytes)?;
-        let reserves = standing.cluster != 0 && standing.etcd_id != 0;
+        let mut wire = Wire::from_bytes(bytes)?;
+        let reserves = wire.cluster != 0 && wire.etcd_id != 0;
         Some(StateReply {
-            consents: standing.consents,
-            has_namesake: standing.has_namesake,
+            consents: wire.consents,
+            has_namesake: wire.has_namesake,
             // A log of the sender's own cluster belongs to its state.
-            forced_from: standing.forces.take_if(|log| log.cluster != standing.cluster),
-            reserved_id: reserves.then_some(standing.etcd_id),
-            has_removed_requester: standing.has_removed_asker,
-            from: standing.into_sender()?,
+            forced_from: wire.forces.take_if(|log| log.cluster != wire.cluster),
+            reserved_id: reserves.then_some(wire.etcd_id),
+            has_removed_requester: wire.has_removed_asker,
+            from: wire.into_sender()?,
         })
     }
 }
 
-impl Standing {
+impl Wire {
     fn to_bytes(&self) -> Bytes {
         [PREFIX, &self.encode_to_vec()].concat().into()
     }
 
-    fn from_bytes(bytes: &[u8]) -> Option<Standing> {
-        Standing::decode(bytes.strip_prefix(PREFIX)?).ok().filter(Standing::is_valid)
+    fn from_bytes(bytes: &[u8]) -> Option<Wire> {
+        Wire::decode(bytes.strip_prefix(PREFIX)?).ok().filter(Wire::is_valid)
     }
 
     fn is_valid(&self) -> bool {
@@ -185,15 +185,13 @@ impl Standing {
             && self.seat.as_ref().is_none_or(|seat| seat.is_of_founder(self.node))
     }
 
-    fn of(
-        ServerInfo { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerInfo,
-    ) -> Standing {
+    fn of(ServerInfo { id, name, peer_addr, rpc_addr, cluster_name, state }: ServerInfo) -> Wire {
         let sender =
-            Standing { node: id.0, name, peer_addr, rpc_addr, cluster_name, ..Standing::default() };
+            Wire { node: id.0, name, peer_addr, rpc_addr, cluster_name, ..Wire::default() };
         match state {
             ServerState::Searching(search) => {
                 let copy = search.copy.unwrap_or_default();
-                Standing {
+                Wire {
                     acceptor: search.acceptor,
                     is_candidate: search.is_candidate,
                     sees_all: search.hears_all_seeds,
@@ -208,8 +206,8 @@ impl Standing {
                     ..sender
                 }
             }
-            ServerState::Unfrozen(etcd_id) => Standing { etcd_id, ..sender },
-            ServerState::Member(member) => Standing {
+            ServerState::Unfrozen(etcd_id) => Wire { etcd_id, ..sender },
+            ServerState::Member(member) => Wire {
                 cluster: member.cluster.0,
                 origin: member.origin,
                 has_leader: member.has_leader,
@@ -261,7 +259,7 @@ impl Standing {
             })
         };
 
-        let Standing { node, name, peer_addr, rpc_addr, cluster_name, .. } = self;
+        let Wire { node, name, peer_addr, rpc_addr, cluster_name, .. } = self;
         let sender =
             ServerInfo { id: NodeId(node), name, peer_addr, rpc_addr, cluster_name, state };
         (sender.acceptor().is_none() || sender.to_member().is_within_limits()).then_some(sender)

@@ -1,6 +1,6 @@
 //! Prepares a stopped member to join the cluster that has replaced its own: `mokv recover --rejoin`.
 //!
-//! Its files are set aside only once a member of that cluster answers and has a leader. Without one, they may be the
+//! Its files are quarantined only once a member of that cluster answers and has a leader. Without one, they may be the
 //! last copy of the data, or a vote that the old cluster needs.
 
 use std::io;
@@ -11,7 +11,7 @@ use super::files::{Durable, Files, Folder};
 use super::layout::{self, Home};
 use super::refusal::Refusal;
 use super::state::{DirState, Directory};
-use super::switch::{finish_archive, free_archive, set_aside};
+use super::switch::{finish_quarantine, move_to_quarantine, unused_quarantine};
 use crate::storage::{Identity, remains};
 use crate::types::{ClusterId, Member, NodeId, ServerInfo, StateReply, StateRequest};
 
@@ -26,7 +26,7 @@ pub struct FormerMember {
 }
 
 impl FormerMember {
-    /// Reads a locked directory. Returns `None` if an earlier run has begun to set its files aside.
+    /// Reads a locked directory. Returns `None` if an earlier run has begun to quarantine its files.
     ///
     /// # Errors
     /// When the directory has no member, or cannot be read.
@@ -44,7 +44,7 @@ impl FormerMember {
                 let peers = others.map(|(_, member)| member.peer_addr).collect();
                 Ok(Some(FormerMember { home, node, cluster, peers }))
             }
-            (DirState::InterruptedArchive(..) | DirState::FormerMember, _) => Ok(None),
+            (DirState::InterruptedQuarantine(..) | DirState::FormerMember, _) => Ok(None),
             (DirState::Superseded(_), _) if !dir.has_data => Ok(None),
             _ => Err(Refusal::failed(format!(
                 "this is not the directory of a former member; its state is: {dir}"
@@ -66,13 +66,13 @@ impl FormerMember {
         (state.has_leader && state.replaces.contains(&self.cluster)).then_some(server)
     }
 
-    /// Sets the files aside, and returns their archive. The next server of this directory founds no cluster.
+    /// Moves the files into a quarantine, and returns its path. The next server of this directory founds no cluster.
     ///
     /// # Errors
     /// When the directory cannot be written. The command can be repeated.
-    pub fn set_aside(self, files: &mut impl Files) -> io::Result<String> {
-        let archive = free_archive(files, self.node)?;
-        let path = set_aside(files, self.home, archive)?;
+    pub fn move_to_quarantine(self, files: &mut impl Files) -> io::Result<String> {
+        let quarantine = unused_quarantine(files, self.node)?;
+        let path = move_to_quarantine(files, self.home, quarantine)?;
         FormerMember::finish(files)?;
         Ok(path)
     }
@@ -80,11 +80,11 @@ impl FormerMember {
     /// Takes the last steps, also those of an interrupted run. The fence goes only after the old files.
     ///
     /// # Errors
-    /// As for [`set_aside`](FormerMember::set_aside).
+    /// As for [`move_to_quarantine`](FormerMember::move_to_quarantine).
     pub fn finish(files: &mut impl Files) -> io::Result<()> {
         let dir = Directory::read(files, Home::Top)?;
-        if let DirState::InterruptedArchive(home, path) = &dir.state {
-            finish_archive(files, *home, path)?;
+        if let DirState::InterruptedQuarantine(home, path) = &dir.state {
+            finish_quarantine(files, *home, path)?;
         }
         files.clear(&dir.home.path(layout::SUPERSEDED))
     }

@@ -34,7 +34,7 @@ const RIVAL_SILENCE_MS: u64 = 30_000;
 
 /// A member that is forced, unless the others object.
 #[derive(Debug)]
-pub(super) struct Watching {
+pub(super) struct ForceCheck {
     pub(super) home: Home,
     pub(super) log: Recovered<StoredLog>,
     pub(super) configuration: Configuration,
@@ -66,8 +66,8 @@ struct Rivals {
     heard_ms: Option<u64>,
 }
 
-impl Watching {
-    /// Begins to watch for the member of a decision. Returns `None` if the server has no cluster.
+impl ForceCheck {
+    /// Begins the check for the member of a decision. Returns `None` if the server has no cluster.
     pub(super) fn new(
         files: &impl Files,
         Decision { state, advertised, log, .. }: Decision,
@@ -101,7 +101,7 @@ impl Watching {
             log_end: Some(own_log.end),
             ..MemberState::new(cluster, &configuration)
         };
-        Ok(Some(Watching {
+        Ok(Some(ForceCheck {
             home,
             log,
             configuration,
