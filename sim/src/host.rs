@@ -22,7 +22,8 @@ use super::workload::RequestId;
 use mokv::prng::Prng;
 use mokv::raft;
 use mokv::replica::startup::{
-    Home, Intent, Launch, MemberSettings, PeerSettings, Refusal, Rejoin, Retention, Startup,
+    EffectiveSettings, Home, Intent, Launch, MemberSettings, PeerSettings, Refusal, Rejoin,
+    Retention, Startup,
 };
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
@@ -356,7 +357,7 @@ impl Host {
     }
 
     /// Returns its settings. A managed server has etcd's flags, with which only this release keeps a member in `member`.
-    fn settings(&self, plan: &Plan) -> MemberSettings {
+    fn settings(&self, plan: &Plan) -> EffectiveSettings {
         let (bootstrap, bootstrap_expect) = match plan.founding {
             _ if self.is_non_voter => (false, 0),
             Founding::Together => (false, plan.servers),
@@ -364,8 +365,7 @@ impl Host {
             Founding::One | Founding::Majority => (self.may_bootstrap, 0),
         };
 
-        MemberSettings {
-            data_dir: "DATA".to_owned(),
+        let member = MemberSettings {
             node_name: self.name(),
             cluster_name: self.cluster_name.to_owned(),
             advertise_rpc_addr: format!("{}:8400", self.name()),
@@ -390,16 +390,21 @@ impl Host {
                 min_bytes: plan.snapshot_log_bytes as usize / 8,
                 spare_bytes: if plan.is_managed() { usize::MAX } else { 0 },
             },
+            membership: replica::MembershipPolicy {
+                dead_server_timeout_ms: plan.dead_after_ms,
+                min_voters: MIN_VOTERS,
+                confirm_moves: self.confirms_moves(plan),
+                confirm_joins: plan.is_managed(),
+            },
+        };
+
+        EffectiveSettings {
+            member,
+            data_dir: "DATA".to_owned(),
             listed: self.list.clone(),
             peers: self.peer_settings(),
             client_urls: vec![format!("http://{}:8400", self.name())],
             tunnels_gossip: false,
-            membership: replica::MembershipPolicy {
-                dead_after_ms: plan.dead_after_ms,
-                min_voters: MIN_VOTERS,
-                confirms_moves: self.confirms_moves(plan),
-                confirms_joins: plan.is_managed(),
-            },
             timing: self.timing,
             max_memory_bytes: self.max_memory_bytes.unwrap_or(plan.max_memory_bytes),
             executors: plan.executors,

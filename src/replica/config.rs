@@ -27,13 +27,13 @@ pub const MAX_MEMBERS: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MembershipPolicy {
     /// A member that is dead, and silent towards the leader, for this long is removed. With 0, it also keeps its vote.
-    pub dead_after_ms: u64,
+    pub dead_server_timeout_ms: u64,
     /// Without force, a voter is removed only if at least this many remain.
     pub min_voters: usize,
     /// A member's directory at an unlisted address may be a copy, so it takes no step towards the members.
-    pub confirms_moves: bool,
+    pub confirm_moves: bool,
     /// An empty server joins only a cluster that expects it, or whose voters it lists.
-    pub confirms_joins: bool,
+    pub confirm_joins: bool,
 }
 
 /// The relation of a server's advertised address to its machine.
@@ -61,7 +61,7 @@ pub struct Config {
     /// The flags that advice names.
     pub flag_names: FlagNames,
     /// The seeds in the settings. The driver resolves them.
-    pub seeds: Vec<String>,
+    pub start_join_addrs: Vec<String>,
     /// The cluster that has removed the earlier server of this process for its silence.
     pub rejoins: Option<Rejoin>,
     /// The other listed servers, as reservations without an id.
@@ -79,7 +79,7 @@ pub struct Config {
     /// The data is a restored copy, which belongs to no cluster yet.
     pub restored: Option<Restored>,
     /// The interval at which files are verified and stores are compared; 0: only when needed.
-    pub check_interval_ms: u64,
+    pub corrupt_check_ms: u64,
     /// The id of the cluster that this replica would create.
     pub fresh_cluster: ClusterId,
     /// The rules for taking snapshots.
@@ -112,7 +112,7 @@ pub struct Config {
     /// The latest format that this server knows.
     pub latest_format: Format,
     /// The time for which all members must run this release before the leader finishes the upgrade; `None`: never.
-    pub finish_after_ms: Option<u64>,
+    pub finish_upgrade_after_ms: Option<u64>,
     /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
     pub hash_seed: u64,
     /// The store collects its [changes](crate::store::Changes), for copies of parts of it.
@@ -136,7 +136,7 @@ impl Config {
 
     /// Returns whether a periodic check that last began at `began_ms` is due.
     pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
-        (1..=now_ms.saturating_sub(began_ms)).contains(&self.check_interval_ms)
+        (1..=now_ms.saturating_sub(began_ms)).contains(&self.corrupt_check_ms)
     }
 
     /// Lowers the limits of the log, the history and replication to their shares of the memory.

@@ -68,7 +68,7 @@ struct Keys<'a> {
 
 impl CallLog {
     pub(super) fn new(settings: &Settings) -> CallLog {
-        CallLog { member: settings.node_name.clone(), has_keys: settings.log_keys }
+        CallLog { member: settings.member.node_name.clone(), has_keys: settings.log_keys }
     }
 
     pub(super) fn write(&self, occasion: Occasion, record: &Record) {

@@ -39,8 +39,8 @@ mod tls;
 
 use std::sync::Arc;
 
-pub use crate::replica::startup::Retention;
-pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, Waiting};
+pub use crate::replica::startup::{MemberSettings, Retention};
+pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, Waiting};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{
@@ -141,11 +141,11 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         },
         tls,
         limits,
-        may_heal: settings.heal_timeout_ms > 0,
-        flag_names: settings.flag_names,
+        may_heal: settings.member.heal_timeout_ms > 0,
+        flag_names: settings.member.flag_names,
         hash_seed: machine::random_u64(),
     };
-    tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
+    tracing::info!(name = settings.member.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
         executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
     record_ending(&mut files, home, node, &shared)?;
@@ -252,7 +252,9 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
 /// Replaces port 0 in the addresses for clients by the port of the first listener.
 fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
     let Some(first) = listeners.clients.iter().find_map(|(addr, _)| addr.as_ip()) else { return };
-    for addr in settings.network.client_urls.iter_mut().chain([&mut settings.advertise_rpc_addr]) {
+    for addr in
+        settings.network.client_urls.iter_mut().chain([&mut settings.member.advertise_rpc_addr])
+    {
         if let Some(host) = addr.strip_suffix(":0").filter(|_| !addr.starts_with("unix")) {
             *addr = format!("{host}:{}", first.port());
         }
@@ -261,7 +263,7 @@ fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
 
 fn warn_of_plaintext(settings: &Settings, listeners: &Listeners) {
     let (FlagNames { tls, to_require_tls, .. }, ports) =
-        (settings.flag_names, listeners.open_ports());
+        (settings.member.flag_names, listeners.open_ports());
     if !ports.is_empty() {
         tracing::warn!(
             "plaintext is accepted: anyone who reaches port {} can read and change all data; see {tls}",

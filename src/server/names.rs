@@ -57,7 +57,7 @@ pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
 
 /// Returns whether a seed may be on another machine.
 fn has_remote_seed(settings: &Settings) -> bool {
-    let mut hosts = settings.start_join_addrs.iter().filter_map(|addr| host_and_port(addr));
+    let mut hosts = settings.member.start_join_addrs.iter().filter_map(|addr| host_and_port(addr));
     hosts.any(|(host, _)| {
         let is_loopback = host.parse().map_or(host == "localhost", |ip: IpAddr| ip.is_loopback());
         !is_loopback && Some(host) != settings.bind_host()

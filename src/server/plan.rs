@@ -54,7 +54,7 @@ impl Start {
     /// Observes the directory and the machine, and decides on the first step and the address.
     pub(super) fn decide(settings: &Settings) -> std::io::Result<Start> {
         let intent =
-            Intent { recovery: data_dir::inherited_recovery(), ..settings.member().intent() };
+            Intent { recovery: data_dir::inherited_recovery(), ..settings.effective().intent() };
         let hosts = Rc::new(Hosts::default());
         let decision = Decision::read(&StdFiles::new(settings), &intent, &|it| hosts.local(it))?;
         Ok(Start { decision, intent, hosts })
@@ -65,7 +65,7 @@ impl Start {
 /// if a signal ends the wait.
 pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>, ServeError> {
     let files = StdFiles::new(settings);
-    let home = find_home(&files, settings.member().intent().home).map_err(cannot_open)?;
+    let home = find_home(&files, settings.effective().intent().home).map_err(cannot_open)?;
     let home = files.path(home.dir());
     let lock = data_dir::lock(&settings.data_dir, &home)?;
     files.exclude_others();
@@ -109,7 +109,7 @@ pub(super) fn prepare(
         tracing::info!(addr = name, "advertising the address that `member update` has set");
     }
     peers.tunnel_from = peers.tunnel_from.and(Some((name, addr)));
-    let config = settings.member().config(&launch, addr, unix_ms(), random_u64);
+    let config = settings.effective().config(&launch, addr, unix_ms(), random_u64);
 
     let files = StdFiles::new(settings);
     if let Some(copies) = data_dir::describe_quarantine(&files, launch.home) {
@@ -125,7 +125,7 @@ pub(super) fn prepare(
     }
     let Launch { home, storage, first_ops, recovered, seeds, advertised, .. } = launch;
     let (seeds, address) =
-        ([settings.start_join_addrs.clone(), seeds].concat(), (advertised, given));
+        ([settings.member.start_join_addrs.clone(), seeds].concat(), (advertised, given));
     Ok(Plan {
         files,
         home,

@@ -100,7 +100,7 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     if let Some(decision) = &decision {
         let mut decided = check_decision(settings, decision);
         if decision.state.awaits_import() {
-            decided.extend(import::check(settings, &settings.member().intent()));
+            decided.extend(import::check(settings, &settings.effective().intent()));
         }
         for check in decided {
             refine(&mut checks, check);
@@ -137,13 +137,11 @@ fn refine(checks: &mut Vec<Check>, check: Check) {
 }
 
 /// Returns the warnings that a running server would give about its certificates.
-fn check_certificates(
-    Settings { network, advertise_rpc_addr, .. }: &Settings,
-) -> impl Iterator<Item = Check> {
+fn check_certificates(Settings { network, member, .. }: &Settings) -> impl Iterator<Item = Check> {
     let side = |config: &Option<TlsConfig>| load(config.as_ref())?.ok().map(Arc::new);
     let sides =
         Sides::new(side(&network.client_tls), side(&network.peer_tls), network.verified_hosts());
-    let texts = sides.warnings().unwrap_or_default().texts(advertise_rpc_addr);
+    let texts = sides.warnings().unwrap_or_default().texts(&member.advertise_rpc_addr);
     texts.into_iter().map(|text| Check { outcome: Outcome::Warn, ..Check::ok("tls", text) })
 }
 
@@ -233,7 +231,8 @@ fn load(config: Option<&TlsConfig>) -> Option<Result<Tls, String>> {
 /// Reports a certificate that peers would refuse when they dial `host`.
 fn check_acceptance(settings: &Settings, tls: &Tls, host: Option<&str>) -> Option<Check> {
     // A member that is alone, or that falls back to plaintext, works with any certificate.
-    let is_needed = !settings.start_join_addrs.is_empty() && settings.network.encrypts_peers();
+    let is_needed =
+        !settings.member.start_join_addrs.is_empty() && settings.network.encrypts_peers();
     let outcome = if is_needed { Outcome::Fail } else { Outcome::Warn };
     Some(Check { outcome, ..Check::ok("tls", tls.refusal_by_peers(host)?) })
 }

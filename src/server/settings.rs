@@ -9,8 +9,8 @@ use tracing::Level;
 
 use super::jwt::JwtConfig;
 use super::network::{Network, listable};
-use crate::replica::startup::{MemberSettings, Retention};
-use crate::replica::{FlagNames, MAX_MEMBERS, MembershipPolicy};
+use crate::replica::MAX_MEMBERS;
+use crate::replica::startup::{EffectiveSettings, MemberSettings};
 use crate::rpc::client;
 use crate::runtime::Io;
 use crate::store::TxnLimits;
@@ -46,71 +46,20 @@ pub enum LogFormat {
 pub struct Settings {
     /// The directory of the log, the snapshots and the identity. Only one server may use it.
     pub data_dir: PathBuf,
-    /// A new member keeps its files in `member/mokv` below that. Only etcd's flags change it.
-    pub has_data_in_member: bool,
     /// The directory in which `etcdutl` may have restored a log. Only etcd's flags change it.
     pub etcd_wal_dir: Option<PathBuf>,
-    /// The name of the server, for people. Its identity is in `data_dir`.
-    pub node_name: String,
-    /// An empty server ignores servers with another name. An empty name matches any.
-    pub cluster_name: String,
     /// The `host:port` or `unix://path` that other members dial. They resolve it for themselves.
     pub bind_addr: String,
-    /// The address that clients are told to dial.
-    pub advertise_rpc_addr: String,
     /// Further names by which a browser may reach the client port in plaintext.
     pub host_whitelist: Vec<String>,
     /// Serves the console at `/ui` on the client port.
     pub console: bool,
-    /// The gossip addresses (`host:port`) of members to join through. May include this server.
-    pub start_join_addrs: Vec<String>,
-    /// Bootstraps a cluster if no address to join has one, and the data directory never had one.
-    pub bootstrap: bool,
-    /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
-    /// never.
-    pub bootstrap_expect: usize,
-    /// Replaces `bootstrap_expect` for a restored server, unless it is 0.
-    pub restore_expect: usize,
-    /// The names and peer URLs of the others of these servers, if they are known. A majority is then
+    /// The names and peer URLs of the other servers of `bootstrap_expect`, if they are known. A majority is then
     /// enough. Only etcd's flags change it.
     pub listed: Vec<(String, Vec<String>)>,
-    /// The server stays out of its cluster after `MemberRemove`. Only etcd's flags change it.
-    pub is_managed: bool,
-    /// Makes the data of this member that of a new cluster, without the other members.
-    pub force_new_cluster: bool,
-    /// A data directory at a new address contacts only its seeds, until a member dials it.
-    pub confirm_moves: bool,
-    /// An empty server joins only a cluster that expects it, or whose voters it lists.
-    pub confirm_joins: bool,
-    /// The user's flags. Only etcd's flags change it.
-    pub flag_names: FlagNames,
-    /// The time after which a dead member is removed, in milliseconds; 0 disables removal.
-    pub dead_server_timeout_ms: u64,
-    /// Unless it is forced, a voter is removed only if at least this many voters remain.
-    pub min_voters: usize,
-    /// The server has all data and serves, but does not vote.
-    pub non_voter: bool,
-    /// Leadership moves to the healthy voter with the highest of these numbers.
-    pub leader_priority: usize,
-    /// The time for which a server with damaged data waits for a leader, in milliseconds; 0 disables
-    /// healing.
-    pub heal_timeout_ms: u64,
-    /// The interval at which files are verified and stores are compared, in milliseconds; 0 disables
-    /// the periodic checks.
-    pub corrupt_check_ms: u64,
-    /// The time for which all members must run this release before the leader closes the way back, in
-    /// milliseconds; `None` leaves that to an operator.
-    pub finish_upgrade_after_ms: Option<u64>,
     /// The resident memory at which new values are refused, in bytes; 0 means
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
-    /// The size of the present keys and values above which new values are refused; 0 means no limit.
-    pub quota_bytes: usize,
-    /// The memory of overwritten versions at which the leader compacts the store, in bytes.
-    /// Without it, `retention` decides.
-    pub history_bytes: Option<usize>,
-    /// The history that is kept.
-    pub retention: Retention,
     /// The most operations in one list of a transaction.
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
@@ -152,6 +101,8 @@ pub struct Settings {
     pub heartbeat_interval_ms: u64,
     /// The least election timeout, in milliseconds.
     pub election_timeout_ms: u64,
+    /// The settings that the replica takes as they are.
+    pub member: MemberSettings,
     /// The listeners and their TLS.
     pub network: Network,
 }
@@ -170,41 +121,12 @@ impl Default for Settings {
     fn default() -> Self {
         Settings {
             data_dir: std::env::temp_dir().join("mokv"),
-            has_data_in_member: false,
             etcd_wal_dir: None,
-            node_name: host_name(),
-            cluster_name: String::new(),
             bind_addr: "127.0.0.1:8401".to_owned(),
-            advertise_rpc_addr: String::new(),
             host_whitelist: Vec::new(),
             console: true,
-            start_join_addrs: Vec::new(),
-            bootstrap: false,
-            bootstrap_expect: 0,
-            restore_expect: 0,
             listed: Vec::new(),
-            is_managed: false,
-            force_new_cluster: false,
-            confirm_moves: false,
-            confirm_joins: false,
-            flag_names: FlagNames::default(),
-            dead_server_timeout_ms: 600_000,
-            min_voters: 3,
-            non_voter: false,
-            leader_priority: 0,
-            heal_timeout_ms: 30_000,
-            corrupt_check_ms: 10 * 60 * 1_000,
-            finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
             max_memory_bytes: 0,
-            quota_bytes: 0,
-            history_bytes: None,
-            // Kubernetes expects five minutes.
-            retention: Retention {
-                ms: 10 * 60 * 1_000,
-                revisions: None,
-                min_bytes: 64 << 20,
-                spare_bytes: 0,
-            },
             max_txn_ops: TxnLimits::DEFAULT.operations,
             max_request_bytes: TxnLimits::DEFAULT.bytes,
             jwt: None,
@@ -225,6 +147,7 @@ impl Default for Settings {
             drain_timeout_ms: crate::service::Limits::default().drain_ms,
             heartbeat_interval_ms: crate::types::HEARTBEAT_INTERVAL_MS,
             election_timeout_ms: crate::types::ELECTION_TIMEOUT_MS,
+            member: MemberSettings::named(host_name()),
             network: Network::default(),
         }
     }
@@ -232,43 +155,19 @@ impl Default for Settings {
 
 impl Settings {
     /// Returns the settings of the replica, on this machine.
-    pub(super) fn member(&self) -> MemberSettings {
+    pub(super) fn effective(&self) -> EffectiveSettings {
         let seat = |(name, urls): &(String, Vec<String>)| Seat {
             name: name.clone(),
             peer_urls: listable(urls),
             ..Seat::default()
         };
-        MemberSettings {
+        EffectiveSettings {
             data_dir: self.data_dir.display().to_string(),
-            node_name: self.node_name.clone(),
-            cluster_name: self.cluster_name.clone(),
-            advertise_rpc_addr: self.advertise_rpc_addr.clone(),
-            start_join_addrs: self.start_join_addrs.clone(),
-            has_data_in_member: self.has_data_in_member,
-            bootstrap: self.bootstrap,
-            bootstrap_expect: self.bootstrap_expect,
-            restore_expect: self.restore_expect,
-            is_managed: self.is_managed,
-            force_new_cluster: self.force_new_cluster,
-            flag_names: self.flag_names,
-            non_voter: self.non_voter,
-            leader_priority: self.leader_priority,
-            heal_timeout_ms: self.heal_timeout_ms,
-            corrupt_check_ms: self.corrupt_check_ms,
-            finish_upgrade_after_ms: self.finish_upgrade_after_ms,
-            quota_bytes: self.quota_bytes,
-            history_bytes: self.history_bytes,
-            retention: self.retention,
+            member: self.member.clone(),
             listed: self.listed.iter().map(seat).collect(),
             peers: self.network.peer_settings(self.bind_addr.clone()),
             client_urls: listable(&self.network.client_urls),
             tunnels_gossip: self.network.tunnels_gossip,
-            membership: MembershipPolicy {
-                dead_after_ms: self.dead_server_timeout_ms,
-                min_voters: self.min_voters,
-                confirms_moves: self.confirm_moves,
-                confirms_joins: self.confirm_joins,
-            },
             timing: Timing::new(self.heartbeat_interval_ms, self.election_timeout_ms),
             max_memory_bytes: super::host::machine::memory_limit_bytes(self.max_memory_bytes),
             executors: self.executor_count(),
@@ -277,7 +176,7 @@ impl Settings {
 
     /// Returns the names by which a browser may reach the client port in plaintext, some with a port.
     pub(super) fn browser_hosts(&self) -> Vec<String> {
-        let own = [&self.node_name, &self.bind_addr, &self.advertise_rpc_addr];
+        let own = [&self.member.node_name, &self.bind_addr, &self.member.advertise_rpc_addr];
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
     }
 
@@ -291,35 +190,39 @@ impl Settings {
     /// # Errors
     /// Returns the first invalid setting.
     pub fn validate(&self) -> Result<(), SettingsError> {
-        let expected = self.bootstrap_expect;
+        let member = &self.member;
+        let expected = member.bootstrap_expect;
         // The server fills in port 0 once it has chosen one.
         let has_free_port = self.network.client_urls.first().is_some_and(|url| url.ends_with(":0"));
         let (key, problem) = if self.data_dir.as_os_str().is_empty() {
             ("data-dir", "it is empty; give a directory".to_owned())
-        } else if !is_name(&self.node_name) {
-            ("node-name", no_name(&self.node_name))
-        } else if !self.cluster_name.is_empty() && !is_name(&self.cluster_name) {
-            ("cluster-name", no_name(&self.cluster_name))
+        } else if !is_name(&member.node_name) {
+            ("node-name", no_name(&member.node_name))
+        } else if !member.cluster_name.is_empty() && !is_name(&member.cluster_name) {
+            ("cluster-name", no_name(&member.cluster_name))
         } else if let Some(problem) = undialable(&self.bind_addr) {
             ("bind-addr", problem)
-        } else if !self.advertise_rpc_addr.is_empty()
+        } else if !member.advertise_rpc_addr.is_empty()
             && !has_free_port
-            && let Some(problem) = undialable(&self.advertise_rpc_addr)
+            && let Some(problem) = undialable(&member.advertise_rpc_addr)
         {
             ("advertise-rpc-addr", problem)
-        } else if self.start_join_addrs.len() > MAX_JOIN_ADDRS {
+        } else if member.start_join_addrs.len() > MAX_JOIN_ADDRS {
             let problem =
                 format!("more than {MAX_JOIN_ADDRS} addresses; one that answers is enough");
             ("start-join-addrs", problem)
-        } else if let Some(addr) = self.start_join_addrs.iter().find(|addr| !is_addr(addr)) {
+        } else if let Some(addr) = member.start_join_addrs.iter().find(|addr| !is_addr(addr)) {
             ("start-join-addrs", no_addr(addr))
         } else if let Some(shards) = self.shards.filter(|shards| *shards > MAX_SHARDS) {
             ("shards", format!("{shards} is too many; give at most {MAX_SHARDS}"))
-        } else if self.bootstrap && expected > 0 {
+        } else if member.bootstrap && expected > 0 {
             let problem = "it says the same as bootstrap, for many servers; give one of the two";
             ("bootstrap-expect", problem.to_owned())
-        } else if self.non_voter && (self.bootstrap || expected > 0) && !self.force_new_cluster {
-            let to_join = self.flag_names.to_join;
+        } else if member.non_voter
+            && (member.bootstrap || expected > 0)
+            && !member.force_new_cluster
+        {
+            let to_join = member.flag_names.to_join;
             (
                 "non-voter",
                 format!(
@@ -328,12 +231,12 @@ impl Settings {
             )
         } else if expected > MAX_MEMBERS {
             ("bootstrap-expect", format!("{expected} is too many; give at most {MAX_MEMBERS}"))
-        } else if self.restore_expect > MAX_MEMBERS {
+        } else if member.restore_expect > MAX_MEMBERS {
             (
                 "restore-expect",
-                format!("{} is too many; give at most {MAX_MEMBERS}", self.restore_expect),
+                format!("{} is too many; give at most {MAX_MEMBERS}", member.restore_expect),
             )
-        } else if expected > 1 && self.start_join_addrs.is_empty() {
+        } else if expected > 1 && member.start_join_addrs.is_empty() {
             let problem =
                 "servers that expect each other find each other through it; give addresses";
             ("start-join-addrs", problem.to_owned())
@@ -345,7 +248,7 @@ impl Settings {
             ("max-txn-ops", "no transaction would be accepted; give at least 1".to_owned())
         } else if self.max_request_bytes == 0 {
             ("max-request-bytes", "no write would be accepted; give a size such as 2Mi".to_owned())
-        } else if self.min_voters == 0 {
+        } else if member.membership.min_voters == 0 {
             ("min-voters", "a cluster needs a voter; give at least 1".to_owned())
         } else {
             return Ok(());
@@ -435,7 +338,8 @@ mod tests {
     use super::*;
 
     fn with(change: impl FnOnce(&mut Settings)) -> Settings {
-        let mut settings = Settings { node_name: "node-1".to_owned(), ..Settings::default() };
+        let mut settings = Settings::default();
+        settings.member.node_name = "node-1".to_owned();
         change(&mut settings);
         settings
     }
@@ -452,7 +356,7 @@ mod tests {
         let cases: [(Settings, &str); 6] = [
             (with(|s| s.data_dir = PathBuf::new()), "data-dir: it is empty; give a directory"),
             (
-                with(|s| s.node_name = "a b".to_owned()),
+                with(|s| s.member.node_name = "a b".to_owned()),
                 "node-name: \"a b\" is not a name: give 1 to 64 bytes without spaces",
             ),
             (
@@ -465,7 +369,7 @@ mod tests {
                  give this node's own address or DNS name",
             ),
             (
-                with(|s| s.start_join_addrs = vec!["a:8401".to_owned(), "b:+1".to_owned()]),
+                with(|s| s.member.start_join_addrs = vec!["a:8401".to_owned(), "b:+1".to_owned()]),
                 "start-join-addrs: \"b:+1\" is not host:port, such as 127.0.0.1:8401 or node-1.kv:8401",
             ),
             (with(|s| s.shards = Some(257)), "shards: 257 is too many; give at most 256"),

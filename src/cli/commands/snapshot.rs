@@ -447,9 +447,9 @@ fn restore(
         "restored in {} as {} ({}); start it with the same options, and others with empty data \
          directories once `mokv status` succeeds here. Give each server all members as seeds ({})",
         settings.data_dir.display(),
-        settings.node_name,
+        settings.member.node_name,
         identity.node,
-        settings.flag_names.seeds
+        settings.member.flag_names.seeds
     ))?;
     printer.finish()
 }

@@ -36,7 +36,7 @@ mod tests {
     use super::table::Setting;
     use super::*;
     use crate::cli::input::marks::VERBATIM_ENV;
-    use crate::server::{Io, LogFormat, Settings};
+    use crate::server::{Io, LogFormat, MemberSettings, MembershipPolicy, Settings};
 
     /// Returns the settings from the text of a file, some variables and a command line.
     fn settle(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Settings, String> {
@@ -81,9 +81,9 @@ mod tests {
         ];
         for (yaml, env, line, rpc_port, node_name) in table {
             let settings = settle(yaml, env, line).expect("valid");
-            let default_name = Settings::default().node_name;
-            assert_eq!(settings.advertise_rpc_addr, format!("127.0.0.1:{rpc_port}"));
-            assert_eq!(settings.node_name, node_name.unwrap_or(&default_name));
+            let default_name = Settings::default().member.node_name;
+            assert_eq!(settings.member.advertise_rpc_addr, format!("127.0.0.1:{rpc_port}"));
+            assert_eq!(settings.member.node_name, node_name.unwrap_or(&default_name));
         }
     }
 
@@ -171,33 +171,10 @@ mod tests {
     fn examples() -> Options {
         let server = Settings {
             data_dir: "/d".into(),
-            has_data_in_member: false,
             etcd_wal_dir: None,
-            node_name: "n".to_owned(),
             bind_addr: "10.0.0.1:9401".to_owned(),
-            advertise_rpc_addr: "kv.example:443".to_owned(),
-            start_join_addrs: vec!["a:1".to_owned(), "b:2".to_owned()],
-            bootstrap: false,
-            bootstrap_expect: 5,
-            restore_expect: 3,
-            flag_names: Settings::default().flag_names,
-            dead_server_timeout_ms: 90_000,
-            min_voters: 2,
-            heal_timeout_ms: 0,
-            corrupt_check_ms: 3_600_000,
-            finish_upgrade_after_ms: None,
             max_memory_bytes: 2 << 30,
-            quota_bytes: 1 << 30,
-            history_bytes: Some(100),
-            retention: Settings::default().retention,
             listed: Vec::new(),
-            is_managed: false,
-            force_new_cluster: true,
-            cluster_name: "shop".to_owned(),
-            non_voter: true,
-            leader_priority: 7,
-            confirm_moves: true,
-            confirm_joins: true,
             max_txn_ops: 1000,
             max_request_bytes: 4 << 20,
             jwt: Some(example_jwt()),
@@ -221,6 +198,33 @@ mod tests {
             drain_timeout_ms: 250,
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,
+            member: MemberSettings {
+                node_name: "n".to_owned(),
+                cluster_name: "shop".to_owned(),
+                advertise_rpc_addr: "kv.example:443".to_owned(),
+                start_join_addrs: vec!["a:1".to_owned(), "b:2".to_owned()],
+                has_data_in_member: false,
+                bootstrap: false,
+                bootstrap_expect: 5,
+                restore_expect: 3,
+                is_managed: false,
+                force_new_cluster: true,
+                flag_names: Settings::default().member.flag_names,
+                non_voter: true,
+                leader_priority: 7,
+                heal_timeout_ms: 0,
+                corrupt_check_ms: 3_600_000,
+                finish_upgrade_after_ms: None,
+                quota_bytes: 1 << 30,
+                history_bytes: Some(100),
+                retention: Settings::default().member.retention,
+                membership: MembershipPolicy {
+                    dead_server_timeout_ms: 90_000,
+                    min_voters: 2,
+                    confirm_moves: true,
+                    confirm_joins: true,
+                },
+            },
         };
         let mut expected = Options { server, ports: example_ports() };
         expected.derive_network().expect("valid");
@@ -258,10 +262,10 @@ mod tests {
             ("\u{feff}shards: 1\r\nstart-join-addrs: a:1,b:2 # both\r\n", ""),
         ] {
             let settings = settle(yaml, &[], line).expect("valid");
-            assert_eq!(settings.start_join_addrs, ["a:1", "b:2"], "{yaml} {line}");
+            assert_eq!(settings.member.start_join_addrs, ["a:1", "b:2"], "{yaml} {line}");
         }
         let one = settle("start-join-addrs: a:1", &[], "").expect("valid");
-        assert_eq!(one.start_join_addrs, ["a:1"]);
+        assert_eq!(one.member.start_join_addrs, ["a:1"]);
     }
 
     #[test]
@@ -273,9 +277,12 @@ mod tests {
                  rpc-port: 0x10\nadvertise-rpc-addr: null\nstart-join-addrs: ~\n"
             );
             let settings = settle(&yaml, &[], "").expect(text);
-            assert_eq!((settings.data_dir.to_str(), &*settings.node_name), (Some(text), text));
+            assert_eq!(
+                (settings.data_dir.to_str(), &*settings.member.node_name),
+                (Some(text), text)
+            );
             assert_eq!(settings.host_whitelist, [text, "1.50"]);
-            assert_eq!(settings.advertise_rpc_addr, "127.0.0.1:16");
+            assert_eq!(settings.member.advertise_rpc_addr, "127.0.0.1:16");
         }
     }
 
@@ -305,14 +312,24 @@ mod tests {
         }
         let name = ("MOKV_NODE_NAME", "“a”");
         assert!(settle("", &[name], "").expect_err("curly").contains(VERBATIM_ENV));
-        assert_eq!(settle("", &[name, (VERBATIM_ENV, "1")], "").expect("meant").node_name, "“a”");
+        assert_eq!(
+            settle("", &[name, (VERBATIM_ENV, "1")], "").expect("meant").member.node_name,
+            "“a”"
+        );
     }
 
     #[test]
     fn bootstrap_needs_no_value_and_can_be_overridden() {
-        assert!(settle("", &[], "--bootstrap").expect("valid").bootstrap);
-        assert!(!settle("bootstrap: true", &[], "--bootstrap=false").expect("valid").bootstrap);
-        assert!(settle("bootstrap: true", &[("MOKV_BOOTSTRAP", "")], "").expect("valid").bootstrap);
+        assert!(settle("", &[], "--bootstrap").expect("valid").member.bootstrap);
+        assert!(
+            !settle("bootstrap: true", &[], "--bootstrap=false").expect("valid").member.bootstrap
+        );
+        assert!(
+            settle("bootstrap: true", &[("MOKV_BOOTSTRAP", "")], "")
+                .expect("valid")
+                .member
+                .bootstrap
+        );
     }
 
     #[test]

@@ -73,9 +73,9 @@ impl Options {
         if let Some((key, problem)) = ports.fault(peer_port).or_else(|| ports.tls_fault()) {
             return Err(SettingsError { key, problem });
         }
-        if server.advertise_rpc_addr.is_empty() {
+        if server.member.advertise_rpc_addr.is_empty() {
             let (host, _) = server.bind_addr.rsplit_once(':').expect("it has a port");
-            server.advertise_rpc_addr = format!("{host}:{}", ports.rpc);
+            server.member.advertise_rpc_addr = format!("{host}:{}", ports.rpc);
         }
         let at = |port| match ports.listen_ip {
             Some(ip) => ListenAddr::At(SocketAddr::new(ip, port).into()),
@@ -99,7 +99,7 @@ impl Options {
             }),
             peer_tls,
             tunnels_gossip: false,
-            client_urls: vec![format!("{prefix}://{}", server.advertise_rpc_addr)],
+            client_urls: vec![format!("{prefix}://{}", server.member.advertise_rpc_addr)],
             peer_urls: vec![format!("{prefix}://{}", server.bind_addr)],
             has_implied_peer_urls: false,
         };

@@ -59,51 +59,51 @@ macro_rules! settings {
 pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "data-dir" => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
         default "\"mokv\" in the temporary directory";
-    "node-name" => server.node_name: text("NAME"), "Name this node", default "the host name";
+    "node-name" => server.member.node_name: text("NAME"), "Name this node", default "the host name";
     "bind-addr" => server.bind_addr: text("HOST:PORT"),
         "Gossip (UDP) and peers (TCP); the host is what other members dial";
     "rpc-port" => ports.rpc: PORT, "Port for clients";
-    "advertise-rpc-addr" => server.advertise_rpc_addr: text("HOST:PORT"),
+    "advertise-rpc-addr" => server.member.advertise_rpc_addr: text("HOST:PORT"),
         "Tell clients to dial this address, behind NAT or a port mapping",
         default "the host of --bind-addr, and --rpc-port";
-    "start-join-addrs" => server.start_join_addrs: list("HOST:PORT"),
+    "start-join-addrs" => server.member.start_join_addrs: list("HOST:PORT"),
         "Join through these members, comma separated or repeated";
     "listen-ip" => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
         default "the address of --bind-addr's host";
-    "bootstrap" => server.bootstrap: SWITCH,
+    "bootstrap" => server.member.bootstrap: SWITCH,
         "Create a cluster, unless the data directory or a server in --start-join-addrs has one";
-    "bootstrap-expect" => server.bootstrap_expect: COUNT,
+    "bootstrap-expect" => server.member.bootstrap_expect: COUNT,
         "Create a cluster once this many servers with this flag have met; 0 is never";
-    "restore-expect" => server.restore_expect: COUNT,
+    "restore-expect" => server.member.restore_expect: COUNT,
         "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
-    "force-new-cluster" => server.force_new_cluster: SWITCH,
+    "force-new-cluster" => server.member.force_new_cluster: SWITCH,
         "Create a cluster from this member's data, after the loss of a majority; acts once";
-    "cluster-name" => server.cluster_name: text("NAME"),
+    "cluster-name" => server.member.cluster_name: text("NAME"),
         "When empty or restored, ignore servers that have another name here", default "none, which matches any";
-    "confirm-moves" => server.confirm_moves: SWITCH,
+    "confirm-moves" => server.member.membership.confirm_moves: SWITCH,
         "At a new address, contact only the seeds until a member dials this server; on by default under etcd's flags";
-    "confirm-joins" => server.confirm_joins: SWITCH,
+    "confirm-joins" => server.member.membership.confirm_joins: SWITCH,
         "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
-    "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
+    "dead-server-timeout-ms" => server.member.membership.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
-    "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
-    "non-voter" => server.non_voter: SWITCH,
+    "min-voters" => server.member.membership.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+    "non-voter" => server.member.non_voter: SWITCH,
         "Keep all data and serve clients without a vote, as a read replica or a standby";
-    "leader-priority" => server.leader_priority: COUNT,
+    "leader-priority" => server.member.leader_priority: COUNT,
         "Move leadership to the healthy voter with the highest of these numbers";
-    "heal-timeout" => server.heal_timeout_ms: TIME_WITH_UNIT,
+    "heal-timeout" => server.member.heal_timeout_ms: TIME_WITH_UNIT,
         "After corruption, wait this long for a leader to allow a rebuild from peers; 0 never rebuilds";
-    "corrupt-check-time" => server.corrupt_check_ms: TIME_WITH_UNIT,
+    "corrupt-check-time" => server.member.corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
-    "finish-upgrade-after" => server.finish_upgrade_after_ms: TIME_OR_NEVER,
+    "finish-upgrade-after" => server.member.finish_upgrade_after_ms: TIME_OR_NEVER,
         "Finalize an upgrade, which rules out a rollback to 0.3.0, once all members have run it this long; 0 is \
          at once, and never leaves it to `mokv upgrade finish`";
     "max-memory-bytes" => server.max_memory_bytes: SIZE,
         "Refuse puts once the process needs this much memory, such as 2Gi; 0 is \
          75% of the memory of the container or the machine";
-    "quota-bytes" => server.quota_bytes: SIZE,
+    "quota-bytes" => server.member.quota_bytes: SIZE,
         "Refuse puts while live keys and values exceed this size; 0 is no limit";
-    "history-bytes" => server.history_bytes: OPTIONAL_SIZE,
+    "history-bytes" => server.member.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
     "max-txn-ops" => server.max_txn_ops: COUNT, "The most operations in one list of a transaction, up to 65536";

@@ -2,7 +2,7 @@
 //!
 //! The leader logs an upgrade once each member has said that it knows the format. Up to
 //! [`Format::AUTOMATIC`], and in a new cluster, it does so at once. A later format waits until the
-//! upgrade is finished: at a client's request, or after [`finish_after_ms`](crate::replica::Config::finish_after_ms).
+//! upgrade is finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::Config::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
@@ -143,7 +143,7 @@ impl<R> Applier<R> {
             self.upgrade.counted = None;
             return;
         }
-        let after_ms = cx.config.finish_after_ms;
+        let after_ms = cx.config.finish_upgrade_after_ms;
         let since_ms = match self.upgrade.counted {
             Some((counted_in, since_ms)) if counted_in == term => since_ms,
             _ => {

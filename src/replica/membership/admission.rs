@@ -256,7 +256,7 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
         return Err(Refusal::Expelled);
     } else if free_mib < needed_mib {
         return Err(Refusal::NoRoom { needed_mib, free_mib });
-    } else if view.policy.confirms_moves && !view.lists(&request.peer_addr) && !is_original {
+    } else if view.policy.confirm_moves && !view.lists(&request.peer_addr) && !is_original {
         return Err(Refusal::Unlisted);
     }
     let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);
@@ -472,7 +472,10 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
 /// then needs no larger quorum, and can help to elect a leader as soon as it returns.
 fn missing_voter(view: &View<'_>, target: &Configuration) -> Option<NodeId> {
     let voters = target.voters.len();
-    if voters % 2 == 1 || voters >= view.policy.min_voters || view.policy.dead_after_ms == 0 {
+    if voters % 2 == 1
+        || voters >= view.policy.min_voters
+        || view.policy.dead_server_timeout_ms == 0
+    {
         return None;
     } else if view.aspirants().any(|id| view.may_be_alive(id)) {
         // The living one is promoted as usual.

@@ -26,11 +26,7 @@ impl Links {
         let own = &config.gossip.identity;
         let has_moved = config.presence == Presence::Displaced
             || raft.configuration().has_elsewhere(own.id, &own.peer_addr);
-        if has_moved && config.membership.confirms_moves {
-            Links::Displaced
-        } else {
-            Links::InPlace
-        }
+        if has_moved && config.membership.confirm_moves { Links::Displaced } else { Links::InPlace }
     }
 
     /// Returns whether this server contacts a member at its address in the log.

@@ -119,7 +119,7 @@ impl Membership {
             own_obstacle: Obstacles::default(),
             // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
             owes_bootstrap_warning: config.bootstrap == Bootstrap::Alone
-                && !config.membership.confirms_joins,
+                && !config.membership.confirm_joins,
         }
     }
 

@@ -41,7 +41,7 @@ pub(super) struct Newcomer {
     cluster_name: String,
     /// The other servers of its list.
     listed: Vec<Seat>,
-    confirms_joins: bool,
+    confirm_joins: bool,
     bootstraps_alone: bool,
     is_non_voter: bool,
     /// Other machines can dial it.
@@ -92,7 +92,7 @@ impl Newcomer {
             own: ListedMember { name: identity.name.clone(), addrs, ..ListedMember::default() },
             cluster_name: config.cluster_name.clone(),
             listed: config.listed.clone(),
-            confirms_joins: config.membership.confirms_joins && is_empty,
+            confirm_joins: config.membership.confirm_joins && is_empty,
             bootstraps_alone: config.bootstrap == Bootstrap::Alone
                 && is_empty
                 && config.bootstrap_ban.is_none(),
@@ -109,7 +109,7 @@ impl Newcomer {
 
     /// Returns whether a request invites this server only if the sender lists it.
     fn needs_listing(&self, discovery: &Discovery) -> bool {
-        self.confirms_joins || self.is_lone_founder(discovery)
+        self.confirm_joins || self.is_lone_founder(discovery)
     }
 
     fn is_lone_founder(&self, discovery: &Discovery) -> bool {
@@ -154,14 +154,13 @@ impl Newcomer {
             self.claim = Some(AddressClaim::ListedBy(sender.name.clone()));
         } else {
             book.want(self.compared_addrs(&member.members), now_ms);
-            if !self.confirms_joins {
+            if !self.confirm_joins {
                 self.claim.get_or_insert_with(|| AddressClaim::SeedOf(sender.name.clone()));
             }
         }
 
         // A restore that has asked for this server may have begun without it.
-        let is_awaited_restore =
-            !self.confirms_joins && self.restored_origin == Some(member.origin);
+        let is_awaited_restore = !self.confirm_joins && self.restored_origin == Some(member.origin);
         let is_invited = is_listed || is_awaited_restore || !self.needs_listing(discovery);
         // A member that is cut off must not hide one that has a leader.
         if is_invited && (member.has_leader || !self.caller().is_some_and(ServerInfo::has_leader)) {
@@ -207,7 +206,7 @@ impl Newcomer {
         self.met.insert(from.to_owned(), (server.clone(), None));
         let mismatch = match server.as_member() {
             _ if !server.matches(&self.cluster_name) => Mismatch::OtherName,
-            Some(member) if self.confirms_joins => {
+            Some(member) if self.confirm_joins => {
                 let Some(mismatch) = self.judge(member, book) else { return true };
                 book.want(self.compared_addrs(&member.members), now_ms);
                 mismatch
@@ -312,7 +311,7 @@ mod tests {
         Newcomer {
             own: list.remove(0),
             listed: list.into_iter().map(seat).collect(),
-            confirms_joins: true,
+            confirm_joins: true,
             ..Newcomer::default()
         }
     }

@@ -117,7 +117,7 @@ impl View<'_> {
             let known = self.gossip.get(id);
             known.is_some_and(|it| self.configuration.has_elsewhere(*id, &it.peer_addr))
         };
-        let may_be_copy = self.policy.confirms_moves && is_displaced(&self.local);
+        let may_be_copy = self.policy.confirm_moves && is_displaced(&self.local);
         // A voter at its logged address is no copy. Beside one, a dead learner must not delay a move.
         let awaits_learners = voters.iter().all(is_displaced);
         let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
@@ -127,7 +127,7 @@ impl View<'_> {
     /// Returns what gossip knows of a member, if that may go into the log.
     fn located(&self, id: NodeId) -> Option<&gossip::Member> {
         // An outdated copy of its directory cannot follow the leader.
-        let is_confirmed = !self.policy.confirms_moves || self.keeps_up(id);
+        let is_confirmed = !self.policy.confirm_moves || self.keeps_up(id);
         self.gossip.get(&id).copied().filter(|it| it.state == gossip::State::Alive && is_confirmed)
     }
 
@@ -244,10 +244,10 @@ mod tests {
                 followers: BTreeMap::new(),
                 leaving: BTreeMap::new(),
                 policy: MembershipPolicy {
-                    dead_after_ms: 5_000,
+                    dead_server_timeout_ms: 5_000,
                     min_voters: 3,
-                    confirms_moves: false,
-                    confirms_joins: false,
+                    confirm_moves: false,
+                    confirm_joins: false,
                 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
@@ -421,7 +421,7 @@ mod tests {
     #[test]
     fn no_dead_member_is_removed_if_the_policy_disables_that() {
         let mut scene = Scene::of_voters(&[1, 2, 3, 4]);
-        scene.policy.dead_after_ms = 0;
+        scene.policy.dead_server_timeout_ms = 0;
         scene.hear_of(4, "n4", gossip::State::Dead);
         scene.follower(4, 1, 0);
         assert_eq!(scene.change(), None);
@@ -439,7 +439,7 @@ mod tests {
     #[test]
     fn a_standby_stays_however_short_the_timeout_is() {
         let mut scene = Scene::of_voters(&[1]);
-        scene.policy.dead_after_ms = 100;
+        scene.policy.dead_server_timeout_ms = 100;
         scene.learner(4, "n4");
         scene.configuration.roster.seat_mut(4).is_learner = true;
         scene.hear_of(4, "n4", gossip::State::Dead);
@@ -506,7 +506,7 @@ mod tests {
     #[test]
     fn a_learner_that_has_yet_to_gossip_gets_time_to_start() {
         let mut scene = Scene::of_voters(&[1]);
-        scene.policy.dead_after_ms = 1_000;
+        scene.policy.dead_server_timeout_ms = 1_000;
         scene.learner(4, "n4");
         scene.gossip.pop();
         scene.follower(4, 0, NOW_MS - HEALING_SILENCE_MS + 1);
@@ -555,11 +555,11 @@ mod tests {
 
     #[test]
     fn a_fifth_voter_is_added_beside_a_silent_one_only_if_it_will_not_replace_that() {
-        for (dead_after_ms, silent_ms, is_added) in
+        for (dead_server_timeout_ms, silent_ms, is_added) in
             [(5_000, CONTACT_MS, false), (5_000, 2 * VACANCY_MS, true), (0, CONTACT_MS, true)]
         {
             let mut scene = Scene::of_voters(&[1, 2, 3, 4]);
-            scene.policy.dead_after_ms = dead_after_ms;
+            scene.policy.dead_server_timeout_ms = dead_server_timeout_ms;
             scene.follower(4, 1, NOW_MS - silent_ms);
             scene.learner(5, "n5");
             scene.follower(5, 100, NOW_MS);
@@ -592,7 +592,7 @@ mod tests {
     /// Returns voters under the default timeout, of which the last has been dead for this long.
     fn with_dead(voters: u64, silent_ms: u64) -> Scene {
         let mut scene = Scene::of_voters(&Vec::from_iter(1..=voters));
-        scene.policy.dead_after_ms = 600_000;
+        scene.policy.dead_server_timeout_ms = 600_000;
         scene.hear_of(voters, &format!("n{voters}"), gossip::State::Dead);
         scene.follower(voters, 100, NOW_MS - silent_ms);
         scene
@@ -611,7 +611,7 @@ mod tests {
         assert_eq!(after(|scene| scene.follower(3, 100, NOW_MS)), Some((vec![1, 2, 3, 9], vec![])));
         assert_eq!(after(|scene| scene.follower(3, 100, NOW_MS - VACANCY_MS + 1)), None);
         assert_eq!(after(|scene| _ = scene.hear_of(3, "n3", gossip::State::Suspect)), None);
-        assert_eq!(after(|scene| scene.policy.dead_after_ms = 0), None);
+        assert_eq!(after(|scene| scene.policy.dead_server_timeout_ms = 0), None);
         assert_eq!(
             after(|scene| scene.configuration.roster.seat_mut(9).is_learner = true),
             Some((vec![1, 2, 3], vec![9])),
@@ -626,7 +626,7 @@ mod tests {
         assert_eq!(namesake_wants_no_vote, Some((vec![1, 2, 9], vec![3, 33])));
         let namesake_never_catches_up = after(|scene| {
             scene.learner(33, "n3");
-            scene.policy.dead_after_ms = VACANCY_MS;
+            scene.policy.dead_server_timeout_ms = VACANCY_MS;
         });
         assert_eq!(namesake_never_catches_up.unwrap().0, [1, 2, 9]);
     }
@@ -860,7 +860,7 @@ mod tests {
     #[test]
     fn a_copy_at_another_address_neither_moves_its_member_nor_heals() {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
-        scene.policy.confirms_moves = true;
+        scene.policy.confirm_moves = true;
         scene.gossip[2].peer_addr = "drill:8401".to_owned();
         assert!(scene.change().is_some(), "a member that follows the leader has moved");
         scene.follower(3, 100, NOW_MS - CONTACT_MS);
@@ -882,7 +882,7 @@ mod tests {
     #[test]
     fn copies_of_all_members_log_their_addresses_together() {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
-        scene.policy.confirms_moves = true;
+        scene.policy.confirm_moves = true;
         scene.gossip.iter_mut().for_each(|it| it.peer_addr.insert_str(0, "drill-"));
         let members = scene.change().expect("all have moved").members;
         assert!(members.values().all(|member| member.peer_addr.starts_with("drill-")));
@@ -896,7 +896,7 @@ mod tests {
     fn a_silent_learner_delays_new_addresses_only_if_all_voters_have_moved() {
         for (voters, moved) in [(1, 1), (3, 1), (3, 2), (3, 3)] {
             let mut scene = Scene::of_voters(&[1, 2, 3][..voters]);
-            scene.policy.confirms_moves = true;
+            scene.policy.confirm_moves = true;
             scene.gossip[..moved].iter_mut().for_each(|it| it.peer_addr.insert_str(0, "new-"));
             scene.learner(4, "n4");
             scene.follower(4, 0, NOW_MS);

@@ -93,7 +93,7 @@ impl<R> Scope<'_, R> {
             timing: *self.raft.timing(),
             led_since_ms: self.leadership.since_ms,
             addresses: &self.peers.addresses,
-            seeds: &self.config.seeds,
+            seeds: &self.config.start_join_addrs,
             local: self.id(),
             cluster: self.cluster?,
             policy: self.config.membership,

@@ -99,16 +99,16 @@ impl View<'_> {
     /// Blocked UDP alone thus kills no member.
     fn is_dead_for(&self, id: NodeId, limit_ms: u64) -> bool {
         let is_gone = self.gossip.get(&id).is_none_or(|member| !member.state.is_live());
-        is_gone && self.policy.dead_after_ms > 0 && self.silent_ms(id) >= limit_ms
+        is_gone && self.policy.dead_server_timeout_ms > 0 && self.silent_ms(id) >= limit_ms
     }
 
-    /// Returns whether a member has been dead for `dead_after_ms`.
+    /// Returns whether a member has been dead for `dead_server_timeout_ms`.
     pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
         // A server that asks to heal does not gossip until it has learned of its admission.
         let may_heal = !self.gossip.contains_key(&id) && self.configuration.learners.contains(&id);
         self.is_dead_for(
             id,
-            self.policy.dead_after_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 }),
+            self.policy.dead_server_timeout_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 }),
         )
     }
 
@@ -119,7 +119,7 @@ impl View<'_> {
             let is_heir = |heir| self.name(heir) == self.name(id) && self.may_be_alive(heir);
             !self.is_long_dead(id) && self.aspirants().any(is_heir)
         };
-        let limit_ms = VACANCY_MS.min(self.policy.dead_after_ms);
+        let limit_ms = VACANCY_MS.min(self.policy.dead_server_timeout_ms);
         let voters = self.configuration.voters.iter().copied();
         voters
             .filter(|id| self.is_dead_for(*id, limit_ms) && !has_heir(*id))
@@ -141,7 +141,7 @@ impl View<'_> {
         };
 
         let failing = self.configuration.voters.iter().copied().find(is_failing);
-        if self.policy.dead_after_ms > 0 { failing } else { None }
+        if self.policy.dead_server_timeout_ms > 0 { failing } else { None }
     }
 
     /// Returns the learners that get a vote without `MemberPromote`.

@@ -131,7 +131,7 @@ impl<R> Replica<R> {
             .into_iter()
             .chain([self.id])
             .filter_map(|id| self.gossip.member(id));
-        let is_moving = self.config.membership.confirms_moves
+        let is_moving = self.config.membership.confirm_moves
             && witnesses.any(|it| configuration.has_elsewhere(it.id, &it.peer_addr));
         let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving);
         let view = |(id, member): (&NodeId, &Member)| ServerView {

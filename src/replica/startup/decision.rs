@@ -99,6 +99,6 @@ pub(super) fn check_room(files: &impl Files, dir: &str, intent: &Intent) -> Resu
         names.map(|it| files.len_bytes(&join(dir, &it))).sum::<io::Result<_>>()?;
     match (copy_bytes + FOUNDER_BYTES).saturating_sub(files.free_bytes()) {
         0 => Ok(()),
-        missing_bytes => Err(Refusal::no_room(&intent.dir, missing_bytes)),
+        missing_bytes => Err(Refusal::no_room(&intent.data_dir, missing_bytes)),
     }
 }

@@ -90,7 +90,7 @@ impl ForceCheck {
         let configuration = found.configuration;
         let is_displaced = advertised.presence == Presence::Displaced
             || configuration.has_elsewhere(id, &advertised.addr);
-        let is_apart = intent.confirms_moves && is_displaced;
+        let is_apart = intent.confirm_moves && is_displaced;
         let others = configuration.members.iter().filter(|(other, _)| **other != id && !is_apart);
         let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
 

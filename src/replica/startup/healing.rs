@@ -55,7 +55,7 @@ impl HealRequester {
         free_bytes: u64,
     ) -> Self {
         // The leader would take a copy with the stored address for its original.
-        let is_apart = intent.confirms_moves && advertised.presence == Presence::Displaced;
+        let is_apart = intent.confirm_moves && advertised.presence == Presence::Displaced;
         let server = intent.server(if is_apart { &intent.peers.addr } else { &advertised.addr });
         let is_in_place = remains.node.is_some_and(|id| {
             remains.configuration.contains(id)

@@ -63,7 +63,7 @@ pub use refusal::{Refusal, Remedy};
 pub use rejoin::FormerMember;
 pub use restore::restore;
 pub use sequence::Startup;
-pub use settings::{MemberSettings, Retention};
+pub use settings::{EffectiveSettings, MemberSettings, Retention};
 pub use stage::{guard, snapshot_bytes};
 pub use state::{Directory, awaited_quarantines, find_home, quarantined};
 pub use table::{Intent, Step, next};

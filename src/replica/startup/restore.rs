@@ -27,7 +27,7 @@ pub fn restore(
         || state.legacy.has_forced_backup
         || matches!(state.staged, Staged::Complete(_))
     {
-        let dir = &intent.dir;
+        let dir = &intent.data_dir;
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
     if let DirState::InterruptedQuarantine(home, path) = &state.state {

@@ -122,7 +122,7 @@ impl Startup {
     /// the force would act as soon as the other members are silent. A refusal for damage repeats by itself.
     fn spend_force(&self, files: &mut impl Files, refusal: Refusal) -> io::Result<Refusal> {
         use Remedy::{RejoinOrResume, Unforce};
-        if !self.intent.is_forced || !matches!(refusal.remedy, Unforce | RejoinOrResume) {
+        if !self.intent.force_new_cluster || !matches!(refusal.remedy, Unforce | RejoinOrResume) {
             return Ok(refusal);
         }
         let home = find_home(files, self.intent.home)?;
@@ -176,12 +176,11 @@ impl Startup {
     ) -> Result<Option<Launch>, Refusal> {
         self.conclude(files, now_ms)?;
         while self.inquiry.is_none() {
-            let is_forced = self.intent.is_forced && !self.has_forced;
+            let force_new_cluster = self.intent.force_new_cluster && !self.has_forced;
+            let intent = Intent { force_new_cluster, ..self.intent.clone() };
             let decision = match self.first.take() {
                 Some(first) => *first,
-                None => {
-                    Decision::read(files, &Intent { is_forced, ..self.intent.clone() }, lookup)?
-                }
+                None => Decision::read(files, &intent, lookup)?,
             };
             let Decision { state, advertised, .. } = &decision;
             match decision.step.clone() {
@@ -326,7 +325,7 @@ impl Startup {
         state: &Directory,
         advertised: &Advertised,
     ) -> Result<(), Refusal> {
-        let unreadable = |cause| Refusal::unreadable_restore(&self.intent.dir, cause);
+        let unreadable = |cause| Refusal::unreadable_restore(&self.intent.data_dir, cause);
         let backup = files.import().map_err(unreadable)?;
         if state.frozen_copy().is_some_and(|copy| copy.origin == backup.origin) {
             // etcd has run, and changed nothing. The other founders rely on this copy's id and ballots.
@@ -401,7 +400,7 @@ impl Startup {
             _ => alone.clone(),
         };
         self.notes.push_back(Note::Adopted(cluster, first.is_some()));
-        if self.intent.is_forced {
+        if self.intent.force_new_cluster {
             files.set(&old.path(layout::FORCED))?;
             self.has_forced = true;
         }
@@ -491,7 +490,7 @@ impl Startup {
         if state.frozen_copy().is_some() && !files.has(layout::GUARD)? {
             check_room(files, state.home.dir(), &self.intent)?;
         }
-        if self.intent.is_forced && state.is_forced && !self.has_forced {
+        if self.intent.force_new_cluster && state.is_forced && !self.has_forced {
             self.notes.push_back(Note::ForceIgnored);
         }
         if state.home == Home::Member && found.is_none() {
@@ -509,7 +508,7 @@ impl Startup {
             // After a move, the flags may name none of the members that have the data.
             self.seeds.extend(files.etcd_member()?.into_iter().flat_map(|it| it.others));
         }
-        let is_forced = self.intent.is_forced && !state.is_forced;
+        let is_forced = self.intent.force_new_cluster && !state.is_forced;
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         self.seeds.extend(self.intent.rejoin.iter().flat_map(|rejoin| rejoin.seeds.clone()));
@@ -539,7 +538,7 @@ impl Startup {
     fn mark_state(&self, files: &mut impl Files, state: &Directory) -> io::Result<()> {
         let is_restored = state.restored.is_some();
         for (name, is_due) in [
-            (layout::FORCED, self.intent.is_forced && (state.is_forced || !is_restored)),
+            (layout::FORCED, self.intent.force_new_cluster && (state.is_forced || !is_restored)),
             // Releases up to 0.2.0 left only a quarantine.
             (layout::FORMER_MEMBER, state.is_former_member),
             (layout::RESTORED, is_restored),

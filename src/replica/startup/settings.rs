@@ -34,59 +34,137 @@ pub struct Retention {
     pub spare_bytes: usize,
 }
 
-/// The settings of a server that concern its replica.
-#[derive(Clone, Debug)]
-#[allow(missing_docs, reason = "the server's settings describe the fields that have their names")]
+/// The settings of a server that its replica takes as the operator gives them.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberSettings {
-    pub data_dir: String,
+    /// The name of the server, for people. Its identity is in its data directory.
     pub node_name: String,
+    /// An empty server ignores servers with another name. An empty name matches any.
     pub cluster_name: String,
+    /// The address that clients are told to dial.
     pub advertise_rpc_addr: String,
+    /// The gossip addresses (`host:port`) of members to join through. May include this server.
     pub start_join_addrs: Vec<String>,
+    /// A new member keeps its files in `member/mokv` below its data directory. Only etcd's flags change it.
     pub has_data_in_member: bool,
+    /// Bootstraps a cluster if no address to join has one, and the data directory never had one.
     pub bootstrap: bool,
+    /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
+    /// never.
     pub bootstrap_expect: usize,
+    /// Replaces `bootstrap_expect` for a restored server, unless it is 0.
     pub restore_expect: usize,
+    /// The server stays out of its cluster after `MemberRemove`. Only etcd's flags change it.
     pub is_managed: bool,
+    /// Makes the data of this member that of a new cluster, without the other members.
     pub force_new_cluster: bool,
+    /// The user's flags. Only etcd's flags change it.
     pub flag_names: FlagNames,
+    /// The server has all data and serves, but does not vote.
     pub non_voter: bool,
+    /// Leadership moves to the healthy voter with the highest of these numbers.
     pub leader_priority: usize,
+    /// The time for which a server with damaged data waits for a leader, in milliseconds; 0 disables
+    /// healing.
     pub heal_timeout_ms: u64,
+    /// The interval at which files are verified and stores are compared, in milliseconds; 0 disables
+    /// the periodic checks.
     pub corrupt_check_ms: u64,
+    /// The time for which all members must run this release before the leader closes the way back, in
+    /// milliseconds; `None` leaves that to an operator.
     pub finish_upgrade_after_ms: Option<u64>,
+    /// The size of the present keys and values above which new values are refused; 0 means no limit.
     pub quota_bytes: usize,
+    /// The memory of overwritten versions at which the leader compacts the store, in bytes.
+    /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
+    /// The history that is kept.
     pub retention: Retention,
-    pub listed: Vec<Seat>,
-    pub peers: PeerSettings,
-    pub client_urls: Vec<String>,
-    pub tunnels_gossip: bool,
+    /// The rules for adding, removing and moving members.
     pub membership: MembershipPolicy,
-    pub timing: Timing,
-    /// The limit on this machine, which is never 0.
-    pub max_memory_bytes: usize,
-    /// The number on this machine.
-    pub executors: usize,
 }
 
 impl MemberSettings {
+    /// Returns the defaults for a server with this name.
+    #[must_use]
+    pub fn named(node_name: String) -> MemberSettings {
+        MemberSettings {
+            node_name,
+            cluster_name: String::new(),
+            advertise_rpc_addr: String::new(),
+            start_join_addrs: Vec::new(),
+            has_data_in_member: false,
+            bootstrap: false,
+            bootstrap_expect: 0,
+            restore_expect: 0,
+            is_managed: false,
+            force_new_cluster: false,
+            flag_names: FlagNames::default(),
+            non_voter: false,
+            leader_priority: 0,
+            heal_timeout_ms: 30_000,
+            corrupt_check_ms: 10 * 60 * 1_000,
+            finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
+            quota_bytes: 0,
+            history_bytes: None,
+            // Kubernetes expects five minutes.
+            retention: Retention {
+                ms: 10 * 60 * 1_000,
+                revisions: None,
+                min_bytes: 64 << 20,
+                spare_bytes: 0,
+            },
+            membership: MembershipPolicy {
+                dead_server_timeout_ms: 600_000,
+                min_voters: 3,
+                confirm_moves: false,
+                confirm_joins: false,
+            },
+        }
+    }
+}
+
+/// The settings of a replica, with the values that its driver derives from the machine and from other settings.
+#[derive(Clone, Debug)]
+pub struct EffectiveSettings {
+    /// The values that need no derivation.
+    pub member: MemberSettings,
+    /// The path of the data directory, for messages.
+    pub data_dir: String,
+    /// The other listed servers, as reservations without an id.
+    pub listed: Vec<Seat>,
+    /// The address and the URLs for peers.
+    pub peers: PeerSettings,
+    /// The URLs for clients.
+    pub client_urls: Vec<String>,
+    /// Gossip travels over the peer links instead of UDP.
+    pub tunnels_gossip: bool,
+    /// The heartbeat interval and the election timeout.
+    pub timing: Timing,
+    /// The memory limit on this machine, which is never 0.
+    pub max_memory_bytes: usize,
+    /// The number of executors on this machine.
+    pub executors: usize,
+}
+
+impl EffectiveSettings {
     /// Returns what the settings ask of the first start of a process.
     #[must_use]
     pub fn intent(&self) -> Intent {
-        let has_seeds = self.start_join_addrs.iter().any(|seed| *seed != self.peers.addr);
+        let member = &self.member;
+        let has_seeds = member.start_join_addrs.iter().any(|seed| *seed != self.peers.addr);
         Intent {
-            dir: self.data_dir.clone(),
-            home: if self.has_data_in_member { Home::Member } else { Home::Top },
-            name: self.node_name.clone(),
-            cluster_name: self.cluster_name.clone(),
-            rpc_addr: self.advertise_rpc_addr.clone(),
+            data_dir: self.data_dir.clone(),
+            home: if member.has_data_in_member { Home::Member } else { Home::Top },
+            node_name: member.node_name.clone(),
+            cluster_name: member.cluster_name.clone(),
+            advertise_rpc_addr: member.advertise_rpc_addr.clone(),
             peers: self.peers.clone(),
             addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            has_others: has_seeds || self.bootstrap_expect.max(self.restore_expect) > 1,
-            is_forced: self.force_new_cluster,
-            confirms_moves: self.membership.confirms_moves,
-            heal_timeout_ms: self.heal_timeout_ms,
+            has_others: has_seeds || member.bootstrap_expect.max(member.restore_expect) > 1,
+            force_new_cluster: member.force_new_cluster,
+            confirm_moves: member.membership.confirm_moves,
+            heal_timeout_ms: member.heal_timeout_ms,
             damage: None,
             rejoin: None,
             recovery: None,
@@ -104,14 +182,15 @@ impl MemberSettings {
         unix_ms: u64,
         mut random: impl FnMut() -> u64,
     ) -> Config {
+        let member = &self.member;
         let identity = launch.storage.identity();
-        let member = gossip::Identity {
+        let own = gossip::Identity {
             id: identity.node,
-            name: self.node_name.clone(),
+            name: member.node_name.clone(),
             cluster: identity.cluster,
             addr,
             peer_addr: launch.advertised.addr.clone(),
-            rpc_addr: self.advertise_rpc_addr.clone(),
+            rpc_addr: member.advertise_rpc_addr.clone(),
             incarnation: unix_ms,
         };
 
@@ -122,38 +201,38 @@ impl MemberSettings {
             },
             gossip: gossip::Config {
                 is_tunnelled: self.tunnels_gossip,
-                ..gossip::Config::lan(member, random())
+                ..gossip::Config::lan(own, random())
             },
             bootstrap: self.bootstrap(launch),
-            cluster_name: self.cluster_name.clone(),
-            flag_names: self.flag_names,
-            seeds: self.start_join_addrs.clone(),
+            cluster_name: member.cluster_name.clone(),
+            flag_names: member.flag_names,
+            start_join_addrs: member.start_join_addrs.clone(),
             rejoins: launch.rejoins.clone(),
             listed: self.listed.clone(),
             profile: self.profile(launch),
             presence: launch.advertised.presence,
             bootstrap_ban: self.bootstrap_ban(launch),
-            is_force_spent: self.force_new_cluster
+            is_force_spent: member.force_new_cluster
                 && !launch.restored.as_ref().is_some_and(|copy| copy.is_forced),
             is_healing: launch.is_healing,
             restored: launch.restored.clone(),
-            check_interval_ms: self.corrupt_check_ms,
+            corrupt_check_ms: member.corrupt_check_ms,
             fresh_cluster: ClusterId(random().max(1)),
             snapshots: SnapshotPolicy::default(),
-            membership: self.membership,
+            membership: member.membership,
             max_memory_bytes: self.max_memory_bytes,
             max_share_bytes: MAX_WINDOW_BYTES,
-            quota_bytes: (self.quota_bytes > 0).then_some(self.quota_bytes),
+            quota_bytes: (member.quota_bytes > 0).then_some(member.quota_bytes),
             was_quota_enforced: launch.was_quota_enforced,
             is_in_member_dir: launch.home == Home::Member,
-            history_bytes: self.history_bytes.unwrap_or(self.retention.min_bytes),
-            history_ms: if self.history_bytes.is_some() { 0 } else { self.retention.ms },
-            history_revisions: self.retention.revisions,
-            spare_history_bytes: self.retention.spare_bytes,
+            history_bytes: member.history_bytes.unwrap_or(member.retention.min_bytes),
+            history_ms: if member.history_bytes.is_some() { 0 } else { member.retention.ms },
+            history_revisions: member.retention.revisions,
+            spare_history_bytes: member.retention.spare_bytes,
             apply_work: APPLY_WORK,
             trim_steps: TRIM_STEPS,
             latest_format: Format::LATEST,
-            finish_after_ms: self.finish_upgrade_after_ms,
+            finish_upgrade_after_ms: member.finish_upgrade_after_ms,
             hash_seed: random(),
             publishes_changes: self.executors > 1,
             traces: false,
@@ -162,11 +241,11 @@ impl MemberSettings {
     }
 
     fn bootstrap(&self, launch: &Launch) -> Bootstrap {
-        match self.bootstrap_expect {
-            _ if launch.restored.is_some() && self.restore_expect > 0 => {
-                Bootstrap::Together(self.restore_expect)
+        match self.member.bootstrap_expect {
+            _ if launch.restored.is_some() && self.member.restore_expect > 0 => {
+                Bootstrap::Together(self.member.restore_expect)
             }
-            0 if self.bootstrap => Bootstrap::Alone,
+            0 if self.member.bootstrap => Bootstrap::Alone,
             0 => Bootstrap::Never,
             expected if self.listed.is_empty() => Bootstrap::Together(expected),
             listed => Bootstrap::Majority(listed),
@@ -184,9 +263,9 @@ impl MemberSettings {
         Profile {
             peer_urls: launch.advertised.urls.clone(),
             client_urls: self.client_urls.clone(),
-            is_managed: self.is_managed,
-            is_non_voter: self.non_voter,
-            leader_priority: self.leader_priority as u64,
+            is_managed: self.member.is_managed,
+            is_non_voter: self.member.non_voter,
+            leader_priority: self.member.leader_priority as u64,
             election_timeout_ms: Some(self.timing.election_ms()),
             is_rejoining: launch.rejoins.is_some(),
             generation: Profile::GENERATION,

@@ -18,15 +18,15 @@ use crate::types::{Member, NodeId, ServerInfo};
 #[derive(Clone, Debug)]
 pub struct Intent {
     /// The path of the data directory, for messages.
-    pub dir: String,
+    pub data_dir: String,
     /// The home of a new or newly restored member.
     pub home: Home,
     /// The name of this server.
-    pub name: String,
+    pub node_name: String,
     /// Its setting `cluster-name`.
     pub cluster_name: String,
     /// Its address for clients.
-    pub rpc_addr: String,
+    pub advertise_rpc_addr: String,
     /// Its settings for peers.
     pub peers: PeerSettings,
     /// The address at which it may find itself among its seeds.
@@ -34,9 +34,9 @@ pub struct Intent {
     /// It has seeds other than itself, or expects other servers.
     pub has_others: bool,
     /// `force-new-cluster` is set.
-    pub is_forced: bool,
+    pub force_new_cluster: bool,
     /// At a new address, it asks only its seeds.
-    pub confirms_moves: bool,
+    pub confirm_moves: bool,
     /// The time for which it asks to heal; 0: it does not.
     pub heal_timeout_ms: u64,
     /// The damage that it has found while it ran.
@@ -52,7 +52,7 @@ pub struct Intent {
 impl Intent {
     /// Returns the entry of this server in a configuration, with this address for peers.
     pub(super) fn server(&self, peer_addr: &str) -> Member {
-        let (name, rpc_addr) = (self.name.clone(), self.rpc_addr.clone());
+        let (name, rpc_addr) = (self.node_name.clone(), self.advertise_rpc_addr.clone());
         Member { name, peer_addr: peer_addr.to_owned(), rpc_addr }
     }
 
@@ -67,7 +67,7 @@ impl Intent {
     /// Returns the copy in a directory if it would begin alone, although it may be the seed of other copies.
     pub(super) fn lone_copy<'a>(&self, dir: &'a Directory) -> Option<&'a Restored> {
         let is_lone = dir.state == DirState::Restored { listed: 0, founded: None };
-        let may_have_peers = is_lone && !self.is_forced && !is_local(&self.peers.addr);
+        let may_have_peers = is_lone && !self.force_new_cluster && !is_local(&self.peers.addr);
         if may_have_peers { dir.restored.iter().flatten().next() } else { None }
     }
 
@@ -107,8 +107,8 @@ pub enum Step {
 /// Returns the next step. The first rule that matches wins.
 #[must_use]
 pub fn next(dir: &Directory, intent: &Intent) -> Step {
-    let path = &intent.dir;
-    let forces = intent.is_forced && !dir.is_forced;
+    let path = &intent.data_dir;
+    let forces = intent.force_new_cluster && !dir.is_forced;
     if let Staged::Unfinished(home) = dir.staged
         && !matches!(dir.state, DirState::InterruptedQuarantine(..))
     {
@@ -184,7 +184,7 @@ impl Directory {
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
         match self.state {
-            DirState::Restored { .. } if intent.is_forced && !self.is_forced => {
+            DirState::Restored { .. } if intent.force_new_cluster && !self.is_forced => {
                 "founds a cluster with the servers that answer, or joins theirs"
             }
             DirState::Restored { .. } if self.frozen_copy().is_some() => {
@@ -194,14 +194,17 @@ impl Directory {
                 "founds a cluster with a majority of the servers, or joins theirs"
             }
             DirState::Healing => "copies the data from the others, and then deletes the archive",
-            DirState::Member(_) if intent.is_forced => {
+            DirState::Member(_) if intent.force_new_cluster => {
                 "runs as that member; force-new-cluster is spent, and is ignored until the file `forced` is deleted"
             }
             DirState::Member(_) => "runs as that member",
             _ if self.is_former_member => {
                 "joins the cluster of its seeds as a new member, and founds none"
             }
-            _ if self.foreign.is_some_and(|data| data.bootstrap_ban(&intent.dir).is_some()) => {
+            _ if self
+                .foreign
+                .is_some_and(|data| data.bootstrap_ban(&intent.data_dir).is_some()) =>
+            {
                 "joins the cluster of its seeds, and founds none"
             }
             _ => "joins the cluster of its seeds, or founds one if its settings allow that",

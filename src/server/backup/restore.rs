@@ -34,7 +34,8 @@ pub fn restore(
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
     let (path, before) = (files.path(home.dir()), files.list(home.dir()).unwrap_or_default());
     let _lock = data_dir::lock(&settings.data_dir, &path)?;
-    let restored = startup::restore(&mut files, &settings.member().intent(), backup, random_u64());
+    let restored =
+        startup::restore(&mut files, &settings.effective().intent(), backup, random_u64());
     if restored.is_err() && !before.iter().any(|name| name == LOCK_FILE) {
         // The first error names the cause.
         let _ = fs::remove_file(path.join(LOCK_FILE));

@@ -106,7 +106,7 @@ impl Starting {
             // A liveness probe must not end the wait.
             shared.note_running();
             let mut names =
-                [settings.start_join_addrs.clone(), self.startup.borrow().names()].concat();
+                [settings.member.start_join_addrs.clone(), self.startup.borrow().names()].concat();
             names.retain(|name| *name != settings.bind_addr);
             let reported = unresolved.clone();
             let lookup = lookup::on_a_thread(move || names::resolve_seeds(&names, &reported));

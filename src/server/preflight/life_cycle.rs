@@ -9,7 +9,7 @@ const NAME: &str = "life cycle";
 
 /// Fails if the directory has data of etcd that no start can use. It then gets no lock file.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
-    let intent = settings.member().intent();
+    let intent = settings.effective().intent();
     match next(&Directory::read(&StdFiles::new(settings), intent.home).ok()?, &intent) {
         Step::Refuse(Refusal {
             cause,
@@ -36,7 +36,7 @@ pub(super) fn check_for_other_data(settings: &Settings) -> Option<Check> {
 /// Verifies the files of a member, and names its state, which is read unless it is `known`. Changes nothing.
 pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<Check> {
     let formats = check_formats(&settings.data_dir);
-    let intent = settings.member().intent();
+    let intent = settings.effective().intent();
     let state = match known
         .map_or_else(|| Directory::read(&StdFiles::new(settings), intent.home), Ok)
     {
@@ -75,7 +75,7 @@ pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<C
     };
     let is_outside = intent.home == Home::Member && state.home == Home::Top && state.has_data;
     let copies = data_dir::describe_quarantine(&StdFiles::new(settings), state.home);
-    let layout = is_outside.then(|| check_layout(&intent.dir));
+    let layout = is_outside.then(|| check_layout(&intent.data_dir));
     [formats, check]
         .into_iter()
         .chain(copies.map(|text| Check::ok("quarantine", text)))

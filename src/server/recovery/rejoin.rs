@@ -53,7 +53,7 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
     let rejoined = Rejoined {
         seed: successor.map(|server| server.peer_addr),
         quarantine: None,
-        is_managed: settings.is_managed || home == Home::Member,
+        is_managed: settings.member.is_managed || home == Home::Member,
     };
     if is_dry_run {
         return Ok(rejoined);
@@ -72,7 +72,7 @@ pub fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<Rejoined, ServeEr
 
 /// Asks the seeds and the former peers, as the server would, but without listening.
 fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerInfo, ServeError> {
-    let peers = [&settings.start_join_addrs[..], &former.peers].concat();
+    let peers = [&settings.member.start_join_addrs[..], &former.peers].concat();
     let (seeds, _) = names::resolve_seeds(&peers, &BTreeSet::new());
     let tls = settings.network.start_tls()?.peers;
     tls.iter().for_each(|tls| tls.set_members(peers.clone()));

@@ -36,8 +36,8 @@ pub(in crate::server) fn respond(
     let responder = Responder {
         reread,
         dir: settings.data_dir.clone(),
-        name: settings.node_name.clone(),
-        is_managed: settings.is_managed,
+        name: settings.member.node_name.clone(),
+        is_managed: settings.member.is_managed,
         shared,
     };
     thread::Builder::new().name("mokv-recover".to_owned()).spawn(move || responder.run()).map(drop)

@@ -185,7 +185,7 @@ async fn watch_over(
 }
 
 fn name(plan: &NodePlan) -> &str {
-    &plan.settings.node_name
+    &plan.settings.member.node_name
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use crate::cli::config::{Options, Ports};
-use crate::server::{Settings, host_and_port};
+use crate::server::{MemberSettings, Settings, host_and_port};
 
 /// The distance between the ports of two nodes.
 const PORT_STEP: u16 = 10;
@@ -44,17 +44,17 @@ impl NodePlan {
         let mut arguments: Vec<OsString> = vec!["serve".into(), "--data-dir".into()];
         arguments.push(settings.data_dir.clone().into());
         for (flag, value) in [
-            ("--node-name", settings.node_name.clone()),
+            ("--node-name", settings.member.node_name.clone()),
             ("--bind-addr", settings.bind_addr.clone()),
             ("--rpc-port", self.ports.rpc.to_string()),
             ("--metrics-port", self.ports.metrics.to_string()),
-            ("--start-join-addrs", settings.start_join_addrs.join(",")),
+            ("--start-join-addrs", settings.member.start_join_addrs.join(",")),
             ("--shards", settings.executor_count().to_string()),
             ("--log-level", settings.log_level.to_string()),
         ] {
             arguments.extend([flag.into(), value.into()]);
         }
-        arguments.push(format!("--bootstrap={}", settings.bootstrap).into());
+        arguments.push(format!("--bootstrap={}", settings.member.bootstrap).into());
         arguments.push(format!("--console={}", settings.console).into());
         if self.ports.has_tls() {
             for (key, path) in self.ports.files() {
@@ -90,12 +90,14 @@ pub(crate) fn plan(
             let others = (0..nodes).filter(|other| *other != node);
             let settings = Settings {
                 data_dir: data_dir.join(&node_name),
-                node_name,
                 bind_addr: gossip_addr(node),
-                start_join_addrs: others.map(gossip_addr).collect(),
-                bootstrap: node == 0,
                 // The servers share this machine.
                 shards: Some(1),
+                member: MemberSettings {
+                    start_join_addrs: others.map(gossip_addr).collect(),
+                    bootstrap: node == 0,
+                    ..MemberSettings::named(node_name)
+                },
                 ..Settings::default()
             };
             let [rpc, metrics] = [base_port, metrics_base_port].map(|base| base + node * PORT_STEP);
@@ -136,9 +138,9 @@ mod tests {
         let default = Settings::default();
         assert_eq!(first.bind_addr, default.bind_addr);
         assert_eq!(plans[0].ports, Ports::default());
-        assert_eq!(plans.iter().filter(|plan| plan.settings.bootstrap).count(), 1);
-        assert!(first.bootstrap);
-        assert_eq!(first.start_join_addrs, ["127.0.0.1:8411", "127.0.0.1:8421"]);
+        assert_eq!(plans.iter().filter(|plan| plan.settings.member.bootstrap).count(), 1);
+        assert!(first.member.bootstrap);
+        assert_eq!(first.member.start_join_addrs, ["127.0.0.1:8411", "127.0.0.1:8421"]);
         assert_eq!(plans[2].ports.rpc, 8420);
         for plan in &plans {
             assert_eq!(plan.settings.validate(), Ok(()));

@@ -43,7 +43,7 @@ impl Screen {
         let nodes = plans
             .iter()
             .map(|plan| {
-                let name = plan.settings.node_name.clone();
+                let name = plan.settings.member.node_name.clone();
                 let bar = lines.add(ProgressBar::new_spinner().with_style(style.clone()));
                 bar.set_message(format!("{name} is starting"));
                 bar.enable_steady_tick(SPIN);
@@ -82,8 +82,8 @@ impl Screen {
         for plan in plans {
             let settings = &plan.settings;
             table.add_row([
-                settings.node_name.clone(),
-                settings.advertise_rpc_addr.clone(),
+                settings.member.node_name.clone(),
+                settings.member.advertise_rpc_addr.clone(),
                 settings.bind_addr.clone(),
                 format!("http://127.0.0.1:{}/metrics", plan.ports.metrics),
                 plan.log_path.display().to_string(),
@@ -146,7 +146,7 @@ fn console(plans: &[NodePlan]) -> String {
     let settings = &plans[0].settings;
     let scheme = if plans[0].ports.has_tls() { "https" } else { "http" };
     match settings.console {
-        true => format!("  console: {scheme}://{}/ui\n\n", settings.advertise_rpc_addr),
+        true => format!("  console: {scheme}://{}/ui\n\n", settings.member.advertise_rpc_addr),
         false => String::new(),
     }
 }
@@ -154,7 +154,7 @@ fn console(plans: &[NodePlan]) -> String {
 /// Returns commands to try in another terminal. They have all addresses, so any node may be down.
 fn commands(plans: &[NodePlan]) -> String {
     let addrs: Vec<String> =
-        plans.iter().map(|plan| plan.settings.advertise_rpc_addr.clone()).collect();
+        plans.iter().map(|plan| plan.settings.member.advertise_rpc_addr.clone()).collect();
     let tls = &plans[0].ports;
     // The certificate lets the commands change the members, too.
     let certificates = match tls.has_tls() {

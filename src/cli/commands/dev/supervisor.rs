@@ -135,7 +135,7 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
 async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event>) {
     let cacert = plan.ports.has_tls().then_some(&*plan.ports.trusted_ca_file);
     let tls = cacert.map(|file| TlsFiles::load(file, None, None).expect("the plan is valid"));
-    let rpc_addr = &plan.settings.advertise_rpc_addr;
+    let rpc_addr = &plan.settings.member.advertise_rpc_addr;
     let options = Options { timeout: HEALTH_TIMEOUT, ..Options::default() };
     let client = client(vec![rpc_addr.clone()], options, tls, None).expect("the plan is valid");
     // Any error means "not yet": the process may still be opening its port.

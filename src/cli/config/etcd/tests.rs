@@ -47,7 +47,8 @@ fn advice_names_only_flags_that_the_server_has() {
 
     let own = Vec::from_iter(SETTINGS.iter().map(|setting| setting.name));
     let of_etcd = Vec::from_iter(table::flags().map(|flag| flag.name));
-    for (names, known) in [(FlagNames::default(), own), (planned("").0.flag_names, of_etcd)] {
+    for (names, known) in [(FlagNames::default(), own), (planned("").0.member.flag_names, of_etcd)]
+    {
         let reasons = Waiting::iter().map(|reason| reason.advice(&names));
         for text in reasons.chain(Caveat::VARIANTS.iter().map(|caveat| caveat.advice(&names))) {
             let words = text.split(|c: char| !c.is_ascii_lowercase() && c != '-');
@@ -68,12 +69,22 @@ fn no_flag_is_listed_twice() {
 #[test]
 fn without_flags_the_defaults_are_those_of_etcd() {
     let (settings, ports, ignored) = planned("");
-    assert_eq!((&*settings.node_name, &*settings.data_dir), ("default", Path::new("default.etcd")));
+    assert_eq!(
+        (&*settings.member.node_name, &*settings.data_dir),
+        ("default", Path::new("default.etcd"))
+    );
     assert_eq!(ports.clients, [listener("127.0.0.1:2379", Scheme::Plaintext, true, true)]);
     assert_eq!(ports.peers, [(at("127.0.0.1:2380"), Scheme::Plaintext)]);
-    assert_eq!(settings.advertise_rpc_addr, "localhost:2379");
-    assert!(settings.bootstrap && settings.start_join_addrs.is_empty() && ignored.is_empty());
-    assert_eq!((settings.dead_server_timeout_ms, settings.log_format), (0, LogFormat::Json));
+    assert_eq!(settings.member.advertise_rpc_addr, "localhost:2379");
+    assert!(
+        settings.member.bootstrap
+            && settings.member.start_join_addrs.is_empty()
+            && ignored.is_empty()
+    );
+    assert_eq!(
+        (settings.member.membership.dead_server_timeout_ms, settings.log_format),
+        (0, LogFormat::Json)
+    );
 }
 
 #[test]
@@ -89,7 +100,7 @@ fn the_syntax_is_that_of_go() {
     ] {
         assert_eq!(planned(line).0, expected, "{line}");
     }
-    assert_eq!(planned("--name --debug").0.node_name, "--debug");
+    assert_eq!(planned("--name --debug").0.member.node_name, "--debug");
 }
 
 #[test]
@@ -124,12 +135,12 @@ fn kwokctl_advertises_an_unspecified_address_and_envtest_takes_any_peer_port() {
         ("127.0.0.1:32766", &at("0.0.0.0:32766"))
     );
     assert_eq!(
-        (&*settings.advertise_rpc_addr, settings.retention.ms),
+        (&*settings.member.advertise_rpc_addr, settings.member.retention.ms),
         ("127.0.0.1:32765", 3_600_000)
     );
     let (settings, ports, _) =
         planned("--listen-peer-urls=http://localhost:0 --unsafe-no-fsync=true");
-    assert!(settings.bootstrap && ports.peers[0].0 == at("127.0.0.1:0"));
+    assert!(settings.member.bootstrap && ports.peers[0].0 == at("127.0.0.1:0"));
 }
 
 #[test]
@@ -137,15 +148,15 @@ fn a_static_cluster_expects_its_members_or_joins_them() {
     let line = "ETCD_NAME=b ETCD_LISTEN_PEER_URLS=http://127.0.0.1:2380,http://[fd00::2]:2380 \
         ETCD_INITIAL_CLUSTER=a=http://a:2380,b=http://b:2380,c=http://localhost:1,c=http://[fd00::3]:2380";
     let (settings, ports, ignored) = planned(line);
-    assert_eq!(settings.start_join_addrs, ["a:2380", "[fd00::3]:2380"]);
-    assert_eq!((&*settings.bind_addr, settings.bootstrap_expect), ("b:2380", 3));
+    assert_eq!(settings.member.start_join_addrs, ["a:2380", "[fd00::3]:2380"]);
+    assert_eq!((&*settings.bind_addr, settings.member.bootstrap_expect), ("b:2380", 3));
     assert_eq!(
         ports.peers,
         ["127.0.0.1:2380", "[fd00::2]:2380"].map(|it| (at(it), Scheme::Plaintext))
     );
     assert!(ignored.is_empty());
     let (joining, ..) = planned(&format!("{line} --initial-cluster-state existing"));
-    assert!(!joining.bootstrap && joining.bootstrap_expect == 0);
+    assert!(!joining.member.bootstrap && joining.member.bootstrap_expect == 0);
 }
 
 #[test]
@@ -172,7 +183,7 @@ fn listeners_take_unix_sockets_and_port_zero() {
     let addrs = Vec::from_iter(ports.clients.into_iter().map(|(addr, _)| addr));
     assert_eq!(addrs, ["localhost:1", "/run/kv", "127.0.0.1:0", "127.0.0.1:0"].map(at));
     assert_eq!(ports.client_urls, ["http://a:0", "unix:///run/kv", "http://b:1"]);
-    assert_eq!([settings.bind_addr, settings.advertise_rpc_addr], ["unix://p", "a:0"]);
+    assert_eq!([settings.bind_addr, settings.member.advertise_rpc_addr], ["unix://p", "a:0"]);
 }
 
 #[test]
@@ -210,7 +221,7 @@ fn a_file_is_read_as_etcd_reads_it_and_no_protection_is_dropped() {
     ] {
         let plan = read(yaml).expect(yaml);
         assert!(
-            plan.settings.node_name == "a" && plan.ignored == ignored,
+            plan.settings.member.node_name == "a" && plan.ignored == ignored,
             "{yaml}: {:?}",
             plan.ignored
         );
@@ -237,8 +248,8 @@ fn the_flags_of_access_control_are_mapped() {
 
 #[test]
 fn only_a_given_quota_limits_the_keys() {
-    let quota = |bytes| planned(&format!("--quota-backend-bytes={bytes}")).0.quota_bytes;
-    assert_eq!([planned("").0.quota_bytes, quota(0), quota(-1), quota(9)], [0, 0, 0, 9]);
+    let quota = |bytes| planned(&format!("--quota-backend-bytes={bytes}")).0.member.quota_bytes;
+    assert_eq!([planned("").0.member.quota_bytes, quota(0), quota(-1), quota(9)], [0, 0, 0, 9]);
 }
 
 #[test]
@@ -264,14 +275,14 @@ fn a_quota_that_is_no_size_is_reported() {
     {
         let plan = with_file("--config-file f.yaml", &format!("quota-backend-bytes: {quota}"));
         let Plan { settings, ignored, .. } = plan.expect(quota);
-        assert_eq!((settings.quota_bytes, ignored.len()), (0, reports), "{quota}");
+        assert_eq!((settings.member.quota_bytes, ignored.len()), (0, reports), "{quota}");
     }
 }
 
 #[test]
 fn history_stays_unless_a_flag_limits_it() {
     let kept = |line| {
-        let retention = planned(line).0.retention;
+        let retention = planned(line).0.member.retention;
         (retention.ms, retention.revisions, retention.spare_bytes)
     };
     assert_eq!(kept(""), (u64::MAX, None, 2 << 30));
@@ -289,8 +300,8 @@ fn the_root_password_of_other_images_gets_a_warning_without_its_value() {
 
 #[test]
 fn long_names_stay_different() {
-    let [a, b] =
-        ["a", "b"].map(|end| planned(&format!("--name {}{end}", "ö".repeat(40))).0.node_name);
+    let [a, b] = ["a", "b"]
+        .map(|end| planned(&format!("--name {}{end}", "ö".repeat(40))).0.member.node_name);
     assert!(a != b && a.starts_with("öö"));
 }
 
@@ -311,7 +322,7 @@ fn a_file_replaces_flags_and_variables() {
         trusted-ca-file: t\n  allowed-hostname: [h]\npeer-transport-security:\n  cert-file:\n  \
         auto-tls: false\n  allowed-cn:\n";
     let plan = with_file("ETCD_NAME=b --config-file f.yaml --key-file k", yaml).expect("valid");
-    assert_eq!((&*plan.settings.node_name, plan.settings.watch_progress_ms), ("a", 5000));
+    assert_eq!((&*plan.settings.member.node_name, plan.settings.watch_progress_ms), ("a", 5000));
     assert_eq!(plan.ignored, ["f.yaml: colour", "ETCD_NAME"]);
     assert_eq!(plan.log_output.as_deref(), Some("stdout"));
     let tls = plan.settings.network.client_tls.expect("TLS");
@@ -331,7 +342,7 @@ fn only_a_value_that_asks_for_protection_is_refused_beside_a_file() {
         "ETCD_ENABLE_GRPC_GATEWAY=true ETCD_PROXY=off ETCD_CORS=* ETCD_TLS_MIN_VERSION=TLS1.2",
         "ETCD_LOG_LEVEL=info --log-level=debug",
     ] {
-        assert_eq!(beside(given).expect(given).settings.node_name, "a");
+        assert_eq!(beside(given).expect(given).settings.member.node_name, "a");
     }
     for given in [
         "ETCD_AUTO_TLS=true",
@@ -353,10 +364,13 @@ fn text_in_a_file_keeps_its_spelling() {
     let settings = |yaml| with_file("--config-file f.yaml", yaml).expect(yaml).settings;
     let spelled =
         settings("name: 1.10\nhost-whitelist: [1e3, True]\nbcrypt-cost: 0xA\nproxy: False");
-    assert_eq!((&*spelled.node_name, spelled.data_dir.to_str()), ("1.10", Some("1.10.etcd")));
+    assert_eq!(
+        (&*spelled.member.node_name, spelled.data_dir.to_str()),
+        ("1.10", Some("1.10.etcd"))
+    );
     assert_eq!((spelled.host_whitelist.join(" "), spelled.bcrypt_cost), ("1e3 True".into(), 10));
     let listed = settings("name: 1.10\ninitial-cluster: 1.1=http://localhost:2380");
-    assert_eq!((&*listed.node_name, listed.data_dir.to_str()), ("1.1", Some("1.1.etcd")));
+    assert_eq!((&*listed.member.node_name, listed.data_dir.to_str()), ("1.1", Some("1.1.etcd")));
     // Without the indentation, this would be an unknown key that is only logged.
     let pasted = "client-transport-security:\n\u{a0}\u{a0}client-cert-auth: true";
     let error = with_file("--config-file f.yaml", pasted).expect_err("it has marks");
@@ -463,7 +477,7 @@ fn a_flag_without_an_effect_on_any_start_is_accepted() {
         "ETCD_CORS=* ETCD_PROXY=off --discovery=",
         "ETCD_DISCOVERY_SRV=a --config-file f.yaml",
     ] {
-        assert!(in_directory(&[], line).expect(line).settings.bootstrap, "{line}");
+        assert!(in_directory(&[], line).expect(line).settings.member.bootstrap, "{line}");
     }
 }
 
@@ -476,7 +490,7 @@ fn a_missing_feature_stops_only_the_first_start() {
         for files in [OF_MOKV, OF_ETCD] {
             let plan = in_directory(files, &line).expect(files[0]);
             assert!(plan.warnings.iter().any(|it| it.detail.ends_with(&fault)), "{line}");
-            assert_eq!(plan.settings.bootstrap, !flag.starts_with("--discovery"), "{line}");
+            assert_eq!(plan.settings.member.bootstrap, !flag.starts_with("--discovery"), "{line}");
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::cli::input::values;
 use crate::duration;
 use crate::server::preflight::Check;
 use crate::server::{
-    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, Network, Retention, Scheme,
-    Services, Settings,
+    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, MemberSettings,
+    MembershipPolicy, Network, Retention, Scheme, Services, Settings,
 };
 
 const CLIENT_PORT: u16 = 2379;
@@ -108,22 +108,27 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     let listed = it.peers(name)?;
     let defaults = Settings {
         data_dir: default_dir.text.clone().into(),
-        has_data_in_member: true,
         etcd_wal_dir: flags.get("wal-dir").map(|given| given.text.clone().into()),
-        // etcd removes a member only on request, and down to the last.
-        dead_server_timeout_ms: 0,
-        min_voters: 1,
         listed,
-        is_managed: true,
-        confirm_moves: true,
-        confirm_joins: true,
-        retention: retention(flags)?,
-        quota_bytes: given_quota(flags).unwrap_or(0),
         etcd_monitoring: true,
-        flag_names: FLAG_NAMES,
         log_format: LogFormat::Json,
         log_keys: true,
         network: std::mem::take(&mut it.network),
+        member: MemberSettings {
+            has_data_in_member: true,
+            is_managed: true,
+            flag_names: FLAG_NAMES,
+            quota_bytes: given_quota(flags).unwrap_or(0),
+            retention: retention(flags)?,
+            membership: MembershipPolicy {
+                // etcd removes a member only on request, and down to the last.
+                dead_server_timeout_ms: 0,
+                min_voters: 1,
+                confirm_moves: true,
+                confirm_joins: true,
+            },
+            ..Settings::default().member
+        },
         ..Settings::default()
     };
     it.times()?;
