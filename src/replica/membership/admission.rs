@@ -1,27 +1,48 @@
 //! Decides whether a change of the members is allowed. Each rule stands here once, for requests of
 //! servers, operators, etcd's tools and the leader itself.
 //!
-//! - A new server is a learner first, so adding it cannot cost a quorum. Once it has caught up, it takes the vote
-//!   of a dead voter. Otherwise it is added, if no voter is failing and the quorum does not depend on it.
-//! - A dead voter that loses its vote becomes a learner. It keeps its data, and votes again if it returns.
-//! - A non-voter has the seat of a learner that waits for `MemberPromote`, which is refused while it has that
-//!   setting. A voter that gets the setting is demoted on the conditions of a removal.
-//! - A server joins only if it knows the format that the members use, or are about to use.
-//! - No server joins with the name of a living member, with a removed id, or at a barred URL.
-//! - A server with a reservation takes it when it joins.
-//! - At the limit of members, a new one displaces a dead non-voter that only might be a [standby](super::standby).
-//! - A server with a member's name and a new id has lost its disk. It replaces the old member in
-//!   one joint change, once it has caught up and the old member is not alive. A server that rejoins by itself replaces none.
-//! - A server with damaged data becomes a learner at its request, while no other member heals. With
-//!   `confirm-moves`, the cluster or the server's own files must list its address. Otherwise a damaged copy
-//!   of a directory could replace its original.
-//! - A voter is removed only if a majority is healthy before and after, and `min-voters` remain.
-//!   Force and `MemberRemove` ignore `min-voters`. A request to leave may promote a learner to keep that number.
+//! # Joining
+//!
+//! - A new server has no data, so a quorum that counted it could stall. It therefore joins as a learner.
+//! - An older release could not apply the log. A server joins only if it knows the format that the members use, or
+//!   are about to use.
+//! - A removed server may still run, and a supervisor may restart it with an empty directory. The leader refuses a
+//!   removed id, and a URL that `MemberRemove` has barred.
+//! - Two servers may be given one name by mistake. The second does not join while the first may be alive.
+//! - If `MemberAdd` or the bootstrap has reserved a member id for a server, the server takes that id when it joins.
+//! - If a seed's name does not resolve, the leader keeps dead non-voters, because one may be that
+//!   [standby](super::standby). A full cluster removes one to admit a new server.
+//!
+//! # Voting
+//!
+//! - If a voter is dead when a learner has caught up, the learner takes its vote. The dead voter becomes a learner: it
+//!   keeps its data, and votes again if it returns.
+//! - If no voter is dead, the learner becomes an additional voter, which may enlarge the quorum. It waits while a
+//!   voter is failing, since it may have come to replace that one. It also waits if the quorum would depend on it.
+//! - A leader of an older release would promote any learner. So a server with the setting `non-voter` gets the seat of
+//!   a learner that waits for `MemberPromote`, and that call is refused while the server has the setting.
+//! - A voter that restarts with `non-voter` is demoted on the conditions of a removal.
+//!
+//! # Replacing
+//!
+//! - A server with a member's name and a new id has lost its disk. Once it has caught up and the old member is not
+//!   alive, it replaces that member in one joint change.
+//! - A server that was removed for its silence rejoins by itself. If a member has its name by then, that member is
+//!   its replacement, so the server stays out.
+//! - A server with damaged data asks to become a learner. It waits while another member heals.
+//! - A damaged copy of a directory could replace its original in that way. So with `confirm-moves`, the cluster or the
+//!   server's own files must list the server's address.
+//!
+//! # Leaving
+//!
+//! - A living voter is removed only at its own request, or by `MemberRemove`. A dead one is removed at an operator's
+//!   request, or after `dead-server-timeout-ms`.
+//! - A removal needs a majority of the old voters and of the new ones. If either were unhealthy, the cluster would
+//!   stall in the joint configuration, so the removal waits.
+//! - Removals of dead voters could shrink a cluster until it survives no failure, so `min-voters` must remain. If a
+//!   voter asks to leave at that limit, a living learner takes its vote. Force and `MemberRemove` ignore the limit.
 //! - If a leaving voter would leave only two, a dead learner gets the third vote. Three voters need no larger
 //!   quorum than two, and that member can help to elect a leader as soon as it returns.
-//!
-//! A living voter is removed only at its own request, or by `MemberRemove`. A dead one is removed at an
-//! operator's request, or after `dead-server-timeout-ms`.
 
 use thiserror::Error;
 
@@ -219,7 +240,31 @@ pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
         change.reason =
             format!("{}, in the place of {}, which is dead", change.reason, view.name(dead));
     }
-    if fits(&change.target) { Ok(change) } else { Err(Refusal::TooManyMembers) }
+    if !fits(&change.target) {
+        return Err(Refusal::TooManyMembers);
+    }
+
+    assert_safe(view, &change.target);
+    Ok(change)
+}
+
+/// Asserts the rules that hold for every admitted change.
+///
+/// Callers also ask about changes that they do not propose: on a follower, in a joint configuration, or for a server
+/// that has joined already. So these rules compare `target` with the present configuration, and assume nothing of it.
+fn assert_safe(view: &View<'_>, target: &Configuration) {
+    let present = view.configuration;
+
+    // A leader hands over first, and its successor makes the change.
+    let keeps_vote = target.voters.contains(&view.local) || !present.voters.contains(&view.local);
+    assert!(keeps_vote, "a server takes its own vote: {target:?}");
+
+    for id in target.voters.difference(&present.voters) {
+        assert!(present.learners.contains(id), "{id} votes, but was no learner: {target:?}");
+    }
+    for id in target.members.keys().filter(|id| !present.contains(**id)) {
+        assert!(!present.has_removed(*id), "{id} joins after its removal: {target:?}");
+    }
 }
 
 fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
