@@ -1,5 +1,5 @@
 //! Defines the messages with which members compare their stores, and with which a server with
-//! damaged data asks to copy it from the others. `replica/apply/comparison.rs` and `replica/node/healing.rs`
+//! damaged data asks to copy it from the others. `replica/apply/comparison.rs` and `replica/membership/healing.rs`
 //! explain their use.
 
 use bytes::Bytes;

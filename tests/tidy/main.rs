@@ -8,7 +8,9 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use source::{Source, first_word, functions, has_code, in_crate, modules_named, names, root};
+use source::{
+    Source, collect_files, first_word, functions, has_code, in_crate, modules_named, names, root,
+};
 
 /// The most lines of code in a file, without blank lines, comments and its tests.
 const MAX_FILE_LINES: usize = 500;
@@ -369,6 +371,34 @@ fn no_file_names_a_path_of_one_machine() {
             }
         }
     }
+    assert_none(&faults);
+}
+
+/// A comment may leave out the first folders of a path, as in `node/status.rs`.
+#[test]
+fn the_files_that_comments_name_exist() {
+    let mut files = Vec::new();
+    collect_files(root(), &mut files);
+    let is_separator = |c: char| !c.is_alphanumeric() && !"_-./:".contains(c);
+    let is_checked = |word: &&str| {
+        let kinds = ["rs", "md", "proto", "py", "toml"];
+        let is_file = word.rsplit_once('.').is_some_and(|(_, kind)| kinds.contains(&kind));
+        is_file && !word.contains("://") && !word.starts_with("target/")
+    };
+
+    let (mut count, mut faults) = (0, Vec::new());
+    for source in Source::all() {
+        for (number, comment) in source.comments() {
+            let words = comment.split(is_separator).map(|word| word.trim_matches(['.', '/', ':']));
+            for path in words.filter(is_checked) {
+                count += 1;
+                if !files.iter().any(|file| file.ends_with(path)) {
+                    faults.push(source.fault(number, &format!("names `{path}`, which is no file")));
+                }
+            }
+        }
+    }
+    assert!(count > 50, "the paths are found");
     assert_none(&faults);
 }
 

@@ -22,8 +22,9 @@ impl Source {
     pub(crate) fn all() -> Vec<Source> {
         let (root, mut paths) = (root(), Vec::new());
         for top in ["src", "client", "sim", "tests", "benches", "build.rs"] {
-            collect_rust_files(&root.join(top), &mut paths);
+            collect_files(&root.join(top), &mut paths);
         }
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
         paths.sort();
         let mut sources: Vec<_> = paths.iter().map(|path| Source::read(root, path)).collect();
         let test_modules: Vec<_> = sources.iter().flat_map(Source::test_modules).collect();
@@ -56,6 +57,11 @@ impl Source {
     pub(crate) fn code_lines(&self) -> impl Iterator<Item = (usize, &str)> {
         let end = if self.is_test { 0 } else { first_test_line(&self.text) };
         self.lines().take(end).map(|(number, line)| (number, without_comment(line)))
+    }
+
+    /// Returns the comment of each line, or an empty text.
+    pub(crate) fn comments(&self) -> impl Iterator<Item = (usize, &str)> {
+        self.lines().map(|(number, line)| (number, &line[without_comment(line).len()..]))
     }
 
     /// Returns [`Self::code_lines`] as one text with the same line numbers.
@@ -100,18 +106,17 @@ pub(crate) fn in_crate(path: &str) -> String {
     format!("crate{}", path.split_once("src").expect("a crate has its code in `src`").1)
 }
 
-fn collect_rust_files(path: &Path, found: &mut Vec<PathBuf>) {
+/// Adds the files at or below `path`, without those that tools have generated.
+pub(crate) fn collect_files(path: &Path, found: &mut Vec<PathBuf>) {
     if path.is_file() {
-        if path.extension().is_some_and(|extension| extension == "rs") {
-            found.push(path.to_owned());
-        }
+        found.push(path.to_owned());
         return;
     }
     let Ok(entries) = fs::read_dir(path) else { return };
     for entry in entries {
         let path = entry.expect("a directory of the checkout can be listed").path();
-        if path.file_name().is_some_and(|name| name != "target" && name != "node_modules") {
-            collect_rust_files(&path, found);
+        if ![".git", "target", "node_modules"].iter().any(|name| path.ends_with(name)) {
+            collect_files(&path, found);
         }
     }
 }

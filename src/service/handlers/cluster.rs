@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`. `replica/node/seating.rs` explains how a change reaches the leader.
+//! `etcdserverpb.Cluster`. `replica/membership/seating.rs` explains how a change reaches the leader.
 
 use super::admin::removal;
 use crate::proto::etcdserverpb as pb;

@@ -1,4 +1,4 @@
-//! The codec of gRPC (`PROTOCOL-HTTP2.md` of the gRPC project).
+//! The codec of [gRPC over HTTP/2](https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
 //!
 //! A call is a stream of HTTP/2. Its request is HEADERS and DATA. Its response is HEADERS, DATA and
 //! trailing HEADERS with the status.
