@@ -25,6 +25,8 @@ jobs:
           - jepsen
           - model
           - soak
+          - idle
+          - large
           - mutations
           - fuzz FUZZ_SECONDS=120
     runs-on: ubuntu-24.04
