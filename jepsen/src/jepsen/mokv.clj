@@ -25,7 +25,7 @@
 (def workloads
   "Each has a client, the permissions that it needs, a checker, and a generator: a function that returns
   operations which write no key and no value below a number. With `:awaited?`, the faults go on until an
-  operation satisfies it."
+  operation satisfies it. Its servers also get `:server-flags`."
   {:register register/workload
    :delete   register/delete-workload
    :cas      register/cas-workload
@@ -56,12 +56,14 @@
 (defn mokv-test
   "Returns the test that the options of the command line describe."
   [{:keys [workload nemesis nemesis-interval nodes time-limit rate shards secure] :as opts}]
-  (let [{:keys [client permissions checker generator final-generator awaited?]} ((workloads workload) opts)
+  (let [{:keys [client permissions server-flags checker generator final-generator awaited?]}
+        ((workloads workload) opts)
         faults     (filter (comp (set nemesis) :name) nemesis/faults)
         operations #(gen/stagger (/ rate) (generator %))
         db         (db/->DB)]
     (merge tests/noop-test
            opts
+           {:server-flags server-flags}
            (when secure
              {:secrets (security/secrets), :permissions permissions, :nonserializable-keys [:secrets]})
            {:name      (str/join " " ["mokv" (name workload) (str/join "," (map name nemesis))
@@ -123,7 +125,7 @@
                         :nemesis     faults
                         :nodes       nodes
                         :concurrency (* threads-per-node (count nodes))
-                        :shards      shards
+                        :shards      (:shards opts shards)
                         :secure      secure)))))
 
 (def options
@@ -171,7 +173,10 @@
    [nil "--secure" "Turn on TLS and access control."]])
 
 (def options-of-all-tests
-  [[nil "--only-mixed" "Run only the workloads under mixed faults."]])
+  [[nil "--only-mixed" "Run only the workloads under mixed faults."]
+   [nil "--shards NUMBER" "The executors of a server in every test, instead of one and four in turn."
+    :parse-fn parse-long
+    :validate [pos? "must be positive"]]])
 
 (def options-of-serve
   "Jepsen's own default is every address, and its server asks for no login."

@@ -37,11 +37,17 @@
       :--start-join-addrs (str/join "," (map peer-address (:nodes test)))
       :--bootstrap-expect (count (:nodes test))
       :--shards           (:shards test)
+      (:server-flags test)
       (security/server-flags test))))
 
 (defn running? []
   (try (c/exec :pgrep :-x "mokv") true
        (catch RuntimeException _ false)))
+
+(defn damage-reports
+  "Returns how often the servers of this node have logged that they cannot use their data."
+  []
+  (parse-long (c/su (c/exec :bash :-c (str "grep -c 'the data is damaged' " log-file " || true")))))
 
 (defn stop!
   "Asks the server on this node to stop, and waits until it has."

@@ -72,21 +72,27 @@
 
 (defn- damage!
   "Overwrites a part of the log or of a snapshot. A server that refuses to start with that loses its disk,
-  as the runbook tells operators."
+  as the runbook tells operators.
+
+  A server reads neither a superseded snapshot nor the unused end of its log. So the fault has no effect
+  unless the server reports the damage."
   [test node]
   (c/su
     (cu/stop-daemon! "mokv" nil)
-    (let [file (->> (cu/ls-full db/data-dir)
-                    (filter #(re-find #"/(wal|snapshot)-[^.]*$" %))
-                    rand-nth)]
+    (let [reports (db/damage-reports)
+          file    (->> (cu/ls-full db/data-dir)
+                       (filter #(re-find #"/(wal|snapshot)-[^.]*$" %))
+                       rand-nth)]
       (c/exec :dd "if=/dev/urandom" (str "of=" file) "bs=1" (str "count=" damage-bytes)
               (str "seek=" (+ undamaged-bytes (rand-int damaged-range))) "conv=notrunc")
       (db/start! test node)
       (Thread/sleep 3000)
-      (if (db/running?)
-        [file :served]
-        (do (lose-disk! test node)
-            [file :refused])))))
+      (let [running?  (db/running?)
+            reported? (< reports (db/damage-reports))]
+        (when-not running?
+          (lose-disk! test node))
+        (cond-> {:file file, :running? running?}
+          (not reported?) (assoc :error "the server has reported no damage"))))))
 
 (defn- fill-disk! [_ _]
   (c/su (c/exec :bash :-c (str "cat /dev/zero > " db/data-dir "/ballast || true"))))

@@ -2,7 +2,8 @@
   "Writes pairs of keys, and watches them. Each operation resumes a watcher at the member of its thread.
 
   The acknowledged writes and all events form one log. Each response must be exactly the next part of that
-  log. So events are ordered, complete, sent once and in whole revisions, and progress passes no event."
+  log. So events are ordered, complete, sent once and in whole revisions, and progress passes no event.
+  A watcher that the servers' compaction has overtaken must be told so, and resumes after it."
   (:require [jepsen [checker :as checker]
                     [client :as client]
                     [generator :as gen]
@@ -14,6 +15,19 @@
 (def pairs 10)
 
 (def writes-per-watch 50)
+
+(def history-bytes
+  "The servers compact at this size, and keep half of it: between 1,000 and 2,000 writes."
+  "32Mi")
+
+(def writes-per-late-watch
+  "Watcher 0 resumes only after more writes than the history holds, so that it meets a compaction."
+  3000)
+
+(def final-rounds
+  "The watches that a watcher gets to reach the end of the log. The first may meet a compaction, and the
+  second the compaction that the last writes have caused."
+  3)
 
 (def watch-ms
   "The time for which an operation watches."
@@ -61,6 +75,11 @@
                 (or (< until after) (not= expected (:events response []))))]
     {:index index, :after after, :response response, :expected expected}))
 
+(defn- compacted?
+  "Returns whether an operation's watcher has met a compaction."
+  [op]
+  (some :compacted (:responses op)))
+
 (defn- checker []
   (reify checker/Checker
     (check [_ _ history _]
@@ -74,14 +93,15 @@
             end       (reduce max 0 (keys log))
             finished  (set (for [op watches, response (:responses op), :when (<= end (reached response))]
                              (:value op)))
+            complete? (and (seq events) (some :progress responses) (some compacted? watches))
             errors    {:wrong      (mapcat (partial wrong-responses log) watches)
                        :unwritten  (remove (comp possible second) known)
                        :ambiguous  (filter next (mapcat #(vals (group-by % known)) [first second]))
                        :unfinished (remove finished (range watchers))}]
         (assoc (update-vals errors #(vec (take 5 %)))
-               :valid?    (cond (some seq (vals errors))                       false
-                                (and (seq events) (some :progress responses)) true
-                                :else                                         :unknown)
+               :valid?    (cond (some seq (vals errors)) false
+                                complete?                true
+                                :else                    :unknown)
                :events    (count events)
                :progress  (count (filter :progress responses))
                :compacted (count (filter :compacted responses)))))))
@@ -89,10 +109,14 @@
 (defn workload [_]
   {:client          (Client. (atom {}) nil)
    :permissions     [[:read-write "watch/"] [:write "padding"]]
+   :server-flags    [:--history-bytes history-bytes]
    :checker         (checker)
+   :awaited?        compacted?
    :generator       (fn [first-value]
                       (for [x (iterate inc first-value)]
-                        (if (zero? (mod x writes-per-watch))
-                          {:f :watch, :value (rand-int watchers)}
-                          {:f :write, :value x})))
-   :final-generator (for [watcher (range watchers)] {:f :watch, :value watcher})})
+                        (cond (zero? (mod x writes-per-late-watch)) {:f :watch, :value 0}
+                              (zero? (mod x writes-per-watch))      {:f :watch, :value (rand-nth (range 1 watchers))}
+                              :else                                 {:f :write, :value x})))
+   :final-generator (->> (for [watcher (range watchers)] {:f :watch, :value watcher})
+                         (repeat final-rounds)
+                         (apply gen/phases))})
