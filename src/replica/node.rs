@@ -94,7 +94,7 @@ impl<R> Replica<R> {
             requests,
             applier,
             leadership: Leadership::new(id),
-            peers: Peers::new(id, config.latest_format),
+            peers: Peers::new(id, config.latest_format, config.profile.generation),
             persistence: Persistence::new(storage, config.snapshots, id, now_ms),
             capacity: Capacity::new(&config),
             deferral: deferral::Deferral::default(),

@@ -24,7 +24,7 @@ use super::output::Output;
 use super::report::Report;
 use crate::raft::Fitness;
 use crate::types::{
-    CertificateWarnings, Configuration, Format, LogRoom, NodeId, Profile, addresses,
+    Capability, CertificateWarnings, Configuration, Format, LogRoom, NodeId, Profile, addresses,
 };
 use reports::Questions;
 use udp::UdpWarning;
@@ -76,6 +76,8 @@ pub(crate) struct Peers {
     local: NodeId,
     /// The latest format that this server knows.
     latest_format: Format,
+    /// The generation of this server.
+    generation: u32,
     records: BTreeMap<NodeId, Peer>,
     /// A record may have a `room`. Otherwise the admission of a write looks up none.
     has_full_logs: bool,
@@ -89,11 +91,12 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(local: NodeId, latest_format: Format) -> Peers {
+    pub(crate) fn new(local: NodeId, latest_format: Format, generation: u32) -> Peers {
         let (records, questions, usage) = Default::default();
         Peers {
             local,
             latest_format,
+            generation,
             records,
             has_full_logs: false,
             epoch_ms: None,
@@ -214,9 +217,14 @@ impl Peers {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.format?)))
     }
 
-    /// Returns whether a peer has said that it knows a format, and this server knows it too.
-    pub(crate) fn knows(&self, id: NodeId, format: Format) -> bool {
-        self.format_of(id).unwrap_or(Format::FIRST).min(self.latest_format) >= format
+    /// Returns whether a peer has named a release with a capability, and this server has it too.
+    ///
+    /// This is also false for a new peer whose link or profile has not arrived yet.
+    pub(crate) fn knows(&self, id: NodeId, capability: Capability) -> bool {
+        let format = self.format_of(id).unwrap_or(Format::FIRST);
+        let generation = self.profile_of(id).map_or(0, |profile| profile.generation);
+
+        capability.is_in(format.min(self.latest_format), generation.min(self.generation))
     }
 
     /// Returns the latest format that all members know. Those that have not said count as `silent`.
@@ -340,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_format_that_precedes_gossip_is_kept_across_links() {
-        let (mut peers, id) = (Peers::new(NodeId(1), Format::LATEST), NodeId(2));
+        let (mut peers, id) =
+            (Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION), NodeId(2));
         peers.linked(id, Format::SEATED, 0);
         for links in [&[][..], &[id], &[]] {
             set_links(&mut peers, links);
@@ -351,7 +360,8 @@ mod tests {
 
     #[test]
     fn only_a_connected_peer_counts_as_an_earlier_release() {
-        let (mut peers, id) = (Peers::new(NodeId(1), Format::LATEST), NodeId(2));
+        let (mut peers, id) =
+            (Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION), NodeId(2));
         peers.set_connected(id, true);
         peers.linked(id, Format::METERED, 0);
         assert!(peers.is_of_generation_0(id), "it is too old to send a profile");
@@ -373,8 +383,28 @@ mod tests {
     }
 
     #[test]
+    fn a_capability_of_a_generation_is_known_from_the_profile_until_the_next_link() {
+        let (mut peers, id) =
+            (Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION), NodeId(2));
+        let known = |peers: &Peers| {
+            [Capability::Usage, Capability::Rejoining].map(|it| peers.knows(id, it))
+        };
+        assert_eq!(known(&peers), [false, false]);
+
+        peers.linked(id, Format::LATEST, 0);
+        assert_eq!(known(&peers), [true, false]);
+
+        peers.profile_received(id, Profile { generation: 2, ..Profile::default() });
+        assert_eq!(known(&peers), [true, true]);
+
+        // The peer has gone back to an earlier release.
+        peers.linked(id, Format::SEATED, 0);
+        assert_eq!(known(&peers), [false, false]);
+    }
+
+    #[test]
     fn only_the_latest_strangers_keep_their_records() {
-        let mut peers = Peers::new(NodeId(1), Format::LATEST);
+        let mut peers = Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION);
         let (member, gossiping) = (NodeId(2), NodeId(3));
         [member, gossiping].into_iter().for_each(|id| peers.linked(id, Format::LATEST, 0));
         set_links(&mut peers, &[member]);

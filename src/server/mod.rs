@@ -50,7 +50,7 @@ pub use crate::rpc::tls::{
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
 pub use crate::store::{LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT};
-pub use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
+pub use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, Release, host_and_port};
 pub use error::ServeError;
 pub use host::machine::memory_limit_bytes;
 pub use jwt::JwtConfig;

@@ -34,7 +34,7 @@ use thiserror::Error;
 
 use super::{
     AuthChange, Claim, Entry, EntryBuilder, EntryKind, Format, HEADER_BYTES, MAX_AUTH_CHANGE_BYTES,
-    Revision, UserId, Withdrawal,
+    Release, Revision, UserId, Withdrawal,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 
@@ -307,7 +307,7 @@ impl EntryBuilder {
             }
             Command::Upgrade(to) => {
                 format = [to.0];
-                (if *to > Format::AUTOMATIC { FINISH } else { UPGRADE }, &[][..], &format[..])
+                (if *to > Release::V0_3.format { FINISH } else { UPGRADE }, &[][..], &format[..])
             }
             Command::Lease(command) => {
                 let (kind, numbers) = command.encoding();

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::Release;
+
 /// A server's id: random, created at its first start, kept in its data directory. Never zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
@@ -48,11 +50,14 @@ impl Format {
     pub const SORTS_METERED: Format = Format(4);
     /// A member stops when a forced cluster answers that it has replaced the member's own.
     pub const SUCCEEDED: Format = Format(4);
-    /// The latest format to which a leader raises a cluster at once. A later one closes the way back to
-    /// the previous release, so it waits until the upgrade is finished.
-    pub const AUTOMATIC: Format = Format(3);
+    /// The latest format to which a leader raises a cluster at once. Each later one closes a way back, so it
+    /// waits until the upgrade is finished.
+    ///
+    /// This does not rise with a new format. An operator who has left an earlier upgrade unfinished would
+    /// otherwise lose that way back at the first restart.
+    pub const AUTOMATIC: Format = Release::V0_3.format;
     /// The latest format that this release knows.
-    pub const LATEST: Format = Format(4);
+    pub const LATEST: Format = Release::LATEST.format;
 }
 
 /// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.

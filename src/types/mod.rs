@@ -14,6 +14,7 @@ mod entry;
 mod founding;
 mod healing;
 mod id;
+mod release;
 mod roster;
 mod stored_log;
 mod succession;
@@ -38,6 +39,7 @@ pub use entry::{
 pub use founding::{Acceptor, Ballot, CopyState, FirstEntry};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, MAX_BUMPED_REVISION, NodeId, Revision, Term};
+pub use release::{Capability, Release};
 pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
     addresses, are_urls, host_and_port, overlap,

@@ -344,9 +344,7 @@ impl Seat {
 
 impl Profile {
     /// The [`generation`](Profile::generation) of this release.
-    pub const GENERATION: u32 = 2;
-    /// The first generation that joins again after its removal for silence.
-    pub const REJOINING_GENERATION: u32 = 2;
+    pub const GENERATION: u32 = super::Release::LATEST.generation;
 
     /// Returns whether a roster can hold the URLs.
     #[must_use]

@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_majority};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{Format, Printer, escape};
+use crate::server::Release;
 
 /// The least time in which a healthy member applies what is committed, and an election ends.
 const SETTLE_LIMIT: Duration = Duration::from_secs(1);
@@ -21,17 +22,17 @@ const NON_VOTER: &str = "non-voter";
 /// The share of the memory limit at which the alert `MokvMemoryFilling` fires.
 const FILLING_PERCENT: u64 = 80;
 
-/// The last release before the latest store format. `WAY BACK` and `can_go_back` concern only this one.
-const WAY_BACK_RELEASE: &str = "0.3.0";
-
-const STATUS_HELP: &str = "\
+fn status_help() -> String {
+    let (way_back, always) =
+        (Release::WAY_BACK.version, Release::first_with(Release::LATEST.format).version);
+    format!("\
 Asks every endpoint, and every member those know of. Through a tunnel or port-forward, an \
 unreachable member counts as healthy if it answers the leader and has stored the committed log.
 
 Output:
   table  a line a member; one that does not answer says so (the default)
   plain  the same, tab-separated, without header and last column
-  json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
+  json   a list of {{\"endpoint\", \"error\", \"status\"}}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
          snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format,
          can_go_back and clock_skew_ms; revision and keys are null during a recovery;
@@ -40,8 +41,8 @@ Output:
          ahead (negative if behind), and null below one second; certificate_warnings is a list,
          and absent if it is empty
 
-WAY BACK is open while a member can be downgraded to 0.3.0; `mokv upgrade finish` closes it.
-A rollback to 0.4.0 or later is always possible.
+WAY BACK is open while a member can be downgraded to {way_back}; `mokv upgrade finish` closes it.
+A rollback to {always} or later is always possible.
 
 Slow disks or links, clock skew, expiring certificates and waiting restored members are only warnings on stderr. The lag of each non-voter is there too.
 
@@ -49,11 +50,12 @@ Exits with 4 when no member answers. Exits with 1, and names the cause, when a m
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
 NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need. \
 The same holds while members of a cluster that --force-new-cluster has replaced keep running, \
-or a second cluster answers at the address of a seed or a member.";
+or a second cluster answers at the address of a seed or a member.")
+}
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
-#[command(after_help = STATUS_HELP)]
+#[command(after_help = status_help())]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -421,13 +423,14 @@ fn store_format(status: &Status) -> Option<u32> {
     (status.latest_store_format > 0 && !may_be_higher).then_some(status.store_format)
 }
 
-/// Returns whether [`WAY_BACK_RELEASE`] opens a member's data directory, if the member knows that.
-fn can_go_back(status: &Status) -> Option<bool> {
-    let is_finished = store_format(status)? == status.latest_store_format;
+/// Returns whether a release opens a member's data directory, if the member knows that.
+fn can_go_back_to(release: Release, status: &Status) -> Option<bool> {
+    let (stored, known) = (store_format(status)?, u32::from(release.format.0));
     match &*status.oldest_release {
-        // A member of 0.4.0 reports only its format.
-        "" => is_finished.then_some(false),
-        oldest => Some(oldest == WAY_BACK_RELEASE),
+        // A member of 0.4.0 reports only its formats. They do not show all that keeps an earlier release out.
+        "" if stored > known => Some(false),
+        "" => (status.latest_store_format <= known).then_some(true),
+        oldest => Some(release.opens(oldest)),
     }
 }
 
@@ -449,7 +452,7 @@ fn status_row((endpoint, answer): &Answer) -> [String; 10] {
             s.applied_index.to_string(),
             if s.recovering { dash() } else { s.keys.to_string() },
             escape(s.version.as_bytes()).into_owned(),
-            can_go_back(s)
+            can_go_back_to(Release::WAY_BACK, s)
                 .map_or("-", |is_open| if is_open { "open" } else { "closed" })
                 .to_owned(),
         ],
@@ -483,7 +486,7 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 clock_skew_ms: Some(s.clock_skew_ms).filter(|ms| *ms != 0),
                 slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
                 store_format: store_format(s),
-                can_go_back: can_go_back(s),
+                can_go_back: can_go_back_to(Release::WAY_BACK, s),
                 certificate_warnings: &s.certificate_warnings,
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
@@ -581,29 +584,41 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_leads_to_the_release_before_the_latest_format() {
-        let formats = crate::server::preflight::known_formats();
-        assert!(
-            formats.iter().any(|format| matches!(format, ("store", _, 4))),
-            "a new format changes WAY_BACK_RELEASE, the help, and `Replica::oldest_release`"
-        );
-        assert!(STATUS_HELP.contains(&format!("downgraded to {WAY_BACK_RELEASE};")));
-    }
-
-    #[test]
-    fn the_table_says_whether_the_way_back_is_open() {
+    fn the_way_back_is_judged_for_members_of_any_release() {
+        let (open, closed) = (Some(true), Some(false));
         for (formats, oldest, recovering, expected) in [
-            ((3, 4), "0.3.0", false, "open"),
-            ((3, 4), "0.4.0", false, "closed"),
-            ((4, 4), "0.4.0", true, "closed"),
-            ((0, 4), "0.3.0", true, "-"),
-            ((4, 4), "", false, "closed"),
-            ((3, 4), "", false, "-"),
-            ((0, 0), "", false, "-"),
+            ((3, 4), "0.3.0", false, [open, open]),
+            ((3, 4), "0.4.0", false, [closed, open]),
+            ((4, 4), "0.4.0", true, [closed, open]),
+            ((0, 4), "0.3.0", true, [None, None]),
+            ((4, 4), "", false, [closed, open]),
+            ((3, 4), "", false, [None, open]),
+            ((0, 0), "", false, [None, None]),
+            ((4, 99), "0.4.0", false, [closed, open]),
+            ((99, 99), "99.0.0", false, [closed, closed]),
         ] {
             let status = status(|it| {
                 it.oldest_release = oldest.to_owned();
                 ((it.store_format, it.latest_store_format), it.recovering) = (formats, recovering);
+            });
+            let found =
+                [Release::V0_3, Release::V0_4].map(|release| can_go_back_to(release, &status));
+            assert_eq!(found, expected, "{formats:?}, {oldest}");
+        }
+    }
+
+    #[test]
+    fn the_table_says_whether_the_way_back_is_open() {
+        for (oldest, recovering, expected) in [
+            (Release::WAY_BACK, false, "open"),
+            (Release::LATEST, false, "closed"),
+            (Release::WAY_BACK, true, "-"),
+        ] {
+            let status = status(|it| {
+                it.oldest_release = oldest.version.to_owned();
+                it.store_format = oldest.format.0.into();
+                it.latest_store_format = Release::LATEST.format.0.into();
+                it.recovering = recovering;
             });
             assert_eq!(status_row(&("a:1".to_owned(), Ok(status)))[9], expected);
         }

@@ -177,7 +177,7 @@ impl<R> Applier<R> {
             let asked = cx
                 .peers
                 .other_members(cx.raft.configuration())
-                .filter(|id| cx.peers.knows(*id, latest));
+                .filter(|id| cx.peers.format_of(*id) >= Some(latest));
             asked.for_each(|to| cx.output.send(to, PeerMessage::Poll(number)));
             let ends_ms = now_ms + POLL_MS.max(cx.raft.timing().settle_ms());
             Poll { number, ends_ms, replied: BTreeSet::new() }

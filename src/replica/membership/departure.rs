@@ -33,7 +33,7 @@ use crate::replica::action::{Action, Ending, Event};
 use crate::replica::advice::Caveat;
 use crate::replica::config::{MAX_MEMBERS, Rejoin};
 use crate::replica::message::PeerMessage;
-use crate::types::{Format, NodeId, Profile, ServerInfo, StateRequest};
+use crate::types::{Capability, NodeId, ServerInfo, StateRequest};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
 /// lost its connections.
@@ -439,10 +439,10 @@ fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
 
 fn send_removal_notice<R>(to: NodeId, cx: &mut Scope<'_, R>) {
     let notice = match (Removal::of(to, cx), cx.peers.profile_of(to)) {
-        (Removal::Expelled, _) if cx.peers.knows(to, Format::SEATED) => PeerMessage::Expelled,
-        (Removal::TimedOut, Some(profile))
-            if profile.generation >= Profile::REJOINING_GENERATION =>
-        {
+        (Removal::Expelled, _) if cx.peers.knows(to, Capability::Expulsion) => {
+            PeerMessage::Expelled
+        }
+        (Removal::TimedOut, _) if cx.peers.knows(to, Capability::Rejoining) => {
             PeerMessage::TimedOut
         }
         // Its release is not known yet. The notice is repeated.

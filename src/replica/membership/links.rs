@@ -10,7 +10,7 @@ use crate::gossip::State;
 use crate::raft::Raft;
 use crate::replica::config::{Config, Presence};
 use crate::replica::message::PeerMessage;
-use crate::types::{Format, NodeId};
+use crate::types::{Capability, NodeId};
 
 /// The rule by which this server dials others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,8 @@ impl Links {
     pub(crate) fn introduce<R>(self, peer: NodeId, cx: &mut Scope<'_, R>) {
         // Another copy must not take this one for its original, and dial that.
         let is_urgent = self == Links::Displaced && cx.peers.format_of(peer).is_none();
-        if cx.peers.is_connected(peer) && (is_urgent || cx.peers.knows(peer, Format::SEATED)) {
+        if cx.peers.is_connected(peer) && (is_urgent || cx.peers.knows(peer, Capability::Profiles))
+        {
             cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
         }
     }

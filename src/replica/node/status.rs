@@ -14,7 +14,7 @@ use crate::replica::report::{MemberProgress, Report};
 use crate::replica::status::{Alarms, Contents, Role, ServerView, Slowness, Status};
 use crate::storage::Storage;
 use crate::store::{Store, StoreReads, Version};
-use crate::types::{Configuration, Format, Lease, Member, NodeId, QuotaState, Timing};
+use crate::types::{Configuration, Format, Lease, Member, NodeId, QuotaState, Release, Timing};
 use crate::{gossip, raft};
 
 /// The size of the unapplied writes that cannot change the cost of a transaction by much.
@@ -225,9 +225,11 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn oldest_release(&self) -> &'static str {
         let configurations = [self.raft.snapshot_configuration(), self.raft.configuration()];
-        let is_readable = self.stored_format() <= Format::AUTOMATIC
+        let suits_0_3 = !self.config.is_in_member_dir
             && configurations.iter().all(|it| it.roster.allows_downgrade());
-        if is_readable && !self.config.is_in_member_dir { "0.3.0" } else { "0.4.0" }
+        let oldest = if suits_0_3 { Release::V0_3 } else { Release::V0_4 };
+
+        Release::first_with(self.stored_format().max(oldest.format)).version
     }
 
     /// Returns the latest format that this server knows.

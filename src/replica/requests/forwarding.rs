@@ -29,7 +29,7 @@ use crate::replica::flow::Route;
 use crate::replica::message::{PeerMessage, Place, Proposal, Receipt};
 use crate::replica::output::Output;
 use crate::store::{Applied, Effect};
-use crate::types::{BatchId, Format, Index, NodeId, Revision};
+use crate::types::{BatchId, Capability, Format, Index, NodeId, Revision};
 
 /// The most origins that a leader remembers: many processes of each member.
 const MAX_ORIGINS: usize = 256;
@@ -254,7 +254,7 @@ pub(super) fn tell_places<R>(
         if let Waiter::Forwarded { from, id, placement, .. } = waiter
             && (*placement == Placement::Named
                 || format >= Format::VERSIONED
-                || cx.peers.knows(*from, Format::VERSIONED))
+                || cx.peers.knows(*from, Capability::Places))
         {
             cx.raft.await_commit(*from, place.index);
             if std::mem::replace(placement, Placement::Known) == Placement::Untold {

@@ -22,7 +22,7 @@ use crate::service::{
     Api, Code, Credential, Error, KeyCall, Limits, Method, Page, Quirk, Source, TxnLimits,
     UserAgent,
 };
-use crate::types::Format;
+use crate::types::{Format, Release};
 
 /// What a request asks for.
 pub(super) enum Route {
@@ -148,9 +148,10 @@ fn backup_format(headers: &HeaderMap, may_be_own: bool) -> Result<Option<Format>
     if !headers.get("mokv-backup-format").map_or(may_be_own, |format| format == "mokv") {
         return Ok(None);
     }
-    let Some(stated) = headers.get("mokv-store-format") else { return Ok(Some(Format::AUTOMATIC)) };
+    let oldest = Release::V0_3.format;
+    let Some(stated) = headers.get("mokv-store-format") else { return Ok(Some(oldest)) };
     let format = stated.to_str().ok().and_then(|text| text.parse().ok()).map(Format);
-    format.filter(|format| *format >= Format::AUTOMATIC).map(Some).ok_or_else(|| {
+    format.filter(|format| *format >= oldest).map(Some).ok_or_else(|| {
         Error::MalformedHeader(format!("mokv-store-format is {stated:?}; give 3 to 255"))
     })
 }

@@ -6,7 +6,7 @@ use crate::storage::{
     CrashDisk, DiskOp, Identity, RecoveryError, Storage, WAL_VERSION, file_versions,
 };
 use crate::types::{
-    ClusterId, Command, Entry, EntryBuilder, EntryKind, Format, Index, NodeId, Term,
+    ClusterId, Command, Entry, EntryBuilder, EntryKind, Format, Index, NodeId, Release, Term,
 };
 
 fn entry(index: u64, command: &Command) -> Entry {
@@ -32,8 +32,8 @@ fn versions(disk: &CrashDisk) -> Vec<u32> {
 #[test]
 fn no_crash_leaves_a_finished_upgrade_in_a_log_that_earlier_releases_open() {
     for (done, seed) in (0..=2).flat_map(|done| (0..20).map(move |seed| (done, seed))) {
-        let (mut disk, ops) = upgrading(Format::AUTOMATIC, Format::LATEST);
-        assert_eq!((versions(&disk), ops.len()), (vec![2], 2));
+        let (mut disk, ops) = upgrading(Release::WAY_BACK.format, Format::LATEST);
+        assert_eq!((versions(&disk), ops.len()), (vec![WAL_VERSION - 1], 2));
         ops[..done].iter().for_each(|op| disk.execute(op));
         let mut prng = Prng::new(seed);
         if let Some(op) = ops.get(done) {
@@ -44,7 +44,18 @@ fn no_crash_leaves_a_finished_upgrade_in_a_log_that_earlier_releases_open() {
         let found = Storage::recover(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
         let is_closed = versions(&disk) == [WAL_VERSION];
         assert!(found.entries.len() == 1 && done < 2 || is_closed && found.entries.len() == 2);
-        assert_eq!(found.storage.log_format(), is_closed.then_some(Format::LATEST));
+        assert_eq!(found.storage.log_format() == Some(Format::LATEST), is_closed);
+    }
+}
+
+#[test]
+fn released_formats_keep_their_versions() {
+    for (format, version, named) in [(2, 2, None), (3, 2, None), (4, 3, Some(Format(4)))] {
+        let (mut disk, ops) = upgrading(Format::VERSIONED, Format(format));
+        ops.iter().for_each(|op| disk.execute(op));
+
+        let found = Storage::open(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
+        assert_eq!((versions(&disk), found.storage.log_format()), (vec![version], named));
     }
 }
 

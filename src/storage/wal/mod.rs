@@ -44,7 +44,7 @@
 //! crash could leave the end of the old log without its beginning.
 //!
 //! **Upgrade.** Before the first entry that finishes an upgrade, the header of the last segment is
-//! written again with version 3, so that earlier releases refuse the log. It lies in one sector.
+//! written again with that format's version, so that earlier releases refuse the log. It lies in one sector.
 //!
 //! [`mod@replay`] describes recovery, [`scrub`] the removal of damaged segments, and [`first_version`] the logs of the first release.
 
@@ -62,7 +62,7 @@ use bytes::Bytes;
 
 use self::block::{ALIGN_BYTES, MAX_BLOCK_BYTES, Place};
 use self::extent::Extents;
-use self::segment::{PACKED_VERSION, SegmentHeader, VERSION_FORMAT};
+use self::segment::{PACKED_VERSION, SegmentHeader, version_for};
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 use crate::types::{Entry, Format, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
 
@@ -214,15 +214,17 @@ impl Wal {
     /// Returns the format that a reader must know, if the log has ever had an upgrade beyond
     /// [`Format::AUTOMATIC`].
     pub(super) fn format(&self) -> Option<Format> {
-        (self.header.version == WAL_VERSION).then_some(VERSION_FORMAT)
+        self.header.format()
     }
 
     /// Appends consecutive entries. They replace all existing entries from their first index on.
     pub(super) fn append(&mut self, entries: &[Entry], ops: &mut Vec<DiskOp>) {
         self.check_append(entries);
-        if self.format().is_none() && entries.iter().any(|it| it.upgrade() >= Some(VERSION_FORMAT))
+        if self.header.version < WAL_VERSION
+            && let Some(format) = entries.iter().filter_map(Entry::upgrade).max()
+            && version_for(format) > self.header.version.max(PACKED_VERSION)
         {
-            self.header.version = WAL_VERSION;
+            self.header.version = version_for(format);
             let file = FileName::Segment(self.header.id);
             ops.push(DiskOp::WriteDurable(BlockWrite::new(file, 0, vec![self.header.encode()])));
         }

@@ -17,20 +17,19 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::first_version;
-use crate::types::{Format, NodeId};
+use crate::types::{Format, NodeId, Release};
 
 /// The id of a segment. Ids are consecutive and never reused, but files are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId(pub u64);
 
 const MAGIC: u32 = 0x6773_6b6d; // "mksg"
-/// The version of new segments, until the log has an upgrade beyond [`Format::AUTOMATIC`].
+/// The version of new segments, until the log has an upgrade beyond [`PACKED_FORMAT`].
 pub(super) const PACKED_VERSION: u32 = 2;
-/// The version from then on. It has the same layout, but keeps out the releases that would replay any
-/// upgrade.
-pub const VERSION: u32 = 3;
-/// The format of the store that introduced that version.
-pub(super) const VERSION_FORMAT: Format = Format(4);
+/// The latest format of the store in a log of that version.
+const PACKED_FORMAT: Format = Release::V0_3.format;
+/// The latest version.
+pub const VERSION: u32 = version_for(Format::LATEST);
 const HEADER_BYTES: usize = 48;
 
 /// The header of a segment.
@@ -60,7 +59,22 @@ impl SegmentId {
     }
 }
 
+/// Returns the version of a log that has had an upgrade to `format`.
+///
+/// Each format beyond [`PACKED_FORMAT`] has its own version, with the same layout. Release 0.3.0 would otherwise replay
+/// any upgrade. Later releases refuse a log with an unknown upgrade, even an uncommitted one, and the version lets the
+/// status say so.
+pub(super) const fn version_for(format: Format) -> u32 {
+    PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
+}
+
 impl SegmentHeader {
+    /// Returns the format that a reader must know, if the version names one.
+    pub(super) fn format(&self) -> Option<Format> {
+        let later = self.version.saturating_sub(PACKED_VERSION) as u8;
+        (later > 0).then_some(Format(PACKED_FORMAT.0 + later))
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let mut header = BytesMut::with_capacity(HEADER_BYTES);
         header.put_u32_le(0);

@@ -4,7 +4,7 @@ use std::fs;
 
 use mokv::service::Method;
 use mokv::storage::snapshot_format;
-use mokv::types::Format;
+use mokv::types::{Format, Release};
 use mokv_client::etcdserverpb::SnapshotResponse;
 use mokv_test_support::auth;
 use mokv_test_support::cli::{self, at};
@@ -26,7 +26,7 @@ async fn the_way_back_is_open_until_all_members_answer_a_finish() {
     }
     cluster.wait_for_voters(&[0, 1, 2]).await;
     wait_for_way_back(&cluster, true).await;
-    assert_eq!(backup_format(&cluster).await, Format::AUTOMATIC);
+    assert_eq!(backup_format(&cluster).await, Release::V0_3.format);
     let leader = cluster.leader().await;
     let (follower, silent) = (cluster.nodes[(leader + 1) % 3].rpc_addr.clone(), (leader + 2) % 3);
     cluster.kill(silent);
@@ -66,16 +66,16 @@ async fn a_restored_cluster_has_the_format_of_its_backup_and_a_new_one_the_lates
 }
 
 #[tokio::test]
-async fn a_client_gets_the_backup_format_that_it_states_or_that_of_the_previous_release() {
+async fn a_client_gets_the_backup_format_that_it_states_or_that_of_release_0_3() {
     let cluster = Cluster::start(1).await;
     let (own, stated) = (("mokv-backup-format", "mokv"), |format| ("mokv-store-format", format));
     let released = ("user-agent", "tonic/0.14.2");
     for (headers, expected) in [
         (&[][..], Ok(None)),
-        (&[released], Ok(Some(Format::AUTOMATIC))),
+        (&[released], Ok(Some(Release::V0_3.format))),
         (&[released, ("mokv-backup-format", "etcd")], Ok(None)),
-        (&[own], Ok(Some(Format::AUTOMATIC))),
-        (&[own, stated("3")], Ok(Some(Format::AUTOMATIC))),
+        (&[own], Ok(Some(Release::V0_3.format))),
+        (&[own, stated("3")], Ok(Some(Release::V0_3.format))),
         (&[own, stated("255")], Ok(Some(Format::LATEST))),
         (&[own, stated("2")], Err(())),
         (&[own, stated("new")], Err(())),
