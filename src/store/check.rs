@@ -86,14 +86,34 @@ pub fn is_known_in(format: Format, command: &Command) -> bool {
     match command {
         Command::Set { .. } | Command::Delete { .. } => true,
         _ if format < Format::LARGE && command.txn().is_some_and(is_large) => false,
-        Command::Txn(request) if format == Format::VERSIONED => {
-            longest_start(request) <= MAX_KEY_BYTES
+        Command::Txn(request) => {
+            format >= first_format(request)
+                && (format >= Format::METERED || longest_start(request) <= MAX_KEY_BYTES)
         }
-        Command::Txn(_) | Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
+        Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
         Command::Claim(_) | Command::Withdraw(_) | Command::Batch(_) => format >= Format::CLAIMED,
         Command::Lease(_) => format >= Format::LEASED,
-        Command::Auth(_) | Command::By(..) | Command::SetBy { .. } => format >= Format::GUARDED,
+        Command::Auth(_) | Command::SetBy { .. } => format >= Format::GUARDED,
+        Command::By(_, command) => format >= Format::GUARDED && is_known_in(format, command),
     }
+}
+
+/// Returns the first format that has all operations of a transaction and of those in it.
+///
+/// An older member would decode a new kind of operation as an empty one, and decide differently. So the match has no
+/// wildcard: a new kind must name its format here.
+fn first_format(request: &TxnRequest) -> Format {
+    let operations = request.success.iter().chain(&request.failure);
+    let formats =
+        operations.filter_map(|operation| operation.request.as_ref()).map(
+            |request| match request {
+                Request::RequestRange(_)
+                | Request::RequestPut(_)
+                | Request::RequestDeleteRange(_) => Format::VERSIONED,
+                Request::RequestTxn(txn) => first_format(txn),
+            },
+        );
+    formats.fold(Format::VERSIONED, Format::max)
 }
 
 /// Returns the length of the longest key at which a range of a transaction begins.

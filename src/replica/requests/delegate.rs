@@ -16,7 +16,7 @@ use crate::replica::failure::Failure;
 use crate::replica::message::PeerMessage;
 use crate::replica::output::Output;
 use crate::replica::peers::Peers;
-use crate::store::{Applied, Effect, Store};
+use crate::store::{Applied, Effect, Store, is_known_in};
 use crate::types::{
     Command, CommandError, Commands, Format, LeaseCommand, LogRoom, MAX_TXN_BYTES, NodeId,
     response_bytes,
@@ -45,7 +45,9 @@ impl<R> Requests<R> {
         let has_room = needed_room(store, command) <= peers.room_of(leader).min(LogRoom::Deletes);
         let is_open =
             store.format() >= Format::METERED && self.writes.forwarded.len() < MAX_DELEGATED;
-        (has_room && is_open).then_some(leader)
+
+        // The leader does not check the format of a delegated command.
+        (has_room && is_open && is_known_in(store.format(), command)).then_some(leader)
     }
 
     /// Sends the command of a client to the leader.

@@ -65,6 +65,13 @@ fn the_charge_does_not_depend_on_what_a_member_has_freed() {
 }
 
 #[test]
+fn a_command_of_a_user_needs_the_format_of_that_command() {
+    let claim = Command::Claim(Box::default()).by(crate::types::UserId(1));
+    assert!(!is_known_in(Format::GUARDED, &claim));
+    assert!(is_known_in(Format::CLAIMED, &claim));
+}
+
+#[test]
 fn a_range_may_begin_after_the_longest_key() {
     let longest = "k".repeat(MAX_KEY_BYTES);
     let range = RangeRequest { key: format!("{longest}\0").into(), ..prefix() };
