@@ -28,7 +28,7 @@ use mokv::replica::startup::{
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, RecoveryError};
-use mokv::types::{Format, NodeId, Profile, Revision, Seat, SnapshotMeta, Timing};
+use mokv::types::{Format, NodeId, Profile, Release, Revision, Seat, SnapshotMeta, Timing};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
 const HEAL_TIMEOUT_MS: u64 = 10_000;
@@ -370,7 +370,7 @@ impl Host {
             cluster_name: self.cluster_name.to_owned(),
             advertise_rpc_addr: format!("{}:8400", self.name()),
             start_join_addrs: self.join_addrs.clone(),
-            has_data_in_member: plan.is_managed() && self.latest_format == Format::LATEST,
+            has_data_in_member: plan.is_managed() && self.latest_format >= Release::V0_4.format,
             bootstrap,
             bootstrap_expect,
             restore_expect: self.restore_expect,

@@ -10,7 +10,7 @@ use std::fmt;
 
 use crate::speeds::Speeds;
 use mokv::prng::Prng;
-use mokv::types::Format;
+use mokv::types::{Format, Release};
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
@@ -403,7 +403,7 @@ impl Plan {
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
             check_interval_ms: 5_000,
-            old_format: Format([1, 0, 3, 2, 3][(seed % 5) as usize]),
+            old_format: Format([1, 0, Release::WAY_BACK.format.0, 2, 3][(seed % 5) as usize]),
             finish_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
             non_voters: [0, 0, 0, 0, 0, 1, 1, 2][(seed / 3 % 8) as usize],
             has_priorities: seed % 13 > 9,
@@ -461,7 +461,7 @@ impl Plan {
     /// Returns whether the servers begin with the release to which they can go back.
     #[must_use]
     pub fn can_go_back(&self) -> bool {
-        self.has(Fault::Upgrade) && self.old_format == Format::AUTOMATIC
+        self.has(Fault::Upgrade) && self.old_format >= Format::AUTOMATIC
     }
 
     /// Returns whether `fault` is enabled.

@@ -8,6 +8,7 @@ mod access;
 mod ahead;
 mod answers;
 mod calls;
+mod capabilities;
 mod clusters;
 mod completeness;
 mod copies;
@@ -34,6 +35,7 @@ use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
 use access::Access;
 use answers::Answers;
+use capabilities::Capabilities;
 use clusters::{Directory, Genesis};
 pub(crate) use clusters::{Point, of_copy};
 use durability::Durability;
@@ -48,7 +50,8 @@ use mokv::raft::{Message, Outline, ReadyNumber, RoleName};
 use mokv::replica::{PeerMessage, Persist, Replica};
 use mokv::store::StateHash;
 use mokv::types::{
-    ClusterId, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision, SnapshotMeta,
+    ClusterId, Configuration, Entry, EntryKind, Format, HardState, Index, NodeId, Revision,
+    SnapshotMeta,
 };
 use monotonic::Monotonic;
 use removed::Removed;
@@ -109,6 +112,7 @@ pub(super) struct Watch {
     directories: BTreeMap<NodeId, Directory>,
     /// The directories of all servers that have joined a cluster.
     used: BTreeSet<Directory>,
+    capabilities: Capabilities,
 }
 
 /// The records of one cluster.
@@ -239,6 +243,11 @@ impl Watch {
         self.own.configurations.starts(id, meta, &[]);
     }
 
+    /// Notes the release of server `id`, which makes a link.
+    pub(super) fn links(&mut self, id: NodeId, format: Format, generation: u32) {
+        self.capabilities.links(id, format, generation);
+    }
+
     /// Checks a message of server `id` to `to`.
     pub(super) fn sends<R>(
         &mut self,
@@ -247,6 +256,8 @@ impl Watch {
         message: &PeerMessage,
         replica: &Replica<R>,
     ) {
+        self.hold(Property::Messages, self.capabilities.sends(to, message));
+
         let PeerMessage::Raft(message) = message else { return };
         let kept = match message {
             Message::Appended { match_index, term } => {

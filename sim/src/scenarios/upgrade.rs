@@ -3,9 +3,9 @@
 use super::cluster::Cluster;
 use crate::plan::{Fault, Founding, Plan};
 use mokv::replica::Finishing;
-use mokv::types::Format;
+use mokv::types::{Format, Release};
 
-const OLD: Format = Format::AUTOMATIC;
+const OLD: Format = Release::WAY_BACK.format;
 const NEW: Format = Format::LATEST;
 /// The time after which the leader finishes the upgrade, where it does.
 const DAY_MS: u64 = 200_000;
@@ -24,6 +24,43 @@ fn members_go_back_and_old_servers_join_until_the_upgrade_is_finished() {
     let follower = cluster.followers()[0];
     finish(&mut cluster, follower);
     assert!((0..4).all(|at| !cluster.world.may_go_back(at)));
+}
+
+#[test]
+fn each_member_reports_the_way_back_that_its_disk_has() {
+    let assert_reports = |cluster: &mut Cluster, is_open: bool| {
+        for at in 0..3 {
+            let oldest = cluster.replica(at).oldest_release();
+            assert_eq!(Release::WAY_BACK.opens(oldest), is_open, "n{} names {oldest}", at + 1);
+            assert_eq!(cluster.world.may_go_back(at), is_open);
+        }
+    };
+    let mut cluster = upgraded(None);
+    assert_reports(&mut cluster, true);
+
+    // Each member goes back, and then forward again.
+    for (format, at) in [OLD, NEW].into_iter().flat_map(|format| (0..3).map(move |at| (format, at)))
+    {
+        install(&mut cluster, at, format);
+        cluster.write(at, 0);
+        assert_reports(&mut cluster, true);
+    }
+
+    // An upgrade in the log closes the way back before it is committed.
+    cluster.run_for(3_000);
+    let leader = cluster.leader();
+    ask(&mut cluster, leader);
+    cluster.run_for(100);
+    cluster.cut_off(leader, true);
+    assert_eq!(ask(&mut cluster, leader), Finishing::Asked);
+    cluster.run_for(100);
+    assert_eq!(cluster.replica(leader).store().format(), OLD);
+    assert!(!cluster.world.may_go_back(leader));
+    assert!(!Release::WAY_BACK.opens(cluster.replica(leader).oldest_release()));
+
+    cluster.cut_off(leader, false);
+    finish(&mut cluster, leader);
+    assert_reports(&mut cluster, false);
 }
 
 #[test]

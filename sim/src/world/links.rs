@@ -105,10 +105,9 @@ impl World {
                 let input = Input::Replica(replica::Input::LinkUp(peer));
                 self.plan_event(round_trip_us, Event::Arrive { host, life: Some(life), input });
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
-                let input = Input::Replica(replica::Input::PeerLinked(
-                    from,
-                    self.hosts[host].latest_format,
-                ));
+                let format = self.hosts[host].latest_format;
+                self.watch.links(from, format, self.hosts[host].generation);
+                let input = Input::Replica(replica::Input::PeerLinked(from, format));
                 let (host, life) = (to.host, Some(to.life));
                 self.plan_event(round_trip_us, Event::Arrive { host, life, input });
             }

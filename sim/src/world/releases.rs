@@ -1,6 +1,6 @@
 //! Chooses the release of each process, as an operator does who upgrades, goes back and finishes.
 //!
-//! Servers of format 3 found their cluster. Each later start has either release, until the faults end. A disk
+//! Servers of format 3 or a later one found their cluster. Each later start has either release, until the faults end. A disk
 //! in the new format gets the new one. Earlier formats have no way back: their founders
 //! are upgraded at their first restart.
 
@@ -45,7 +45,7 @@ impl World {
 
     /// Returns whether the previous release opens a disk. It must, until the upgrade may be finished.
     pub(crate) fn may_go_back(&mut self, at: usize) -> bool {
-        let opens = opens_in_previous_release(self.hosts[at].disk.files());
+        let opens = opens_in(self.plan.old_format, self.hosts[at].disk.files());
         if !opens && self.rollout == Rollout::Open {
             let detail = format!("n{} cannot go back, and no upgrade was finished", at + 1);
             self.report(Property::Recovery, detail);
@@ -65,10 +65,12 @@ impl World {
     }
 }
 
-fn opens_in_previous_release(disk: &impl Disk) -> bool {
-    let is_earlier = |(file, version)| match file {
-        FileName::Segment(_) => version < WAL_VERSION,
-        _ => version < SNAPSHOT_VERSION,
+/// Returns whether the release of a format, from 3 on, opens a disk. Each later format raises the versions of both files.
+fn opens_in(format: Format, disk: &impl Disk) -> bool {
+    let later_formats = u32::from(Format::LATEST.0 - format.0);
+    let is_known = |(file, version)| match file {
+        FileName::Segment(_) => version <= WAL_VERSION - later_formats,
+        _ => version <= SNAPSHOT_VERSION - later_formats,
     };
-    file_versions(disk).unwrap_or_default().into_iter().all(is_earlier)
+    file_versions(disk).unwrap_or_default().into_iter().all(is_known)
 }
