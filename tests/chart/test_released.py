@@ -10,7 +10,18 @@ import yaml
 from rendering import render
 from values import CHART
 
-COMMITS = ("45b0ea4", "4694981", "576a86a", "b2ae629", "c201b82", "12db46f", "33c8625a", "7f0ce54f", "90579c84")
+COMMITS = (
+    "45b0ea4",
+    "4694981",
+    "576a86a",
+    "b2ae629",
+    "c201b82",
+    "12db46f",
+    "33c8625a",
+    "7f0ce54f",
+    "90579c84",
+    "ef673f15",
+)
 RELEASED = [CHART / "tests" / "released" / f"{commit}.yaml" for commit in COMMITS]
 
 
