@@ -25,7 +25,7 @@ use super::failure::Failure;
 use super::output::Output;
 use super::requests::{Requests, Waiter};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
-use crate::store::{Applied, PREFETCH_KEYS, Reader, Store, View};
+use crate::store::{Applied, Reader, Store, Upcoming, View};
 use crate::types::{
     ClusterId, Commands, Configuration, Entry, EntryKind, Format, HistoryStart, Index, SnapshotMeta,
 };
@@ -256,20 +256,15 @@ impl<R> Applier<R> {
         let Committed { entry, commands, done, waiters, .. } = committed;
         let until = self.store.work().saturating_add(self.backlog.left);
         let mut written = Vec::with_capacity(waiters.len());
+        let mut upcoming = Upcoming::new(commands.raw());
         while *done < entry.count() && self.store.work() < until {
             let applied = if self.store.is_paused() {
                 self.store.resume(until)
             } else {
-                if (*done as usize).is_multiple_of(PREFETCH_KEYS) {
-                    self.store.prefetch_writes(commands.keys(PREFETCH_KEYS));
-                }
-                let command = commands.next().and_then(Result::ok);
-                let command =
-                    command.expect("an entry's commands were checked before it was proposed");
                 let responds = waiters.front().is_some_and(|(at, waiter)| {
                     at == done && matches!(waiter, Waiter::Local(_) | Waiter::Delegated { .. })
                 });
-                self.store.begin(command, responds, until)
+                self.store.begin_next(&mut upcoming, responds, until)
             };
             let Some(applied) = applied else { break };
             if let Some((_, waiter)) = waiters.pop_front_if(|(at, _)| at == done) {
@@ -277,6 +272,8 @@ impl<R> Applier<R> {
             }
             *done += 1;
         }
+        let begun_bytes = upcoming.begun_bytes();
+        commands.advance(begun_bytes);
         self.backlog.left = until.saturating_sub(self.store.work());
         written
     }

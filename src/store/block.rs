@@ -5,7 +5,7 @@ use std::fmt;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 
-use super::pool;
+use super::{pool, prefetch};
 
 /// The shared allocation. The bytes follow the head.
 pub(super) struct Block(NonNull<Head>);
@@ -61,6 +61,12 @@ impl Block {
     /// Returns a number that only the clones of this block have.
     pub(super) fn address(&self) -> usize {
         self.0.addr().get()
+    }
+
+    /// Asks for the first two cache lines, without waiting for them.
+    pub(super) fn prefetch(&self) {
+        prefetch::line(self.0.as_ptr());
+        prefetch::line(self.0.as_ptr().wrapping_byte_add(prefetch::LINE_BYTES));
     }
 
     /// Returns the size of the allocation.

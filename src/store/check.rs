@@ -59,8 +59,24 @@ impl TxnLimits {
 pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, StoreError> {
     let mut left = limits.all_operations();
     check_operations(request, limits.operations, &mut left)?;
-    let Written { puts, deletes } = Written::by_txn(request)?;
-    Ok((limits.all_operations() - left + puts.len() + deletes.len()) / 4)
+
+    // Most transactions have one write, which conflicts with none. They need no sets of keys.
+    let writes = count_writes(request);
+    if writes > 1 {
+        Written::by_txn(request)?;
+    }
+    Ok((limits.all_operations() - left + writes) / 4)
+}
+
+/// Returns the number of puts and deletes in all branches of a transaction.
+fn count_writes(request: &TxnRequest) -> usize {
+    let operations = request.success.iter().chain(&request.failure);
+    let counts = operations.map(|operation| match &operation.request {
+        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) => 1,
+        Some(Request::RequestTxn(txn)) => count_writes(txn),
+        Some(Request::RequestRange(_)) | None => 0,
+    });
+    counts.sum()
 }
 
 /// Checks a read.

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::event_index::candidates;
 use super::range::contains;
-use super::{Store, StoreError, Version};
+use super::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::Revision;
 
 /// The most bytes of an encoded version beside its key and value.
@@ -215,12 +215,19 @@ impl Store {
     ) -> bool {
         let first = self.events.len() - self.events_from(*cursor).len();
         let end = self.events.len() - self.events_after(last).len();
+        // Such is the read for lent streams. Any other filter may want few of the next events.
+        let wants_all_previous =
+            filter.previous_after.is_some() && *filter.key == [0] && *filter.range_end == [0];
+
         let parts = self.events.parts(first..end);
         let mut positions = parts.flat_map(|part| candidates(part, filter, &self.work));
         while let began = self.work()
             && let Some(at) = positions.next()
         {
             allowance.spend((self.work() - began) as usize, 0);
+            if wants_all_previous && (at - first).is_multiple_of(PREFETCH_KEYS) {
+                self.prefetch_replaced(self.events.iter_from(at).take(end - at));
+            }
             let (version, revision) = (&self.events[at], self.events[at].revision());
             if allowance.is_spent() && at > first {
                 if revision > cursor.revision {

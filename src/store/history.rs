@@ -13,13 +13,17 @@ use std::collections::VecDeque;
 use std::mem::size_of;
 
 use super::order::Place;
-use super::{Keyed, PREFETCH_KEYS, Store, Version, Watched, spared};
+use super::prefetch::{self, Batch};
+use super::{Keyed, PREFETCH_KEYS, Store, Table, Version, Watched, spared};
 use crate::types::Revision;
 
 /// The size of the history is known to one part in this many.
 const MARK_PARTS: usize = 64;
 /// The number of last events that a search tries first.
 const RECENT_EVENTS: usize = 16;
+/// A shorter queue of versions grows into a new allocation. A reallocation would look the old one up in the
+/// allocator's tables, which takes two cache misses that no prefetch covers.
+const SHORT_QUEUE: usize = 256;
 
 /// The replaced versions of a key, oldest first. There is at least one. The key's place in the order
 /// costs no memory here, and only keys that are overwritten need it.
@@ -44,6 +48,26 @@ impl Older {
         *place
     }
 
+    /// Asks for the memory that a look-up of these keys and a [`push`](Older::push) need, in stages.
+    pub(super) fn prefetch(all: &[&Older]) {
+        let mut queues = Batch::<&VecDeque<Version>>::new();
+        for older in all {
+            match older {
+                Older::One(version, _) => version.prefetch(),
+                Older::Many(versions, _) => {
+                    prefetch::line::<VecDeque<Version>>(&**versions);
+                    queues.push(versions);
+                }
+            }
+        }
+
+        for versions in &queues {
+            prefetch::line(&versions[0]);
+            prefetch::line(&versions[versions.len() - 1]);
+        }
+        queues.iter().for_each(|versions| versions[0].prefetch());
+    }
+
     pub(super) fn push(&mut self, version: Version, place: Place) {
         match self {
             Older::One(first, _) => {
@@ -52,6 +76,11 @@ impl Older {
                 *self = Older::Many(Box::new(versions), place);
             }
             Older::Many(versions, seen) => {
+                if versions.len() == versions.capacity() && versions.len() < SHORT_QUEUE {
+                    let mut larger = VecDeque::with_capacity(2 * versions.len());
+                    larger.append(versions);
+                    **versions = larger;
+                }
                 versions.push_back(version);
                 *seen = place;
             }
@@ -59,7 +88,7 @@ impl Older {
     }
 
     /// Returns the last version up to `revision`.
-    pub(super) fn at(&self, revision: Revision) -> Option<&Version> {
+    fn at(&self, revision: Revision) -> Option<&Version> {
         let is_visible = |version: &Version| version.revision() <= revision;
         match self {
             Older::One(version, _) => is_visible(version).then_some(version),
@@ -92,6 +121,26 @@ impl Older {
             Older::Many(versions, _) => &versions[0],
         }
     }
+
+    pub(super) fn last(&self) -> &Version {
+        match self {
+            Older::One(version, _) => version,
+            Older::Many(versions, _) => &versions[versions.len() - 1],
+        }
+    }
+}
+
+impl Table<Older> {
+    /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest
+    /// version.
+    pub(super) fn at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
+        let found = if newest.revision() <= revision {
+            newest
+        } else {
+            self.get(newest.key())?.at(revision)?
+        };
+        (!found.is_deleted()).then_some(found)
+    }
 }
 
 impl Store {
@@ -106,9 +155,10 @@ impl Store {
         let watched = self.first_watched();
         let (floor, first) = (floor.min(watched.prev()), first.min(watched));
         for step in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
-            if step.is_multiple_of(PREFETCH_KEYS) {
-                let next = self.events.iter_from(0).take_while(|event| event.revision() < first);
-                self.older.prefetch(next.map(Version::key));
+            if step.is_multiple_of(PREFETCH_KEYS)
+                && self.events.get(0).is_some_and(|event| event.revision() < first)
+            {
+                self.prefetch_trim(first);
             }
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
                 self.forget(&event);
@@ -250,7 +300,7 @@ impl Store {
             self.history_bytes -= event.memory_bytes();
             self.counts.freed_versions += 1;
             self.spared.values_mut().for_each(|it| it.version_freed(event, event.revision()));
-            self.newest.remove(key);
+            self.newest.remove(self.newest.hash(key), key);
             self.order.remove(key);
         }
     }
@@ -258,12 +308,15 @@ impl Store {
     /// Frees the replaced versions of an event's key, oldest first, while they are outdated.
     fn free_older(&mut self, event: &Version, mut is_outdated: impl FnMut(&Version) -> bool) {
         let (key, until) = (event.key(), event.revision());
-        let Some(older) = self.older.get_mut(key) else { return };
+        let hash = self.older.hash(key);
+        let Some(older) = self.older.get_mut(hash, key) else { return };
         while is_outdated(older.first()) {
             self.history_bytes -= older.first().memory_bytes();
             self.counts.freed_versions += 1;
             self.spared.values_mut().for_each(|it| it.version_freed(older.first(), until));
-            let Older::Many(versions, place) = older else { return drop(self.older.remove(key)) };
+            let Older::Many(versions, place) = older else {
+                return drop(self.older.remove(hash, key));
+            };
             versions.pop_front();
             if versions.len() == 1 {
                 *older = Older::One(versions[0].clone(), *place);

@@ -2,13 +2,10 @@
 //!
 //! A snapshot announces its number of keys, so the table does not grow while it loads.
 
-use smallvec::SmallVec;
-
+use super::prefetch::Batch;
 use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{AuthPart, Format, HistoryStart, Revision};
-
-type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
 
 impl Store {
     /// Prepares the empty store to [`load`](Store::load) the keys of a snapshot.
@@ -28,14 +25,15 @@ impl Store {
     /// later ones.
     pub fn load(&mut self, messages: &[KeyValue]) {
         for messages in messages.chunks(PREFETCH_KEYS) {
-            self.prefetch_writes(messages.iter().map(|message| &message.key[..]));
+            let hashes = self.prefetch_writes(messages.iter().map(|message| &message.key[..]));
             let versions: Batch<Version> = messages.iter().map(Version::from).collect();
             // Each insert misses the cache. In a loop of their own, they wait for the memory together.
-            let copies = versions.clone().into_iter();
-            let olds: Batch<_> = copies.map(|version| self.newest.insert(version)).collect();
-            for (old, version) in olds.into_iter().zip(versions) {
+            let copies = hashes.iter().zip(versions.clone());
+            let olds: Batch<_> =
+                copies.map(|(hash, copy)| self.newest.insert(*hash, copy)).collect();
+            for ((hash, old), version) in hashes.into_iter().zip(olds).zip(versions) {
                 self.load_event(&version);
-                self.replaced(old, version);
+                self.replaced(hash, old, version);
             }
         }
     }

@@ -141,6 +141,6 @@ impl Store {
         }
         self.leases.attach(&new);
         self.order.replace(old, new.clone(), Place::default());
-        self.newest.insert(new);
+        self.newest.insert(self.newest.hash(new.key()), new);
     }
 }

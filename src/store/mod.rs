@@ -19,6 +19,9 @@
 //! The store interprets etcd's requests (`range`, `check`, `decide`, `txn`): the log has them as
 //! clients sent them, and each member decides their outcome when it applies them. Commands and reads
 //! (`query`) pause after some [work](Store::work), which never changes their outcome (`meter`).
+//!
+//! Most of the time of a write goes to cache misses. So apply hashes the keys of the next commands, asks
+//! for their memory (`prefetch`), and then uses each hash for both tables.
 
 mod auth;
 mod block;
@@ -43,6 +46,7 @@ mod meter;
 mod order;
 mod past_reads;
 mod pool;
+mod prefetch;
 mod query;
 mod queue;
 mod range;
@@ -79,17 +83,18 @@ pub use garbage::Garbage;
 pub use lease::{Expiry, LEASE_BYTES};
 pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
+pub use prefetch::{PREFETCH_KEYS, Upcoming};
 pub use query::Query;
 pub use range::{MAX_RANGE_BYTES, Reading};
 pub use reads::StoreReads;
 pub use scan::Scan;
-pub use table::{Keyed, PREFETCH_KEYS, Table};
+pub use table::{Keyed, Table};
 pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};
 pub use view::{Hold, Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
+use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision, UserId};
 use event_index::EventIndex;
 use history::Older;
 use lease::Leases;
@@ -99,6 +104,7 @@ use meter::{Meter, VISIT_BYTES};
 use order::{Order, Place};
 use queue::Queue;
 use spared::Spared;
+use table::KeyHash;
 use txn::Transaction;
 use view::Pin;
 
@@ -315,22 +321,20 @@ impl Store {
     /// # Panics
     /// When another command is paused.
     pub fn begin(&mut self, command: Command, responds: bool, until: u64) -> Option<Applied> {
+        if let Some((user, key, value)) = command.as_set() {
+            return Some(self.set(user, self.newest.hash(key), key, value));
+        }
+
         assert!(self.paused.is_none(), "commands are applied one after another");
         let (next, work) = (self.next_revision(), self.work());
         if self.auth.is_enabled()
             && let Err(refusal) = self.check_rights(&command)
         {
-            self.work.charge(1);
-            return Some(self.finish(Err(refusal.into())));
+            return Some(self.refuse(refusal));
         }
         let command = if let Command::By(_, command) = command { *command } else { command };
         self.leases.claims.yield_to(&command);
         let result = match command {
-            Command::Set { key, value } | Command::SetBy { key, value, .. } => {
-                self.put(&key, &value, 0, next);
-                self.revision = next;
-                Ok(Effect::Changed)
-            }
             Command::Delete { key } => Ok(self.apply_delete(&key, next)),
             Command::Txn(request) => match self.begin_txn(*request, responds) {
                 Ok(txn) => return self.continue_txn(txn, until),
@@ -340,7 +344,9 @@ impl Store {
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
             Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
-            Command::By(..) => unreachable!("a command has one user"),
+            Command::Set { .. } | Command::SetBy { .. } | Command::By(..) => {
+                unreachable!("a command has one user")
+            }
             Command::Batch(_) => Ok(Effect::Unchanged),
             // A faulty peer may have logged it.
             Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),
@@ -355,6 +361,24 @@ impl Store {
         };
         self.work.charge(usize::from(self.work() == work));
         Some(self.finish(result))
+    }
+
+    /// Does the same for the next command of a batch. It copies a put straight from the batch to its version.
+    ///
+    /// # Panics
+    /// When another command is paused, or the next one is missing or malformed.
+    pub fn begin_next(
+        &mut self,
+        upcoming: &mut Upcoming<'_>,
+        responds: bool,
+        until: u64,
+    ) -> Option<Applied> {
+        const CHECKED: &str = "an entry's commands were checked before it was proposed";
+        let (command, hash) = upcoming.next(self).expect(CHECKED);
+        match command.as_set() {
+            Some((user, key, value)) => Some(self.set(user, hash, key, value)),
+            None => self.begin(command.decode().expect(CHECKED), responds, until),
+        }
     }
 
     /// Continues the paused command, as [`begin`](Store::begin) does.
@@ -422,6 +446,26 @@ impl Store {
         Some(self.finish(effect))
     }
 
+    /// Applies a put that is a command of its own, if its user may.
+    fn set(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> Applied {
+        assert!(self.paused.is_none(), "commands are applied one after another");
+        if self.auth.is_enabled()
+            && let Err(refusal) = self.check_set(user, key)
+        {
+            return self.refuse(refusal);
+        }
+
+        let next = self.next_revision();
+        self.put(hash, key, value, 0, next);
+        self.revision = next;
+        self.finish(Ok(Effect::Changed))
+    }
+
+    fn refuse(&mut self, refusal: AuthError) -> Applied {
+        self.work.charge(1);
+        self.finish(Err(refusal.into()))
+    }
+
     fn finish(&mut self, result: Result<Effect, StoreError>) -> Applied {
         if self.format == Format::FIRST {
             self.compacted = self.revision;
@@ -457,25 +501,33 @@ impl Store {
         self.format = self.format.max(format);
     }
 
-    /// Sets the value of a key at revision `at`.
-    fn put(&mut self, key: &[u8], value: &[u8], lease: i64, at: Revision) {
+    /// Sets the value of a key at revision `at`. Every put ends here, also those of transactions.
+    fn put(&mut self, hash: KeyHash, key: &[u8], value: &[u8], lease: i64, at: Revision) {
         self.counts.puts += 1;
+        let entry = self.newest.entry(hash, key);
+        let newest = if let Entry::Occupied(it) = &entry { Some(it.get()) } else { None };
+        let present = newest.and_then(|newest| self.older.at(newest, self.revision));
 
         // Snapshots of the first format do not count writes.
         let is_counted = self.format > Format::FIRST;
-        let (created, writes) = match self.get(key).filter(|_| is_counted).map(Version::item) {
+        let (created, writes) = match present.filter(|_| is_counted).map(Version::item) {
             Some(present) => (present.created, present.writes + 1),
             None => (at, 1),
         };
         let item = Item { key, value: Some(value), revision: at, created, writes, lease };
-        self.record(Version::new(&item));
+        let version = Version::new(&item);
+
+        let old = table::fill(entry, version.clone());
+        self.add_event(&version);
+        self.replaced(hash, old, version);
     }
 
     /// Makes a version the newest of its key, and the last event.
     fn record(&mut self, version: Version) {
         self.add_event(&version);
-        let old = self.newest.insert(version.clone());
-        self.replaced(old, version);
+        let hash = self.newest.hash(version.key());
+        let old = self.newest.insert(hash, version.clone());
+        self.replaced(hash, old, version);
     }
 
     /// Deletes keys at revision `at`, given their newest versions in order. One index after another
@@ -484,13 +536,16 @@ impl Store {
         let deletes: Vec<_> =
             olds.iter().map(|old| Version::new(&Item::deleted(old.key(), at))).collect();
         deletes.iter().for_each(|delete| self.add_event(delete));
-        deletes.iter().for_each(|delete| drop(self.newest.insert(delete.clone())));
+        let hashes = Vec::from_iter(olds.iter().map(|old| self.newest.hash(old.key())));
+        for (hash, delete) in hashes.iter().zip(&deletes) {
+            self.newest.insert(*hash, delete.clone());
+        }
         if let Some(changes) = &mut self.changes {
             olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
         self.order.delete_all(&olds, deletes);
         olds.iter().for_each(|old| self.leases.detach(old));
-        olds.into_iter().for_each(|old| self.retire(old, None));
+        hashes.into_iter().zip(olds).for_each(|(hash, old)| self.retire(hash, old, None));
     }
 
     fn add_event(&mut self, version: &Version) {
@@ -504,7 +559,7 @@ impl Store {
     }
 
     /// Updates all but the table, in which `version` has taken the place of `old`.
-    fn replaced(&mut self, old: Option<Version>, version: Version) {
+    fn replaced(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
         if let Some(changes) = &mut self.changes {
             changes.push(old.as_ref(), &version);
         }
@@ -514,17 +569,17 @@ impl Store {
         let Some(old) = old else {
             return self.order.insert(version);
         };
-        self.retire(old, Some(version));
+        self.retire(hash, old, Some(version));
     }
 
     /// Moves a version that was replaced to the history, and puts `new` in its place in the order.
-    fn retire(&mut self, old: Version, new: Option<Version>) {
+    fn retire(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
         self.sizes.subtract(&old);
         // A deleted version was counted with its event.
         if !old.is_deleted() {
             self.add_history(old.memory_bytes());
         }
-        let entry = self.older.entry(old.key());
+        let entry = self.older.entry(hash, old.key());
         let seen =
             if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };
         let place = new.map_or(seen, |new| self.order.replace(&old, new, seen));
@@ -540,26 +595,10 @@ impl Store {
         self.get_at(key, self.revision)
     }
 
-    /// Speeds up reads of the first [`PREFETCH_KEYS`] keys that follow soon.
-    pub fn prefetch_reads<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        self.newest.prefetch(keys);
-    }
-
-    /// Does the same for writes.
-    pub fn prefetch_writes<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.newest.prefetch(keys.clone());
-        self.order.prefetch(self.older.prefetch(keys).into_iter().map(Older::place));
-    }
-
     /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest
     /// version.
     fn at<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
-        let found = if newest.revision() <= revision {
-            newest
-        } else {
-            self.older.get(newest.key())?.at(revision)?
-        };
-        (!found.is_deleted()).then_some(found)
+        self.older.at(newest, revision)
     }
 
     /// Forgets what was overwritten before `revision`. That revision stays readable.

@@ -11,7 +11,6 @@
 //! keys are missing from a second index, so that such a read does not visit them at all.
 
 use std::collections::BTreeMap;
-use std::hint::black_box;
 use std::ops::{Bound, Range};
 
 use slab::Slab;
@@ -19,6 +18,7 @@ use smallvec::SmallVec;
 
 use super::hints::Hints;
 use super::meter::Meter;
+use super::prefetch;
 use super::version::Version;
 use crate::types::Revision;
 
@@ -161,9 +161,11 @@ impl Order {
         }
     }
 
-    /// Brings the versions at these places into the cache, so that the processor waits for their misses at once.
-    pub(super) fn prefetch(&self, places: impl Iterator<Item = Place>) {
-        black_box(places.filter_map(|it| self.at(it)).map(|it| it.key().len()).sum::<usize>());
+    /// Asks for the memory that a replacement at this place writes, without waiting for it.
+    pub(super) fn prefetch(&self, place: Place) {
+        if let Some(position) = self.at(place) {
+            prefetch::line(position);
+        }
     }
 
     fn at(&self, place: Place) -> Option<&Version> {

@@ -1,12 +1,8 @@
 //! Visits the keys of a range in steps, for callers that sum or search them and keep no versions.
 
-use std::hint::black_box;
-
-use smallvec::SmallVec;
-
 use super::meter::VISIT_BYTES;
 use super::range::upper_bound;
-use super::{PREFETCH_KEYS, Store, StoreError, Version};
+use super::{Store, StoreError, Version};
 use crate::types::Revision;
 
 /// The keys that are left to visit. A scan pins nothing, so it needs no end.
@@ -38,7 +34,8 @@ impl Store {
         let revision = scan.revision.unwrap_or(self.revision);
         // A comparison with the end loads the version, so it comes after the prefetch.
         let end = upper_bound(&scan.range_end);
-        let keys = prefetched(self.order.range_at(&scan.next, None, revision))
+        let keys = self
+            .prefetched(self.order.range_at(&scan.next, None, revision), revision)
             .take_while(|newest| end.is_none_or(|end| newest.key() < end));
         let mut declined = None;
         let paused = self.work.walk(keys, self.work.after(max_work), |newest| {
@@ -50,16 +47,4 @@ impl Store {
         scan.next = next;
         Ok(false)
     }
-}
-
-/// Loads versions into the cache in batches, so that their cache misses overlap.
-fn prefetched<'a>(
-    mut versions: impl Iterator<Item = &'a Version>,
-) -> impl Iterator<Item = &'a Version> {
-    let next_batch = move || {
-        let batch: SmallVec<[_; PREFETCH_KEYS]> = versions.by_ref().take(PREFETCH_KEYS).collect();
-        black_box(batch.iter().map(|version| version.key().len()).sum::<usize>());
-        (!batch.is_empty()).then_some(batch)
-    };
-    std::iter::from_fn(next_batch).flatten()
 }

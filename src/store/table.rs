@@ -5,9 +5,6 @@
 //! ```
 //!
 //! A single table of seven million keys would block the executor for seconds when it grows.
-//!
-//! A look-up is a chain of cache misses. So apply, reads and the load of a snapshot first prefetch a
-//! batch of keys.
 
 use std::hash::BuildHasher;
 use std::hint::black_box;
@@ -15,16 +12,18 @@ use std::hint::black_box;
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
-use smallvec::SmallVec;
 
 use super::Garbage;
+use super::prefetch::{self, Batch, PREFETCH_KEYS};
 use super::version::{StateHash, Version};
 
 /// Few enough to stay in the processor's cache. With ten million keys, a slot grows in a fraction of
 /// a millisecond.
 const SLOTS: usize = 2 << 10;
-/// The most keys of one [`prefetch`](Table::prefetch): about as many loads as a core can have in flight.
-pub const PREFETCH_KEYS: usize = 32;
+
+/// The hash of a key. It is the same in all tables with one seed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeyHash(u64);
 
 /// An element of a [`Table`].
 pub trait Keyed {
@@ -57,45 +56,46 @@ impl<T: Keyed> Table<T> {
     /// Returns the element of a key.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&T> {
-        let hash = self.hasher.hash_one(key);
+        let KeyHash(hash) = self.hash(key);
+        #[cfg(test)]
+        super::steps::access(|counts, _| counts.look_ups += 1);
         self.slots[slot_of(hash)].find(hash, |element| element.key() == key)
     }
 
-    pub(super) fn get_mut(&mut self, key: &[u8]) -> Option<&mut T> {
-        let hash = self.hasher.hash_one(key);
+    pub(super) fn hash(&self, key: &[u8]) -> KeyHash {
+        #[cfg(test)]
+        super::steps::access(|counts, _| counts.hashes += 1);
+        KeyHash(self.hasher.hash_one(key))
+    }
+
+    /// Returns the hashes of the first [`PREFETCH_KEYS`] keys.
+    pub(super) fn hash_batch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> Batch<KeyHash> {
+        keys.take(PREFETCH_KEYS).map(|key| self.hash(key)).collect()
+    }
+
+    /// Returns the elements with these hashes, and asks for their buckets. It reads none of them, so a few may
+    /// be those of other keys.
+    pub(super) fn candidates(&self, hashes: &[KeyHash]) -> Batch<&T> {
+        let candidate = |&KeyHash(hash): &KeyHash| self.slots[slot_of(hash)].find(hash, |_| true);
+        hashes
+            .iter()
+            .filter_map(candidate)
+            .inspect(|element| prefetch::line::<T>(*element))
+            .collect()
+    }
+
+    pub(super) fn get_mut(&mut self, hash: KeyHash, key: &[u8]) -> Option<&mut T> {
+        let hash = self.checked(hash, key);
         self.slots[slot_of(hash)].find_mut(hash, |element| element.key() == key)
     }
 
-    /// Brings the elements of the first [`PREFETCH_KEYS`] keys into the cache, and returns them. A few may be
-    /// those of other keys.
-    ///
-    /// A look-up is a chain of cache misses. Here each loop takes one step for all keys, so that the
-    /// processor waits for their misses at once.
-    pub fn prefetch<'a>(
-        &self,
-        keys: impl Iterator<Item = &'a [u8]>,
-    ) -> SmallVec<[&T; PREFETCH_KEYS]> {
-        let hashes: SmallVec<[u64; PREFETCH_KEYS]> =
-            keys.take(PREFETCH_KEYS).map(|key| self.hasher.hash_one(key)).collect();
-        let candidate = |hash: &u64| self.slots[slot_of(*hash)].find(*hash, |_| true);
-        let found: SmallVec<[&T; PREFETCH_KEYS]> = hashes.iter().filter_map(candidate).collect();
-        touch(found.iter().copied());
-        found
-    }
-
     /// Adds an element, and returns the one that its key had before.
-    pub(super) fn insert(&mut self, element: T) -> Option<T> {
-        match self.entry(element.key()) {
-            Entry::Occupied(mut occupied) => Some(std::mem::replace(occupied.get_mut(), element)),
-            Entry::Vacant(vacant) => {
-                vacant.insert(element);
-                None
-            }
-        }
+    pub(super) fn insert(&mut self, hash: KeyHash, element: T) -> Option<T> {
+        fill(self.entry(hash, element.key()), element)
     }
 
-    pub(super) fn entry(&mut self, key: &[u8]) -> Entry<'_, T> {
-        let hash = self.hasher.hash_one(key);
+    pub(super) fn entry(&mut self, hash: KeyHash, key: &[u8]) -> Entry<'_, T> {
+        let hash = self.checked(hash, key);
         let rehash = |other: &T| self.hasher.hash_one(other.key());
         let slot = &mut self.slots[slot_of(hash)];
         if slot.len() == slot.capacity() {
@@ -115,8 +115,8 @@ impl<T: Keyed> Table<T> {
         }
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<T> {
-        let hash = self.hasher.hash_one(key);
+    pub(super) fn remove(&mut self, hash: KeyHash, key: &[u8]) -> Option<T> {
+        let hash = self.checked(hash, key);
         let slot = &mut self.slots[slot_of(hash)];
         let (removed, _) = slot.find_entry(hash, |element| element.key() == key).ok()?.remove();
 
@@ -132,14 +132,28 @@ impl<T: Keyed> Table<T> {
         let filled = self.slots.iter_mut().filter(|slot| !slot.is_empty());
         filled.map(std::mem::take).collect()
     }
+
+    /// Returns the hash for a look-up of `key`.
+    fn checked(&self, KeyHash(hash): KeyHash, key: &[u8]) -> u64 {
+        debug_assert_eq!(hash, self.hasher.hash_one(key), "the hash is that of the key");
+        #[cfg(test)]
+        super::steps::access(|counts, _| counts.look_ups += 1);
+        hash
+    }
 }
 
 impl Table<Version> {
+    /// Speeds up look-ups of the first [`PREFETCH_KEYS`] keys that follow soon.
+    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.candidates(&self.hash_batch(keys)).iter().for_each(|version| version.prefetch());
+    }
+
     /// Applies a change of the store to a copy of a part of it.
     pub fn copy(&mut self, version: Version) {
+        let hash = self.hash(version.key());
         match version.is_deleted() {
-            true => drop(self.remove(version.key())),
-            false => drop(self.insert(version)),
+            true => drop(self.remove(hash, version.key())),
+            false => drop(self.insert(hash, version)),
         }
     }
 
@@ -153,6 +167,17 @@ impl Table<Version> {
     pub fn state_hash(&self) -> StateHash {
         let versions = self.slots.iter().flatten().filter(|version| !version.is_deleted());
         versions.map(Version::state_hash).sum()
+    }
+}
+
+/// Puts an element into the entry of its key, and returns the one that was there.
+pub(super) fn fill<T>(entry: Entry<'_, T>, element: T) -> Option<T> {
+    match entry {
+        Entry::Occupied(mut occupied) => Some(std::mem::replace(occupied.get_mut(), element)),
+        Entry::Vacant(vacant) => {
+            vacant.insert(element);
+            None
+        }
     }
 }
 
@@ -181,10 +206,10 @@ mod tests {
         let mut table = Table::new(1);
         let is_in_first = |key: &[u8; 4]| slot_of(table.hasher.hash_one(key.key())) == 0;
         let keys = Vec::from_iter((0..).map(u32::to_be_bytes).filter(is_in_first).take(220));
-        keys.iter().for_each(|key| _ = table.insert(*key));
+        keys.iter().for_each(|key| _ = table.insert(table.hash(key), *key));
         assert_eq!(table.slots[0].num_buckets(), 256);
 
-        keys[20..].iter().for_each(|key| _ = table.remove(key));
+        keys[20..].iter().for_each(|key| _ = table.remove(table.hash(key), key));
         assert_eq!(table.slots[0].num_buckets(), 64);
         assert!(keys[..20].iter().all(|key| table.get(key).is_some()));
     }

@@ -2,6 +2,7 @@
 
 mod imported;
 mod limits;
+mod work;
 
 use bytes::Bytes;
 use proptest::prelude::*;

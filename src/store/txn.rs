@@ -208,8 +208,9 @@ impl Store {
 
     fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
         let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+        let hash = self.newest.hash(key);
         if !(*prev_kv || *ignore_value || *ignore_lease) {
-            self.put(key, value, *lease, at);
+            self.put(hash, key, value, *lease, at);
             return PutResponse { header: header(at), prev_kv: None };
         }
 
@@ -221,7 +222,7 @@ impl Store {
             None => value,
         };
         let lease = kept.filter(|_| *ignore_lease).map_or(*lease, |kept| kept.lease);
-        self.put(key, value, lease, at);
+        self.put(hash, key, value, lease, at);
         let mut returned = Vec::new();
         self.add_messages(
             previous.filter(|_| *prev_kv && responds).as_slice(),

@@ -89,7 +89,10 @@ impl Version {
             (numbers[count], count) = (lease.to_le_bytes(), count + 1);
         }
         let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];
-        Version(Block::new(header, &parts, |fields| checksum(header, fields)))
+        let block = Block::new(header, &parts, |fields| checksum(header, fields));
+        #[cfg(test)]
+        super::steps::access(|_, cached| _ = cached.insert(block.address()));
+        Version(block)
     }
 
     /// Copies the version to a new allocation, with its checksum: a new one would hide damage.
@@ -107,6 +110,14 @@ impl Version {
     /// Returns whether the version is as it was written. Reads every byte.
     pub(super) fn is_intact(&self) -> bool {
         self.0.bytes().ends_with(&checksum(self.0.header(), self.fields()))
+    }
+
+    /// Asks for the memory of the numbers and of a short key, without waiting for it. A comparison reads 32
+    /// bytes of any key, so that is more than one cache line.
+    pub(super) fn prefetch(&self) {
+        #[cfg(test)]
+        super::steps::access(|_, cached| _ = cached.insert(self.0.address()));
+        self.0.prefetch();
     }
 
     /// Returns whether both are the same allocation.

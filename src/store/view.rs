@@ -11,7 +11,7 @@
 use std::mem::size_of;
 
 use super::spared::Spared;
-use super::{Store, StoreError, Version};
+use super::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision};
 
 /// The most keys that one page visits. That takes some tenths of a millisecond.
@@ -260,7 +260,8 @@ impl Store {
         max_bytes: usize,
         page: &mut Page,
     ) -> Option<Vec<u8>> {
-        let (mut stored, mut bytes, mut visited) = (self.order.range(start, None).peekable(), 0, 0);
+        let mut stored = self.prefetched(self.order.range(start, None), pin.from).peekable();
+        let (mut bytes, mut visited) = (0, 0);
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
             // Versions are freed oldest first, so the store has no visible version of a spared key.
             let version = match spared.take_key(stored.peek().map(|next| next.key())) {
@@ -283,11 +284,16 @@ impl Store {
     fn read_history(&self, spared: &mut Spared, max_bytes: usize, page: &mut Page) -> bool {
         let (first, end) =
             (spared.next_event.saturating_sub(self.trimmed) as usize, spared.history.end);
-        let mut stored = self.events.iter_from(first).take_while(|event| event.revision() < end);
+        let stored = self.prefetched(self.events.iter_from(first), self.next_revision());
+        let mut stored = stored.take_while(|event| event.revision() < end);
         let mut bytes = 0;
-        while bytes < max_bytes.max(1)
-            && let Some(event) = spared.take_event(self).or_else(|| stored.next().cloned())
-        {
+        while bytes < max_bytes.max(1) {
+            if page.versions.len().is_multiple_of(PREFETCH_KEYS) {
+                self.prefetch_histories(spared.events.iter_from(0));
+            }
+            let Some(event) = spared.take_event(self).or_else(|| stored.next().cloned()) else {
+                break;
+            };
             bytes += event.payload_bytes() + size_of::<Version>();
             page.versions.push(event);
             spared.next_event += 1;

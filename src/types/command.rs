@@ -237,6 +237,16 @@ impl Command {
         }
     }
 
+    /// Returns the user, the key and the value of a command that sets a key.
+    #[must_use]
+    pub fn as_set(&self) -> Option<(UserId, &[u8], &[u8])> {
+        match self {
+            Command::Set { key, value } => Some((UserId::NOBODY, key, value)),
+            Command::SetBy { user, key, value } => Some((*user, key, value)),
+            _ => None,
+        }
+    }
+
     /// Returns the command's transaction.
     #[must_use]
     pub fn txn(&self) -> Option<&TxnRequest> {
@@ -361,7 +371,7 @@ impl EntryBuilder {
 ///
 /// # Errors
 /// When `body` is not a batch of commands.
-pub fn check_commands(body: &[u8]) -> Result<u32, CommandError> {
+pub fn check_commands(body: &Bytes) -> Result<u32, CommandError> {
     inspect_commands(body, |_| {})
 }
 
@@ -370,24 +380,16 @@ pub fn check_commands(body: &[u8]) -> Result<u32, CommandError> {
 /// # Errors
 /// When `body` is not a batch of commands.
 pub fn inspect_commands(
-    mut body: &[u8],
+    body: &Bytes,
     mut inspect: impl FnMut(&TxnRequest),
 ) -> Result<u32, CommandError> {
     let mut count = 0;
-    while !body.is_empty() {
-        let header = Header::read(body)?;
-        let (value, rest) =
-            body[header.len_bytes() + header.key_bytes..].split_at(header.value_bytes);
-        if header.kind == TXN {
-            inspect(&TxnRequest::decode(value).map_err(|_| CommandError::Txn)?);
-        } else if header.kind == AUTH {
-            AuthChange::decode(value).ok_or(CommandError::Auth)?;
-        } else if header.kind == CLAIM {
-            Claim::decode(value).map_err(|_| CommandError::Claim)?;
-        } else if header.kind == WITHDRAW {
-            Withdrawal::decode(value).map_err(|_| CommandError::Claim)?;
+    for command in (RawCommands { body, passed_bytes: 0 }) {
+        // The header has checked all other kinds.
+        let command = command?;
+        if matches!(command.header.kind, TXN | AUTH | CLAIM | WITHDRAW) {
+            command.decode()?.txn().into_iter().for_each(&mut inspect);
         }
-        body = rest;
         count += 1;
     }
     Ok(count)
@@ -437,6 +439,7 @@ pub fn decode_response(bytes: &mut Bytes) -> Result<Box<TxnResponse>, CommandErr
 }
 
 /// The header of a command in an entry's body.
+#[derive(Debug)]
 struct Header {
     kind: u8,
     user: Option<UserId>,
@@ -446,6 +449,7 @@ struct Header {
 
 impl Header {
     /// Reads the header of the first command, and checks that the command is complete and valid.
+    #[inline]
     fn read(mut body: &[u8]) -> Result<Header, CommandError> {
         if body.len() < COMMAND_HEADER_BYTES {
             return Err(CommandError::Short);
@@ -518,20 +522,15 @@ impl Commands {
         Commands { rest: body }
     }
 
-    /// Returns the keys of the next `count` commands, as far as these set or delete one. A transaction has the key of
-    /// its first compare, which is usually the one that it writes.
-    pub fn keys(&self, count: usize) -> impl Iterator<Item = &[u8]> + Clone {
-        let mut rest = &self.rest[..];
-        let next = move || {
-            let header = Header::read(rest).ok()?;
-            let (key, later) = rest[header.len_bytes()..].split_at(header.key_bytes);
-            rest = &later[header.value_bytes..];
-            Some(match header.kind {
-                TXN => compared_key(&later[..header.value_bytes]).unwrap_or_default(),
-                _ => key,
-            })
-        };
-        std::iter::from_fn(next).take(count).filter(|key| !key.is_empty())
+    /// Returns the remaining commands without decoding them.
+    #[must_use]
+    pub fn raw(&self) -> RawCommands<'_> {
+        RawCommands { body: &self.rest, passed_bytes: 0 }
+    }
+
+    /// Skips the commands that such an iterator has [passed](RawCommands::passed_bytes).
+    pub fn advance(&mut self, passed_bytes: usize) {
+        self.rest.advance(passed_bytes);
     }
 
     /// Returns the forwarded batches, each with the position of its first command.
@@ -543,12 +542,79 @@ impl Commands {
             (header.kind == BATCH).then(|| (BatchId::decode(value), next))
         })
     }
+}
 
-    fn read(&mut self) -> Result<Command, CommandError> {
-        let header = Header::read(&self.rest)?;
-        self.rest.advance(header.len_bytes());
-        let key = self.rest.split_to(header.key_bytes);
-        let mut value = self.rest.split_to(header.value_bytes);
+/// Iterates over the commands of a body, and reads only their headers. It ends after the first error.
+#[derive(Clone, Debug)]
+pub struct RawCommands<'a> {
+    body: &'a Bytes,
+    passed_bytes: usize,
+}
+
+impl RawCommands<'_> {
+    /// Returns the size of the commands so far.
+    #[must_use]
+    pub fn passed_bytes(&self) -> usize {
+        self.passed_bytes
+    }
+}
+
+impl<'a> Iterator for RawCommands<'a> {
+    type Item = Result<RawCommand<'a>, CommandError>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let (body, rest) = (self.body, &self.body[self.passed_bytes..]);
+        if rest.is_empty() {
+            return None;
+        }
+
+        let header = Header::read(rest);
+        self.passed_bytes += header.as_ref().map_or(rest.len(), Header::command_bytes);
+        Some(header.map(|header| {
+            let content = &rest[header.len_bytes()..header.command_bytes()];
+            let (key, value) = content.split_at(header.key_bytes);
+            RawCommand { body, header, key, value }
+        }))
+    }
+}
+
+/// A command with a valid header, which borrows from its body.
+#[derive(Debug)]
+pub struct RawCommand<'a> {
+    body: &'a Bytes,
+    header: Header,
+    key: &'a [u8],
+    value: &'a [u8],
+}
+
+impl<'a> RawCommand<'a> {
+    /// Returns the key that the command sets or deletes. A transaction has the key of its first compare, which
+    /// is usually the one that it writes. The key of any other command is empty.
+    #[must_use]
+    #[inline]
+    pub fn key(&self) -> &'a [u8] {
+        match self.header.kind {
+            TXN => compared_key(self.value).unwrap_or_default(),
+            _ => self.key,
+        }
+    }
+
+    /// Does the same as [`Command::as_set`].
+    #[must_use]
+    #[inline]
+    pub fn as_set(&self) -> Option<(UserId, &'a [u8], &'a [u8])> {
+        let user = self.header.user.unwrap_or(UserId::NOBODY);
+        (self.header.kind == SET).then_some((user, self.key, self.value))
+    }
+
+    /// Decodes the command. Its keys and values share the memory of the body.
+    ///
+    /// # Errors
+    /// When its value is a malformed message.
+    pub fn decode(&self) -> Result<Command, CommandError> {
+        let RawCommand { body, header, .. } = self;
+        let (key, mut value) = (body.slice_ref(self.key), body.slice_ref(self.value));
         let command = match header.kind {
             SET => Command::Set { key, value },
             DELETE => Command::Delete { key },
@@ -596,13 +662,10 @@ impl Iterator for Commands {
     type Item = Result<Command, CommandError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        let command = self.read();
-        if command.is_err() {
-            self.rest = Bytes::new();
-        }
+        let mut raw = self.raw();
+        let command = raw.next()?.and_then(|command| command.decode());
+        let passed_bytes = if command.is_ok() { raw.passed_bytes } else { self.rest.len() };
+        self.advance(passed_bytes);
         Some(command)
     }
 }
@@ -694,6 +757,21 @@ mod tests {
     }
 
     #[test]
+    fn the_check_of_a_batch_copies_no_value_of_a_transaction() {
+        use crate::proto::etcdserverpb::{PutRequest, RequestOp, request_op};
+
+        let put =
+            PutRequest { key: "pod".into(), value: vec![1; 64 << 10].into(), ..<_>::default() };
+        let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
+        let mut builder = EntryBuilder::new(EntryKind::Commands, 0);
+        builder.push(&Command::Txn(Box::new(TxnRequest { success, ..TxnRequest::default() })));
+        let body = builder.seal(Index(1), Term(1)).body();
+
+        let counted = allocation_counter::measure(|| assert_eq!(check_commands(&body), Ok(1)));
+        assert!(counted.bytes_total < 2 << 10, "{counted:?}");
+    }
+
+    #[test]
     fn an_encoded_transaction_is_logged_like_its_command_and_shows_its_compared_key() {
         use crate::proto::etcdserverpb::Compare;
 
@@ -708,7 +786,8 @@ mod tests {
             plain.push(&txn.to_command());
 
             assert_eq!((copied.body(), txn.len_bytes()), (plain.body(), plain.body().len()));
-            assert!(Commands::decode(plain.body().to_vec().into()).keys(9).eq([b"pod"]));
+            let commands = Commands::decode(plain.body().to_vec().into());
+            assert!(commands.raw().map(|command| command.unwrap().key()).eq([b"pod"]));
         }
         assert!((0..encoded.len()).all(|len| compared_key(&encoded[..len]).is_none()));
     }

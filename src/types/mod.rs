@@ -25,8 +25,9 @@ pub use certificate::CertificateWarnings;
 pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
     BatchId, Command, CommandError, Commands, EncodedTxn, LeaseCommand, MAX_KEY_BYTES,
-    MAX_RENEWALS, MAX_TXN_BYTES, MAX_VALUE_BYTES, are_renewals, check_commands, command_sizes,
-    decode_response, encode_response, has_upgrade, inspect_commands, request_bytes, response_bytes,
+    MAX_RENEWALS, MAX_TXN_BYTES, MAX_VALUE_BYTES, RawCommand, RawCommands, are_renewals,
+    check_commands, command_sizes, decode_response, encode_response, has_upgrade, inspect_commands,
+    request_bytes, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use discovery::{

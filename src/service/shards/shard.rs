@@ -156,7 +156,7 @@ impl Shard {
     fn look_up(&mut self, mut group: Group) {
         self.count_handled(group.gets.len());
 
-        let prefetch = |gets: &[Get]| drop(self.keys.prefetch(gets.iter().map(Get::key)));
+        let prefetch = |gets: &[Get]| self.keys.prefetch(gets.iter().map(Get::key));
         group.look_up(prefetch, |key| self.keys.get(key));
         self.send(group.origin(), Message::Found(group));
     }

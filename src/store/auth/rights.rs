@@ -244,12 +244,14 @@ impl<'a> Rights<'a> {
 }
 
 impl Store {
-    /// Checks that the user of a command may have it applied now.
+    /// Checks that a user may put a key now.
+    pub(in crate::store) fn check_set(&self, user: UserId, key: &[u8]) -> Result<(), AuthError> {
+        self.auth.rights(user)?.check(Use::Write, key, &[])
+    }
+
+    /// Checks that the user of any other command may have it applied now.
     pub(in crate::store) fn check_rights(&self, command: &Command) -> Result<(), AuthError> {
         match command {
-            Command::SetBy { user, key, .. } => {
-                self.auth.rights(*user)?.check(Use::Write, key, &[])
-            }
             Command::By(user, command) => self.check_command(*user, command),
             // The leader logs these for itself.
             Command::Compact(_) | Command::Upgrade(_) | Command::Lease(LeaseCommand::Tick(_)) => {
