@@ -92,6 +92,13 @@ const NEWER_TERM: u8 = 16;
 
 /// Appends the encoded message to `out`. The records of entries are copied unchanged.
 pub fn encode(message: &Message, out: &mut BytesMut) {
+    for entry in encode_head(message, out) {
+        out.put_slice(entry.record());
+    }
+}
+
+/// Appends the encoded message without its entries, and returns those. Their records must follow.
+pub fn encode_head<'a>(message: &'a Message, out: &mut BytesMut) -> &'a [Entry] {
     out.put_u8(tag(message));
     out.put_u64_le(message.term().0);
     match message {
@@ -106,9 +113,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
         Message::Append { prev, commit, entries, .. } => {
             put_position(out, *prev);
             out.put_u64_le(commit.0);
-            for entry in entries {
-                out.put_slice(entry.record());
-            }
+            return entries;
         }
         Message::Appended { match_index, .. } => out.put_u64_le(match_index.0),
         Message::Rejected { prev_index, hint, .. } => {
@@ -138,6 +143,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
         }
         Message::TimeoutNow { .. } | Message::NewerTerm { .. } => {}
     }
+    &[]
 }
 
 /// Decodes a message from the whole of `bytes`. Its entries and data share the memory of `bytes`.

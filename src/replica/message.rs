@@ -56,8 +56,8 @@ use super::status::{Alarms, Role};
 use crate::raft;
 use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{
-    CertificateWarnings, CommandError, HashVerdict, Index, LogRoom, MAX_TXN_BYTES, MemberChange,
-    NodeId, Profile, Revision, StoreHash, Term, decode_response, encode_response,
+    CertificateWarnings, CommandError, Entry, HashVerdict, Index, LogRoom, MAX_TXN_BYTES,
+    MemberChange, NodeId, Profile, Revision, StoreHash, Term, decode_response, encode_response,
 };
 
 /// The place of a batch in the log.
@@ -326,6 +326,17 @@ const RESULTS: [(u8, Result<Effect, StoreError>); 10] = [
 const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
 
 impl PeerMessage {
+    /// Appends the message to `out` without the entries of an append, and returns those. Their records
+    /// must follow.
+    pub fn encode_head(&self, out: &mut BytesMut) -> &[Entry] {
+        let PeerMessage::Raft(message) = self else {
+            self.encode(out);
+            return &[];
+        };
+        out.put_u8(RAFT);
+        raft::wire::encode_head(message, out)
+    }
+
     /// Appends the message to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         match self {

@@ -4,7 +4,7 @@
 //!
 //! So the limits and timeouts for silent and hostile connections cover the handshake too.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
@@ -148,17 +148,28 @@ impl Stream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    /// Does the same for the bytes of several parts.
+    pub(super) fn poll_write_vectored(
+        &mut self,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let tls = match &mut self.encryption {
-            Encryption::Plaintext => return Pin::new(&mut self.socket).poll_write(cx, bytes),
+            Encryption::Plaintext => {
+                return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
+            }
             Encryption::Undecided(_) => return Poll::Pending,
             Encryption::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
             Encryption::Tls(tls) => tls,
         };
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         loop {
-            let written = tls.writer().write(bytes)?;
+            let written = tls.writer().write_vectored(parts)?;
             let flushed = flush(tls, &mut io)?;
-            if written > 0 || bytes.is_empty() {
+            if written > 0 || parts.iter().all(|part| part.is_empty()) {
                 return Poll::Ready(Ok(written));
             }
             // The buffer is full. During the handshake, only a read makes room.
@@ -302,7 +313,12 @@ impl Read for TlsIo<'_, '_> {
 
 impl Write for TlsIo<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match Pin::new(&mut *self.socket).poll_write(self.cx, bytes) {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    /// rustls passes each of its records as a part, so that one system call sends all.
+    fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        match Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts) {
             Poll::Ready(written) => written,
             Poll::Pending => Err(ErrorKind::WouldBlock.into()),
         }

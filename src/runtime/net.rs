@@ -1,6 +1,6 @@
 //! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
@@ -205,7 +205,19 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let send = |socket: &socket2::Socket| socket.send_with_flags(bytes, MSG_NOSIGNAL);
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        // `send` spares the kernel the copy of a header and of the list.
+        let send = |socket: &socket2::Socket| match parts {
+            [bytes] => socket.send_with_flags(bytes, MSG_NOSIGNAL),
+            _ => socket.send_vectored_with_flags(parts, MSG_NOSIGNAL),
+        };
         self.0.poll_call(cx, Direction::Write, send, |_| false)
     }
 

@@ -225,6 +225,17 @@ impl Entry {
         &self.record
     }
 
+    /// Adds the record to a checksum. Beyond a few KiB this is faster than reading the record, because it derives
+    /// the result from the record's own checksum.
+    pub fn extend_checksum(&self, checksum: &mut crc32fast::Hasher) {
+        let covered_bytes = self.record.len() as u64 - 4;
+        checksum.update(&self.record[..4]);
+        checksum.combine(&crc32fast::Hasher::new_with_initial_len(
+            u32_at(&self.record, 0),
+            covered_bytes,
+        ));
+    }
+
     /// Returns the record without its header.
     #[must_use]
     pub fn body(&self) -> Bytes {

@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
@@ -169,19 +169,19 @@ impl PeerConnection {
     /// When the connection ended. The peer may have received any part of `bytes`.
     pub(super) async fn write_all(&self, mut bytes: BytesMut) -> Result<(), Broken> {
         while bytes.has_remaining() {
-            let written = poll_fn(|cx| self.poll_write(cx, &bytes)).await?;
+            let written = poll_fn(|cx| self.poll_write(cx, &[IoSlice::new(&bytes)])).await?;
             bytes.advance(written);
         }
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Writes at least one of `bytes`, which must not be empty.
+    /// Writes at least one byte of `parts`, which must have some.
     pub(super) fn poll_write(
         &self,
         cx: &mut Context<'_>,
-        bytes: &[u8],
+        parts: &[IoSlice<'_>],
     ) -> Poll<Result<usize, Broken>> {
-        match ready!(self.stream.borrow_mut().poll_write(cx, bytes)) {
+        match ready!(self.stream.borrow_mut().poll_write_vectored(cx, parts)) {
             Ok(0) => Poll::Ready(Err(Broken::Closed)),
             Ok(written) => Poll::Ready(Ok(written)),
             Err(error) => Poll::Ready(Err(error.into())),
@@ -199,7 +199,8 @@ impl PeerConnection {
     /// # Errors
     /// When the connection ended.
     pub(super) fn send_keepalive(&self) -> Result<(), Broken> {
-        match self.poll_write(&mut Context::from_waker(Waker::noop()), &KEEPALIVE) {
+        let cx = &mut Context::from_waker(Waker::noop());
+        match self.poll_write(cx, &[IoSlice::new(&KEEPALIVE)]) {
             Poll::Pending => Ok(()),
             Poll::Ready(Ok(written)) if written == KEEPALIVE.len() => Ok(()),
             Poll::Ready(Ok(_)) => Err(Broken::Closed),

@@ -15,6 +15,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
+use crate::types::Entry;
+
 /// The longest body of any frame, in bytes. This is twice the largest entry, so that a message with
 /// one entry always fits.
 pub const MAX_FRAME_BYTES: usize = 16 << 20;
@@ -28,6 +30,10 @@ pub(super) const KEEPALIVE: [u8; HEADER_BYTES] = [0; HEADER_BYTES];
 /// The size of a read from the socket. Bodies share this buffer, so even the smallest message can
 /// keep this much memory in use.
 const READ_BUFFER_BYTES: usize = 128 << 10;
+
+/// A record of this size is sent from the memory of its entry, and is not read for the frame's checksum. For a
+/// smaller one, combining the checksums would take longer than the copy.
+pub(super) const SHARED_BYTES: usize = 4 << 10;
 
 /// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -50,21 +56,43 @@ pub(super) enum FrameError {
     },
 }
 
-/// Appends a frame whose body is written by `write`, and returns the length of the body.
+/// Appends a frame whose body is written by `write`.
+pub(super) fn append(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
+    append_head(out, |out| {
+        write(out);
+        &[]
+    });
+}
+
+/// Appends the header of a frame, and the head of its body that `write` writes. The records of the entries that
+/// `write` returns are the rest of the body. Returns those entries, which the caller must send next.
 ///
 /// # Panics
 /// When the body is over [`MAX_FRAME_BYTES`] or `write` removed bytes. Callers limit their
 /// messages.
-pub(super) fn append(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> usize {
+pub(super) fn append_head<'a>(
+    out: &mut BytesMut,
+    write: impl FnOnce(&mut BytesMut) -> &'a [Entry],
+) -> &'a [Entry] {
     let start = out.len();
     out.put_slice(&KEEPALIVE);
-    write(out);
-    let body = out.get(start + HEADER_BYTES..).expect("a writer of a frame only appends");
-    let (length, crc) = (body.len(), crc32fast::hash(body));
+    let entries = write(out);
+    let head = out.get(start + HEADER_BYTES..).expect("a writer of a frame only appends");
+
+    let length = head.len() + entries.iter().map(Entry::len_bytes).sum::<usize>();
     assert!(length <= MAX_FRAME_BYTES, "a message of {length} bytes is over the limit of a frame");
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(head);
+    for entry in entries {
+        match entry.len_bytes() {
+            SHARED_BYTES.. => entry.extend_checksum(&mut crc),
+            _ => crc.update(entry.record()),
+        }
+    }
+
     out[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
-    out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
-    length
+    out[start + 4..start + 8].copy_from_slice(&crc.finalize().to_le_bytes());
+    entries
 }
 
 /// Returns a single frame whose body is written by `write`.

@@ -27,7 +27,7 @@ use super::outbox::{Outbox, Pushed};
 use super::retry::Backoff;
 use crate::rpc::failure_log::FailureLog;
 use crate::runtime::wait::{Signal, within};
-use crate::types::NodeId;
+use crate::types::{Entry, NodeId};
 
 /// The time that a removed link has to send its queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,7 +91,7 @@ impl Link {
     }
 
     /// Queues the message that `write` appends. Returns false if it was dropped.
-    pub(super) fn send(&self, write: impl FnOnce(&mut BytesMut)) -> bool {
+    pub(super) fn send<'a>(&self, write: impl FnOnce(&mut BytesMut) -> &'a [Entry]) -> bool {
         match self.outbox.push(write) {
             Pushed::Queued => true,
             Pushed::Down | Pushed::Dropped => false,

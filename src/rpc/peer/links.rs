@@ -10,7 +10,7 @@ use super::hello::Purpose;
 use super::link::Link;
 use super::local::{LocalNode, spawn_later};
 use crate::runtime::Task;
-use crate::types::NodeId;
+use crate::types::{Entry, NodeId};
 
 /// All outgoing links of this server.
 pub(super) struct Links {
@@ -72,7 +72,11 @@ impl Links {
     }
 
     /// Queues the message that `write` appends for `peer`. Returns false if it was dropped.
-    pub(super) fn send(&self, peer: NodeId, write: impl FnOnce(&mut BytesMut)) -> bool {
+    pub(super) fn send<'a>(
+        &self,
+        peer: NodeId,
+        write: impl FnOnce(&mut BytesMut) -> &'a [Entry],
+    ) -> bool {
         self.table.borrow().get(&peer).is_some_and(|running| running.link.send(write))
     }
 

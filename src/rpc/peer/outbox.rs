@@ -1,29 +1,38 @@
-//! The send buffer of a link: two buffers that are swapped, with a limit.
+//! The send buffer of a link: a queue of parts, with a limit.
 //!
 //! ```text
-//!  send() --> [ queued ] --swap when the other is empty--> [ writing ] --> socket
+//!  send() --> [ queued ] --split off--> [ part | part | part ] --one vectored write--> socket
+//!     `--- the record of a large entry ------------^
 //! ```
 //!
-//! `send` only appends to `queued`. So all messages of one turn of the executor leave in one write,
-//! and `queued` grows while a write waits for the socket.
+//! `send` only appends. So all messages of one turn of the executor leave in one write, and `queued` grows
+//! while a write waits for the socket. A large record is not copied: its part shares the memory of the entry.
+//! It counts against the limit all the same, because the log may drop the entry meanwhile.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::io::IoSlice;
 use std::mem;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use super::connection::{Broken, PeerConnection};
-use super::frame::{self, KEEPALIVE};
+use super::frame::{self, KEEPALIVE, SHARED_BYTES};
 use crate::runtime::wait::Signal;
+use crate::types::Entry;
 
 /// The most bytes that wait for a slow peer before messages are dropped. A message that finds fewer
 /// is queued whole, so the buffers hold at most this and one frame.
 pub const MAX_LINK_BUFFER_BYTES: usize = 32 << 20;
 
-/// The largest capacity that an empty buffer keeps. The rest of a burst's memory is freed.
-const KEPT_BUFFER_BYTES: usize = 1 << 20;
+/// The memory of a copied part up to this size is used again. That of a larger burst is freed.
+const KEPT_BUFFER_BYTES: usize = 2 << 20;
+
+/// The most parts of one write.
+const MAX_WRITTEN_PARTS: usize = 64;
 
 /// A link is busy once it takes this many bytes in an interval of keepalives: 100 ms at 10 Mbit/s.
 const BUSY_BYTES: usize = 128 << 10;
@@ -47,10 +56,12 @@ struct Buffers {
     open: bool,
     /// Messages are being dropped. Used to log only the first one.
     dropping: bool,
-    /// Complete frames, to be sent after those in `writing`.
+    /// The copied bytes that follow the parts.
     queued: BytesMut,
-    /// Frames to write next. The first may be partly written.
-    writing: BytesMut,
+    /// The bytes to write next. No part is empty, and the first may be partly written.
+    parts: VecDeque<Bytes>,
+    /// The size of the parts.
+    parts_bytes: usize,
 }
 
 /// The result of [`push`](Outbox::push).
@@ -83,8 +94,8 @@ impl Outbox {
         self.filled.lower();
     }
 
-    /// Queues a message whose bytes are written by `write`, at least one.
-    pub(super) fn push(&self, write: impl FnOnce(&mut BytesMut)) -> Pushed {
+    /// Queues a message: the bytes that `write` appends, at least one, and the entries that it returns.
+    pub(super) fn push<'a>(&self, write: impl FnOnce(&mut BytesMut) -> &'a [Entry]) -> Pushed {
         let mut buffers = self.buffers.borrow_mut();
         if !buffers.open {
             return Pushed::Down;
@@ -93,8 +104,12 @@ impl Outbox {
             let first = !mem::replace(&mut buffers.dropping, true);
             return if first { Pushed::DroppedFirst } else { Pushed::Dropped };
         }
-        let length = frame::append(&mut buffers.queued, write);
-        assert!(length > 0, "an empty message would be taken for a keepalive");
+
+        let body_start = buffers.len() + frame::HEADER_BYTES;
+        for entry in frame::append_head(&mut buffers.queued, write) {
+            buffers.push_record(entry.record());
+        }
+        assert!(buffers.len() > body_start, "an empty message would be taken for a keepalive");
         drop(buffers);
         self.filled.raise();
         Pushed::Queued
@@ -148,8 +163,8 @@ impl Outbox {
     ) -> Poll<Result<(), Broken>> {
         let mut buffers = self.buffers.borrow_mut();
         while buffers.refill() {
-            let written = ready!(connection.poll_write(cx, &buffers.writing))?;
-            buffers.writing.advance(written);
+            let written = ready!(connection.poll_write(cx, &buffers.next_slices()))?;
+            buffers.advance(written);
             self.written_bytes.update(|bytes| bytes + written);
         }
         buffers.dropping = false;
@@ -159,28 +174,133 @@ impl Outbox {
 
 impl Buffers {
     fn len(&self) -> usize {
-        self.queued.len() + self.writing.len()
+        self.parts_bytes + self.queued.len()
     }
 
-    /// Swaps the buffers if `writing` is empty. Returns true if there are bytes to write.
-    fn refill(&mut self) -> bool {
-        if self.writing.is_empty() {
-            if self.writing.capacity() > KEPT_BUFFER_BYTES {
-                self.writing = BytesMut::new();
-            }
-            self.writing.clear();
-            mem::swap(&mut self.queued, &mut self.writing);
+    fn push_record(&mut self, record: &Bytes) {
+        if record.len() < SHARED_BYTES {
+            return self.queued.put_slice(record);
         }
-        !self.writing.is_empty()
+        self.end_part();
+        self.push_part(record.clone());
+    }
+
+    /// Makes a part of the copied bytes, if there are any.
+    fn end_part(&mut self) {
+        let copied = match self.queued.len() {
+            0 => return,
+            1..=KEPT_BUFFER_BYTES => self.queued.split(),
+            _ => mem::take(&mut self.queued),
+        };
+        self.push_part(copied.freeze());
+    }
+
+    fn push_part(&mut self, part: Bytes) {
+        self.parts_bytes += part.len();
+        self.parts.push_back(part);
+    }
+
+    /// Adds the copied bytes to the next write, if that has room. Returns true if there are bytes to write.
+    fn refill(&mut self) -> bool {
+        if self.parts.len() < MAX_WRITTEN_PARTS {
+            self.end_part();
+        }
+        !self.parts.is_empty()
+    }
+
+    fn next_slices(&self) -> SmallVec<[IoSlice<'_>; 8]> {
+        self.parts.iter().take(MAX_WRITTEN_PARTS).map(|part| IoSlice::new(part)).collect()
+    }
+
+    /// Drops the bytes that a write has taken.
+    fn advance(&mut self, mut written: usize) {
+        self.parts_bytes -= written;
+        while let Some(part) = self.parts.pop_front_if(|part| part.len() <= written) {
+            written -= part.len();
+        }
+        if written > 0 {
+            self.parts[0].advance(written);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
+    use crate::rpc::peer::tests::{APPEND_HEAD, copied_frame, entry};
 
     fn push(outbox: &Outbox, length: usize) -> Pushed {
-        outbox.push(|out| out.put_bytes(7, length))
+        outbox.push(|out| {
+            out.put_bytes(7, length);
+            &[]
+        })
+    }
+
+    fn push_append(outbox: &Outbox, entries: &[Entry]) -> Pushed {
+        outbox.push(|out| {
+            out.put_slice(APPEND_HEAD);
+            entries
+        })
+    }
+
+    fn opened() -> Outbox {
+        let outbox = Outbox::default();
+        outbox.open();
+        outbox
+    }
+
+    #[test]
+    fn a_large_record_is_not_copied() {
+        let (outbox, entries) = (opened(), [entry(100), entry(SHARED_BYTES), entry(1 << 20)]);
+        let counted = allocation_counter::measure(|| _ = push_append(&outbox, &entries));
+        assert!(counted.bytes_total < 1 << 10, "{counted:?}");
+
+        let buffers = outbox.buffers.borrow();
+        let starts = Vec::from_iter(buffers.next_slices().iter().map(|slice| slice.as_ptr()));
+        assert_eq!(starts[1..], [entries[1].record().as_ptr(), entries[2].record().as_ptr()]);
+    }
+
+    #[test]
+    fn shared_records_count_against_the_limit_and_make_the_link_busy() {
+        let (outbox, entries) = (opened(), [entry(MAX_LINK_BUFFER_BYTES / 32)]);
+        assert!(!outbox.is_busy());
+        assert!((0..32).all(|_| push_append(&outbox, &entries) == Pushed::Queued));
+        assert!(outbox.is_busy());
+        assert_eq!(push_append(&outbox, &entries), Pushed::DroppedFirst);
+
+        outbox.buffers.borrow_mut().advance(entries[0].len_bytes());
+        assert_eq!(push_append(&outbox, &entries), Pushed::Queued);
+    }
+
+    proptest! {
+        #[test]
+        fn appends_leave_as_their_copied_frames_wherever_writes_end(
+            steps in vec((vec(prop_oneof![50..200usize, 4_000..4_200usize, 50..40_000usize], 0..5), 0..60_000usize), 1..12),
+        ) {
+            let (outbox, mut expected, mut written) = (opened(), Vec::new(), Vec::new());
+            let mut write = |max_bytes: usize| {
+                let mut buffers = outbox.buffers.borrow_mut();
+                let has_bytes = buffers.refill();
+                let offered = buffers.next_slices().iter().map(|it| &**it).collect::<Vec<_>>().concat();
+                let count = offered.len().min(max_bytes);
+                written.extend_from_slice(&offered[..count]);
+                buffers.advance(count);
+                has_bytes
+            };
+            for (sizes, max_bytes) in steps {
+                let entries = Vec::from_iter(sizes.into_iter().map(entry));
+                push_append(&outbox, &entries);
+                expected.extend_from_slice(&copied_frame(&entries));
+                write(max_bytes);
+            }
+            while write(usize::MAX) {}
+
+            prop_assert!(written == expected);
+            prop_assert_eq!(outbox.buffers.borrow().len(), 0);
+        }
     }
 
     #[test]

@@ -25,7 +25,7 @@ use super::tunnel::Tunnels;
 use crate::rpc::stream::Scheme;
 use crate::rpc::tls::Tls;
 use crate::runtime::{Address, Listener, Task, UdpSocket, wait};
-use crate::types::{ClusterId, NodeId, Timing};
+use crate::types::{ClusterId, Entry, NodeId, Timing};
 
 /// The time to send queued packets at shutdown.
 const PACKET_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -177,19 +177,24 @@ impl PeerTransport {
         self.local.timeout.set(Duration::from_millis(timing.link_ms()));
     }
 
-    /// Queues a message for server `to`: `write` appends 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) to the link's
-    /// buffer and must not change earlier bytes. All messages of one turn of the executor leave
+    /// Queues a message of 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) for server `to`. `write`
+    /// appends its head to the link's buffer, and must not change earlier bytes. It returns the entries whose
+    /// records follow, so that large ones need no copy. All messages of one turn of the executor leave
     /// together. Returns false if the link is down or its buffer is full. The
     /// message is then dropped and `write` is not called. True does not guarantee delivery.
     ///
     /// # Panics
     /// When the message is empty or over the limit, or `write` calls the transport.
-    pub fn send(&self, to: NodeId, write: impl FnOnce(&mut BytesMut)) -> bool {
+    pub fn send<'a>(&self, to: NodeId, write: impl FnOnce(&mut BytesMut) -> &'a [Entry]) -> bool {
         self.links.send(to, write)
     }
 
     /// Does the same for a message that may overtake earlier ones. The peer must know format 3.
-    pub fn send_urgent(&self, to: NodeId, write: impl Fn(&mut BytesMut)) -> bool {
+    pub fn send_urgent<'a>(
+        &self,
+        to: NodeId,
+        write: impl Fn(&mut BytesMut) -> &'a [Entry],
+    ) -> bool {
         let is_busy = self.links.is_busy(to);
         if is_busy {
             self.express.mirror(to, &self.links);

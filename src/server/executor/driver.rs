@@ -33,7 +33,7 @@ use crate::server::{event_log, fail_stop, logging, names, progress};
 use crate::service::{self, CallId, Job, Service};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
 use crate::store::Garbage;
-use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
+use crate::types::{ClusterId, Entry, ForeignDial, Format, NodeId, Predecessor, Successor};
 
 /// The longest time for which garbage is freed without a pause.
 const FREE_SLICE: Duration = Duration::from_micros(500);
@@ -314,8 +314,10 @@ impl Driver {
     fn send_to(&self, to: NodeId, message: &PeerMessage) {
         let write = |out: &mut BytesMut| {
             let start = out.len();
-            message.encode(out);
-            self.peer_tally.count(to, |counts| counts.sent_bytes += (out.len() - start) as u64);
+            let entries = message.encode_head(out);
+            let len_bytes = out.len() - start + entries.iter().map(Entry::len_bytes).sum::<usize>();
+            self.peer_tally.count(to, |counts| counts.sent_bytes += len_bytes as u64);
+            entries
         };
         let is_queued = match self.replica().is_urgent(message) {
             true => self.transport().send_urgent(to, write),

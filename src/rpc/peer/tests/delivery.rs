@@ -25,6 +25,11 @@ fn messages_of_all_sizes_arrive_whole_and_in_order() {
 }
 
 #[test]
+fn large_appends_arrive_whole_after_partial_writes() {
+    run_on_both(async || exchange_large_appends(&Node::member(A), &Node::member(B)).await);
+}
+
+#[test]
 fn each_direction_has_a_link_of_its_own() {
     run(async {
         let (a, b) = (Node::member(A), Node::member(B));
@@ -59,7 +64,7 @@ fn an_urgent_message_overtakes_those_that_a_peer_does_not_read() {
         assert!(a.send(B, &vec![1; 1 << 20]));
         let repeat = async {
             loop {
-                assert!(a.transport.send_urgent(B, |out| out.extend_from_slice(b"urgent")));
+                assert!(a.transport.send_urgent(B, message(b"urgent", &[])));
                 Timer::new(Duration::from_millis(1)).await;
             }
         };

@@ -16,7 +16,10 @@ use super::*;
 use crate::rpc::stream::{Scheme, Stream};
 use crate::rpc::tls::{Tls, TlsConfig};
 use crate::runtime::{self, Io, Listener, Timer, wait};
-use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor, Timing};
+use crate::types::{
+    ClusterId, Command, Entry, EntryBuilder, EntryKind, ForeignDial, Format, Index, NodeId,
+    Predecessor, Successor, Term, Timing,
+};
 
 mod delivery;
 mod gossip;
@@ -162,7 +165,7 @@ impl Node {
     }
 
     fn send(&self, to: NodeId, body: &[u8]) -> bool {
-        self.transport.send(to, |out| out.put_slice(body))
+        self.transport.send(to, message(body, &[]))
     }
 
     /// Makes a link to `peer` and waits until both ends have noted it.
@@ -175,6 +178,55 @@ impl Node {
     async fn replies(&self, count: usize) -> Vec<Result<Bytes, String>> {
         until("the replies came", || self.seen.replies.borrow().len() == count).await;
         self.seen.replies.take()
+    }
+}
+
+/// The bytes of a message before its entries.
+pub(super) const APPEND_HEAD: &[u8] = b"the head of an append";
+
+fn message<'a>(head: &'a [u8], entries: &'a [Entry]) -> impl Fn(&mut BytesMut) -> &'a [Entry] {
+    move |out| {
+        out.put_slice(head);
+        entries
+    }
+}
+
+/// Returns an entry whose record has `len_bytes`, at least 40.
+pub(super) fn entry(len_bytes: usize) -> Entry {
+    let pattern = Vec::from_iter(0..251).repeat(len_bytes / 251 + 1);
+    let value = Bytes::from(pattern).slice(..len_bytes - 40);
+    let mut builder = EntryBuilder::new(EntryKind::Commands, len_bytes);
+    builder.push(&Command::Set { key: "k".into(), value });
+    builder.seal(Index(len_bytes as u64), Term(1))
+}
+
+/// Returns the frame of an append, as the format defines it.
+pub(super) fn copied_frame(entries: &[Entry]) -> Vec<u8> {
+    let mut body = APPEND_HEAD.to_vec();
+    entries.iter().for_each(|entry| body.extend_from_slice(entry.record()));
+    [&(body.len() as u32).to_le_bytes()[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat()
+}
+
+/// Sends more appends at once than the buffers of a socket take, so that writes end within parts.
+async fn exchange_large_appends(a: &Node, b: &Node) {
+    a.link_to(b.id, b).await;
+    let sizes = [1_000_000, 50, 4_095, 4_096, 70_001, 300, 16 << 10];
+    let entries = Vec::from_iter(sizes.into_iter().cycle().take(8 * sizes.len()).map(entry));
+    let appends = [&entries[..], &[], &entries[1..2], &entries[3..], &entries[6..7]];
+    for entries in appends {
+        assert!(a.transport.send(b.id, message(APPEND_HEAD, entries)));
+    }
+
+    // The receiver verifies the checksum of each frame.
+    until("all came", || b.seen.messages.borrow().len() == appends.len()).await;
+    for (body, entries) in b.seen.bodies().iter().zip(appends) {
+        assert!(body[..] == copied_frame(entries)[frame::HEADER_BYTES..]);
+    }
+}
+
+fn run_on_both(story: impl AsyncFn()) {
+    for io in [Io::Auto, Io::Epoll] {
+        runtime::block_on(io, story()).expect("an executor");
     }
 }
 

@@ -67,6 +67,15 @@ fn members_exchange_messages_and_packets_with_tls() {
 }
 
 #[test]
+fn large_appends_arrive_whole_after_partial_writes_with_tls() {
+    run_on_both(async || {
+        let files = Files::new();
+        let [a, b] = [A, B].map(|id| member(id, Some(&files.settings)));
+        exchange_large_appends(&a, &b).await;
+    });
+}
+
+#[test]
 fn a_non_member_and_the_certificate_of_a_client_do_not_open_the_peer_port() {
     run(async {
         let files = Files::new();
