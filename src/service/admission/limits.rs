@@ -171,7 +171,8 @@ impl Limits {
         self.txn.message_bytes() + if is_range { 0 } else { crate::store::Estimate::MOST.bytes }
     }
 
-    /// Returns the most events that wait for one stream on another executor. They need no fragments.
+    /// Returns the most events that another executor sends in one response, which needs no fragments. As
+    /// many may always wait there for one stream.
     pub(in crate::service) fn relayed_bytes(&self) -> usize {
         self.txn.bytes.min(8 * self.part_bytes)
     }

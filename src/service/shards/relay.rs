@@ -4,7 +4,10 @@
 //!   a batch of events ── index ──> the queue of each stream ── its client's credit ──> a response
 //! ```
 //!
-//! A stream whose queue is full goes back to the service, which reads its events from the store.
+//! A stream whose queue is full goes back to the service, which reads its events from the store. That costs
+//! the first executor much, so a queue has room for a burst: one turn of writes can bring megabytes of events,
+//! however fast the client reads. A long queue gives its room up when the others need it.
+//!
 //! All streams go back once none gets events, because each write wakes an executor that has one.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +27,11 @@ use crate::types::Revision;
 /// The number of useless batches in a row after which the streams are returned. Each stream adds one, because
 /// its return costs about as much.
 const QUIET_BATCHES: usize = 8;
+
+/// A queue may grow to this fraction of the executor's budget, if that exceeds [`Limits::relayed_bytes`].
+const BURST_PARTS: usize = 4;
+/// Such long queues stay only while all queues together have at most this fraction of the budget.
+const CROWDED_PARTS: usize = 2;
 
 /// The lent streams of one executor.
 pub(super) struct Relay {
@@ -46,9 +54,35 @@ struct Queue {
     /// In the order of their revisions.
     events: VecDeque<(Slot, Event)>,
     len_bytes: usize,
+    /// The size of the events of the last revision.
+    revision_bytes: usize,
     /// It has stopped taking events, so its last revision may lack some.
     is_full: bool,
     sent_bytes: usize,
+}
+
+impl Queue {
+    /// Adds an event, and returns its size.
+    fn push(&mut self, slot: Slot, event: Event) -> usize {
+        let last = self.events.back().map(|(_, last)| last.version.revision());
+        if last != Some(event.version.revision()) {
+            self.revision_bytes = 0;
+        }
+
+        let bytes = size(&event);
+        self.revision_bytes += bytes;
+        self.len_bytes += bytes;
+        self.events.push_back((slot, event));
+        bytes
+    }
+
+    /// Returns whether the queue exceeds its own limit.
+    fn is_too_long(&self, limits: &Limits) -> bool {
+        // A response ends with a whole revision, and only the service can send it in fragments.
+        let may_need_fragments = limits.part_bytes + self.revision_bytes > limits.relayed_bytes();
+        let burst_bytes = if may_need_fragments { 0 } else { limits.shard_bytes / BURST_PARTS };
+        self.len_bytes > limits.relayed_bytes().max(burst_bytes)
+    }
 }
 
 impl Relay {
@@ -76,10 +110,18 @@ impl Relay {
         self.streams.is_empty()
     }
 
-    /// Returns a stream to give back, if all have been quiet for long.
-    pub(super) fn next_quiet(&self) -> Option<CallId> {
-        let is_quiet = self.quiet_batches >= QUIET_BATCHES + self.streams.len();
-        if is_quiet { self.streams.keys().next().copied() } else { None }
+    /// Returns a stream to give back: any if all have been quiet for long, or one whose long queue takes room
+    /// that others need.
+    pub(super) fn next_unwanted(&self, limits: &Limits) -> Option<CallId> {
+        if self.quiet_batches >= QUIET_BATCHES + self.streams.len() {
+            return self.streams.keys().next().copied();
+        }
+        if self.queued_bytes <= limits.shard_bytes / CROWDED_PARTS {
+            return None;
+        }
+
+        let (id, longest) = self.streams.iter().max_by_key(|(_, queue)| queue.len_bytes)?;
+        (longest.len_bytes > limits.relayed_bytes()).then_some(*id)
     }
 
     pub(super) fn borrow(&mut self, call: CallId, Loan(watchers): Loan) {
@@ -115,12 +157,9 @@ impl Relay {
                 }
                 let previous = previous.as_ref().filter(|_| watcher.filter.wants_previous(version));
                 let event = Event { version: version.clone(), previous: previous.cloned() };
-                queue.len_bytes += size(&event);
-                *queued_bytes += size(&event);
-                queue.is_full =
-                    queue.len_bytes > limits.relayed_bytes() || *queued_bytes > room_bytes;
-                calls.extend((queue.events.is_empty() || queue.is_full).then_some(watcher.call));
-                queue.events.push_back((slot, event));
+                *queued_bytes += queue.push(slot, event);
+                queue.is_full = queue.is_too_long(limits) || *queued_bytes > room_bytes;
+                calls.extend((queue.events.len() == 1 || queue.is_full).then_some(watcher.call));
             }
         }
         self.header = batch.header;
@@ -193,4 +232,132 @@ impl Relay {
 
 fn size(event: &Event) -> usize {
     event.max_bytes() + RESPONSE_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::service::call::Input;
+    use crate::service::shards::layout::Layout;
+    use crate::service::shards::mesh::Message;
+    use crate::service::shards::shard::{Shard, ShardAction};
+    use crate::store::{Filter, Item, Version};
+
+    const KIB: usize = 1 << 10;
+    const MIB: usize = 1 << 20;
+
+    /// A worker whose stream `n` watches the key `[n]`.
+    struct Worker {
+        shard: Shard,
+        revision: Revision,
+        /// The streams that have gone back to the service.
+        returned: Vec<u8>,
+        /// The number of events that were sent.
+        sent_events: u64,
+    }
+
+    fn id(stream: u8) -> CallId {
+        CallId { executor: 1, slot: stream.into(), generation: 0 }
+    }
+
+    impl Worker {
+        fn new(shard_bytes: usize, streams: u8) -> Worker {
+            let limits = Limits { shard_bytes, ..Limits::default() };
+            let mut shard = Shard::new(1, Layout { executors: 4 }, limits, 1);
+            for stream in 0..streams {
+                let filter = Filter { key: [stream].into(), ..Filter::default() };
+                shard.receive(Message::Lend(id(stream), Loan(vec![(0, filter, Revision(1))])));
+            }
+            Worker { shard, revision: Revision(1), returned: Vec::new(), sent_events: 0 }
+        }
+
+        /// Passes one batch of puts, each with a revision of its own.
+        fn put(&mut self, stream: u8, count: usize, value_bytes: usize) {
+            let (key, value) = (&[stream], vec![0; value_bytes]);
+            let event = |_| {
+                self.revision = self.revision.next();
+                let (revision, created) = (self.revision, self.revision);
+                let item =
+                    Item { key, value: Some(&value), revision, created, writes: 1, lease: 0 };
+                Event { version: Version::new(&item), previous: None }
+            };
+            let events = (0..count).map(event).collect();
+            let header = ResponseHeader { revision: self.revision.0 as i64, ..<_>::default() };
+            self.shard.receive(Message::Events(Arc::new(Batch { header, events })));
+            self.run();
+        }
+
+        /// Lets the client of a stream read all responses.
+        fn read(&mut self, stream: u8) {
+            loop {
+                self.shard.input(id(stream), Input::Credit);
+                if !self.run() {
+                    return;
+                }
+            }
+        }
+
+        /// Executes the actions of the worker. Returns whether it has sent a response.
+        fn run(&mut self) -> bool {
+            self.shard.report();
+            let mut has_responded = false;
+            while let Some(action) = self.shard.poll() {
+                match action {
+                    ShardAction::Output(..) => has_responded = true,
+                    ShardAction::Send(_, Message::Return(id, _)) => {
+                        self.returned.push(id.slot as u8)
+                    }
+                    ShardAction::Send(_, Message::Relayed(it)) => {
+                        self.sent_events += it.sent_events
+                    }
+                    _ => {}
+                }
+            }
+            has_responded
+        }
+    }
+
+    #[test]
+    fn a_stream_stays_through_bursts_that_its_client_reads() {
+        let mut worker = Worker::new(16 * MIB, 1);
+        for _ in 0..3 {
+            (0..3).for_each(|_| worker.put(0, 250, 4 * KIB));
+            worker.read(0);
+        }
+        assert_eq!((worker.returned.len(), worker.sent_events), (0, 2_250));
+    }
+
+    #[test]
+    fn a_stalled_stream_returns_at_a_quarter_of_the_budget_but_not_below_1_mib() {
+        for (shard_mib, queue_mib) in [(2, 1), (4, 1), (16, 4), (64, 16)] {
+            let (mut worker, mut puts) = (Worker::new(shard_mib * MIB, 1), 0);
+            while worker.returned.is_empty() {
+                worker.put(0, 1, 64 * KIB);
+                puts += 1;
+            }
+            // The first event was sent.
+            assert_eq!(puts, 1 + 16 * queue_mib, "with a budget of {shard_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn stalled_streams_leave_room_for_the_burst_of_a_neighbour() {
+        let mut worker = Worker::new(16 * MIB, 7);
+        for stalled in 1..7 {
+            (0..4).for_each(|_| worker.put(stalled, 15, 64 * KIB));
+        }
+        (0..3).for_each(|_| worker.put(0, 250, 4 * KIB));
+
+        assert_eq!(worker.returned.len(), 5);
+        assert!(!worker.returned.contains(&0));
+    }
+
+    #[test]
+    fn a_revision_that_may_need_fragments_returns_its_stream() {
+        let mut worker = Worker::new(64 * MIB, 1);
+        worker.put(0, 1, MIB);
+        assert_eq!((worker.returned, worker.sent_events), (vec![0], 0));
+    }
 }

@@ -200,7 +200,7 @@ impl Shard {
             }
         }
 
-        while let Some(id) = self.relay.next_quiet() {
+        while let Some(id) = self.relay.next_unwanted(&self.limits) {
             self.give_back(id);
         }
     }
