@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::meter::VISIT_BYTES;
 use super::{Applied, Effect, Item, StateHash, Store, Version};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::types::{Claim, ClaimPart, Command, Format, KeyClaim, Revision, UserId, Withdrawal};
@@ -164,7 +165,7 @@ impl Store {
 
     /// Drops the claims if the key has no lease: salvage may have lost the key.
     fn set_claims(&mut self, key: &[u8], ids: Ids) {
-        self.work.charge(size_of_val(&ids[..]) / super::VISIT_BYTES);
+        self.work.charge(size_of_val(&ids[..]) / VISIT_BYTES);
         if self.get(key).is_some_and(|version| version.lease().is_some()) {
             self.leases.claims.set(key, ids);
         }

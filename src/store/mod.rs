@@ -21,7 +21,7 @@
 //! (`query`) pause after some [work](Store::work), which never changes their outcome (`meter`).
 //!
 //! Most of the time of a write goes to cache misses. So apply hashes the keys of the next commands, asks
-//! for their memory (`prefetch`), and then uses each hash for both tables.
+//! for their memory (`prefetch`), and then uses each hash for both tables (`write`).
 
 mod auth;
 mod block;
@@ -61,11 +61,11 @@ mod tests;
 mod txn;
 mod version;
 mod view;
+mod write;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
-use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
@@ -100,8 +100,8 @@ use history::Older;
 use lease::Leases;
 pub use memory::INDEX_BYTES;
 use memory::Sizes;
-use meter::{Meter, VISIT_BYTES};
-use order::{Order, Place};
+use meter::Meter;
+use order::Order;
 use queue::Queue;
 use spared::Spared;
 use table::KeyHash;
@@ -499,94 +499,6 @@ impl Store {
             self.compacted = if is_new { Revision(0) } else { self.revision };
         }
         self.format = self.format.max(format);
-    }
-
-    /// Sets the value of a key at revision `at`. Every put ends here, also those of transactions.
-    fn put(&mut self, hash: KeyHash, key: &[u8], value: &[u8], lease: i64, at: Revision) {
-        self.counts.puts += 1;
-        let entry = self.newest.entry(hash, key);
-        let newest = if let Entry::Occupied(it) = &entry { Some(it.get()) } else { None };
-        let present = newest.and_then(|newest| self.older.at(newest, self.revision));
-
-        // Snapshots of the first format do not count writes.
-        let is_counted = self.format > Format::FIRST;
-        let (created, writes) = match present.filter(|_| is_counted).map(Version::item) {
-            Some(present) => (present.created, present.writes + 1),
-            None => (at, 1),
-        };
-        let item = Item { key, value: Some(value), revision: at, created, writes, lease };
-        let version = Version::new(&item);
-
-        let old = table::fill(entry, version.clone());
-        self.add_event(&version);
-        self.replaced(hash, old, version);
-    }
-
-    /// Makes a version the newest of its key, and the last event.
-    fn record(&mut self, version: Version) {
-        self.add_event(&version);
-        let hash = self.newest.hash(version.key());
-        let old = self.newest.insert(hash, version.clone());
-        self.replaced(hash, old, version);
-    }
-
-    /// Deletes keys at revision `at`, given their newest versions in order. One index after another
-    /// is faster than one key after another.
-    fn delete_all(&mut self, olds: Vec<Version>, at: Revision) {
-        let deletes: Vec<_> =
-            olds.iter().map(|old| Version::new(&Item::deleted(old.key(), at))).collect();
-        deletes.iter().for_each(|delete| self.add_event(delete));
-        let hashes = Vec::from_iter(olds.iter().map(|old| self.newest.hash(old.key())));
-        for (hash, delete) in hashes.iter().zip(&deletes) {
-            self.newest.insert(*hash, delete.clone());
-        }
-        if let Some(changes) = &mut self.changes {
-            olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
-        }
-        self.order.delete_all(&olds, deletes);
-        olds.iter().for_each(|old| self.leases.detach(old));
-        hashes.into_iter().zip(olds).for_each(|(hash, old)| self.retire(hash, old, None));
-    }
-
-    fn add_event(&mut self, version: &Version) {
-        if !version.is_deleted() {
-            self.last_put = version.revision();
-        }
-        self.work.charge(1 + version.payload_bytes() / VISIT_BYTES);
-        self.events.push_back(version.clone());
-        self.recorded += 1;
-        self.add_history(version.event_bytes());
-    }
-
-    /// Updates all but the table, in which `version` has taken the place of `old`.
-    fn replaced(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
-        if let Some(changes) = &mut self.changes {
-            changes.push(old.as_ref(), &version);
-        }
-        self.sizes.add(&version);
-        old.iter().for_each(|old| self.leases.detach(old));
-        self.leases.attach(&version);
-        let Some(old) = old else {
-            return self.order.insert(version);
-        };
-        self.retire(hash, old, Some(version));
-    }
-
-    /// Moves a version that was replaced to the history, and puts `new` in its place in the order.
-    fn retire(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
-        self.sizes.subtract(&old);
-        // A deleted version was counted with its event.
-        if !old.is_deleted() {
-            self.add_history(old.memory_bytes());
-        }
-        let entry = self.older.entry(hash, old.key());
-        let seen =
-            if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };
-        let place = new.map_or(seen, |new| self.order.replace(&old, new, seen));
-        match entry {
-            Entry::Occupied(older) => older.into_mut().push(old, place),
-            Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old, place))),
-        }
     }
 
     /// Returns the newest version of a key that has a value.

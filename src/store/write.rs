@@ -1,0 +1,109 @@
+//! Adds new versions to the indexes, and moves those that they replace to the history.
+//!
+//! A write hashes its key once, and looks it up once in `newest`. An overwrite uses the same hash for `older`.
+
+use hashbrown::hash_table::Entry;
+
+use super::history::Older;
+use super::meter::VISIT_BYTES;
+use super::order::Place;
+use super::table::{self, KeyHash};
+use super::{Item, Store, Version};
+use crate::types::{Format, Revision};
+
+impl Store {
+    /// Sets the value of a key at revision `at`. Every put ends here, also those of transactions.
+    pub(super) fn put(
+        &mut self,
+        hash: KeyHash,
+        key: &[u8],
+        value: &[u8],
+        lease: i64,
+        at: Revision,
+    ) {
+        self.counts.puts += 1;
+        let entry = self.newest.entry(hash, key);
+        let newest = if let Entry::Occupied(it) = &entry { Some(it.get()) } else { None };
+        let present = newest.and_then(|newest| self.older.at(newest, self.revision));
+
+        // Snapshots of the first format do not count writes.
+        let is_counted = self.format > Format::FIRST;
+        let (created, writes) = match present.filter(|_| is_counted).map(Version::item) {
+            Some(present) => (present.created, present.writes + 1),
+            None => (at, 1),
+        };
+        let item = Item { key, value: Some(value), revision: at, created, writes, lease };
+        let version = Version::new(&item);
+
+        let old = table::fill(entry, version.clone());
+        self.add_event(&version);
+        self.replaced(hash, old, version);
+    }
+
+    /// Makes a version the newest of its key, and the last event.
+    pub(super) fn record(&mut self, version: Version) {
+        self.add_event(&version);
+        let hash = self.newest.hash(version.key());
+        let old = self.newest.insert(hash, version.clone());
+        self.replaced(hash, old, version);
+    }
+
+    /// Deletes keys at revision `at`, given their newest versions in order. One index after another
+    /// is faster than one key after another.
+    pub(super) fn delete_all(&mut self, olds: Vec<Version>, at: Revision) {
+        let deletes: Vec<_> =
+            olds.iter().map(|old| Version::new(&Item::deleted(old.key(), at))).collect();
+        deletes.iter().for_each(|delete| self.add_event(delete));
+        let hashes = Vec::from_iter(olds.iter().map(|old| self.newest.hash(old.key())));
+        for (hash, delete) in hashes.iter().zip(&deletes) {
+            self.newest.insert(*hash, delete.clone());
+        }
+        if let Some(changes) = &mut self.changes {
+            olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
+        }
+        self.order.delete_all(&olds, deletes);
+        olds.iter().for_each(|old| self.leases.detach(old));
+        hashes.into_iter().zip(olds).for_each(|(hash, old)| self.retire(hash, old, None));
+    }
+
+    pub(super) fn add_event(&mut self, version: &Version) {
+        if !version.is_deleted() {
+            self.last_put = version.revision();
+        }
+        self.work.charge(1 + version.payload_bytes() / VISIT_BYTES);
+        self.events.push_back(version.clone());
+        self.recorded += 1;
+        self.add_history(version.event_bytes());
+    }
+
+    /// Updates all but the table, in which `version` has taken the place of `old`.
+    pub(super) fn replaced(&mut self, hash: KeyHash, old: Option<Version>, version: Version) {
+        if let Some(changes) = &mut self.changes {
+            changes.push(old.as_ref(), &version);
+        }
+        self.sizes.add(&version);
+        old.iter().for_each(|old| self.leases.detach(old));
+        self.leases.attach(&version);
+        let Some(old) = old else {
+            return self.order.insert(version);
+        };
+        self.retire(hash, old, Some(version));
+    }
+
+    /// Moves a version that was replaced to the history, and puts `new` in its place in the order.
+    fn retire(&mut self, hash: KeyHash, old: Version, new: Option<Version>) {
+        self.sizes.subtract(&old);
+        // A deleted version was counted with its event.
+        if !old.is_deleted() {
+            self.add_history(old.memory_bytes());
+        }
+        let entry = self.older.entry(hash, old.key());
+        let seen =
+            if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };
+        let place = new.map_or(seen, |new| self.order.replace(&old, new, seen));
+        match entry {
+            Entry::Occupied(older) => older.into_mut().push(old, place),
+            Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old, place))),
+        }
+    }
+}
