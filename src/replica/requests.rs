@@ -25,7 +25,7 @@ use super::message::{PeerMessage, Place};
 use super::output::Output;
 use crate::raft::{Raft, ReadState};
 use crate::store::{Applied, Store};
-use crate::types::{Command, EncodedTxn, Entry, Format, Index, NodeId, Term, Timing};
+use crate::types::{Command, EncodedTxn, Entry, Format, Index, NodeId, Term, Timing, UserId};
 use forwarding::Forwarding;
 use reads::Reads;
 use serving::Serving;
@@ -161,6 +161,17 @@ impl<R> Requests<R> {
     /// Does the same for an encoded transaction.
     pub(crate) fn write_txn(&mut self, reply: R, txn: EncodedTxn<'_>, now_ms: u64) {
         self.writes.push_txn(Waiter::Local(reply), txn, now_ms);
+    }
+
+    /// Does the same for the encoded commands of one user.
+    pub(crate) fn write_group(
+        &mut self,
+        replies: Vec<R>,
+        user: Option<UserId>,
+        commands: &[u8],
+        now_ms: u64,
+    ) {
+        self.writes.push_group(replies, user, commands, now_ms);
     }
 
     /// Queues the read of a client, unless too many wait.

@@ -21,12 +21,13 @@ use std::sync::Arc;
 use super::admission::limits::Limits;
 use super::admission::writes::Ticket;
 use super::auth::token::Credential;
-use super::context::{CallId, Caller, Progress, Stream};
+use super::context::{Caller, Progress, Stream, Write};
 use super::error::Error;
 use super::handlers::txn_admission;
 use super::methods::{Access, Method, Request, Response};
 use super::record::{Source, Times, Trace};
 use super::user_agent::Quirk;
+use crate::replica::WriteKind;
 use crate::store::TxnLimits;
 use crate::types::{EncodedTxn, Format, UserId};
 
@@ -93,6 +94,21 @@ impl Envelope {
         Arc::new(Envelope { head, request, encoded_txn })
     }
 
+    pub(super) fn is_txn_encoded(&self) -> bool {
+        self.encoded_txn.is_some()
+    }
+
+    /// Returns the kind of a write of this request, and its size in the log.
+    pub(super) fn measure(&self, write: &Write) -> (WriteKind, usize) {
+        match write {
+            Write::Command(command) => (WriteKind::of(command), command.len_bytes()),
+            Write::EncodedTxn(user) => {
+                let txn = self.txn_by(*user);
+                (WriteKind::of_txn(txn.request), txn.len_bytes())
+            }
+        }
+    }
+
     /// Returns the encoded transaction as a command of `user`.
     pub(super) fn txn_by(&self, user: UserId) -> EncodedTxn<'_> {
         let (Request::Txn(request), Some(encoded)) = (&self.request, &self.encoded_txn) else {
@@ -140,7 +156,6 @@ pub enum Output {
 }
 
 pub(super) struct Call {
-    pub(super) generation: u32,
     pub(super) envelope: Arc<Envelope>,
     /// Runs in place of the request's handler.
     pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
@@ -162,12 +177,9 @@ pub(super) struct Call {
 
 impl Call {
     /// Creates a call whose handler has not run.
-    pub(super) fn new(id: CallId, envelope: Arc<Envelope>, limits: &Limits, now_ms: u64) -> Call {
+    pub(super) fn new(envelope: Arc<Envelope>, limits: &Limits, now_ms: u64) -> Call {
         let Envelope { head, request, .. } = &*envelope;
-        let patience_ms = match head.timeout_ms {
-            Some(timeout_ms) => timeout_ms - ANSWER_MS.min(timeout_ms / 4),
-            None => limits.max_wait_ms,
-        };
+        let patience_ms = patience_ms(head.timeout_ms, limits);
         let keeps_server_list =
             request.method() == Method::GetServers && head.has(Quirk::KeepsServerList);
         let patience_ms =
@@ -178,7 +190,7 @@ impl Call {
             port: head.source.as_ref().and_then(|source| source.addr).map_or(0, |addr| addr.port()),
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
-            is_txn_encoded: envelope.encoded_txn.is_some(),
+            is_txn_encoded: envelope.is_txn_encoded(),
             drops_cancel_reasons: request.method() == Method::Watch
                 && head.has(Quirk::DropsCancelReasons),
             keeps_server_list,
@@ -196,7 +208,6 @@ impl Call {
         };
         let times = Times { request_ms: head.request_ms, ..Times::default() };
         Call {
-            generation: id.generation,
             envelope,
             stream: None,
             progress,
@@ -212,8 +223,8 @@ impl Call {
     }
 
     /// Creates a call of the same caller that has waited along with this one.
-    pub(super) fn beside(&self, id: CallId, envelope: Arc<Envelope>, limits: &Limits) -> Call {
-        let mut call = Call::new(id, envelope, limits, self.opened_ms);
+    pub(super) fn beside(&self, envelope: Arc<Envelope>, limits: &Limits) -> Call {
+        let mut call = Call::new(envelope, limits, self.opened_ms);
         call.wait = self.wait;
 
         // The check of this call has covered only its own keys.
@@ -233,68 +244,33 @@ impl Call {
 /// The event that a call waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
+    /// The store has all writes that were committed before the call.
     ReadIndex,
     /// The replica admits its write.
     Admission,
+    /// Its write is applied, or fails.
     Commit,
+    /// Another thread has run its job.
     Job,
+    /// A budget grants its claim.
     Budget,
+    /// The calls before it in the queue of turns have run.
     Turn,
+    /// Its timer expires.
     Sleep,
+    /// Its client sends a message, one of its watchers is woken, or its timer expires.
     Idle,
     /// The executor of its connection sends its events.
     Lent,
     /// That executor gives the stream back.
     Return,
+    /// Its client takes a response that others will follow.
     Credit,
+    /// Its client takes the last response.
     Close,
 }
 
-/// The open calls, by executor and slot.
-#[derive(Default)]
-pub(super) struct Calls(Vec<Vec<Option<Call>>>);
-
-impl Calls {
-    pub(super) fn insert(&mut self, id: CallId, call: Call) {
-        let (executor, slot) = (usize::from(id.executor), id.slot as usize);
-        if executor >= self.0.len() {
-            self.0.resize_with(executor + 1, Vec::new);
-        }
-        let slots = &mut self.0[executor];
-        if slot >= slots.len() {
-            slots.resize_with(slot + 1, || None);
-        }
-        assert!(slots[slot].is_none(), "the slot of {id:?} is in use");
-        slots[slot] = Some(call);
-    }
-
-    /// Returns a call, unless it has ended.
-    pub(super) fn get(&mut self, id: CallId) -> Option<&mut Call> {
-        let slot = self.0.get_mut(usize::from(id.executor))?.get_mut(id.slot as usize)?;
-        slot.as_mut().filter(|call| call.generation == id.generation)
-    }
-
-    /// Returns the request of a call, unless it has ended.
-    pub(super) fn request(&self, id: CallId) -> Option<&Request> {
-        let slot = self.0.get(usize::from(id.executor))?.get(id.slot as usize)?;
-        Some(&slot.as_ref().filter(|it| it.generation == id.generation)?.envelope.request)
-    }
-
-    /// Returns a call that is known to be open.
-    pub(super) fn open(&mut self, id: CallId) -> &mut Call {
-        self.get(id).expect("the call is open")
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &Call)> {
-        (0..).zip(&self.0).flat_map(|(executor, slots)| {
-            let open = (0..).zip(slots).filter_map(|(slot, call)| Some((slot, call.as_ref()?)));
-            open.map(move |(slot, call)| {
-                (CallId { executor, slot, generation: call.generation }, call)
-            })
-        })
-    }
-
-    pub(super) fn remove(&mut self, id: CallId) {
-        self.0[usize::from(id.executor)][id.slot as usize] = None;
-    }
+/// Returns the time for which a call with this timeout may wait, so that its client still gets a definite answer.
+pub(super) fn patience_ms(timeout_ms: Option<u64>, limits: &Limits) -> u64 {
+    timeout_ms.map_or(limits.max_wait_ms, |timeout_ms| timeout_ms - ANSWER_MS.min(timeout_ms / 4))
 }

@@ -93,6 +93,9 @@ pub(super) enum Resource {
 
 const RESOURCES: usize = Resource::ResponseBytes as usize + 1;
 
+/// A call's parts of the budgets, by [`Resource`]. Most calls need none.
+pub(super) type Permits = Option<Box<[Permit; RESOURCES]>>;
+
 /// A response, or the stream that produces it. `Q` is the type of the client's messages.
 pub(super) enum Reply<Q, R> {
     Done(R),
@@ -202,8 +205,7 @@ pub(super) struct Progress {
     pub(super) is_cancelled: bool,
     pub(super) job: Option<Box<JobResult>>,
     pub(super) caller: Caller,
-    /// By [`Resource`]. Most calls need none.
-    pub(super) permits: Option<Box<[Permit; RESOURCES]>>,
+    pub(super) permits: Permits,
 }
 
 /// Everything that a handler may use.

@@ -4,6 +4,7 @@
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
 mod batches;
+mod groups;
 mod outages;
 mod owners;
 mod records;
@@ -24,10 +25,8 @@ use super::admission::writes::WriteQueue;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
 use super::auth::token::Credential;
-use super::call::{Call, Calls, Envelope, Input, Output, Wait};
-use super::context::{
-    CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared, Write,
-};
+use super::call::{Call, Envelope, Input, Output, Wait};
+use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
 use super::methods::{Mode, Request, Response, Shape};
 use super::record::{Occasion, Record, Source};
@@ -35,13 +34,16 @@ use super::response::Encode;
 use super::shards::gets::point_key;
 use super::shards::layout::Layout;
 use super::shards::mesh::Message;
+use super::slots::Slots;
 use super::watchers::{WatchCounts, Watchers};
 use super::{guard, handlers};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
 use batches::Batches;
+use groups::Groups;
 use owners::Owners;
 use records::Recorder;
+use writes::Queued;
 
 /// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
 const FEW_ITEMS: usize = 8;
@@ -68,6 +70,8 @@ pub enum Action {
     Run(CallId, Job),
     /// Count linearizable reads that the replica has served.
     Served(usize),
+    /// Count writes that were answered as parts of groups.
+    Grouped(usize),
     /// Count a read or a write that the replica did not serve.
     Failed(Mode, Failure),
     /// Count and log a watch of this client that was refused for lack of memory. Its stream goes on.
@@ -83,15 +87,16 @@ pub struct Service {
     layout: Layout,
     owners: Owners,
     batches: Batches,
+    groups: Groups,
     drained_workers: usize,
-    calls: Calls,
+    calls: Slots<Call>,
     /// Shared with the budgets, which add the calls that they admit.
     turns: Rc<RefCell<Turns>>,
     timers: BTreeSet<(u64, CallId)>,
-    writes: WriteQueue<(CallId, Write)>,
+    writes: WriteQueue<Queued>,
     /// The calls whose values wait there, and that hold a part of a budget.
     waiting_with_budgets: BTreeSet<CallId>,
-    /// The number of calls whose writes wait for admission or for their commit.
+    /// The number of writes that wait for admission or for their commit.
     pending_writes: usize,
     watchers: Watchers<CallId>,
     /// The version of the users and roles that idle streams were last checked against.
@@ -113,8 +118,9 @@ impl Service {
             layout,
             owners: Owners::new(layout),
             batches: Batches::default(),
+            groups: Groups::default(),
             drained_workers: 0,
-            calls: Calls::default(),
+            calls: Slots::default(),
             turns: Rc::default(),
             timers: BTreeSet::new(),
             writes: WriteQueue::new(),
@@ -130,6 +136,7 @@ impl Service {
     /// Handles an event of a call.
     pub fn input(&mut self, id: CallId, input: Input, now_ms: u64) {
         if matches!(input, Input::Close | Input::Cancel) {
+            self.ungroup(id, now_ms);
             self.unbatch_for(id);
         }
 
@@ -166,7 +173,8 @@ impl Service {
         self.actions.push_back(Action::Served(reads.len() + passed_on));
 
         for reads in reads.chunks(PREFETCH_KEYS) {
-            let keys = reads.iter().filter_map(|id| point_key(self.calls.request(*id)?));
+            let keys =
+                reads.iter().filter_map(|id| point_key(&self.calls.peek(*id)?.envelope.request));
             self.replica.store().prefetch_reads(keys);
             for &id in reads {
                 let Some(call) = self.calls.get(id) else { continue };
@@ -179,6 +187,7 @@ impl Service {
     /// Continues writes that were applied.
     fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
         for (id, applied) in writes {
+            let Some(applied) = self.keep_for_worker(id, applied, now_ms) else { continue };
             let Some(call) = self.calls.get(id) else {
                 self.shared.claims.get_mut().written(id);
                 continue;
@@ -192,6 +201,7 @@ impl Service {
             (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
             self.run(id, false, now_ms);
         }
+        self.send_results();
     }
 
     /// Continues a call whose job has run.
@@ -216,6 +226,7 @@ impl Service {
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.
     pub(super) fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
         for id in self.with_batches(calls) {
+            self.ungroup(id, now_ms);
             let Some(call) = self.calls.get(id) else {
                 self.shared.claims.get_mut().failed(id, now_ms);
                 continue;
@@ -370,7 +381,7 @@ impl Service {
 impl Service {
     fn open(&mut self, id: CallId, envelope: Arc<Envelope>, now_ms: u64) {
         let refusal = self.refusal(&envelope.head, envelope.request.method(), now_ms);
-        self.calls.insert(id, Call::new(id, envelope, &self.shared.limits, now_ms));
+        self.calls.insert(id, Call::new(envelope, &self.shared.limits, now_ms));
         match refusal {
             Some(error) => self.end(id, Err(error), now_ms),
             None => self.run(id, false, now_ms),

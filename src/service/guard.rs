@@ -158,6 +158,15 @@ fn names_keys(request: &Request) -> bool {
     }
 }
 
+/// Returns whether a caller who was admitted with these rights may also make further requests for keys.
+pub(super) fn permits_all<'a>(
+    mut requests: impl Iterator<Item = &'a Request>,
+    rights: Rights<'_>,
+) -> bool {
+    rights.check_root().is_ok()
+        || requests.all(|request| check(request, Right::Keys, rights).is_ok())
+}
+
 /// Checks what a request shows. The keys of a lease are checked when they are used.
 fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
     let check_both =

@@ -4,8 +4,8 @@
 //! the same inputs. It has no task, timer or lock.
 //!
 //! ```text
-//!   dispatch    runs the calls and their waits                 call, guard
-//!   shards      the other executors: reads and events
+//!   dispatch    runs the calls and their waits                 call, guard, slots
+//!   shards      the other executors: gets, small writes and events
 //!   pages       the checks of /health and the like
 //!   key_call    maps /kv/KEY and its preconditions to one call      key_query
 //!   record      describes ended calls, for the logs and for `top`
@@ -42,6 +42,7 @@ pub mod pipeline;
 mod record;
 mod response;
 mod shards;
+mod slots;
 mod user_agent;
 mod watchers;
 
@@ -73,6 +74,7 @@ pub use shards::gets::{Gets, Group};
 pub use shards::layout::Layout;
 pub use shards::mesh::Message;
 pub use shards::shard::{Shard, ShardAction};
+pub use shards::writes::{WriteGroup, WriteResults};
 pub use user_agent::{Quirk, UserAgent};
 pub use watchers::WatchCounts;
 

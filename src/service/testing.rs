@@ -14,6 +14,8 @@ pub(crate) struct Solo {
     pub(crate) sent: Vec<(usize, Message)>,
     /// The number of jobs that have run, such as hashes of passwords.
     pub(crate) jobs: usize,
+    /// The number of writes that were answered as parts of groups.
+    pub(crate) grouped: usize,
     /// No further write completes.
     pub(crate) is_disk_hung: bool,
 }
@@ -97,6 +99,7 @@ impl Solo {
             logged: Vec::new(),
             sent: Vec::new(),
             jobs: 0,
+            grouped: 0,
             is_disk_hung: false,
         }
     }
@@ -154,6 +157,7 @@ impl Solo {
                 }
                 service::Action::Log(occasion, record) => self.logged.push((occasion, *record)),
                 service::Action::Send(to, message) => self.sent.push((to, message)),
+                service::Action::Grouped(writes) => self.grouped += writes,
                 service::Action::Served(_)
                 | service::Action::RefusedWatch(_)
                 | service::Action::Failed(..) => {}

@@ -365,6 +365,18 @@ impl EntryBuilder {
         self.body_mut().put_slice(commands);
         self.count_commands(count);
     }
+
+    /// Appends encoded commands as those of `user`. This server has encoded them.
+    pub fn push_encoded_by(&mut self, user: UserId, mut commands: &[u8]) {
+        while !commands.is_empty() {
+            let header = Header::read(commands).expect("the command is valid");
+            let (command, rest) = commands.split_at(header.command_bytes());
+
+            self.begin_command(header.kind, Some(user), header.key_bytes, header.value_bytes);
+            self.body_mut().put_slice(&command[header.len_bytes()..]);
+            commands = rest;
+        }
+    }
 }
 
 /// Checks that `body` is a batch of commands. Returns their number.

@@ -215,6 +215,7 @@ impl Server {
                     turn.watch.report(Property::Answers, format!("{} audits {record:?}", self.id));
                 }
                 service::Action::Served(_)
+                | service::Action::Grouped(_)
                 | service::Action::RefusedWatch(_)
                 | service::Action::Failed(..)
                 | service::Action::Log(..) => {}

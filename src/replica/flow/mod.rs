@@ -180,7 +180,7 @@ impl Flow {
     }
 
     /// Returns the bytes of its clients' writes that this server should have queued or in flight.
-    fn share_bytes(&self, conditions: &Conditions) -> usize {
+    pub(crate) fn share_bytes(&self, conditions: &Conditions) -> usize {
         let share_bytes = if conditions.is_leader {
             self.uncommitted.share_bytes(conditions.queued_bytes)
         } else {

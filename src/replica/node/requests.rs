@@ -9,7 +9,7 @@ use crate::replica::flow::{Backpressure, Conditions, REFUSED_PAUSE_MS, WriteKind
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{Batch, Waiter};
 use crate::store::is_known_in;
-use crate::types::{Command, EncodedTxn, Format, LogRoom, NodeId, Revision, are_renewals};
+use crate::types::{Command, EncodedTxn, Format, LogRoom, NodeId, Revision, UserId, are_renewals};
 
 impl<R> Replica<R> {
     /// Decides whether a client's write may be requested now, beside `admitted_bytes` of unanswered ones like it.
@@ -31,6 +31,12 @@ impl<R> Replica<R> {
             Err(_) if is_refused() => Ok(()),
             verdict => verdict,
         }
+    }
+
+    /// Returns the size of the unanswered writes of a kind at which further ones wait for a backlog.
+    #[must_use]
+    pub fn share_bytes(&self, kind: WriteKind, now_ms: u64) -> usize {
+        self.requests.flow().share_bytes(&self.conditions(kind, now_ms))
     }
 
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> Conditions {
@@ -69,15 +75,32 @@ impl<R> Replica<R> {
 
     /// Does the same for a transaction that is encoded already.
     pub fn request_txn(&mut self, reply: R, txn: EncodedTxn<'_>, now_ms: u64) {
-        let admits_any_write = self.store().format() == Format::LATEST
-            && self.storage().log_room() >= LogRoom::Deletes
-            && self.sends_away().is_none()
-            && self.refuses_write(|| LogRoom::Short, now_ms).is_none();
-
-        match admits_any_write {
+        match self.takes_any_write(now_ms) {
             true => self.requests.write_txn(reply, txn, now_ms),
             false => self.request_write(reply, txn.to_command(), now_ms),
         }
+    }
+
+    /// Does the same for encoded commands of one user, each with its reply handle. The server must
+    /// [take any write](Replica::takes_any_write). No command may renew a lease or copy a value.
+    pub fn request_group(
+        &mut self,
+        replies: Vec<R>,
+        user: Option<UserId>,
+        commands: &[u8],
+        now_ms: u64,
+    ) {
+        assert!(self.takes_any_write(now_ms), "only single writes are refused or delegated");
+        self.requests.write_group(replies, user, commands, now_ms);
+    }
+
+    /// Returns whether a requested write would be queued here, whatever its command.
+    #[must_use]
+    pub fn takes_any_write(&self, now_ms: u64) -> bool {
+        self.store().format() == Format::LATEST
+            && self.storage().log_room() >= LogRoom::Deletes
+            && self.sends_away().is_none()
+            && self.refuses_write(|| LogRoom::Short, now_ms).is_none()
     }
 
     /// Handles a client's linearizable read. [`Answer::Serve`](crate::replica::Answer::Serve) answers it.

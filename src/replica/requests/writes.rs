@@ -22,7 +22,7 @@ use crate::replica::message::Place;
 use crate::store::max_copied_bytes;
 use crate::types::{
     BatchId, Command, CommandError, Commands, EncodedTxn, Entry, EntryBuilder, EntryKind, Index,
-    NodeId, Term, are_renewals, command_sizes, has_upgrade, inspect_commands,
+    NodeId, Term, UserId, are_renewals, command_sizes, has_upgrade, inspect_commands,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -266,6 +266,23 @@ impl<R> Writes<R> {
         batch.builder.push_txn(txn);
         batch.copied_bytes += max_copied_bytes(txn.request);
         batch.waiters.push(waiter);
+    }
+
+    /// Adds the encoded commands of clients, one for each reply handle, as those of `user`.
+    pub(super) fn push_group(
+        &mut self,
+        replies: Vec<R>,
+        user: Option<UserId>,
+        commands: &[u8],
+        now_ms: u64,
+    ) {
+        let user_bytes = user.map_or(0, |user| replies.len() * size_of_val(&user));
+        let batch = self.open_batch(false, commands.len() + user_bytes, now_ms);
+        match user {
+            Some(user) => batch.builder.push_encoded_by(user, commands),
+            None => batch.builder.push_encoded(commands, replies.len() as u32),
+        }
+        batch.waiters.extend(replies.into_iter().map(Waiter::Local));
     }
 
     /// Adds a batch that a follower forwarded. If it has an `origin`, its name goes before it.

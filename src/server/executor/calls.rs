@@ -80,6 +80,9 @@ impl Driver {
                 Action::Served(reads) => {
                     self.common.metrics.mokv_raft_reads_served_total.inc_by(reads as u64)
                 }
+                Action::Grouped(writes) => {
+                    self.common.metrics.mokv_raft_proposals_grouped_total.inc_by(writes as u64);
+                }
                 Action::Failed(mode, failure) => {
                     self.common.metrics.count_failure(mode == Mode::Write, failure);
                 }

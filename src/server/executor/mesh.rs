@@ -68,6 +68,7 @@ impl Mesh {
         let weight = |message: &Message| match message {
             Message::Changes(changes) => changes.len(),
             Message::Events(batch) => batch.count(),
+            Message::Written(results) => results.count(),
             _ => 1,
         };
         while self

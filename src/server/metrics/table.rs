@@ -117,6 +117,8 @@ metrics! {
     mokv_raft_leader_changes_total: IntCounter,
     /// Writes of this server's clients that were committed
     mokv_raft_proposals_committed_total: IntCounter,
+    /// Committed writes of this server's clients that were admitted and answered in groups, which spares the first of several executors
+    mokv_raft_proposals_grouped_total: IntCounter,
     /// Writes of this server's clients that failed, or whose outcome is unknown, by reason
     mokv_raft_proposals_failed_total: IntCounterVec["reason"],
     /// Linearizable reads and lists of this server's clients that were confirmed

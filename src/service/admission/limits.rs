@@ -13,6 +13,7 @@
 //! | watches | 1/8 | 8 MiB to 1 GiB | a new watch is cancelled |
 //! | unread events above 8 KiB | 1/32 | 8 to 256 MiB | responses get smaller, and a stream waits |
 //! | events and large values of one worker shard | 1/64, divided by the executors | 1 to 64 MiB | the first executor sends them |
+//! | encoded copies of grouped writes that wait for admission | 1/128 | 1 to 64 MiB | further writes wait one by one |
 //! | compacted history that watchers still read | 1/16; 1/64 while memory is scarce | | a watch ends as compacted |
 //!
 //! An open call counts as 2 KiB, and a request that waits for admission as up to 64 KiB more. Events count
@@ -61,6 +62,8 @@ pub struct Limits {
     pub shard_bytes: usize,
     /// The service looks up this many gets of one shard itself, because waking the owner would cost more.
     pub small_group_gets: usize,
+    /// The most bytes of commands in the groups of writes that wait for admission.
+    pub waiting_group_bytes: usize,
     /// The compacted history that is kept for watchers that have not read it.
     pub watched_history_bytes: usize,
     /// The interval of progress notifications.
@@ -198,6 +201,7 @@ impl Limits {
             event_bytes: (memory_bytes / 32).clamp(8 * MIB, 256 * MIB),
             shard_bytes: (memory_bytes / 64 / executors).clamp(MIB, 64 * MIB),
             small_group_gets: 8,
+            waiting_group_bytes: (memory_bytes / 128).clamp(MIB, 64 * MIB),
             watched_history_bytes: memory_bytes / 16,
             progress_interval_ms: 600_000,
             max_leaderless_ms: 2_500,

@@ -64,6 +64,13 @@ pub(crate) struct Ticket {
     bytes: usize,
 }
 
+impl Ticket {
+    /// Returns a ticket with the same name and another size. Writes that are admitted together share a name.
+    pub(crate) fn with_bytes(self, bytes: usize) -> Ticket {
+        Ticket { bytes, ..self }
+    }
+}
+
 /// The writes of all lanes.
 pub(crate) struct WriteQueue<T> {
     lanes: [LaneQueue<T>; Lane::COUNT],
@@ -172,19 +179,19 @@ impl<T> LaneQueue<T> {
         queue.writes.insert(ticket.number, (ticket, write));
     }
 
-    /// Removes the write whose turn it is. Its client keeps the turn until a write is [admitted](Self::admit).
-    pub(crate) fn pop(&mut self) -> Option<(Ticket, T)> {
+    /// Returns the write whose turn it is. Its client keeps the turn until a write is [admitted](Self::admit).
+    pub(crate) fn begin_turn(&mut self) -> Option<(IpAddr, Ticket, &T)> {
         let (turn, client) = *self.turns.first()?;
         self.turn = turn;
 
-        let (ticket, _) = self.clients[&client].writes.values().next()?;
-        self.remove(client, *ticket)
+        let (ticket, write) = self.clients[&client].writes.values().next()?;
+        Some((client, *ticket, write))
     }
 
     /// Removes a write, if it still waits.
-    pub(crate) fn remove(&mut self, client: IpAddr, ticket: Ticket) -> Option<(Ticket, T)> {
+    pub(crate) fn remove(&mut self, client: IpAddr, ticket: Ticket) -> Option<T> {
         let queue = self.clients.get_mut(&client)?;
-        let write = queue.writes.remove(&ticket.number);
+        let write = queue.writes.remove(&ticket.number).map(|(_, write)| write);
         if queue.writes.is_empty() {
             self.turns.remove(&(queue.turn, client));
             self.clients.remove(&client);
@@ -208,7 +215,8 @@ impl<T> LaneQueue<T> {
     pub(crate) fn finish(&mut self, ticket: Ticket, is_applied: bool, now_ms: u64) {
         assert!(ticket.bytes <= self.pending_bytes, "only an admitted write finishes");
         self.pending_bytes -= ticket.bytes;
-        let Some((_, admitted_ms)) = self.timed.take_if(|(timed, _)| *timed == ticket) else {
+        let Some((_, admitted_ms)) = self.timed.take_if(|(timed, _)| timed.number == ticket.number)
+        else {
             return;
         };
 
@@ -263,8 +271,9 @@ mod tests {
 
         let mut bytes = [0; 3];
         for _ in 0..220 {
-            let (ticket, number) = queue.pop().unwrap();
-            queue.admit(client(number), ticket, 0);
+            let (client, ticket, _) = queue.begin_turn().unwrap();
+            let number: u8 = queue.remove(client, ticket).unwrap();
+            queue.admit(client, ticket, 0);
             bytes[usize::from(number)] += ticket.bytes;
         }
         assert_eq!(bytes[1..], [20_000, 20_000]);

@@ -42,7 +42,7 @@ impl Service {
             return self.open_each([batch.first].into_iter().chain(rest), now_ms);
         }
 
-        self.calls.insert(id, Call::new(id, envelope.clone(), &self.shared.limits, now_ms));
+        self.calls.insert(id, Call::new(envelope.clone(), &self.shared.limits, now_ms));
         match self.admit_first(id, now_ms) {
             Ok(readable) if !self.is_recorded(&batch, now_ms) => {
                 _ = self.pass_on(batch, &readable, now_ms)
@@ -104,7 +104,7 @@ impl Service {
     /// Opens calls for the gets that a worker could not answer.
     pub(super) fn reopen(&mut self, group: Group, now_ms: u64) {
         for Get { id, envelope, .. } in group.gets {
-            let mut call = Call::new(id, envelope, &self.shared.limits, group.opened_ms);
+            let mut call = Call::new(envelope, &self.shared.limits, group.opened_ms);
             call.progress.has_read_index = group.has_read_index;
 
             // The time so far counts as a wait for the quorum.
@@ -122,7 +122,7 @@ impl Service {
     fn open_waiting(&mut self, batch: Gets) {
         let mut ids = Vec::new();
         for Get { id, envelope, .. } in batch.rest.into_iter().flat_map(|(_, gets)| gets) {
-            let call = self.calls.open(batch.first.id).beside(id, envelope, &self.shared.limits);
+            let call = self.calls.open(batch.first.id).beside(envelope, &self.shared.limits);
             self.calls.insert(id, call);
             ids.push(id);
         }

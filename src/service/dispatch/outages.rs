@@ -52,6 +52,7 @@ impl Service {
     /// Ends calls that the replica has sent to other servers.
     pub(super) fn sent_away(&mut self, calls: Vec<CallId>, reason: Unready, now_ms: u64) {
         for id in self.with_batches(calls) {
+            self.ungroup(id, now_ms);
             match self.refusal_due_ms(id, reason, now_ms).filter(|due_ms| now_ms < *due_ms) {
                 Some(due_ms) => {
                     self.calls.open(id).progress.is_in_doubt = false;

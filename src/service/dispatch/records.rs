@@ -137,7 +137,6 @@ impl Service {
         let request =
             method.decode(Bytes::new(), self.shared.limits.txn).expect("all fields are optional");
         let mut call = Call::new(
-            id,
             Envelope::new(head, request, self.shared.limits.txn),
             &self.shared.limits,
             now_ms,

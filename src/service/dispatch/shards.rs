@@ -6,6 +6,7 @@ use super::{Action, Service};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::call::{Input, Wait};
 use crate::service::call_id::CallId;
+use crate::service::handlers::txn_admission;
 use crate::service::loans::{Batch, Loan, Returned};
 use crate::service::methods::Request;
 use crate::service::shards::mesh::Message;
@@ -26,6 +27,7 @@ impl Service {
         match message {
             Message::Input(id, input) => self.input(id, input, now_ms),
             Message::Gets(batch) => self.open_batch(batch, now_ms),
+            Message::Writes(group) => self.open_group(group, now_ms),
             Message::Reopen(group) => self.reopen(group, now_ms),
             Message::Handled { owner, keys } => self.owners.handled(owner, keys),
             Message::Return(id, returned) => self.take_back(id, returned, now_ms),
@@ -97,5 +99,5 @@ impl Service {
 fn estimated_key(message: &Message) -> Option<&[u8]> {
     let Message::Input(_, Input::Open(envelope)) = message else { return None };
     let Request::Txn(txn) = &envelope.request else { return None };
-    Some(&txn.compare.first()?.key)
+    txn_admission::likely_key(txn)
 }

@@ -7,9 +7,9 @@ use crate::service::call_id::CallId;
 use crate::service::error::{Error, Overload};
 
 impl Service {
-    /// Handles the timer of a call.
+    /// Handles the timer of a call, or of a waiting group. The writes of that get calls with timers of their own.
     pub(super) fn expire(&mut self, id: CallId, now_ms: u64) {
-        let call = self.calls.open(id);
+        let Some(call) = self.calls.get(id) else { return self.ungroup(id, now_ms) };
         let is_wanted = |permit: &Permit| {
             permit.is_wanted() || permit.amount() > 0 && self.replica.is_memory_full()
         };

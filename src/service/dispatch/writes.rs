@@ -6,7 +6,7 @@
 use super::Service;
 use crate::replica::{Backpressure, Failure, WriteKind};
 use crate::service::admission::writes::{Lane, Ticket};
-use crate::service::call::Wait;
+use crate::service::call::{Call, Wait};
 use crate::service::call_id::CallId;
 use crate::service::context::Write;
 use crate::service::error::Overload;
@@ -14,18 +14,26 @@ use crate::service::error::Overload;
 /// A larger write counts as this size, so that several fit into the largest window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
 
+/// An element of a lane.
+pub(super) enum Queued {
+    Write(CallId, Write),
+    /// The group with this id (`groups.rs`).
+    Group(CallId),
+}
+
 impl Service {
     /// Passes the write of a call on, or lets it wait.
     pub(super) fn commit(&mut self, id: CallId, write: Write, now_ms: u64) {
-        let (kind, bytes) = match &write {
-            Write::Command(command) => (WriteKind::of(command), command.len_bytes()),
-            Write::EncodedTxn(user) => {
-                let txn = self.calls.open(id).envelope.txn_by(*user);
-                (WriteKind::of_txn(txn.request), txn.len_bytes())
-            }
-        };
+        let call = self.calls.open(id);
+        let (kind, bytes) = call.envelope.measure(&write);
         let lane = Lane::of(kind, bytes);
-        let ticket = self.writes[lane].ticket(bytes.min(MAX_COUNTED_BYTES));
+
+        // A write that has waited in a group keeps its place.
+        let ticket = match call.ticket {
+            Some(kept) if call.wait == Wait::Admission && kept.lane == lane => kept,
+            _ => self.writes[lane].ticket(0),
+        };
+        let ticket = ticket.with_bytes(bytes.min(MAX_COUNTED_BYTES));
         if !self.writes[lane].has_waiting() && self.has_room_in(lane, now_ms) {
             return self.admit_write(id, ticket, write, now_ms);
         }
@@ -35,7 +43,7 @@ impl Service {
 
         let call = self.calls.open(id);
         call.ticket = Some(ticket);
-        self.writes[lane].push(call.progress.client, ticket, (id, write), now_ms);
+        self.writes[lane].push(call.progress.client, ticket, Queued::Write(id, write), now_ms);
         if kind == WriteKind::Value && call.progress.permits.is_some() {
             self.waiting_with_budgets.insert(id);
         }
@@ -50,8 +58,7 @@ impl Service {
         while blocked_lanes < Lane::COUNT {
             let lane = self.writes.next_lane();
             if self.writes[lane].has_waiting() && self.has_room_in(lane, now_ms) {
-                let (ticket, (id, write)) = self.writes[lane].pop().expect("a write waits");
-                self.admit_write(id, ticket, write, now_ms);
+                self.admit_next(lane, now_ms);
                 has_admitted = true;
                 blocked_lanes = 0;
             } else {
@@ -61,8 +68,21 @@ impl Service {
         has_admitted
     }
 
+    /// Admits the write whose turn it is, or a part of such a group.
+    fn admit_next(&mut self, lane: Lane, now_ms: u64) {
+        let (client, ticket, queued) = self.writes[lane].begin_turn().expect("a write waits");
+        if let Queued::Group(id) = *queued {
+            return self.continue_group(id, now_ms);
+        }
+
+        let Some(Queued::Write(id, write)) = self.writes[lane].remove(client, ticket) else {
+            unreachable!("the write has its turn");
+        };
+        self.admit_write(id, ticket, write, now_ms);
+    }
+
     /// Returns whether the replica admits the next write of a lane. If not, the lane keeps the reason.
-    fn has_room_in(&mut self, lane: Lane, now_ms: u64) -> bool {
+    pub(super) fn has_room_in(&mut self, lane: Lane, now_ms: u64) -> bool {
         let queue = &mut self.writes[lane];
         let Err(reason) = self.replica.admit_write(lane.kind(), queue.pending_bytes(), now_ms)
         else {
@@ -90,31 +110,43 @@ impl Service {
         self.fail(id, Failure::Overloaded, cause.into(), now_ms);
     }
 
-    /// Passes on a write whose turn has come, unless its client will be gone before the answer.
-    fn admit_write(&mut self, id: CallId, ticket: Ticket, write: Write, now_ms: u64) {
-        let call = self.calls.open(id);
-        let head = &call.envelope.head;
-        let queue = &mut self.writes[ticket.lane];
+    /// Returns whether a write that has waited as `call` has would probably miss its deadline.
+    pub(super) fn is_too_late(
+        &self,
+        lane: Lane,
+        call: &Call,
+        timeout_ms: Option<u64>,
+        request_ms: u32,
+        now_ms: u64,
+    ) -> bool {
+        let Some(timeout_ms) = timeout_ms else { return false };
+        let queue = &self.writes[lane];
 
         // The queue may also stand in the transport, before the budget for requests.
         let open_ms = now_ms.saturating_sub(call.opened_ms);
-        let waited_ms = open_ms + u64::from(head.request_ms);
-        if let Some(timeout_ms) = head.timeout_ms
-            && ticket.lane != Lane::Renewals
+        let waited_ms = open_ms + u64::from(request_ms);
+        lane != Lane::Renewals
             && (call.wait == Wait::Admission || queue.pending_bytes() > 0)
             && queue.is_too_late(waited_ms, timeout_ms.saturating_sub(open_ms), now_ms)
-        {
+    }
+
+    /// Passes on a write whose turn has come, unless its client will be gone before the answer.
+    fn admit_write(&mut self, id: CallId, ticket: Ticket, write: Write, now_ms: u64) {
+        let call = self.calls.peek(id).expect("the call is open");
+        let head = &call.envelope.head;
+        if self.is_too_late(ticket.lane, call, head.timeout_ms, head.request_ms, now_ms) {
             // That is a verdict on the time of a commit, whatever the write has waited for.
             return self.fail(id, Failure::Overloaded, Overload::Backlog.into(), now_ms);
         }
 
         // If other calls have taken its budgets, its handler waits for them again.
+        let call = self.calls.open(id);
         if !call.progress.resume_permits() {
             call.progress.permits = None;
             return self.wait(id, Wait::Turn, None, now_ms);
         }
 
-        queue.admit(head.client, ticket, now_ms);
+        self.writes[ticket.lane].admit(call.progress.client, ticket, now_ms);
         self.propose(id, write, now_ms);
         self.calls.open(id).ticket = Some(ticket);
     }

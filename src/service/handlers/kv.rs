@@ -8,29 +8,47 @@ use super::large_txn::{LargeDelete, LargeQuery};
 use super::txn_admission::{admit, check, command, estimate};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
-use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
+use crate::proto::etcdserverpb::{self as pb, RequestOp, ResponseHeader, TxnRequest, TxnResponse};
 use crate::service::context::{Context, Halt, Handled, Reply, Resource, Write};
 use crate::service::error::Error;
 use crate::service::response::Parted;
-use crate::store::{Effect, StoreError, is_read_only};
+use crate::store::{Effect, StoreError, TxnLimits, is_read_only};
 use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
 
 pub(crate) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
-    let (header, effect) = cx.commit(|cx| {
-        let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
-        let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
-        let is_large =
-            value.len() > MAX_VALUE_BYTES || key.len() + value.len() > cx.shared.limits.txn.bytes;
-        if has_options || !is_storable(key) || is_large {
-            return command(single(Request::RequestPut(request.clone())), cx);
-        }
-        Ok(Command::Set { key: key.clone(), value: value.clone() })
+    let (header, effect) = cx.commit(|cx| match plain_put(request, cx.shared.limits.txn) {
+        Some(command) => Ok(command),
+        None => command(single(Request::RequestPut(request.clone())), cx),
     })?;
+    Ok(put_response(header, effect))
+}
+
+/// Returns the command of a valid put that needs no transaction.
+pub(super) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
+    let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+    let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
+    let is_large = value.len() > MAX_VALUE_BYTES || key.len() + value.len() > limits.bytes;
+
+    let is_plain = !has_options && is_storable(key) && !is_large;
+    is_plain.then(|| Command::Set { key: key.clone(), value: value.clone() })
+}
+
+/// Returns the command of a valid put whose options concern only its lease. It reads no value, so it needs no budget.
+pub(super) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
+    if request.prev_kv || request.ignore_value {
+        return None;
+    }
+
+    let txn = single(Request::RequestPut(request.clone()));
+    check(&txn, limits).is_ok().then(|| Command::Txn(Box::new(txn)))
+}
+
+pub(super) fn put_response(header: ResponseHeader, effect: Effect) -> pb::PutResponse {
     let prev_kv = match only_response(effect) {
         Some(Response::ResponsePut(response)) => response.prev_kv,
         _ => None,
     };
-    Ok(pb::PutResponse { header: Some(header), prev_kv })
+    pb::PutResponse { header: Some(header), prev_kv }
 }
 
 pub(crate) fn delete_range(
@@ -51,18 +69,26 @@ pub(crate) fn commit_delete(
     request: &pb::DeleteRangeRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::DeleteRangeResponse> {
-    let (header, effect) = cx.commit(|cx| {
-        if request.prev_kv || !request.range_end.is_empty() || !is_storable(&request.key) {
-            return command(single(Request::RequestDeleteRange(request.clone())), cx);
-        }
-        Ok(Command::Delete { key: request.key.clone() })
+    let (header, effect) = cx.commit(|cx| match plain_delete(request) {
+        Some(command) => Ok(command),
+        None => command(single(Request::RequestDeleteRange(request.clone())), cx),
     })?;
+    Ok(delete_response(header, effect))
+}
+
+/// Returns the command of a valid delete that needs no transaction.
+pub(super) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
+    let is_plain = !request.prev_kv && request.range_end.is_empty() && is_storable(&request.key);
+    is_plain.then(|| Command::Delete { key: request.key.clone() })
+}
+
+pub(super) fn delete_response(header: ResponseHeader, effect: Effect) -> pb::DeleteRangeResponse {
     let deleted = i64::from(effect == Effect::Changed);
     let response = match only_response(effect) {
         Some(Response::ResponseDeleteRange(response)) => response,
         _ => pb::DeleteRangeResponse { deleted, ..pb::DeleteRangeResponse::default() },
     };
-    Ok(pb::DeleteRangeResponse { header: Some(header), ..response })
+    pb::DeleteRangeResponse { header: Some(header), ..response }
 }
 
 pub(crate) fn txn(
@@ -115,10 +141,13 @@ fn commit_request(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResp
 
 /// Waits until a transaction is applied.
 pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
-    let (header, Effect::Txn(response)) = cx.commit(|cx| command(request.clone(), cx))? else {
-        // Only a faulty leader reports a transaction as a write of the first format.
-        return Err(Error::OutcomeUnknown.into());
-    };
+    let (header, effect) = cx.commit(|cx| command(request.clone(), cx))?;
+    Ok(txn_response(header, effect)?)
+}
+
+pub(super) fn txn_response(header: ResponseHeader, effect: Effect) -> Result<TxnResponse, Error> {
+    // Only a faulty leader reports a transaction as a write of the first format.
+    let Effect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
     Ok(TxnResponse { header: Some(header), ..*response })
 }
 

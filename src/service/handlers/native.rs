@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use crate::proto::api;
+use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
 use crate::replica::ServerView;
 use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
@@ -22,24 +23,37 @@ pub(crate) fn get(request: &api::GetRequest, cx: &mut Context<'_>) -> Handled<Va
 }
 
 pub(crate) fn set(request: &api::SetRequest, cx: &mut Context<'_>) -> Handled<api::SetResponse> {
-    let (header, _) = cx.commit(|_| {
-        if request.value.len() > MAX_VALUE_BYTES {
-            return Err(Error::ValueTooLarge(request.value.len()).into());
-        }
-        let key = Bytes::copy_from_slice(checked_key(&request.key)?);
-        Ok(Command::Set { key, value: request.value.clone() })
-    })?;
-    Ok(api::SetResponse { ok: true, revision: header.revision.cast_unsigned() })
+    let (header, _) = cx.commit(|_| Ok(set_command(request)?))?;
+    Ok(set_response(header))
+}
+
+pub(super) fn set_command(request: &api::SetRequest) -> Result<Command, Error> {
+    if request.value.len() > MAX_VALUE_BYTES {
+        return Err(Error::ValueTooLarge(request.value.len()));
+    }
+    let key = Bytes::copy_from_slice(checked_key(&request.key)?);
+    Ok(Command::Set { key, value: request.value.clone() })
+}
+
+pub(super) fn set_response(header: ResponseHeader) -> api::SetResponse {
+    api::SetResponse { ok: true, revision: header.revision.cast_unsigned() }
 }
 
 pub(crate) fn delete(
     request: &api::DeleteRequest,
     cx: &mut Context<'_>,
 ) -> Handled<api::DeleteResponse> {
-    let key = checked_key(&request.key)?;
-    let (header, effect) = cx.commit(|_| Ok(Command::Delete { key: key.to_vec().into() }))?;
+    let (header, effect) = cx.commit(|_| Ok(delete_command(request)?))?;
+    Ok(delete_response(header, &effect))
+}
+
+pub(super) fn delete_command(request: &api::DeleteRequest) -> Result<Command, Error> {
+    Ok(Command::Delete { key: Bytes::copy_from_slice(checked_key(&request.key)?) })
+}
+
+pub(super) fn delete_response(header: ResponseHeader, effect: &Effect) -> api::DeleteResponse {
     let revision = header.revision.cast_unsigned();
-    Ok(api::DeleteResponse { ok: true, revision, deleted: effect == Effect::Changed })
+    api::DeleteResponse { ok: true, revision, deleted: *effect == Effect::Changed }
 }
 
 pub(crate) fn list((): &(), cx: &mut Context<'_>) -> Handled<Reply<(), Values>> {

@@ -10,8 +10,8 @@ use crate::types::{Command, Format};
 
 /// The most transactions in flight whose cost the store could not tell at their admission.
 const UNCERTAIN_TXNS: usize = 64;
-/// The largest transaction that is encoded before its admission. No budget counts that copy.
-const MAX_ENCODED_BYTES: usize = 8 << 10;
+/// The largest write that is encoded before its admission. No budget counts that copy.
+pub(crate) const MAX_ENCODED_BYTES: usize = 8 << 10;
 
 /// Returns the encoding of a small transaction with writes, if it passes the checks of [`command`].
 pub(crate) fn encode(request: &TxnRequest, limits: TxnLimits) -> Option<Vec<u8>> {
@@ -38,6 +38,11 @@ pub(super) fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error
     if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
+/// Returns the key that the estimate of a transaction will probably look up.
+pub(crate) fn likely_key(request: &TxnRequest) -> Option<&[u8]> {
+    Some(&request.compare.first()?.key)
+}
+
 /// Estimates the cost of a transaction within `max_work`. All but a small one wait for a turn.
 pub(super) fn estimate(
     request: &TxnRequest,
@@ -52,7 +57,7 @@ pub(super) fn estimate(
 }
 
 /// Waits until the budgets cover the keys that a logged transaction may visit, and its response.
-pub(super) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
     if !cx.replica.has_caught_up() {
         // The cost of a transaction depends on the data.
         cx.read(false)?;

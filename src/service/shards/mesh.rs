@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::gets::{Gets, Group};
+use super::writes::{WriteGroup, WriteResults};
 use crate::service::call::{Input, Output};
 use crate::service::call_id::CallId;
 use crate::service::loans::{Batch, Loan, Relayed, Returned};
@@ -26,6 +27,10 @@ pub enum Message {
     Found(Group),
     /// Gets that the service must answer as ordinary calls.
     Reopen(Group),
+    /// A group of writes, for the service.
+    Writes(Box<WriteGroup>),
+    /// Results of such writes, for the executor of their connections.
+    Written(WriteResults),
     /// Changes to the receiver's shard. They may end within a revision.
     Changes(Vec<Version>),
     /// The receiver's shard is empty now.

@@ -5,3 +5,4 @@ pub(super) mod layout;
 pub(super) mod mesh;
 mod relay;
 pub(super) mod shard;
+pub(super) mod writes;

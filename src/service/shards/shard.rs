@@ -1,5 +1,5 @@
-//! The part of the service on a worker: batches the gets of its connections (`gets.rs`), looks up those of
-//! its shard of the keys, and sends the events of busy watches (`relay.rs`).
+//! The part of the service on a worker: batches the gets and the small writes of its connections (`gets.rs`,
+//! `writes.rs`), looks up the gets of its shard of the keys, and sends the events of busy watches (`relay.rs`).
 //!
 //! A shard knows no leader and no users. It never waits for memory: a response that does not fit in its own
 //! budget goes back to the service.
@@ -10,6 +10,7 @@ use super::gets::{Get, Gets, Group};
 use super::layout::Layout;
 use super::mesh::Message;
 use super::relay::Relay;
+use super::writes::{Candidate, OpenGroup};
 use crate::service::admission::limits::Limits;
 use crate::service::call::{Input, Output};
 use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
@@ -17,7 +18,7 @@ use crate::service::loans::Batch;
 use crate::service::response::Encode;
 use crate::store::{Garbage, PREFETCH_KEYS, Table, Version};
 
-/// The most batches that take further gets. Each get is compared with all of them.
+/// The most batches that take further gets, and groups that take further writes. Each is compared with all of them.
 const MAX_OPEN_BATCHES: usize = 8;
 
 /// One executor's part of the keys and of the watches.
@@ -31,6 +32,8 @@ pub struct Shard {
     unreported_keys: usize,
     /// The gets of this turn.
     open: Vec<Gets>,
+    /// The small writes of this turn.
+    groups: Vec<OpenGroup>,
     relay: Relay,
     /// The size of each response of this shard that its client has not taken, and whether it is the last.
     unread: BTreeMap<CallId, (usize, bool)>,
@@ -60,6 +63,7 @@ impl Shard {
             keys: Table::new(hash_seed),
             unreported_keys: 0,
             open: Vec::new(),
+            groups: Vec::new(),
             relay: Relay::new(),
             unread: BTreeMap::new(),
             unread_bytes: 0,
@@ -72,7 +76,10 @@ impl Shard {
         match input {
             Input::Open(envelope) => match Get::new(id, envelope) {
                 Ok(get) => self.add_get(get),
-                Err(envelope) => self.pass_on(id, Input::Open(envelope)),
+                Err(envelope) => match Candidate::new(id, envelope, self.limits.txn) {
+                    Ok(write) => self.add_write(write),
+                    Err(envelope) => self.pass_on(id, Input::Open(envelope)),
+                },
             },
             Input::Close | Input::Cancel if self.unread.get(&id).is_some_and(|(_, last)| *last) => {
                 self.output(id, Output::End(Ok(None)));
@@ -87,10 +94,10 @@ impl Shard {
         }
     }
 
-    /// Sends the open batches of gets. Call it at the end of each turn that had an input.
+    /// Sends the open gets and writes. Call it at the end of each turn that had an input.
     pub fn flush(&mut self) {
-        let send = |gets| ShardAction::Send(SERVICE_EXECUTOR, Message::Gets(gets));
-        self.actions.extend(self.open.drain(..).map(send));
+        self.flush_writes();
+        self.flush_gets();
     }
 
     /// Handles a message from another executor.
@@ -99,6 +106,9 @@ impl Shard {
             Message::Output(id, output) => self.output(id, output),
             Message::LookUp(group) => self.look_up(group),
             Message::Found(group) => self.answer(group),
+            Message::Written(results) => {
+                results.into_outputs().for_each(|(id, output)| self.output(id, output));
+            }
             Message::Changes(changes) => self.copy(changes),
             Message::Clear => {
                 self.actions.push_back(ShardAction::Free(Box::new(self.keys.clear())))
@@ -138,9 +148,34 @@ impl Shard {
         }
 
         if self.open.len() == MAX_OPEN_BATCHES {
-            self.flush();
+            self.flush_gets();
         }
         self.open.push(Gets::new(get));
+    }
+
+    fn flush_gets(&mut self) {
+        let send = |gets| ShardAction::Send(SERVICE_EXECUTOR, Message::Gets(gets));
+        self.actions.extend(self.open.drain(..).map(send));
+    }
+
+    fn add_write(&mut self, write: Candidate) {
+        if let Some(group) = self.groups.iter_mut().rfind(|group| group.accepts(&write)) {
+            group.push(write);
+            if group.is_full() {
+                self.flush_writes();
+            }
+            return;
+        }
+
+        if self.groups.len() == MAX_OPEN_BATCHES {
+            self.flush_writes();
+        }
+        self.groups.push(OpenGroup::new(write));
+    }
+
+    fn flush_writes(&mut self) {
+        let send = |group: OpenGroup| ShardAction::Send(SERVICE_EXECUTOR, group.close());
+        self.actions.extend(self.groups.drain(..).map(send));
     }
 
     fn copy(&mut self, changes: Vec<Version>) {

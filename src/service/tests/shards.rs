@@ -12,17 +12,17 @@ const LAYOUT: Layout = Layout { executors: 4 };
 /// The worker that has the connections.
 const ORIGIN: usize = 1;
 
-struct Server {
-    solo: Solo,
+pub(super) struct Server {
+    pub(super) solo: Solo,
     shards: BTreeMap<usize, Shard>,
     /// This worker handles no message.
     stalled: Option<usize>,
     /// The receiver and the kind of each message from the service, other than outputs.
     sent: Vec<(usize, String)>,
-    outputs: Vec<(usize, Output)>,
+    pub(super) outputs: Vec<(usize, Output)>,
 }
 
-fn filled(limits: Limits, keys: usize, value_bytes: usize) -> Server {
+pub(super) fn filled(limits: Limits, keys: usize, value_bytes: usize) -> Server {
     let mut solo = Solo::with_layout(limits, 1 << 30, 1 << 30, LAYOUT).ready();
     solo.fill(keys, value_bytes);
     let shards = LAYOUT.workers().map(|it| (it, Shard::new(it, LAYOUT, limits, 1))).collect();
@@ -33,7 +33,7 @@ fn filled(limits: Limits, keys: usize, value_bytes: usize) -> Server {
 }
 
 impl Server {
-    fn input(&mut self, slot: usize, input: Input) {
+    pub(super) fn input(&mut self, slot: usize, input: Input) {
         let call = CallId { executor: ORIGIN as u16, ..id(slot) };
         self.shards.get_mut(&ORIGIN).unwrap().input(call, input);
     }
@@ -47,7 +47,7 @@ impl Server {
     }
 
     /// Executes the actions of the workers. Returns whether they had any.
-    fn run_workers(&mut self) -> bool {
+    pub(super) fn run_workers(&mut self) -> bool {
         self.shards.values_mut().for_each(Shard::flush);
         let mut had_any = false;
         while let Some(action) = self.shards.values_mut().find_map(Shard::poll) {
@@ -64,7 +64,7 @@ impl Server {
         had_any
     }
 
-    fn run(&mut self, elapsed_ms: u64) {
+    pub(super) fn run(&mut self, elapsed_ms: u64) {
         self.run_workers();
         for (call, output) in self.solo.run(elapsed_ms) {
             if let Some(worker) = self.shards.get_mut(&call.executor.into()) {
@@ -82,7 +82,7 @@ impl Server {
         }
     }
 
-    fn count(&self, kind: &str) -> usize {
+    pub(super) fn count(&self, kind: &str) -> usize {
         self.sent.iter().filter(|it| it.1 == kind).count()
     }
 

@@ -1,0 +1,215 @@
+//! Groups the small writes of a worker, so that the service does little more for each than to apply it.
+//!
+//! ```text
+//!   connection's worker                  service (`dispatch/groups.rs`)
+//!   encodes the writes of one turn
+//!   Writes ────────────────────────────> checks the caller once, and the permission of each write
+//!                                        copies the commands into the log's next entry
+//!   builds the responses <────────────── Written
+//! ```
+//!
+//! The writes of a group have one address, one credential and one lane. So one check of the member and of the login
+//! holds for all, they take their client's turn, and no delete leads a put past the wait for memory. A lone write is
+//! an ordinary call. Calls that are open at the same time have no order, so groups may overtake each other.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::mesh::Message;
+use crate::proto::etcdserverpb::{ResponseHeader, TxnRequest};
+use crate::service::admission::writes::Lane;
+use crate::service::auth::token::Credential;
+use crate::service::call::{Envelope, Input, Output};
+use crate::service::call_id::CallId;
+use crate::service::context::Write;
+use crate::service::handlers::small_writes;
+use crate::service::handlers::txn_admission::MAX_ENCODED_BYTES;
+use crate::service::methods::Request;
+use crate::store::{Effect, TxnLimits, max_copied_bytes};
+use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
+
+/// The size at which a group is sent before the end of the turn.
+const MAX_GROUP_BYTES: usize = 128 << 10;
+
+/// A valid write whose command depends on no state of the service.
+#[derive(Debug)]
+pub(in crate::service) struct SmallWrite {
+    pub(in crate::service) id: CallId,
+    pub(in crate::service) envelope: Arc<Envelope>,
+    /// The size of its command, without a user.
+    pub(in crate::service) len_bytes: usize,
+    /// Its request is a transaction. This spares the service a read of the other requests, which are in the
+    /// cache of another core.
+    is_txn: bool,
+}
+
+/// A write with the command that its handler would log.
+pub(super) struct Candidate {
+    write: SmallWrite,
+    command: Write,
+    lane: Lane,
+}
+
+/// A group that takes further writes. It has at least one.
+pub(super) struct OpenGroup {
+    candidates: Vec<Candidate>,
+    len_bytes: usize,
+}
+
+/// At least two writes of one turn of a worker that need the same checks.
+#[derive(Debug)]
+pub struct WriteGroup {
+    pub(in crate::service) lane: Lane,
+    /// The writes that the service has not passed on.
+    pub(in crate::service) writes: VecDeque<SmallWrite>,
+    /// The commands of all writes. They name no user.
+    commands: EntryBuilder,
+    /// The size of the commands that the service has passed on.
+    taken_bytes: usize,
+    /// The shortest time until the deadline of a write.
+    pub(in crate::service) timeout_ms: Option<u64>,
+    /// The longest time that one of the requests took to arrive.
+    pub(in crate::service) request_ms: u32,
+}
+
+/// Applied writes of one worker's connections.
+#[derive(Debug)]
+pub struct WriteResults {
+    /// The header of all responses, apart from the revision.
+    pub(in crate::service) header: ResponseHeader,
+    pub(in crate::service) results: Vec<WriteResult>,
+}
+
+/// A write that has succeeded, and has a small response.
+#[derive(Debug)]
+pub(in crate::service) struct WriteResult {
+    pub(in crate::service) id: CallId,
+    pub(in crate::service) envelope: Arc<Envelope>,
+    pub(in crate::service) revision: Revision,
+    pub(in crate::service) effect: Effect,
+}
+
+impl SmallWrite {
+    /// Returns the request if it is a transaction, whose cost the service must estimate.
+    pub(in crate::service) fn txn(&self) -> Option<&TxnRequest> {
+        match self.is_txn.then(|| &self.envelope.request)? {
+            Request::Txn(txn) => Some(txn),
+            _ => unreachable!("the request is a transaction"),
+        }
+    }
+}
+
+impl Candidate {
+    /// Returns the call as a write that can join a group, or else its envelope.
+    pub(super) fn new(
+        id: CallId,
+        envelope: Arc<Envelope>,
+        limits: TxnLimits,
+    ) -> Result<Candidate, Arc<Envelope>> {
+        let command = match &envelope.request {
+            // The memory check must see each put with `ignore_value`, which counts as the largest value.
+            Request::Txn(txn) if envelope.is_txn_encoded() && max_copied_bytes(txn) == 0 => {
+                Some(Write::EncodedTxn(UserId::NOBODY))
+            }
+            request => small_writes::command(request, limits).map(Write::Command),
+        };
+        let Some(command) = command else { return Err(envelope) };
+
+        let (kind, len_bytes) = envelope.measure(&command);
+        if len_bytes > MAX_ENCODED_BYTES {
+            return Err(envelope);
+        }
+
+        let is_txn = matches!(command, Write::EncodedTxn(_));
+        let write = SmallWrite { id, envelope, len_bytes, is_txn };
+        Ok(Candidate { write, command, lane: Lane::of(kind, len_bytes) })
+    }
+
+    /// Returns all that the service's checks and queues depend on, apart from the keys and the deadline.
+    fn terms(&self) -> (Lane, IpAddr, impl PartialEq, &Credential) {
+        let head = &self.write.envelope.head;
+        (self.lane, head.client, (head.access, head.requires_leader), &head.credential)
+    }
+}
+
+impl OpenGroup {
+    pub(super) fn new(first: Candidate) -> OpenGroup {
+        OpenGroup { len_bytes: first.write.len_bytes, candidates: vec![first] }
+    }
+
+    /// Returns whether the checks of this group also hold for `candidate`.
+    pub(super) fn accepts(&self, candidate: &Candidate) -> bool {
+        self.candidates[0].terms() == candidate.terms()
+    }
+
+    pub(super) fn push(&mut self, candidate: Candidate) {
+        self.len_bytes += candidate.write.len_bytes;
+        self.candidates.push(candidate);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.len_bytes >= MAX_GROUP_BYTES
+    }
+
+    /// Returns the message for the service.
+    pub(super) fn close(mut self) -> Message {
+        if self.candidates.len() == 1 {
+            let SmallWrite { id, envelope, .. } = self.candidates.remove(0).write;
+            return Message::Input(id, Input::Open(envelope));
+        }
+
+        let mut group = WriteGroup {
+            lane: self.candidates[0].lane,
+            writes: VecDeque::with_capacity(self.candidates.len()),
+            commands: EntryBuilder::new(EntryKind::Commands, self.len_bytes),
+            taken_bytes: 0,
+            timeout_ms: None,
+            request_ms: 0,
+        };
+        for Candidate { write, command, .. } in self.candidates {
+            match command {
+                Write::Command(command) => group.commands.push(&command),
+                Write::EncodedTxn(user) => group.commands.push_txn(write.envelope.txn_by(user)),
+            }
+
+            let head = &write.envelope.head;
+            group.timeout_ms = group.timeout_ms.into_iter().chain(head.timeout_ms).min();
+            group.request_ms = group.request_ms.max(head.request_ms);
+            group.writes.push_back(write);
+        }
+        assert!(group.len_bytes() == self.len_bytes, "each command has its measured size");
+        Message::Writes(Box::new(group))
+    }
+}
+
+impl WriteGroup {
+    /// Returns the size of all commands. They stay in memory as long as the group.
+    pub(in crate::service) fn len_bytes(&self) -> usize {
+        self.commands.body().len()
+    }
+
+    /// Returns the next `len_bytes` of the commands.
+    pub(in crate::service) fn take_commands(&mut self, len_bytes: usize) -> &[u8] {
+        let start = self.taken_bytes;
+        self.taken_bytes += len_bytes;
+        &self.commands.body()[start..self.taken_bytes]
+    }
+}
+
+impl WriteResults {
+    /// Returns the number of writes.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.results.len()
+    }
+
+    /// Returns the end of each call.
+    pub(super) fn into_outputs(self) -> impl Iterator<Item = (CallId, Output)> {
+        self.results.into_iter().map(move |WriteResult { id, envelope, revision, effect }| {
+            let header = ResponseHeader { revision: revision.0.cast_signed(), ..self.header };
+            let response = small_writes::response(&envelope.request, header, effect);
+            (id, Output::End(response.map(Some)))
+        })
+    }
+}

@@ -1,0 +1,71 @@
+//! A table with one value for each open call.
+
+use super::call_id::CallId;
+
+/// Values by the executor and the slot of their calls. Each has the generation of its call.
+pub(super) struct Slots<T>(Vec<Vec<Option<(u32, T)>>>);
+
+impl<T> Default for Slots<T> {
+    fn default() -> Slots<T> {
+        Slots(Vec::new())
+    }
+}
+
+impl<T> Slots<T> {
+    pub(super) fn insert(&mut self, id: CallId, value: T) {
+        let (executor, slot) = (usize::from(id.executor), id.slot as usize);
+        if executor >= self.0.len() {
+            self.0.resize_with(executor + 1, Vec::new);
+        }
+        let slots = &mut self.0[executor];
+        if slot >= slots.len() {
+            slots.resize_with(slot + 1, || None);
+        }
+
+        assert!(slots[slot].is_none(), "the slot of {id:?} is in use");
+        slots[slot] = Some((id.generation, value));
+    }
+
+    /// Returns the value of a call, unless that has ended.
+    pub(super) fn peek(&self, id: CallId) -> Option<&T> {
+        let (generation, value) =
+            self.0.get(usize::from(id.executor))?.get(id.slot as usize)?.as_ref()?;
+        (*generation == id.generation).then_some(value)
+    }
+
+    /// Does the same, for a change.
+    pub(super) fn get(&mut self, id: CallId) -> Option<&mut T> {
+        self.slot(id)?.as_mut().map(|(_, value)| value)
+    }
+
+    /// Returns the value of a call that is known to be open.
+    pub(super) fn open(&mut self, id: CallId) -> &mut T {
+        self.get(id).expect("the call is open")
+    }
+
+    /// Removes the value of a call, and returns it.
+    pub(super) fn take(&mut self, id: CallId) -> Option<T> {
+        self.slot(id)?.take().map(|(_, value)| value)
+    }
+
+    /// Drops the value of an open call where it is, which saves the copy of a large one.
+    pub(super) fn remove(&mut self, id: CallId) {
+        *self.slot(id).expect("the call is open") = None;
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &T)> {
+        (0..).zip(&self.0).flat_map(|(executor, slots)| {
+            (0..).zip(slots).filter_map(move |(slot, entry)| {
+                let (generation, value) = entry.as_ref()?;
+                Some((CallId { executor, slot, generation: *generation }, value))
+            })
+        })
+    }
+
+    /// Returns the slot of a call, if that call has it.
+    fn slot(&mut self, id: CallId) -> Option<&mut Option<(u32, T)>> {
+        let slot = self.0.get_mut(usize::from(id.executor))?.get_mut(id.slot as usize)?;
+        let (owner, _) = slot.as_ref()?;
+        (*owner == id.generation).then_some(slot)
+    }
+}
