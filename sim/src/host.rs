@@ -536,6 +536,7 @@ fn limits(plan: &Plan) -> Limits {
         event_bytes: 1 + plan.servers % 2,
         shard_bytes: 16 * part_bytes,
         small_group_gets: usize::from(plan.seed.is_multiple_of(5)),
+        waiting_group_bytes: 16 * part_bytes,
         watched_history_bytes: 4 * part_bytes,
         txn_keys: part_bytes.div_ceil(8),
         small_txn_keys: part_bytes / 64,

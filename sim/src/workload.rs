@@ -62,6 +62,8 @@ struct Client {
     waits_for: Option<RequestId>,
     /// The number of its planned steps. Only the last one is valid.
     plans: u32,
+    /// The time of its last answer.
+    idle_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +94,7 @@ pub(super) struct Sent {
 
 impl Workload {
     pub(super) fn new(plan: &Plan, now_us: u64) -> Workload {
-        let client = |name| Client { name, waits_for: None, plans: 0 };
+        let client = |name| Client { name, waits_for: None, plans: 0, idle_us: 0 };
         Workload {
             prng: Prng::new(plan.seed ^ 0x776f_726b),
             history: History::new(),
@@ -161,9 +163,29 @@ impl Workload {
         let is_focused = self.prng.below(2) == 0;
         let host = self.focus.filter(|_| is_focused).unwrap_or(any);
         let sent = self.send(client, call, host, now_us);
-        let (least, most) = PATIENCE_US;
-        let at_us = now_us + least + self.prng.below(most - least);
-        Some((at_us, self.step(client), Some(sent)))
+        let (at_us, step) = self.plan_timeout(client, now_us);
+        Some((at_us, step, Some(sent)))
+    }
+
+    /// Has another idle client send a write to the same member at once, if there is one. Most such writes are of the
+    /// same kind as `first`. Returns that client's next step and its time, and the request.
+    pub(super) fn write_beside(&mut self, first: &Sent, now_us: u64) -> Option<(u64, Step, Sent)> {
+        // A client must call later than it was answered.
+        let is_idle = |client: &Client| client.waits_for.is_none() && client.idle_us < now_us;
+        let client = self.clients.iter().position(is_idle)?;
+        if self.history.operations.len() >= self.max_requests {
+            return None;
+        }
+
+        let kind = match first.call {
+            Call::Set { .. } => Request::Set,
+            Call::Delete { .. } => Request::Delete,
+            _ => Request::Txn,
+        };
+        let call = if self.prng.below(4) == 0 { self.pick() } else { self.call_of(kind) };
+        let sent = self.send(client, call, first.host, now_us);
+        let (at_us, step) = self.plan_timeout(client, now_us);
+        Some((at_us, step, sent))
     }
 
     /// Sends a given request of an idle client.
@@ -187,6 +209,7 @@ impl Workload {
         let is_unknown = answer == Return::Unknown;
         self.history.finish(operation, answer, now_us);
         self.clients[client].waits_for = None;
+        self.clients[client].idle_us = now_us;
         if is_unknown {
             self.rename(client);
         }
@@ -225,7 +248,7 @@ impl Workload {
 
     /// Adds a client, which sends only the requests that it is given.
     pub(super) fn add_client(&mut self) -> usize {
-        self.clients.push(Client { name: self.names, waits_for: None, plans: 0 });
+        self.clients.push(Client { name: self.names, waits_for: None, plans: 0, idle_us: 0 });
         self.names += 1;
         self.clients.len() - 1
     }
@@ -265,6 +288,12 @@ impl Workload {
         Step { client, plan: self.clients[client].plans }
     }
 
+    /// Plans the step in which a client gives up its request.
+    fn plan_timeout(&mut self, client: usize, now_us: u64) -> (u64, Step) {
+        let (least, most) = PATIENCE_US;
+        (now_us + least + self.prng.below(most - least), self.step(client))
+    }
+
     fn give_up(&mut self, request: RequestId, now_us: u64) {
         if let Some(Open { client, operation }) = self.open.remove(&request) {
             self.history.finish(operation, Return::Unknown, now_us);
@@ -279,6 +308,10 @@ impl Workload {
 
     fn pick(&mut self) -> Call {
         let kind = self.kinds[self.prng.below(self.kinds.len() as u64) as usize];
+        self.call_of(kind)
+    }
+
+    fn call_of(&mut self, kind: Request) -> Call {
         // More than half of all requests are for the first key.
         let key = self.prng.below(2) * self.prng.below(u64::from(self.keys));
         let key = Key(key as u16);

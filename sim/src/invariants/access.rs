@@ -13,7 +13,8 @@
 //! ```
 //!
 //! The [model](crate::model) decides each write at its position in the log. A command must name the
-//! user who sent it.
+//! user who sent it, and that user must have had the permission in its window: the log is no place for a flood of
+//! forbidden writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +42,8 @@ pub(super) struct Access {
     logins: BTreeMap<String, Login>,
     /// The passwords that are known to match hashes. This spares most runs of bcrypt.
     passwords: BTreeMap<Bytes, String>,
-    /// The callers of writes, by their [marks](mark_of).
-    writers: BTreeMap<Bytes, Caller>,
+    /// The calls of writes, by their [marks](mark_of).
+    writers: BTreeMap<Bytes, Open>,
     /// The marks of the writes that the model has refused, and not applied since.
     refused: BTreeSet<Bytes>,
 }
@@ -93,9 +94,9 @@ impl Access {
             || matches!(method, Method::Lock | Method::Campaign)
             || method.row().mode == Mode::Read && method != Method::Watch;
         let since = if is_linearizable { model.versions().len() - 1 } else { opened };
-        self.writers.extend(mark.clone().map(|mark| (mark, caller.clone())));
         let (caller, needs, watches) = (caller.clone(), needs_of(request), BTreeMap::new());
         let open = Open { caller, method, needs, mark, opened, since, is_checked_last, watches };
+        self.writers.extend(open.mark.clone().map(|mark| (mark, open.clone())));
         self.calls.insert(id, open);
     }
 
@@ -211,10 +212,15 @@ impl Access {
         }
         for command in entry.commands().map_while(Result::ok) {
             let Some(mark) = mark_in(&command) else { continue };
-            let (user, caller) = (user_of(&command), &self.writers[&mark]);
+            let user = user_of(&command);
+            let Open { caller, needs, opened, .. } = &self.writers[&mark];
             let is_caller = |rights: &Rights| self.user(caller, rights) == Some(user);
             if user != UserId::NOBODY && !model.versions().iter().rev().any(is_caller) {
                 return Err(format!("a write of {caller:?} is logged as {command:?}"));
+            }
+            let is_permitted = |rights: &Rights| rights.check(user, needs).is_ok();
+            if user != UserId::NOBODY && !model.versions()[*opened..].iter().any(is_permitted) {
+                return Err(format!("a write of {caller:?} is logged without {needs:?}"));
             }
             match refused.contains(&command) {
                 true => self.refused.insert(mark),

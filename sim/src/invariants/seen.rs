@@ -29,6 +29,8 @@ situations! {
     RevokedWatch "watches revoked",
     ShardRead "groups of gets looked up in a shard",
     ReopenedRead "groups of gets returned to the service",
+    WriteGroup "groups of writes sent to the service",
+    GroupResults "results of grouped writes sent to a worker",
     LentStream "streams lent to a shard",
     RelayedEvents "batches of events relayed",
     ReplayFromDisk "log reads for a restart",

@@ -71,6 +71,8 @@ impl Mesh {
         match &letter.message {
             Message::LookUp(_) => turn.watch.counts.add(Seen::ShardRead),
             Message::Reopen(_) => turn.watch.counts.add(Seen::ReopenedRead),
+            Message::Writes(_) => turn.watch.counts.add(Seen::WriteGroup),
+            Message::Written(_) => turn.watch.counts.add(Seen::GroupResults),
             Message::Lend(..) => turn.watch.counts.add(Seen::LentStream),
             Message::Events(_) => turn.watch.counts.add(Seen::RelayedEvents),
             _ => {}

@@ -6,12 +6,14 @@ use crate::requests::Requests;
 use crate::rpc::{Reply, Rpc};
 use crate::server::Input;
 use crate::workload::{RequestId, Sent, Step};
-use mokv::service::Error;
+use mokv::service::{Error, Request};
 
 /// The number of addresses of the clients. Those with one address share their budgets.
 const ADDRESSES: u64 = 3;
 /// The most gets that a client sends at once.
 const BURST_GETS: u64 = 8;
+/// The most writes of other clients that join one on its connection.
+const BURST_WRITES: u64 = 8;
 
 impl World {
     /// Begins a burst of requests, many of them to machine `focus`.
@@ -62,6 +64,10 @@ impl World {
         let count =
             if varies && is_get { self.prng.below(2) * self.prng.below(BURST_GETS) } else { 0 };
         let mut calls: Vec<_> = (0..count).map(|_| self.get_beside(&rpc)).collect();
+        if varies && matches!(call, Call::Set { .. } | Call::Delete { .. } | Call::Txn) {
+            let count = self.prng.below(2) * self.prng.below(BURST_WRITES + 1);
+            calls.extend((0..count).map_while(|_| self.write_beside(&sent, &rpc)));
+        }
         calls.push((request, rpc));
 
         let after_us = self.network.delay_us();
@@ -73,7 +79,7 @@ impl World {
     }
 
     /// Draws a further get of the same connection, so that workers have batches. Its answer is compared with
-    /// the model, and is not in the history. Some have another caller, deadline or consistency.
+    /// the model, and is not in the history. Some have another consistency.
     fn get_beside(&mut self, get: &Rpc) -> (RequestId, Rpc) {
         let id = self.workload.request();
         let is_stale =
@@ -81,11 +87,26 @@ impl World {
         let call = if is_stale { Call::StaleGet { key: Key(0) } } else { Call::Range };
 
         let request = self.requests(id.0, 0).get(is_stale);
-        let rpc = Rpc { request, recorded: Some(call), ..get.clone() };
+        (id, self.call_beside(get, request, call))
+    }
+
+    /// Draws a call of another client on the same connection, so that workers have groups of writes.
+    fn write_beside(&mut self, first: &Sent, write: &Rpc) -> Option<(RequestId, Rpc)> {
+        let (at_us, step, sent) = self.workload.write_beside(first, self.now_us)?;
+        self.queue.push(at_us, Event::Client(step));
+        self.tally.requests += 1;
+
+        let request = self.requests(sent.request.0, sent.value_bytes).request(sent.call);
+        Some((sent.request, self.call_beside(write, request, sent.call)))
+    }
+
+    /// Returns a call on the connection of `other`. Some have another caller or deadline.
+    fn call_beside(&mut self, other: &Rpc, request: Request, call: Call) -> Rpc {
+        let rpc = Rpc { request, recorded: Some(call), ..other.clone() };
         match self.prng.below(8) {
-            0 => (id, rpc.by(self.caller())),
-            1 => (id, rpc.vary(&mut self.prng)),
-            _ => (id, rpc),
+            0 => rpc.by(self.caller()),
+            1 => rpc.vary(&mut self.prng),
+            _ => rpc,
         }
     }
 
