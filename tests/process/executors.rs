@@ -1,4 +1,4 @@
-//! Tests servers with several executors, which answer reads and send events by themselves.
+//! Tests servers with several executors, which answer reads, group writes and send events by themselves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::restarts::{
     BURST, KEYS, READERS, keys_below, restart_under_load, set_all, until_increased,
 };
-use mokv_test_support::scrape::pipelined;
+use mokv_test_support::scrape::{metric, pipelined};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -177,6 +177,30 @@ async fn a_user_reads_only_its_prefix_in_bursts() {
 }
 
 #[tokio::test]
+async fn a_user_writes_only_its_prefix_in_bursts() {
+    let (cluster, root) = start_guarded().await;
+    for client in readers(&cluster) {
+        let alice = as_user(&client, "alice");
+        for keys in [keys_below("app"), [keys_below("app"), keys_below("other")].concat()] {
+            let mut puts = JoinSet::new();
+            for key in keys {
+                let alice = alice.clone();
+                puts.spawn(async move { (alice.set(&key, key.clone()).await, key) });
+            }
+
+            for (result, key) in puts.join_all().await {
+                let range =
+                    root.range(RangeRequest::new(key.clone())).await.expect("root may read");
+                let stored = range.kvs.first().map(|it| it.mod_revision.cast_unsigned());
+                assert_eq!(stored.is_some(), key.starts_with("app/"), "{key}");
+                assert_eq!(unless_denied(result), stored, "the revision of {key}");
+            }
+        }
+    }
+    assert!(metric(&cluster, 0, "mokv_raft_proposals_grouped_total").await > 0);
+}
+
+#[tokio::test]
 async fn a_user_reads_no_value_that_is_written_while_its_permission_is_revoked() {
     const ROUNDS: usize = 10;
     let (cluster, root) = start_guarded().await;
@@ -248,6 +272,6 @@ fn as_user(client: &Client, user: &str) -> Client {
 }
 
 /// Returns the value, or `None` if permission was denied. Panics on any other error.
-fn unless_denied(result: Result<Bytes, Error>) -> Option<Bytes> {
+fn unless_denied<T>(result: Result<T, Error>) -> Option<T> {
     result.inspect_err(|error| assert!(error.is_permission_denied(), "{error}")).ok()
 }
