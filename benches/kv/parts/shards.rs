@@ -3,6 +3,10 @@
 //! The first executor orders and applies all writes, so its time for an operation bounds the
 //! throughput on many cores. Thread clocks show that time on a machine with few cores, too.
 //!
+//! Writes also cause work that comes later: the trimming of the history, and snapshots. A short measurement would omit
+//! most of it, and hold only for a burst. So the history is small, and a round of writes lasts from one snapshot of the
+//! leader to the next. etcd compacts nothing here, and has rounds of the usual length.
+//!
 //! All calls go to the leader, which deals the connections out. The clusters of all sides run at
 //! once, and take turns within each row. `secure-shards` adds TLS and a user, and omits etcd.
 
@@ -21,7 +25,7 @@ use super::{BASELINE, Bench, ETCD, MOKV, Part, auth};
 use crate::Result;
 use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::Workload::{
-    self, Get, List, ObjectList, ObjectReplace, Page, Put, Replace, StaleGet,
+    self, Get, LargePut, List, ObjectList, ObjectReplace, Page, Put, Replace, StaleGet,
 };
 use crate::keys::{self, KEYS, LIST_KEYS, OBJECTS, PIPELINE};
 use crate::load::{self, Load, micros_each};
@@ -41,8 +45,8 @@ pub(super) const SECURE: Part = Part {
     run: |bench, names| run(bench, names, true),
 };
 
-/// Reads come first, so that all sides have the same history for them.
-const ROWS: [Row; 12] = [
+/// Reads come first, so that all sides have the same history for them. Large puts come last, since they enlarge the snapshots.
+const ROWS: [Row; 13] = [
     Row::new("get", "get", Traffic::Unary(Get, 80)),
     Row::new("pipelined-get", "pipelined get", Traffic::Pipelined(Get)),
     Row::new("stale-get", "stale get", Traffic::Unary(StaleGet, 80)),
@@ -55,6 +59,7 @@ const ROWS: [Row; 12] = [
     Row::new("pipelined-put", "pipelined put", Traffic::Pipelined(Put)),
     Row::new("txn", "transaction", Traffic::Unary(Replace, 80)),
     Row::new("txn2k", "transaction of 2 KiB, three watchers", Traffic::WatchedTxns),
+    Row::new("put4k", "put of 4 KiB", Traffic::LargePuts),
 ];
 
 const EXECUTORS: [usize; 2] = [1, 8];
@@ -67,6 +72,8 @@ const LISTERS: usize = 8;
 const KEYS_PER_OPERATION: usize = 100;
 /// The puts a second that change the listed keys. Their CPU time counts towards the lists.
 const PUTS_BESIDE_LISTS: f64 = 2000.0;
+/// The keys that get large values.
+const LARGE_KEYS: usize = 1000;
 /// The watch streams of each connection.
 const STREAMS: usize = 40;
 /// The watchers of all objects, like the API servers of Kubernetes.
@@ -90,6 +97,7 @@ enum Traffic {
     Events,
     /// Transactions whose watchers also get the previous values.
     WatchedTxns,
+    LargePuts,
 }
 
 /// A filled cluster.
@@ -131,6 +139,13 @@ fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
     let mut lines = Vec::new();
     for row in ROWS.into_iter().filter(|row| names.contains(&row.name(is_secure))) {
         let name = row.name(is_secure);
+        if row.traffic.writes() {
+            // This fills the history, and lets the first round begin after a snapshot.
+            for side in sides.iter_mut().filter(|side| side.store.name != ETCD) {
+                side.measure(row.traffic, duration)?;
+            }
+        }
+
         for number in bench.turns(&Vec::from_iter(0..sides.len())) {
             let side = &mut sides[number];
             if side.store.name != ETCD || !matches!(row.traffic, Traffic::Pipelined(_)) {
@@ -142,7 +157,7 @@ fn run(bench: &mut Bench<'_>, names: &[String], is_secure: bool) -> Result<()> {
     }
 
     let title = format!(
-        "CPU time of an operation at the leader{}, by executors, in rounds of {duration:?}{}:",
+        "CPU time of an operation at the leader{}, by executors, in rounds of {duration:?}, or for writes from snapshot to snapshot{}:",
         if is_secure { " with TLS and a user" } else { "" },
         if stores.contains(&BASELINE) { ", mökv / baseline" } else { "" },
     );
@@ -185,6 +200,17 @@ impl Row {
     }
 }
 
+impl Traffic {
+    /// Returns whether its operations are writes.
+    fn writes(self) -> bool {
+        match self {
+            Traffic::Unary(workload, _) | Traffic::Pipelined(workload) => workload.writes(),
+            Traffic::Lists(_) | Traffic::ListsBesidePuts | Traffic::Events => false,
+            Traffic::WatchedTxns | Traffic::LargePuts => true,
+        }
+    }
+}
+
 impl Side {
     fn start(
         bench: &Bench<'_>,
@@ -193,7 +219,8 @@ impl Side {
         is_secure: bool,
     ) -> Result<Side> {
         let name = side_name(store, executors);
-        let flags = [&format!("--shards={executors}"), "--auth-token-ttl=1h"];
+        let flags =
+            [&format!("--shards={executors}"), "--auth-token-ttl=1h", "--history-bytes=16MiB"];
         let store = bench.start_in(&name, store, &flags, is_secure)?;
         keys::fill(&store, KEYS)?;
         keys::fill_objects(&store)?;
@@ -223,7 +250,11 @@ impl Side {
             first_executor: if store.name == ETCD { None } else { Some(store.leader_executor(0)?) },
             duration,
         };
-        let sample = load::block_on(duration, leader.measure(traffic))?;
+        let sample = if traffic.writes() && store.name != ETCD {
+            load::block_on(duration, leader.measure_until_snapshot(traffic, store))?
+        } else {
+            load::block_on(duration, leader.measure(traffic))?
+        };
 
         // Remaining work, such as a snapshot, would disturb the next side.
         store.settle()?;
@@ -255,20 +286,34 @@ impl Leader {
             Traffic::ListsBesidePuts => self.lists_beside_puts().await?,
             Traffic::Events => self.events().await?,
             Traffic::WatchedTxns => self.watched_txns().await?,
+            Traffic::LargePuts => {
+                self.unary(Load { keys: LARGE_KEYS, ..Load::new(LargePut, CONNECTIONS, 30) })
+                    .await?
+            }
         };
 
         let applied = keys::revisions(&self.endpoint, 0).await?.0 - before;
-        let are_writes = match traffic {
-            Traffic::Unary(workload, _) | Traffic::Pipelined(workload) => workload.writes(),
-            Traffic::Lists(_) | Traffic::ListsBesidePuts | Traffic::Events => false,
-            Traffic::WatchedTxns => true,
-        };
-        if are_writes && applied != sample.operations as i64 {
+        if traffic.writes() && applied != sample.operations as i64 {
             return Err(
                 format!("{} writes were answered, {applied} applied", sample.operations).into()
             );
         }
         Ok(sample)
+    }
+
+    /// Repeats the traffic until the leader has saved another snapshot.
+    async fn measure_until_snapshot(&self, traffic: Traffic, store: &Store) -> Result<Sample> {
+        let leader = store.leader_index()?;
+        let before = store.newest_snapshots()?.swap_remove(leader);
+
+        self.time(async {
+            let mut operations = 0;
+            while store.newest_snapshots()?[leader] == before || operations == 0 {
+                operations += self.measure(traffic).await?.operations;
+            }
+            Ok(operations)
+        })
+        .await
     }
 
     async fn unary(&self, load: Load) -> Result<Sample> {
