@@ -1,11 +1,13 @@
 //! Finds the events of a range of keys in a block of events.
 //!
-//! After a failover, thousands of watchers resume from old revisions, and most of the events since
-//! concern other keys. So a block that several readers have scanned is sorted once. Every further
-//! reader finds its events there by binary search, whenever it comes and however many keys it watches.
+//! After a failover, thousands of watchers resume from old revisions, and a burst of writes wakes as many.
+//! Most of the events that each must pass concern other keys. So the events that several readers have
+//! scanned are sorted, and every further reader finds its own by binary search.
+//!
+//! The newest block grows, so its index covers only its first events. Readers scan the rest, until their scans
+//! have cost as much as adding that rest to the index. Writes never touch an index.
 
-use std::cell::{Cell, OnceCell};
-use std::collections::VecDeque;
+use std::cell::RefCell;
 use std::ops::Range;
 
 use super::meter::Meter;
@@ -13,63 +15,114 @@ use super::queue::{BLOCK, Part};
 use super::range::upper_bound;
 use super::{Filter, Version};
 
-/// Sorting a block takes about as long as this many scans of it.
+/// Sorting events takes about as long as this many scans of them.
 const SCANS: usize = 4;
 /// A reader scans up to this many events of a block, even if that is sorted.
 const FEW_EVENTS: usize = 64;
+/// Checking this many slots of an index takes about as long as visiting an event.
+const CHECKED_SLOTS: usize = 64;
 
 const _: () = assert!(BLOCK <= 1 << u16::BITS);
 
-/// The index of a full block of events.
+/// The index of a block of events. Readers build it.
 #[derive(Debug, Default)]
-pub(super) struct EventIndex {
-    /// The number of events that readers have scanned.
-    scanned: Cell<usize>,
-    /// The positions of the puts and of the deletes, each in the order of their keys.
-    sorted: OnceCell<[Box<[u16]>; 2]>,
+pub(super) struct EventIndex(RefCell<Sorted>);
+
+#[derive(Debug, Default)]
+struct Sorted {
+    /// The slots of the events that it covers.
+    slots: Range<usize>,
+    /// Those of the puts and those of the deletes, each in the order of their keys.
+    by_key: [Vec<u16>; 2],
+    /// The number of later events that readers have scanned.
+    scanned: usize,
 }
+
+type EventPart<'a> = Part<'a, Version, EventIndex>;
 
 /// Returns the positions of all events of a part that a filter may want, in ascending order. The last
 /// position of the part is always there, so that the reader can pause.
 pub(super) fn candidates<'a>(
-    Part { positions, full_block }: Part<'a, Version, EventIndex>,
+    part: EventPart<'a>,
     filter: &Filter,
     meter: &Meter,
 ) -> impl Iterator<Item = usize> + use<'a> {
-    let full_block = full_block.filter(|_| positions.len() > FEW_EVENTS);
-    let found = full_block.and_then(|(first, block, index)| {
-        let wanted = positions.start - first..positions.end - first - 1;
-        let found = index.search(block, filter, wanted, meter)?;
-        Some(found.into_iter().map(move |at| first + usize::from(at)))
-    });
-    let scanned = if found.is_some() { positions.end - 1..positions.end } else { positions };
-    let counter = full_block.map(|(_, _, index)| &index.scanned);
-    let count = move |_: &usize| counter.iter().for_each(|it| it.set(it.get() + 1));
-    found.into_iter().flatten().chain(scanned.inspect(count))
+    let Part { position, slots: Range { start, end }, summary: EventIndex(index), .. } = part;
+    let (mut found, mut scanned, mut counted_from) = (Vec::new(), start..end, end);
+    if scanned.len() > FEW_EVENTS {
+        let mut sorted = index.borrow_mut();
+        sorted.update(&part, meter);
+        counted_from = sorted.slots.end;
+
+        let searched = start..sorted.slots.end.min(end - 1);
+        if let Some(slots) = sorted.search(&part, &searched, filter, meter) {
+            found = slots;
+            scanned.start = searched.end;
+        }
+    }
+
+    let count = move |slot: &usize| {
+        if *slot >= counted_from {
+            index.borrow_mut().scanned += 1;
+        }
+    };
+    let slots = found.into_iter().map(usize::from).chain(scanned.inspect(count));
+    slots.map(move |slot| position + (slot - start))
 }
 
-impl EventIndex {
-    /// Returns the wanted positions that have an event of the filter, or `None` if a scan is cheaper.
+fn event<'a>(part: &EventPart<'a>, slot: u16) -> &'a Version {
+    &part.block[usize::from(slot) - part.first_slot]
+}
+
+impl Sorted {
+    /// Removes the events that were trimmed, and adds the new ones once readers have scanned them often enough.
+    fn update(&mut self, part: &EventPart<'_>, meter: &Meter) {
+        if self.slots.start < part.first_slot {
+            meter.charge(self.slots.len() / CHECKED_SLOTS);
+            self.slots = part.first_slot..self.slots.end.max(part.first_slot);
+            for slots in &mut self.by_key {
+                slots.retain(|slot| usize::from(*slot) >= part.first_slot);
+            }
+        }
+
+        let unsorted = self.slots.end..part.first_slot + part.block.len();
+        if unsorted.is_empty() || self.scanned < SCANS * unsorted.len() {
+            return;
+        }
+        meter.charge(unsorted.len());
+        self.slots.end = unsorted.end;
+        self.scanned = 0;
+
+        let mut events = Vec::from_iter(unsorted.map(|slot| {
+            let event = event(part, slot as u16);
+            (usize::from(event.is_deleted()), event.key(), slot as u16)
+        }));
+        events.sort_unstable_by_key(|(_, key, _)| *key);
+
+        // Each new event goes behind the last one of its kind. So the first sort of a block needs no search.
+        let mut next = [0; 2];
+        for (kind, key, slot) in events {
+            let slots = &mut self.by_key[kind];
+            let later = &slots[next[kind]..];
+            let at = next[kind] + later.partition_point(|old| event(part, *old).key() < key);
+            slots.insert(at, slot);
+            next[kind] = at + 1;
+        }
+    }
+
+    /// Returns the `wanted` slots that have an event of the filter, or `None` if a scan is cheaper.
     fn search(
         &self,
-        block: &VecDeque<Version>,
+        part: &EventPart<'_>,
+        wanted: &Range<usize>,
         filter: &Filter,
-        wanted: Range<usize>,
         meter: &Meter,
     ) -> Option<Vec<u16>> {
-        if self.scanned.get() < SCANS * BLOCK {
+        if wanted.is_empty() {
             return None;
         }
-        let key = |at: &u16| block[usize::from(*at)].key();
-        let [puts, deletes] = self.sorted.get_or_init(|| {
-            meter.charge(BLOCK);
-            let mut events: Vec<_> =
-                (0..).zip(block).map(|(at, event)| (event.is_deleted(), event.key(), at)).collect();
-            events.sort_unstable_by_key(|(is_deleted, key, _)| (*is_deleted, *key));
-            let (puts, deletes) = events.split_at(events.partition_point(|event| !event.0));
-            [puts, deletes].map(|events| events.iter().map(|event| event.2).collect())
-        });
-        let end = upper_bound(&filter.range_end);
+        let key = |slot: &u16| event(part, *slot).key();
+        let (end, [puts, deletes]) = (upper_bound(&filter.range_end), &self.by_key);
         let found = [(puts, filter.omits_puts), (deletes, filter.omits_deletes)].map(
             |(all, is_omitted)| {
                 let all = if is_omitted { &[] } else { &all[..] };
@@ -81,7 +134,7 @@ impl EventIndex {
             },
         );
         meter.charge(BLOCK.ilog2() as usize);
-        if found[0].len() + found[1].len() > BLOCK / 4 {
+        if found[0].len() + found[1].len() > wanted.len().min(BLOCK / 4) {
             return None;
         }
         let mut found = found.concat();
@@ -108,12 +161,15 @@ mod tests {
         format!("{number:04}").into()
     }
 
-    /// Returns a store with several blocks of puts and of deletes that share revisions. The first
-    /// block is trimmed in part.
-    fn store() -> Store {
+    fn upgraded() -> Store {
         let mut store = Store::new(1, false, 128);
         store.apply(&Command::Upgrade(Format::LATEST));
-        for number in 0..3 * BLOCK {
+        store
+    }
+
+    /// Adds puts, and deletes that share revisions.
+    fn write(store: &mut Store, numbers: Range<usize>) {
+        for number in numbers {
             let first = (number * 7919 % usize::from(KEYS)) as u16;
             let (key, range_end) = (key(first), key(first + 40));
             let delete = DeleteRangeRequest { key: key.clone(), range_end, prev_kv: false };
@@ -123,8 +179,66 @@ mod tests {
                 _ => Command::Set { key, value: Bytes::new() },
             });
         }
-        store.replay(Command::Compact(Revision(100)));
-        store
+    }
+
+    fn filter(first: u16, len: u16) -> Filter {
+        let (key, range_end) = (key(first)[..].into(), key(first + len)[..].into());
+        Filter { key, range_end, ..Filter::default() }
+    }
+
+    /// Reads in turns of `visits`, and checks that the result has all events of the filter.
+    fn check_read(store: &Store, filter: &Filter, start: Revision, last: Revision, visits: usize) {
+        let mut cursor = Cursor::at(start);
+        let all = store.events_from(cursor).take_while(|event| event.revision() <= last);
+        let expected: Vec<_> = all.filter(|event| filter.matches(event)).cloned().collect();
+        let mut read = Vec::new();
+        while cursor.revision <= last {
+            let allowance = &mut Allowance { visits, bytes: usize::MAX };
+            let events = store.read_events(filter, &mut cursor, last, allowance).unwrap();
+            read.extend(events.into_iter().map(|event| event.version));
+        }
+        assert!(read == expected, "{filter:?} from {start:?}");
+    }
+
+    fn sorted_events(store: &Store) -> usize {
+        let parts = store.events.parts(0..store.events.len());
+        parts.map(|part| part.summary.0.borrow().slots.len()).sum()
+    }
+
+    #[test]
+    fn readers_of_a_block_that_grows_and_is_trimmed_share_the_work() {
+        const READERS: u16 = 50;
+        const ROUNDS: usize = 20;
+        let mut store = upgraded();
+        write(&mut store, 0..1_000);
+        let mut work = 0;
+        for round in 0..ROUNDS {
+            write(&mut store, 1_000 + 20 * round..1_020 + 20 * round);
+            let start = Revision(10 + 20 * round as u64);
+            store.replay(Command::Compact(start));
+
+            let before = store.work();
+            for reader in 0..READERS {
+                check_read(&store, &filter(reader * 50, 1), start, store.revision(), usize::MAX);
+            }
+            work += store.work() - before;
+        }
+        assert!(store.events.len() < BLOCK && store.first_kept_event() > Revision(300));
+        let each = work as usize / ROUNDS / usize::from(READERS);
+        assert!(each < 40, "{each} units of work for a read");
+    }
+
+    #[test]
+    fn a_few_readers_that_keep_up_sort_nothing() {
+        let mut store = upgraded();
+        for first in (0..BLOCK).step_by(128) {
+            let start = store.revision().next();
+            write(&mut store, first..first + 128);
+            for _ in 1..SCANS {
+                check_read(&store, &filter(0, KEYS), start, store.revision(), usize::MAX);
+            }
+        }
+        assert_eq!(sorted_events(&store), 0);
     }
 
     proptest! {
@@ -133,33 +247,29 @@ mod tests {
         #[test]
         fn a_reader_gets_the_same_events_before_and_after_the_blocks_are_sorted(
             readers in proptest::collection::vec(
-                (0..KEYS, prop_oneof![0u16..50, 0..KEYS], 0u8..6, 100u64..6_000, 1usize..5_000),
+                (0..KEYS, prop_oneof![0u16..50, 0..KEYS], 0u8..6, prop_oneof![0u64..100, 0u64..6_000], 1usize..5_000),
                 60,
             ),
         ) {
-            let store = store();
-            for (first, len, kind, start, visits) in readers {
-                let filter = Filter {
-                    key: key(first)[..].into(),
-                    range_end: if kind == 0 { [0].into() } else { key(first + len)[..].into() },
-                    omits_puts: kind == 1,
-                    omits_deletes: kind == 2,
-                    previous_after: None,
-                };
-                let (mut cursor, last) = (Cursor::at(Revision(start)), Revision(start + 6_000));
-                let all = store.events_from(cursor).take_while(|event| event.revision() <= last);
-                let expected: Vec<_> = all.filter(|event| filter.matches(event)).cloned().collect();
-                let mut read = Vec::new();
-                while cursor.revision <= last {
-                    let allowance = &mut Allowance { visits, bytes: usize::MAX };
-                    let events = store.read_events(&filter, &mut cursor, last, allowance).unwrap();
-                    read.extend(events.into_iter().map(|event| event.version));
+            let mut store = upgraded();
+            write(&mut store, 0..2 * BLOCK);
+            for (round, (first, len, kind, skipped, visits)) in readers.into_iter().enumerate() {
+                // The first block shrinks, and the last one grows.
+                write(&mut store, 2 * BLOCK + 60 * round..2 * BLOCK + 60 * (round + 1));
+                let compacted = 10 + 20 * round as u64;
+                store.replay(Command::Compact(Revision(compacted)));
+
+                let mut filter = filter(first, len);
+                filter.omits_puts = kind == 1;
+                filter.omits_deletes = kind == 2;
+                if kind == 0 {
+                    filter.range_end = [0].into();
                 }
-                prop_assert!(read == expected, "{filter:?} from {start}");
+                let start = Revision(compacted + skipped);
+                let last = store.revision().min(Revision(start.0 + 8_000));
+                check_read(&store, &filter, start, last, visits);
             }
-            let parts = store.events.parts(0..store.events.len());
-            let sorted = parts.filter(|part| part.full_block.is_some_and(|it| it.2.sorted.get().is_some()));
-            prop_assert!(sorted.count() >= 2);
+            prop_assert!(sorted_events(&store) >= 2 * BLOCK);
         }
     }
 }

@@ -12,23 +12,29 @@ pub(super) const BLOCK: usize = 4 << 10;
 /// Elements in the order in which they were added. Each block has a summary `S`, which goes with it.
 #[derive(Debug)]
 pub(super) struct Queue<T, S = ()> {
-    /// None is empty, and all between the first and the last are full.
+    /// None is empty, and all but the last have taken [`BLOCK`] elements.
     blocks: VecDeque<VecDeque<T>>,
     summaries: VecDeque<S>,
+    /// The number of elements that have left the first block.
+    popped: usize,
     len: usize,
 }
 
-/// A part of a queue that lies within one block.
+/// A part of a queue that lies within one block. Each element of a block has a *slot* below [`BLOCK`], which
+/// stays the same while earlier elements leave.
 pub(super) struct Part<'a, T, S> {
-    /// The positions in the queue.
-    pub(super) positions: Range<usize>,
-    /// If the block is full: the position of its first element, its elements, and its summary.
-    pub(super) full_block: Option<(usize, &'a VecDeque<T>, &'a S)>,
+    /// The position of its first element in the queue.
+    pub(super) position: usize,
+    pub(super) slots: Range<usize>,
+    /// The elements of the whole block, from slot `first_slot` on.
+    pub(super) block: &'a VecDeque<T>,
+    pub(super) first_slot: usize,
+    pub(super) summary: &'a S,
 }
 
 impl<T, S> Default for Queue<T, S> {
     fn default() -> Queue<T, S> {
-        Queue { blocks: VecDeque::new(), summaries: VecDeque::new(), len: 0 }
+        Queue { blocks: VecDeque::new(), summaries: VecDeque::new(), popped: 0, len: 0 }
     }
 }
 
@@ -61,12 +67,13 @@ impl<T, S: Default> Queue<T, S> {
     pub(super) fn parts(&self, mut rest: Range<usize>) -> impl Iterator<Item = Part<'_, T, S>> {
         std::iter::from_fn(move || {
             let (number, within) = (!rest.is_empty()).then(|| self.place(rest.start))?;
-            let (first, block) = (rest.start - within, &self.blocks[number]);
-            let positions = rest.start..rest.end.min(first + block.len());
-            rest.start = positions.end;
-            let full_block =
-                (block.len() == BLOCK).then(|| (first, block, &self.summaries[number]));
-            Some(Part { positions, full_block })
+            let (position, block) = (rest.start, &self.blocks[number]);
+            let len = rest.len().min(block.len() - within);
+            rest.start += len;
+
+            let first_slot = if number == 0 { self.popped } else { 0 };
+            let slots = first_slot + within..first_slot + within + len;
+            Some(Part { position, slots, block, first_slot, summary: &self.summaries[number] })
         })
     }
 
@@ -80,7 +87,9 @@ impl<T, S: Default> Queue<T, S> {
 
     pub(super) fn push_back(&mut self, element: T) {
         match self.blocks.back_mut() {
-            Some(last) if last.len() < BLOCK => last.push_back(element),
+            Some(last) if !(self.popped + self.len).is_multiple_of(BLOCK) => {
+                last.push_back(element)
+            }
             _ => {
                 self.blocks.push_back([element].into());
                 self.summaries.push_back(S::default());
@@ -91,8 +100,10 @@ impl<T, S: Default> Queue<T, S> {
 
     pub(super) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
         let element = self.blocks.front_mut()?.pop_front_if(is_wanted)?;
+        self.popped += 1;
         if self.blocks.pop_front_if(|first| first.is_empty()).is_some() {
             self.summaries.pop_front();
+            self.popped = 0;
         }
         self.len -= 1;
         Some(element)
@@ -147,6 +158,10 @@ mod tests {
                 prop_assert_eq!(queue.get(position).copied(), kept.clone().nth(position));
                 let before = queue.partition_point(|number| *number < kept.start + position);
                 prop_assert_eq!(before, position.min(kept.len()));
+                for Part { position, slots, block, first_slot, .. } in queue.parts(before..kept.len()) {
+                    prop_assert_eq!(block[slots.start - first_slot], kept.start + position);
+                    prop_assert!(slots.end <= BLOCK);
+                }
                 prop_assert!(queue.blocks.iter().all(|block| block.capacity() <= BLOCK));
             }
         }

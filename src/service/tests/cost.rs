@@ -416,6 +416,40 @@ fn watchers_that_resume_share_the_work_of_passing_other_events() {
 }
 
 #[test]
+fn watchers_with_a_prefix_each_do_not_scan_the_newest_events_of_the_others() {
+    const WATCHERS: usize = 3_000;
+    let mut server = Metered::new();
+    let watches = |start_revision| {
+        Vec::from_iter((0..WATCHERS).map(|number| pb::WatchCreateRequest {
+            key: key('p', number),
+            range_end: key('p', number + 1),
+            start_revision,
+            ..Default::default()
+        }))
+    };
+    let work_of = |server: &mut Metered, read: &dyn Fn(&mut Metered) -> usize| {
+        let before = server.solo.service.replica.store().work();
+        assert_eq!(read(server), WATCHERS);
+        (server.solo.service.replica.store().work() - before) as usize / WATCHERS
+    };
+    let start_revision = server.solo.service.replica.store().revision().0.cast_signed() + 1;
+    for first in (0..WATCHERS).step_by(100) {
+        server.write((first..first + 100).map(|number| put_of('p', number, Bytes::new())));
+    }
+    server.open_watches();
+
+    let resumed = work_of(&mut server, &|server| server.watch(&watches(start_revision)));
+    let live = work_of(&mut server, &|server| {
+        let delete =
+            pb::DeleteRangeRequest { key: "p".into(), range_end: "q".into(), prev_kv: false };
+        server.input(0, Input::open(HEAD, Request::DeleteRange(delete)));
+        // Apply pauses within the delete.
+        (0..100).map(|_| server.read_events(1)).sum()
+    });
+    assert!(resumed < 60 && live < 60, "{resumed} and {live} units of work for an event");
+}
+
+#[test]
 fn a_stream_with_many_watches_wakes_notifies_checks_and_ends_them_in_turns() {
     const WATCHERS: usize = 10_000;
     let mut server = Metered::new();
