@@ -75,6 +75,15 @@ impl Found {
         }
     }
 
+    /// Adds a version that follows all others in the response, if it passes the filters.
+    pub(super) fn add_last(&mut self, version: &Version, request: &RangeRequest) {
+        if passes(version, request) {
+            self.len += 1;
+            self.encoded_bytes += max_encoded_bytes(version, request);
+            self.append((0, version.clone()));
+        }
+    }
+
     #[inline]
     fn append(&mut self, new: Ranked) {
         match self.blocks.back_mut() {

@@ -282,6 +282,20 @@ impl Order {
         std::iter::from_fn(next_part).flatten()
     }
 
+    /// Returns the same as [`range_at`](Order::range_at), from the last key to the first.
+    pub(super) fn range_backwards<'a>(
+        &'a self,
+        start: &'a [u8],
+        end: Option<&'a [u8]>,
+        revision: Revision,
+    ) -> impl Iterator<Item = &'a Version> {
+        self.chunks_of(start, end, revision).rev().flat_map(move |(_, chunk)| {
+            #[cfg(test)]
+            super::steps::count(1);
+            chunk.versions_in(chunk.between(start, end), revision).rev()
+        })
+    }
+
     /// Counts the keys from `start` on, and before `end`, that had a value at `revision`. Calls
     /// `was_live` for the keys of chunks that have changed since. After about `max_keys` of those,
     /// it stops, and also returns the key at which to continue.
@@ -342,7 +356,7 @@ impl Order {
         start: &[u8],
         end: Option<&[u8]>,
         revision: Revision,
-    ) -> impl Iterator<Item = (&'a Key, &'a Chunk)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Chunk)> + use<'a> {
         let first = &self.chunk_of(start).0[..];
         let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(first)));
         let bounds = if revision >= self.emptied_at { &self.live_bounds } else { &self.bounds };
@@ -408,7 +422,7 @@ impl Chunk {
         &self,
         part: Range<usize>,
         revision: Revision,
-    ) -> impl Iterator<Item = &Version> {
+    ) -> impl DoubleEndedIterator<Item = &Version> {
         let last = self.versions.len().saturating_sub(1);
         let is_settled = self.counted_from <= revision;
         let skipped = if is_settled { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
@@ -590,6 +604,8 @@ mod tests {
                 prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
                 let present = order.range_at(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
                 prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
+                let backwards = order.range_backwards(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
+                prop_assert!(backwards.eq(inside.clone().rev().map(|(_, version)| version).filter(|it| is_live(it))));
                 let (count, _) =
                     order.count((&start, end.as_deref()), Revision(1), is_live, 0, &Meter::default());
                 let all = order.count_all(&start, end.as_deref(), &Meter::default());

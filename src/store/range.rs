@@ -6,6 +6,7 @@
 
 use super::found::{Found, MAX_NUMBERS_BYTES};
 use super::{Item, Reader, Store, StoreError, Version};
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::types::Revision;
 
@@ -25,6 +26,8 @@ pub struct Reading {
     begun_at: Revision,
     /// The first key that was not visited, if the read has paused.
     next: Option<Vec<u8>>,
+    /// The least key that a read in descending order has visited.
+    visited_from: Option<Vec<u8>>,
     pub(super) found: Found,
     count: usize,
     /// There are more than the limit.
@@ -44,6 +47,14 @@ pub(super) fn contains(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
         [] => key == start,
         end => start <= key && upper_bound(end).is_none_or(|end| key < end),
     }
+}
+
+/// Returns whether a response has the keys of a range in descending order.
+fn is_backwards(request: &RangeRequest) -> bool {
+    request.sort_target() == SortTarget::Key
+        && request.sort_order() == SortOrder::Descend
+        && !request.range_end.is_empty()
+        && !request.count_only
 }
 
 impl Store {
@@ -107,7 +118,12 @@ impl Store {
     /// # Errors
     /// When the keys and values alone exceed [`MAX_RANGE_BYTES`].
     pub fn collect(&self, reading: &mut Reading, max_work: usize) -> Result<bool, StoreError> {
-        let is_complete = self.visit(reading, self.work.after(max_work), usize::MAX, true);
+        let until = self.work.after(max_work);
+        let is_complete = if is_backwards(&reading.request) {
+            self.visit_backwards(reading, until)
+        } else {
+            self.visit(reading, until, usize::MAX, true)
+        };
         if is_complete {
             reading.finish();
         }
@@ -204,6 +220,39 @@ impl Store {
         }
         next.is_none()
     }
+
+    /// Visits further keys from the end of the range up to the limit, and then counts the others. Returns true
+    /// once that is done. A logged transaction must use [`visit`](Store::visit): its charge is a part of the format.
+    fn visit_backwards(&self, reading: &mut Reading, until: u64) -> bool {
+        let Reading { request, revision, next, visited_from, found, count, .. } = reading;
+        let revision = *revision;
+
+        if found.len() < found.most {
+            let visited = visited_from.take();
+            let end = visited.as_deref().or(upper_bound(&request.range_end));
+            let keys = self.order.range_backwards(&request.key, end, revision);
+            let mut least = None;
+            let paused = self.work.walk(keys, until, |newest| {
+                least = Some(newest.key());
+                if let Some(version) = self.at(newest, revision) {
+                    *count += 1;
+                    found.add_last(version, request);
+                }
+                found.len() < found.most
+            });
+            *visited_from = least.map(<[u8]>::to_vec);
+            if found.len() < found.most {
+                return paused.is_none();
+            }
+        }
+
+        let start = next.take();
+        let uncounted = (start.as_deref().unwrap_or(&request.key), visited_from.as_deref());
+        let (earlier, paused) = self.count_at(uncounted, revision, self.work.left(until));
+        *count += earlier;
+        *next = paused.map(<[u8]>::to_vec);
+        next.is_none()
+    }
 }
 
 impl Reading {
@@ -218,6 +267,7 @@ impl Reading {
             revision,
             begun_at: present,
             next: None,
+            visited_from: None,
             found: Found::new(&request),
             count: 0,
             more: false,
@@ -285,5 +335,106 @@ impl Reading {
     /// Notes that all keys are visited.
     pub(super) fn finish(&mut self) {
         self.more = self.found.cut(&self.request);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::store::steps;
+    use crate::types::{Command, Format};
+
+    fn key(number: usize) -> Bytes {
+        format!("{number:06}").into()
+    }
+
+    fn filled(keys: usize) -> Store {
+        let mut store = Store::new(1, false, 128);
+        store.apply(&Command::Upgrade(Format::LATEST));
+        for number in 0..keys {
+            store.apply(&Command::Set { key: key(number), value: Bytes::new() });
+        }
+        store
+    }
+
+    fn descending(start: usize, end: usize, limit: i64) -> RangeRequest {
+        let sort_order = SortOrder::Descend.into();
+        RangeRequest {
+            key: key(start),
+            range_end: key(end),
+            limit,
+            sort_order,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn the_last_keys_of_a_range_cost_no_more_than_its_count() {
+        const KEYS: usize = 50_000;
+        let mut store = filled(KEYS);
+        let mut read = |request| {
+            let mut reading = store.read(request).expect("the present can be read");
+            let before = steps::total();
+            assert_eq!(store.read_on(&mut reading, usize::MAX), Ok(true));
+            (steps::total() - before, reading.response())
+        };
+
+        let (count_steps, _) = read(RangeRequest { count_only: true, ..descending(0, KEYS, 0) });
+        let (steps, response) = read(descending(0, KEYS, 10));
+        assert!(steps < count_steps + 100, "{steps} steps, and {count_steps} for the count");
+        assert!(response.kvs.iter().map(|kv| kv.key.clone()).eq((KEYS - 10..KEYS).rev().map(key)));
+        assert_eq!((response.count, response.more), (KEYS as i64, true));
+    }
+
+    fn any_request() -> impl Strategy<Value = RangeRequest> {
+        let bounds = (0usize..2_100, proptest::option::of(0usize..2_100));
+        let limit = prop_oneof![0i64..4, 0i64..2_000];
+        let revisions = (prop_oneof![Just(0), 1i64..3_000], prop_oneof![Just(0), 1i64..3_000]);
+        (bounds, limit, revisions).prop_map(
+            |((start, end), limit, (revision, max_mod_revision))| {
+                let range_end = end.map_or(Bytes::from_static(&[0]), key);
+                RangeRequest {
+                    range_end,
+                    revision,
+                    max_mod_revision,
+                    ..descending(start, 0, limit)
+                }
+            },
+        )
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4))]
+
+        #[test]
+        fn a_range_that_is_read_backwards_beside_writes_equals_the_sorted_one(
+            reads in proptest::collection::vec((any_request(), prop_oneof![0usize..9, 0usize..999]), 100),
+        ) {
+            let mut store = filled(2_000);
+            for number in (500..1_400).chain((0..2_000).step_by(7)) {
+                store.apply(&Command::Delete { key: key(number) });
+            }
+            let mut changed = (0..).map(|turn| key(turn * 37 % 2_100));
+
+            for (request, max_work) in reads {
+                let mut sorted = store.read(request.clone()).expect("the revision is kept");
+                prop_assert!(store.visit(&mut sorted, u64::MAX, usize::MAX, true));
+                sorted.finish();
+
+                let mut reading = store.read(request.clone()).expect("the revision is kept");
+                while !store.read_on(&mut reading, max_work).expect("it is small") {
+                    let key = changed.next().expect("it has no end");
+                    store.apply(&match store.get(&key) {
+                        Some(_) => Command::Delete { key },
+                        None => Command::Set { key, value: Bytes::new() },
+                    });
+                }
+                prop_assert_eq!(reading.max_encoded_bytes(), sorted.max_encoded_bytes());
+                prop_assert!(reading.response() == sorted.response(), "{request:?}");
+            }
+        }
     }
 }
