@@ -3,8 +3,8 @@
 //! The `prometheus` crate can export the process, too, but it counts CPU time in whole seconds: too
 //! coarse for the rate of a server that is nearly idle.
 
-use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use prometheus::Counter;
 use rustix::process::{Resource, getrlimit};
@@ -12,6 +12,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::table::Metrics;
 use crate::server::{audit, logging};
+
+const DESCRIPTORS: &str = "/proc/self/fd";
 
 impl Metrics {
     pub(super) fn set_start_time(&self) {
@@ -41,8 +43,8 @@ impl Metrics {
         for (gauge, pages) in gauges.into_iter().zip(statm.split(' ').flat_map(str::parse::<i64>)) {
             gauge.set(pages * page_bytes);
         }
-        if let Ok(files) = fs::read_dir("/proc/self/fd") {
-            self.process_open_fds.set(files.count() as i64);
+        if let Ok(count) = count_open_files() {
+            self.process_open_fds.set(count as i64);
         }
         if let Some(most) = getrlimit(Resource::Nofile).current {
             self.process_max_fds.set(most as i64);
@@ -51,6 +53,15 @@ impl Metrics {
             self.mokv_disk_size_bytes.set((disk.f_blocks * disk.f_frsize) as i64);
             self.mokv_disk_available_bytes.set((disk.f_bavail * disk.f_frsize) as i64);
         }
+    }
+}
+
+/// Counts the descriptors of this process. A listing takes a microsecond for each connection, on the executor that
+/// serves the scrape. It is needed only before Linux 6.2, where the size of their directory is 0.
+fn count_open_files() -> io::Result<u64> {
+    match fs::metadata(DESCRIPTORS)?.len() {
+        0 => Ok(fs::read_dir(DESCRIPTORS)?.count() as u64),
+        count => Ok(count),
     }
 }
 
@@ -64,6 +75,7 @@ fn follow_clock(counter: &Counter, clock: ClockId) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::skip;
 
     #[test]
     fn a_process_has_used_memory_files_and_time() {
@@ -76,5 +88,18 @@ mod tests {
         assert!(resident > 0 && resident < metrics.process_virtual_memory_bytes.get());
         let open_files = metrics.process_open_fds.get();
         assert!(open_files > 0 && open_files <= metrics.process_max_fds.get());
+    }
+
+    #[test]
+    fn open_files_are_counted_without_listing_them() {
+        const FILES: usize = 200;
+        skip::unless!(skip::succeeds("Linux 6.2", "test -s /proc/self/fd"));
+        let metrics = Metrics::new(&std::env::temp_dir(), false);
+        let files = Vec::from_iter((0..FILES).map(|_| fs::File::open("/dev/null").unwrap()));
+
+        // A listing allocates the name of each entry.
+        let allocations = allocation_counter::measure(|| metrics.measure_system()).count_total;
+        assert!(allocations < 20, "{allocations} allocations");
+        assert!(metrics.process_open_fds.get() >= files.len() as i64);
     }
 }
