@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use super::admission::budget::{Budget, Permit};
 use super::admission::limits::Limits;
+use super::admission::renewals::DeferredRenewals;
 use super::admission::watches::WatchMemory;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
@@ -113,8 +114,8 @@ pub(super) trait Stream<Q, R> {
     /// Does one turn of work. It is called only when the client has taken the last response.
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>>;
 
-    /// Returns whether the stream takes further messages of its client. Once true, it stays so until
-    /// they come.
+    /// Returns whether the stream takes further messages of its client. Once true, they may come at
+    /// any later time.
     fn is_receptive(&self) -> bool {
         false
     }
@@ -157,6 +158,7 @@ pub(super) struct Shared {
     pub(super) wrong_passwords: Cell<u64>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
+    pub(super) renewals: RefCell<DeferredRenewals>,
     /// The watches that the running stream has refused for lack of a right or of memory.
     pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
 }
@@ -241,6 +243,7 @@ impl Shared {
             wrong_passwords: Cell::new(0),
             claims: RefCell::default(),
             loans: RefCell::default(),
+            renewals: RefCell::default(),
             refused_watches: RefCell::default(),
         }
     }

@@ -8,6 +8,7 @@ mod groups;
 mod outages;
 mod owners;
 mod records;
+mod renewals;
 mod replica;
 mod shards;
 mod waits;
@@ -138,6 +139,7 @@ impl Service {
         if matches!(input, Input::Close | Input::Cancel) {
             self.ungroup(id, now_ms);
             self.unbatch_for(id);
+            self.release_renewals_for(id, now_ms);
         }
 
         match (input, self.calls.get(id)) {
@@ -292,6 +294,7 @@ impl Service {
         let retry_ms = self.shared.claims.borrow().next_deadline_ms();
         timer_ms
             .min(retry_ms)
+            .min(self.shared.renewals.borrow().deadline_ms().unwrap_or(u64::MAX))
             .min(self.owners.publish_at_ms)
             .min(self.recorder.next_deadline_ms())
             .min(self.replica.next_deadline_ms())
@@ -299,6 +302,8 @@ impl Service {
 
     /// Runs the timers that are due, also those of the replica.
     pub fn tick(&mut self, now_ms: u64) {
+        // After a pause of the process, deferred renewals must precede the tick of the leases.
+        self.release_due_renewals(now_ms);
         if now_ms >= self.replica.next_deadline_ms() {
             self.replica.tick(now_ms);
             self.keep_watched_history();

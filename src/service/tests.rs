@@ -11,6 +11,7 @@ mod locks;
 mod plain_keys;
 mod records;
 mod released_texts;
+mod renewals;
 mod servers;
 mod shards;
 mod watches;

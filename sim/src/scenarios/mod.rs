@@ -11,6 +11,7 @@ mod forwarding;
 mod founding;
 mod healing;
 mod latency;
+mod leases;
 mod liveness;
 mod locks;
 mod log_end;

@@ -302,6 +302,12 @@ impl<R> Replica<R> {
         Usage::pending_bytes(self.requests.len_bytes() + self.applier.len_bytes(), copied_bytes)
     }
 
+    /// Returns whether a write waits to be proposed or forwarded.
+    #[must_use]
+    pub fn has_queued_writes(&self) -> bool {
+        self.requests.queued_bytes(false) + self.requests.queued_bytes(true) > 0
+    }
+
     /// Returns whether so many writes are not applied that a new one may find much more data.
     #[must_use]
     pub fn is_store_behind(&self) -> bool {

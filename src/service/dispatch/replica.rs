@@ -30,6 +30,7 @@ impl Service {
         now_ms: u64,
         mut observe: impl FnMut(&Answer<CallId>, &Replica<CallId>),
     ) -> bool {
+        self.release_due_renewals(now_ms);
         let has_more = self.replica.advance(now_ms);
         self.collect_changes(now_ms);
         self.recorder.set_behind(self.replica.is_applying(), now_ms);

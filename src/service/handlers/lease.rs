@@ -19,6 +19,10 @@ const TURN_RESPONSES: usize = 128;
 const LISTED_BYTES: usize = 48;
 /// Checking the rights for a lease counts as visiting this many keys.
 const CHECK_KEYS: usize = 16;
+/// The most renewals of a stream that are deferred. More are worth a commit of their own.
+const MAX_DEFERRED: usize = 128;
+/// A renewal is deferred only if its lease has this much time left, beside that of a commit.
+const MIN_LEFT_MS: u64 = 1_000;
 
 pub(crate) fn grant(
     request: &pb::LeaseGrantRequest,
@@ -210,6 +214,9 @@ impl Stream<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse> for LeaseList {
 /// Renews the leases of all requests that have arrived with one command.
 ///
 /// As in etcd, a forbidden lease ends the stream after the requests before it are answered.
+///
+/// The command may be [deferred](crate::service::admission::renewals), except for the stream's first one:
+/// a client that opens a stream for each renewal awaits the answer.
 #[derive(Default)]
 struct Renewals {
     /// Those of the unanswered requests.
@@ -218,9 +225,28 @@ struct Renewals {
     logged: usize,
     is_committed: bool,
     has_ended: bool,
+    /// All earlier requests are answered, and the present ones have not been passed on.
+    may_wait: bool,
 }
 
 impl Renewals {
+    /// Defers the unanswered requests, if neither their client nor one of their leases is in a hurry.
+    fn defer(&self, cx: &Context<'_>) -> bool {
+        let replica = &*cx.replica;
+        let least_ms = MIN_LEFT_MS + replica.timing().settle_ms();
+        let has_time = |id: &i64| {
+            replica.store().lease(*id).is_some_and(|lease| replica.lease_left_ms(lease) >= least_ms)
+        };
+
+        // A member that is behind overestimates the time that a lease has left.
+        let is_current = || cx.shared.unready(replica).is_none() && !replica.is_applying();
+        !self.has_ended
+            && self.ids.len() <= MAX_DEFERRED
+            && is_current()
+            && self.ids.iter().all(has_time)
+            && cx.shared.renewals.borrow_mut().defer(cx.id, cx.progress.client, cx.now_ms)
+    }
+
     /// Returns the command for the leases before the first forbidden one. If there are none, it has
     /// that one: only apply refuses, because this member may be behind.
     fn command(&mut self, cx: &Context<'_>) -> Command {
@@ -238,6 +264,11 @@ impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals
         if self.ids.is_empty() {
             return if self.has_ended { Ok(Next::End) } else { Err(Halt::Idle(None)) };
         }
+        self.may_wait = self.may_wait && self.defer(cx);
+        if self.may_wait {
+            return Err(Halt::Idle(None));
+        }
+
         if !self.is_committed {
             match cx.commit(|cx| Ok(self.command(cx))) {
                 // A lease got a forbidden key before the command was applied.
@@ -260,15 +291,20 @@ impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals
         let count = self.logged.min(TURN_RESPONSES);
         self.logged -= count;
         self.is_committed = self.logged > 0;
+        self.may_wait = count == self.ids.len();
+
+        let members = cx.replica.raft().configuration().members.len();
+        cx.shared.renewals.borrow_mut().answered(cx.progress.client, members, cx.now_ms);
         Ok(Next::More(Several(self.ids.drain(..count).map(response).collect())))
     }
 
+    /// A deferred stream takes further requests, since one of their leases may be about to expire.
     fn is_receptive(&self) -> bool {
-        self.ids.is_empty()
+        self.ids.is_empty() || self.may_wait && self.ids.len() <= MAX_DEFERRED
     }
 
     fn receive(&mut self, messages: Vec<LeaseKeepAliveRequest>) {
-        let ids = messages.iter().map(|request| request.id).collect();
-        *self = Renewals { ids, has_ended: messages.is_empty(), ..Renewals::default() };
+        self.has_ended = messages.is_empty();
+        self.ids.extend(messages.iter().map(|request| request.id));
     }
 }

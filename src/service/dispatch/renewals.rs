@@ -1,0 +1,36 @@
+//! Continues the streams whose renewals are [deferred](crate::service::admission::renewals).
+
+use super::Service;
+use crate::service::call::Wait;
+use crate::service::call_id::CallId;
+
+impl Service {
+    /// Passes the deferred renewals on if they are due, or can share the commit of another write. They also
+    /// leave once this member stops or loses its leader, since their clients may have to go elsewhere.
+    pub(super) fn release_due_renewals(&mut self, now_ms: u64) {
+        let Some(due_ms) = self.shared.renewals.get_mut().deadline_ms() else { return };
+        if now_ms >= due_ms
+            || self.replica.has_queued_writes()
+            || self.shared.unready(&self.replica).is_some()
+        {
+            self.release_renewals(now_ms);
+        }
+    }
+
+    /// Passes them on before one of their streams is closed. Its client may rely on a renewal without
+    /// awaiting the answer.
+    pub(super) fn release_renewals_for(&mut self, id: CallId, now_ms: u64) {
+        if self.shared.renewals.get_mut().has(id) {
+            self.release_renewals(now_ms);
+        }
+    }
+
+    fn release_renewals(&mut self, now_ms: u64) {
+        for id in self.shared.renewals.get_mut().begin_batch() {
+            if self.calls.get(id).is_some() {
+                self.continue_stream(id, Wait::Idle, now_ms);
+            }
+        }
+        self.shared.renewals.get_mut().end_batch(now_ms);
+    }
+}
