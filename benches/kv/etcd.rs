@@ -17,6 +17,8 @@ use prost::Message;
 use crate::Result;
 use crate::store::{self, Server, Store};
 
+pub(crate) const NAME: &str = "etcd";
+
 /// Returns the program in `ETCD`, which `make bench` sets to the newest, or else the installed one.
 pub(crate) fn program() -> OsString {
     env::var_os("ETCD").unwrap_or_else(|| "etcd".into())
@@ -78,7 +80,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
     let clients: Vec<String> = ports[3..6].iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let first = store::wait_for_leader(&mut servers, &clients, leader)?;
     Ok(Store {
-        name: "etcd",
+        name: NAME,
         servers,
         members: clients,
         encrypted: tls.map(|_| encrypted),

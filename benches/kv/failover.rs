@@ -24,9 +24,8 @@ use tokio::time::timeout;
 
 use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::PIPELINE;
-use crate::parts::auth;
 use crate::store::{self, Store};
-use crate::{Result, etcd, load, mokv};
+use crate::{Result, auth, etcd, load, mokv};
 
 const MOKV: &str = "mökv";
 const SECURE: &str = "mökv with TLS, a user and two executors";

@@ -12,6 +12,7 @@
 //! `make failover` kills leaders instead: see `failover`.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
+mod auth;
 mod channel;
 mod disk;
 mod etcd;
@@ -46,7 +47,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but ghz, restart, secure-shards, cores, recovery, kubernetes, archive, slow-disk, cloud, overload and migrate]
+    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, kubernetes, archive, slow-disk, cloud, overload and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mokv::rpc::tls::certificates;
+use ::mokv::rpc::tls::certificates;
 use mokv_test_support::grpc::{self, Answer, Call};
 use mokv_test_support::process::Process;
 use nix::time::ClockId;
@@ -22,7 +22,7 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;
 
 use crate::http2::Endpoint;
-use crate::{Result, floor, keys};
+use crate::{Result, etcd, floor, keys, mokv};
 
 /// The time limit for the start of a member, with all its keys.
 const START_LIMIT: Duration = Duration::from_secs(120);
@@ -80,6 +80,27 @@ impl Server {
 }
 
 impl Store {
+    /// Waits for the leader of servers that were started with etcd's flags, and serve `clients`.
+    pub(crate) fn with_etcd_flags(
+        name: &'static str,
+        mut servers: Vec<Server>,
+        clients: &[String],
+        data: PathBuf,
+    ) -> Result<Store> {
+        let ask_leader = if name == etcd::NAME { etcd::leader } else { mokv::leader };
+        Ok(Store {
+            name,
+            leader: wait_for_leader(&mut servers, clients, ask_leader)?,
+            servers,
+            members: clients.to_vec(),
+            data,
+            encrypted: None,
+            get_path: keys::RANGE,
+            ask_leader,
+            value: etcd::value,
+        })
+    }
+
     /// Returns the members for a load, the leader first.
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>> {
         let tls = self.encrypted.is_some().then(|| connector(&self.data)).transpose()?;
@@ -145,6 +166,16 @@ impl Store {
     /// Returns the resident memory of all servers.
     pub(crate) fn memory(&self) -> Result<usize> {
         self.servers.iter().map(|server| memory_of(server.process.id(), "VmRSS")).sum()
+    }
+
+    /// Returns the bytes that the servers have written to their disks so far.
+    pub(crate) fn written_bytes(&self) -> Result<u64> {
+        let written = |server: &Server| -> Result<u64> {
+            let counters = fs::read_to_string(format!("/proc/{}/io", server.process.id()))?;
+            let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+            Ok(bytes.ok_or("no written bytes in /proc")?.parse()?)
+        };
+        self.servers.iter().map(written).sum()
     }
 
     /// Returns the process id of the leader.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mokv_test_support::grpc;
 use mokv_test_support::ports::free_ports;
 
-use super::{Bench, ETCD, MOKV, Part, STORES};
+use super::{Bench, MOKV, Part, STORES};
 use crate::channel::Channel;
 use crate::disk::{Disk, Flush};
 use crate::keys::Workload::{self, Get, Put};
@@ -17,7 +17,7 @@ use crate::link::{self, FAR, Link, Speed};
 use crate::load::{self, Arrivals, Load, quantile_ms};
 use crate::report::{cell, number};
 use crate::store::{self, Server, Store};
-use crate::{Result, etcd, keys, mokv};
+use crate::{Result, keys};
 
 pub(super) const PART: Part =
     Part { name: "cloud", rows: || ROWS.map(|row| row.name.into()).into(), run };
@@ -268,18 +268,7 @@ impl Cluster {
             servers.push(Server::spawn(command, data.join(format!("m{at}.log")))?);
         }
 
-        let ask_leader = if name == ETCD { etcd::leader } else { mokv::leader };
-        let store = Store {
-            name,
-            leader: store::wait_for_leader(&mut servers, clients, ask_leader)?,
-            servers,
-            members: clients.to_vec(),
-            data,
-            encrypted: None,
-            get_path: keys::RANGE,
-            ask_leader,
-            value: etcd::value,
-        };
+        let store = Store::with_etcd_flags(name, servers, clients, data)?;
         Ok(Cluster { store, disks, links })
     }
 

@@ -7,13 +7,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::{Bench, MOKV, Part, auth};
-use crate::Result;
+use super::{Bench, MOKV, Part};
 use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::Workload;
 use crate::load::{self, Load};
 use crate::report::{cell, number};
 use crate::watchers::{self, WATCH, Watchers, watch};
+use crate::{Result, auth};
 
 pub(super) const PART: Part = Part { name: "cores", rows: || vec!["cores".into()], run };
 

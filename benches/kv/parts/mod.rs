@@ -1,7 +1,6 @@
 //! Runs the parts of `make bench`, and writes their results.
 
 mod archive;
-pub(crate) mod auth;
 mod cloud;
 mod cores;
 mod event;
@@ -21,6 +20,7 @@ mod rest;
 mod shards;
 mod sole;
 mod table;
+mod workloads;
 
 use std::ffi::OsString;
 use std::fs;
@@ -37,7 +37,7 @@ use crate::store::{self, Store};
 use crate::{Options, Result, etcd, floor, machine, mokv};
 
 const MOKV: &str = "mökv";
-const ETCD: &str = "etcd";
+const ETCD: &str = etcd::NAME;
 const BASELINE: &str = "baseline";
 const FLOOR: &str = floor::NAME;
 /// The order of the figures of a cell.
@@ -54,13 +54,13 @@ struct Part {
 const PARTS: &[Part] = &[
     table::PART,
     ghz::PART,
+    workloads::PART,
     pipeline::PART,
     rates::EVERYDAY,
     flags::IO,
     flags::EXECUTORS,
     event::PART,
     shards::PART,
-    auth::PART,
     observed::PART,
     rest::IDLE,
     million::PART,
@@ -77,8 +77,9 @@ const PARTS: &[Part] = &[
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 11] = [
+const OPTIONAL: [&str; 12] = [
     "ghz",
+    "workloads",
     "restart",
     "secure-shards",
     "cores",

@@ -21,8 +21,7 @@ use mokv::proto::mokv::v1::pipeline_call::Request;
 use mokv::proto::mokv::v1::pipeline_result::Response;
 use mokv::proto::mokv::v1::{PipelineCall, PipelineRequest, PipelineResponse};
 
-use super::{BASELINE, Bench, ETCD, MOKV, Part, auth};
-use crate::Result;
+use super::{BASELINE, Bench, ETCD, MOKV, Part};
 use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::Workload::{
     self, Get, LargePut, List, ObjectList, ObjectReplace, Page, Put, Replace, StaleGet,
@@ -32,6 +31,7 @@ use crate::load::{self, Load, micros_each};
 use crate::report::cell;
 use crate::store::{self, Store};
 use crate::watchers::{self, WATCH, Watchers, watch};
+use crate::{Result, auth};
 
 pub(super) const PART: Part = Part {
     name: "shards",

@@ -1,0 +1,259 @@
+//! Measures what programs do besides puts and gets, with etcd's Go client.
+//!
+//! `benches/workloads` drives the rows, and its `main.go` shows how it takes turns with this module. Each row has
+//! new servers, so it can be repeated alone. Both stores start with etcd's flags.
+//!
+//! Some rows have a low rate. So the CPU time that the servers use while idle is subtracted.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mokv_test_support::environment::root;
+use mokv_test_support::ports::free_ports;
+
+use super::{Bench, ETCD, Part};
+use crate::Result;
+use crate::load::micros_each;
+use crate::report::{cell, number};
+use crate::store::{self, Server, Store};
+
+pub(super) const PART: Part =
+    Part { name: "workloads", rows: || ROWS.map(|row| row.name()).into(), run };
+
+#[rustfmt::skip]
+const ROWS: [Row; 33] = [
+    Row::new("renew-100", "300 clients renew 100 leases a second", "renewal"),
+    Row::new("renew-500", "300 clients renew 500 leases a second", "renewal"),
+    Row::new("renew-leader", "the same, all at the leader", "renewal"),
+    Row::new("renew-proxy", "300 clients with one address renew 100 a second", "renewal"),
+    Row::new("renew-once", "`KeepAliveOnce`, one at a time", "renewal"),
+    Row::new("renew-bursts", "bursts of 3,000 renewals on one stream", "renewal"),
+    Row::new("time-to-live", "`TimeToLive` at the leader, one at a time", "call"),
+    Row::new("revoke", "grant, put and revoke, 64 at once", "lease"),
+    Row::new("expiry", "grant, put and expiry, 64 at once", "lease"),
+    Row::new("watch-one", "1,000 watchers of one key", "event"),
+    Row::new("watch-keys", "10,000 watchers of a key each, 64 puts at once", "put"),
+    Row::new("watch-prefixes", "10,000 watchers of a prefix each, transactions of 128 puts", "put"),
+    Row::new("watch-delete", "the same watchers, one delete of all keys", "key"),
+    Row::new("watch-resume", "the same watchers resume, 20,000 events behind", "watcher"),
+    Row::new("lock", "a lock with 100 contenders", "handover"),
+    Row::new("stm", "transfers in the client's STM, 16 at once", "attempt"),
+    Row::new("get", "get, 64 at once", "call"),
+    Row::new("last-keys", "the last ten of 20,000 keys", "call"),
+    Row::new("sorted", "20,000 keys, sorted by revision", "key"),
+    Row::new("past-pages", "pages of 500 keys at a past revision", "page"),
+    Row::new("txn", "transactions of 128 compares and puts, with `prev_kv`", "put"),
+    Row::new("delete", "delete and compact 20,000 keys", "key"),
+    Row::new("json", "get as JSON, one at a time", "call"),
+    Row::new("list-values", "list of 2,000 values of 8 KiB", "key"),
+    Row::new("snapshot", "`Snapshot` of the same values", "key"),
+    Row::new("login", "a user's first login", "login"),
+    Row::new("token", "get with a token, 64 at once", "call"),
+    Row::new("jwt", "the same with a JWT", "call").with(Security::Jwt),
+    Row::new("role", "a new role beside 30,000 watchers", "call"),
+    Row::new("connect-ecdsa", "new TLS connection, ECDSA", "connection").with(Security::Tls("ecdsa")),
+    Row::new("connect-rsa", "new TLS connection, RSA", "connection").with(Security::Tls("rsa")),
+    Row::new("connect-resumed", "the same, offering to resume a session", "connection").with(Security::Tls("rsa")),
+    Row::new("metrics", "`/metrics` beside 3,000 connections", "scrape"),
+];
+
+/// The length of a sample of the idle servers. It spans whole heartbeat intervals of both stores.
+const IDLE_SAMPLE: Duration = Duration::from_millis(200);
+/// The least of so many samples counts, since the others may include work that the preparation has left.
+const IDLE_SAMPLES: usize = 3;
+
+#[derive(Clone, Copy)]
+struct Row {
+    /// The name of its function in the driver.
+    suffix: &'static str,
+    title: &'static str,
+    /// The operation for which its figures stand.
+    unit: &'static str,
+    security: Security,
+}
+
+/// The keys that the servers of a row need.
+#[derive(Clone, Copy)]
+enum Security {
+    None,
+    Jwt,
+    /// A further port requires certificates with this kind of key.
+    Tls(&'static str),
+}
+
+/// The built program of `benches/workloads`, and the directory with its keys.
+struct Driver {
+    program: PathBuf,
+    keys: PathBuf,
+}
+
+impl Row {
+    const fn new(suffix: &'static str, title: &'static str, unit: &'static str) -> Row {
+        Row { suffix, title, unit, security: Security::None }
+    }
+
+    const fn with(self, security: Security) -> Row {
+        Row { security, ..self }
+    }
+
+    fn name(self) -> String {
+        format!("workloads-{}", self.suffix)
+    }
+}
+
+impl Security {
+    fn flags(self, keys: &Path) -> Vec<String> {
+        let keys = keys.display();
+        match self {
+            Security::None => Vec::new(),
+            Security::Jwt => {
+                vec![format!("--auth-token=jwt,priv-key={keys}/rsa.key,sign-method=RS256,ttl=1h")]
+            }
+            Security::Tls(kind) => vec![
+                format!("--cert-file={keys}/{kind}.crt"),
+                format!("--key-file={keys}/{kind}.key"),
+                format!("--trusted-ca-file={keys}/{kind}-ca.crt"),
+                "--client-cert-auth".to_owned(),
+            ],
+        }
+    }
+}
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.contains(&row.name())));
+    let driver = Driver::build(&bench.data)?;
+    for row in &rows {
+        for side in bench.turns(&bench.measured()) {
+            let figures = driver
+                .measure(*row, side, bench)
+                .map_err(|error| format!("{} on {side}: {error}", row.name()))?;
+            bench.report.record(&row.name(), side, &figures);
+        }
+    }
+
+    let line = |row: &Row| {
+        let [cpu, written] = ["cpu_us", "written_bytes"].map(|it| bench.medians(&row.name(), it));
+        vec![
+            row.title.to_owned(),
+            row.unit.to_owned(),
+            cell(cpu),
+            number(cpu[0] / cpu[1]),
+            number(cpu[2] / cpu[0]),
+            cell(written),
+        ]
+    };
+    let lines = Vec::from_iter(rows.iter().map(line));
+    let header = "workload | for each | CPU, µs | of the baseline | etcd's ratio | bytes to disk";
+    bench.report.table(&format!("Calls of etcd's Go client, {}:", bench.legend()), header, &lines);
+    Ok(())
+}
+
+impl Driver {
+    fn build(directory: &Path) -> Result<Driver> {
+        let (program, keys) = (directory.join("workloads"), directory.to_owned());
+        let mut build = Command::new("go");
+        build.current_dir(root().join("benches/workloads")).args(["build", "-o"]).arg(&program);
+        let built = build.status().map_err(|error| format!("cannot run go: {error}"))?;
+        if !built.success() || !Command::new(&program).arg("keys").arg(&keys).status()?.success() {
+            return Err("cannot prepare the program in benches/workloads".into());
+        }
+        Ok(Driver { program, keys })
+    }
+
+    /// Starts the servers of a row, and returns the figures for one of its operations.
+    fn measure(
+        &self,
+        row: Row,
+        side: &'static str,
+        bench: &Bench<'_>,
+    ) -> Result<[(&'static str, f64); 2]> {
+        let (store, urls) = self.start(row, side, bench)?;
+        let mut command = Command::new(&self.program);
+        command.args(urls).arg("-keys").arg(&self.keys).arg(row.suffix);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+
+        let figures = measure_job(&mut child, &store);
+        // This closes its input first.
+        let status = child.wait()?;
+        if status.success() {
+            figures
+        } else {
+            Err(format!("the driver ended with {status}").into())
+        }
+    }
+
+    /// Starts three empty members. Returns them with the flags that tell the driver their URLs.
+    fn start(
+        &self,
+        row: Row,
+        name: &'static str,
+        bench: &Bench<'_>,
+    ) -> Result<(Store, [String; 3])> {
+        let data = bench.data.join("servers");
+        store::empty_directory(&data)?;
+        let addrs = Vec::from_iter(free_ports(12).iter().map(|port| format!("127.0.0.1:{port}")));
+        let [clients, peers, secure, web] = [0, 3, 6, 9].map(|first| &addrs[first..first + 3]);
+        let web = if name == ETCD { web } else { clients };
+        let urls = Vec::from_iter(peers.iter().map(|peer| format!("http://{peer}")));
+
+        let mut servers = Vec::new();
+        for at in 0..3 {
+            let mut command = bench.linked_member(name, at, &clients[at], &peers[at], &urls);
+            command.arg("--data-dir").arg(data.join(format!("m{at}")));
+            command.args(row.security.flags(&self.keys));
+
+            // A repeated flag replaces its earlier value.
+            if name == ETCD {
+                command.arg(format!("--listen-client-http-urls=http://{}", web[at]));
+            }
+            if let Security::Tls(_) = row.security {
+                let (plain, secure) = (&clients[at], &secure[at]);
+                command.arg(format!("--listen-client-urls=http://{plain},https://{secure}"));
+            }
+            servers.push(Server::spawn(command, data.join(format!("m{at}.log")))?);
+        }
+
+        let store = Store::with_etcd_flags(name, servers, clients, data)?;
+        let leader = store.leader_index()?;
+        let members =
+            Vec::from_iter(store.endpoints()?.iter().map(|it| format!("http://{}", it.addr)));
+        let flags = [
+            format!("-members={}", members.join(",")),
+            format!("-secure=https://{}", secure[leader]),
+            format!("-web=http://{}", web[leader]),
+        ];
+        Ok((store, flags))
+    }
+}
+
+/// Measures the servers from the start of the driver's job until they have done the work that it has left.
+fn measure_job(driver: &mut Child, store: &Store) -> Result<[(&'static str, f64); 2]> {
+    let mut lines = BufReader::new(driver.stdout.take().ok_or("its output is piped")?).lines();
+    let mut next_line = || -> Result<String> { Ok(lines.next().ok_or("the driver has ended")??) };
+    next_line()?;
+    store.settle()?;
+    let idle_share = idle_share(store)?;
+
+    let (cpu_before, bytes_before, began) = (store.cpu()?, store.written_bytes()?, Instant::now());
+    writeln!(driver.stdin.as_mut().ok_or("its input is piped")?)?;
+    let count: usize = next_line()?.parse()?;
+    store.settle()?;
+
+    let cpu = (store.cpu()? - cpu_before).saturating_sub(began.elapsed().mul_f64(idle_share));
+    let written_bytes = (store.written_bytes()? - bytes_before) as f64 / count as f64;
+    Ok([("cpu_us", micros_each(cpu, count)), ("written_bytes", written_bytes)])
+}
+
+/// Returns the share of a core that the servers use without calls.
+fn idle_share(store: &Store) -> Result<f64> {
+    let mut least = f64::INFINITY;
+    for _ in 0..IDLE_SAMPLES {
+        let (before, began) = (store.cpu()?, Instant::now());
+        thread::sleep(IDLE_SAMPLE);
+        least = least.min((store.cpu()? - before).div_duration_f64(began.elapsed()));
+    }
+    Ok(least)
+}
