@@ -105,6 +105,35 @@ async fn padding_does_not_use_up_a_window() {
 }
 
 #[tokio::test]
+async fn a_frozen_client_blocks_no_other_at_its_address() {
+    let cluster = start(128).await;
+    let mut other = Connection::open(&cluster, b"").acknowledged();
+
+    // Its requests fill the address's half of the budget for requests, and of that for waiting ones.
+    let mut frozen = Connection::open(&cluster, b"").acknowledged();
+    frozen.answers_pings = false;
+    let request = set(500_000);
+    for _ in 0..1000 {
+        let id = frozen.call("/api.KV/Set");
+        frozen.send(id, &request[..2 * START_BYTES], 0);
+    }
+    frozen.ping();
+
+    // Without its own turn, this connection would wait until ticks have ended all those requests.
+    let puts = [4_000, 4_000, 1_000_000, 1_000_000].map(|it| (other.call("/api.KV/Set"), set(it)));
+    for (id, request) in &puts {
+        other.send(*id, &request[..START_BYTES], 0);
+    }
+    for (id, request) in &puts {
+        other.finish(*id, &request[START_BYTES..]);
+        assert!(!other.streams[id].body.is_empty(), "{} bytes were refused", request.len());
+    }
+    frozen.ping();
+    let open = frozen.streams.values().filter(|stream| !stream.has_ended).count();
+    assert!(open > 500, "only {open} requests of the frozen client are left");
+}
+
+#[tokio::test]
 async fn a_burst_that_blocks_its_proxy_borrows_memory() {
     assert_eq!(burst_behind_proxy(&start(256).await, 30), 30);
 }

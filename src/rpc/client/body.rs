@@ -79,10 +79,12 @@ pub(super) struct RequestBudgets {
 
 impl RequestBudgets {
     pub(super) fn new<B>(port: &Port<B>, client: IpAddr) -> RequestBudgets {
+        port.last_connection.update(|last| last + 1);
+        let connection = port.last_connection.get();
         RequestBudgets {
             client,
-            request_bytes: port.request_bytes.clone(),
-            buffer_bytes: port.buffer_bytes.clone(),
+            request_bytes: port.request_bytes.for_connection(connection),
+            buffer_bytes: port.buffer_bytes.for_connection(connection),
             window_bytes: port.window_bytes.clone(),
             borrowed_bytes: port.borrowed_bytes.clone(),
             pipeline_ahead_bytes: port.limits.connection_window_bytes as usize,

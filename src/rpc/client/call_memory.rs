@@ -59,7 +59,7 @@ mod tests {
     fn calls_and_unread_failures_end_at_half_of_the_budget() {
         let mut memory = CallMemory::new(&Budget::new(8 * FAILURE_BYTES), [127, 0, 0, 1].into());
         assert_eq!((0..).take_while(|open| memory.admits(*open, false)).count(), 8);
-        assert_eq!((0..).take_while(|open| memory.admits(*open, true)).count(), 12);
+        assert_eq!((0..).take_while(|open| memory.admits(*open, true)).count(), 14);
         memory.shrink(0);
         for _ in 0..2 {
             (0..4).for_each(|_| memory.keep_failure());

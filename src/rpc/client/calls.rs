@@ -91,12 +91,13 @@ pub(super) struct Calls<B: Backend, R: Responder> {
 
 impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn new(port: Rc<Port<B>>, remote: Remote, accepted: Instant, waker: Waker) -> Self {
+        let budgets = RequestBudgets::new(&port, remote.origin);
         Calls {
             credentials: CredentialReader::new(remote.user, port.config.jwt.clone()),
             ready: ReadyStreams::new(waker.clone()),
             inbox: Inbox::new(waker),
-            budgets: RequestBudgets::new(&port, remote.origin),
-            memory: CallMemory::new(&port.buffer_bytes, remote.origin),
+            memory: CallMemory::new(&budgets.buffer_bytes, remote.origin),
+            budgets,
             out: BytesMut::new(),
             next_token: 0,
             receiving: BTreeMap::new(),
@@ -429,7 +430,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             then: NextStep::Wait,
             requests,
             is_receiving: false,
-            buffer: self.port.buffer_bytes.permit(self.remote.origin),
+            buffer: self.budgets.buffer_bytes.permit(self.remote.origin),
         };
         let waker = self.ready.waker(call.token);
         waker.wake_by_ref();

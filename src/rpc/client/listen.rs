@@ -70,6 +70,7 @@ pub async fn serve<B: Backend>(
             window_bytes: Budget::shared(limits.window_bytes, 0, all.window_bytes),
             borrowed_bytes: Budget::shared(usize::MAX, 0, all.borrowed_bytes),
             incomplete_requests: Cell::new(0),
+            last_connection: Cell::new(0),
             drain,
         }),
         slots: RefCell::new(Slots::new(all.connections)),

@@ -77,6 +77,8 @@ pub(super) struct Port<B> {
     pub(super) borrowed_bytes: Budget,
     /// The number of incomplete requests on this executor's connections of HTTP/2.
     pub(super) incomplete_requests: Cell<usize>,
+    /// The number of the last connection, by which the budgets tell those of a client apart.
+    pub(super) last_connection: Cell<u64>,
     /// Cancelled when the server starts to drain.
     pub(super) drain: CancellationToken,
 }

@@ -1,11 +1,18 @@
 //! Divides a resource among clients, with one account for each address.
 //!
 //! A client may take more only while it holds no more than is free. So the first one gets at most
-//! half, the next one half of the rest, and the last part is for a client that has none. Renewals
-//! of leases may take more, so that a client's writes cannot crowd them out.
+//! half, the next one half of the rest, and the last part is for a client that has none.
 //!
-//! Claims that do not fit wait in a fair queue: the client that holds least goes first, and the
-//! claims of one client keep their order.
+//! Behind a proxy or NAT, many programs share an address, and one of them can hold that half for a long time. So
+//! two kinds of use may take more of a budget. Neither takes all, so other addresses still get in:
+//!
+//! | use | its address may then hold |
+//! |---|---|
+//! | a [connection](Budget::for_connection) that holds nothing or little, beside others of its address | 3/4 |
+//! | a renewal of leases, so that no writes can crowd it out | 7/8 |
+//!
+//! Claims that do not fit wait in a fair queue. The client that holds least goes first, and within it the
+//! connection that holds least. The claims of one connection keep their order.
 //!
 //! Executors can [share](Budget::shared) a budget. Each has its own accounts and queue, and may use what
 //! the others leave. So a client on one executor gets as much as on a server that has no other.
@@ -15,7 +22,7 @@
 //! The transport holds the budget for requests, because only it can withhold a client's window.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,20 +31,45 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// An executor reports its use of a shared budget in steps of this size, so most calls touch no shared
 /// counter.
 const REPORTED_STEP: usize = 64 << 10;
+/// A connection holds little while it has at most one in this many parts of the budget.
+const LITTLE_PARTS: usize = 32;
+/// A client may hold this many times as much as is free, for a connection that holds little and for a renewal.
+const LITTLE_FACTOR: usize = 3;
+const RENEWAL_FACTOR: usize = 7;
 
 /// A limited resource: bytes, keys or jobs. Clones share it.
 #[derive(Clone)]
-pub struct Budget(Rc<RefCell<Accounts>>);
+pub struct Budget {
+    accounts: Rc<RefCell<Accounts>>,
+    connection: u64,
+}
 
 /// A client's part of a budget, or its claim in the queue. Dropping it returns either.
 pub struct Permit {
     accounts: Rc<RefCell<Accounts>>,
-    client: IpAddr,
+    holder: Holder,
     amount: usize,
     /// The number of its claim, if it was queued. It holds `amount` once the claim is gone.
     claim: Option<u64>,
     /// The amount that it has returned until it is [resumed](Permit::resume).
     suspended: usize,
+}
+
+/// One connection of a client.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Holder {
+    connection: u64,
+    client: IpAddr,
+}
+
+/// The position of a connection with waiting claims among those of its client. The least goes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    held: usize,
+    /// The number and the amount of its oldest claim.
+    number: u64,
+    amount: usize,
+    holder: Holder,
 }
 
 #[derive(Default)]
@@ -51,8 +83,12 @@ struct Accounts {
     used: usize,
     /// Without the clients that hold nothing.
     held: BTreeMap<IpAddr, usize>,
-    /// The waiting claims of each client, by number. No queue is empty.
-    queues: BTreeMap<IpAddr, BTreeMap<u64, Claim>>,
+    /// The same for each connection.
+    held_on: BTreeMap<Holder, usize>,
+    /// The waiting claims of each connection, by number. No queue is empty.
+    queues: BTreeMap<Holder, BTreeMap<u64, Claim>>,
+    /// The turn of each queue, by client. So a grant does not visit the thousands of connections of a proxy.
+    turns: BTreeMap<IpAddr, BTreeSet<Turn>>,
     last_claim: u64,
 }
 
@@ -74,43 +110,51 @@ impl Budget {
     pub fn shared(capacity: usize, own_capacity: usize, all_used: Arc<AtomicUsize>) -> Budget {
         let own_capacity = own_capacity.min(capacity);
         let accounts = Accounts { capacity, own_capacity, all_used, ..Accounts::default() };
-        Budget(Rc::new(RefCell::new(accounts)))
+        Budget { accounts: Rc::new(RefCell::new(accounts)), connection: 0 }
+    }
+
+    /// Returns the same budget for one connection. The connections of a client must have different numbers.
+    #[must_use]
+    pub fn for_connection(&self, connection: u64) -> Budget {
+        Budget { accounts: Rc::clone(&self.accounts), connection }
     }
 
     /// Returns the size of the budget, without the use of other executors.
     #[must_use]
     pub fn capacity(&self) -> usize {
-        self.0.borrow().present_capacity()
+        self.accounts.borrow().present_capacity()
     }
 
     /// Returns an empty permit for a client.
     #[must_use]
     pub fn permit(&self, client: IpAddr) -> Permit {
-        Permit { accounts: Rc::clone(&self.0), client, amount: 0, claim: None, suspended: 0 }
+        let holder = Holder { connection: self.connection, client };
+        Permit { accounts: Rc::clone(&self.accounts), holder, amount: 0, claim: None, suspended: 0 }
     }
 
     /// Returns the amount that all clients hold.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.0.borrow().used
+        self.accounts.borrow().used
     }
 
     /// Returns the amount that one client holds.
     #[must_use]
     pub fn held_by(&self, client: IpAddr) -> usize {
-        self.0.borrow().held_by(client)
+        self.accounts.borrow().held_by(client)
     }
 
     /// Returns whether a client would get this amount without waiting.
     #[must_use]
     pub fn has_room(&self, client: IpAddr, amount: usize) -> bool {
-        !self.is_contended() && self.0.borrow().admits(client, amount)
+        let holder = Holder { connection: self.connection, client };
+        !self.is_contended() && self.accounts.borrow().admits(holder, amount, false)
     }
 
     /// Returns whether a claim waits.
     #[must_use]
     pub fn is_contended(&self) -> bool {
-        !self.0.borrow().queues.is_empty()
+        !self.accounts.borrow().queues.is_empty()
     }
 }
 
@@ -122,12 +166,11 @@ impl Permit {
         self.resize_for(false, amount)
     }
 
-    /// Does the same. For a preferred use, such as a renewal, the client may hold up to three times as much as is free.
+    /// Does the same. For a renewal, the client may hold more.
     #[must_use]
-    pub fn resize_for(&mut self, is_preferred: bool, amount: usize) -> bool {
-        let factor = if is_preferred { 3 } else { 1 };
+    pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
         let fits = amount <= self.amount
-            || self.accounts.borrow().admits_up_to(factor, self.client, amount - self.amount);
+            || self.accounts.borrow().admits(self.holder, amount - self.amount, is_renewal);
         if fits {
             self.set(amount);
         }
@@ -139,7 +182,10 @@ impl Permit {
     pub fn acquire(&mut self, amount: usize) -> bool {
         let accounts = self.accounts.borrow();
         let has_turn = match self.amount {
-            0 => accounts.queues.is_empty() && accounts.admits(self.client, accounts.cap(amount)),
+            0 => {
+                accounts.queues.is_empty()
+                    && accounts.admits(self.holder, accounts.cap(amount), false)
+            }
             _ => !self.is_waiting(),
         };
         drop(accounts);
@@ -159,7 +205,9 @@ impl Permit {
         accounts.last_claim += 1;
         (self.amount, self.claim) = (accounts.cap(amount), Some(accounts.last_claim));
         let claim = Claim { amount: self.amount, granted: Box::new(granted) };
-        accounts.queues.entry(self.client).or_default().insert(accounts.last_claim, claim);
+        accounts.change(self.holder, |accounts| {
+            accounts.queues.entry(self.holder).or_default().insert(accounts.last_claim, claim);
+        });
         accounts.grant();
     }
 
@@ -198,7 +246,7 @@ impl Permit {
     pub fn is_waiting(&self) -> bool {
         self.claim.is_some_and(|claim| {
             let queues = &self.accounts.borrow().queues;
-            queues.get(&self.client).is_some_and(|queue| queue.contains_key(&claim))
+            queues.get(&self.holder).is_some_and(|queue| queue.contains_key(&claim))
         })
     }
 
@@ -207,9 +255,12 @@ impl Permit {
             return;
         }
         let mut accounts = self.accounts.borrow_mut();
-        let withdrawn = self.claim.take().and_then(|claim| accounts.dequeue(self.client, claim));
-        let held = if withdrawn.is_some() { 0 } else { self.amount };
-        accounts.book(self.client, held, amount);
+        accounts.change(self.holder, |accounts| {
+            let withdrawn =
+                self.claim.take().and_then(|claim| accounts.dequeue(self.holder, claim));
+            let held = if withdrawn.is_some() { 0 } else { self.amount };
+            accounts.book(self.holder, held, amount);
+        });
         self.amount = amount;
         accounts.grant();
     }
@@ -224,6 +275,10 @@ impl Drop for Permit {
 impl Accounts {
     fn held_by(&self, client: IpAddr) -> usize {
         self.held.get(&client).copied().unwrap_or(0)
+    }
+
+    fn held_on(&self, holder: Holder) -> usize {
+        self.held_on.get(&holder).copied().unwrap_or(0)
     }
 
     fn present_capacity(&self) -> usize {
@@ -241,23 +296,49 @@ impl Accounts {
         amount.min(self.capacity.div_ceil(3))
     }
 
-    fn admits(&self, client: IpAddr, more: usize) -> bool {
-        self.admits_up_to(1, client, more)
-    }
-
-    /// Returns whether a client would then hold at most `factor` times as much as is free.
-    fn admits_up_to(&self, factor: usize, client: IpAddr, more: usize) -> bool {
-        let held = self.held_by(client);
-        let left = self.present_capacity().checked_sub(self.used + more);
-        left.is_some_and(|left| held == 0 || held + more <= left.saturating_mul(factor))
-    }
-
-    /// Replaces `before` by `after` in a client's account.
-    fn book(&mut self, client: IpAddr, before: usize, after: usize) {
-        match self.held_by(client) - before + after {
-            0 => self.held.remove(&client),
-            held => self.held.insert(client, held),
+    /// Returns whether a connection may take `more`.
+    fn admits(&self, holder: Holder, more: usize, is_renewal: bool) -> bool {
+        let Some(left) = self.present_capacity().checked_sub(self.used + more) else {
+            return false;
         };
+        let held = self.held_by(holder.client);
+        if held == 0 || held + more <= left {
+            return true;
+        }
+
+        let own = self.held_on(holder);
+        let holds_little = own < held && (own == 0 || own + more <= self.capacity / LITTLE_PARTS);
+        let factor = if is_renewal { RENEWAL_FACTOR } else { LITTLE_FACTOR };
+        (is_renewal || holds_little) && held + more <= left.saturating_mul(factor)
+    }
+
+    /// Changes the account or the queue of a connection, and updates its turn.
+    fn change<T>(&mut self, holder: Holder, change: impl FnOnce(&mut Accounts) -> T) -> T {
+        let before = self.turn_of(holder);
+        let result = change(self);
+        let after = self.turn_of(holder);
+
+        if before != after {
+            let turns = self.turns.entry(holder.client).or_default();
+            assert!(before.is_none_or(|turn| turns.remove(&turn)), "each queue has its turn");
+            turns.extend(after);
+            if turns.is_empty() {
+                self.turns.remove(&holder.client);
+            }
+        }
+        result
+    }
+
+    fn turn_of(&self, holder: Holder) -> Option<Turn> {
+        let (number, claim) = self.queues.get(&holder)?.first_key_value()?;
+        Some(Turn { held: self.held_on(holder), number: *number, amount: claim.amount, holder })
+    }
+
+    /// Replaces `before` by `after` in the accounts of a connection and its client.
+    fn book(&mut self, holder: Holder, before: usize, after: usize) {
+        replace_part(&mut self.held, holder.client, before, after);
+        replace_part(&mut self.held_on, holder, before, after);
+
         let was_reported = reported(self.used);
         self.used = self.used - before + after;
         if reported(self.used) != was_reported {
@@ -267,34 +348,45 @@ impl Accounts {
         }
     }
 
-    fn dequeue(&mut self, client: IpAddr, number: u64) -> Option<Claim> {
-        let queue = self.queues.get_mut(&client)?;
+    fn dequeue(&mut self, holder: Holder, number: u64) -> Option<Claim> {
+        let queue = self.queues.get_mut(&holder)?;
         let claim = queue.remove(&number);
         if queue.is_empty() {
-            self.queues.remove(&client);
+            self.queues.remove(&holder);
         }
         claim
     }
 
     fn grant(&mut self) {
-        while let Some((client, number)) = self.next_claim() {
-            let claim = self.dequeue(client, number).expect("it heads its queue");
-            self.book(client, 0, claim.amount);
+        while let Some(Turn { holder, number, amount, .. }) = self.next_turn() {
+            let claim = self.change(holder, |accounts| {
+                accounts.book(holder, 0, amount);
+                accounts.dequeue(holder, number).expect("it heads its queue")
+            });
             (claim.granted)();
         }
     }
 
-    /// Returns the oldest claim that fits. While a client without any waits, the others get no
+    /// Returns the next turn whose claim fits. While a client without any waits, the others get no
     /// more, so that many small claims cannot starve a large one.
-    fn next_claim(&self) -> Option<(IpAddr, u64)> {
-        let heads = self.queues.iter().filter_map(|(client, queue)| {
-            let (number, claim) = queue.first_key_value()?;
-            let (held, fits) = (self.held_by(*client), self.admits(*client, claim.amount));
-            (fits || held == 0).then_some((held, !fits, *number, *client))
+    fn next_turn(&self) -> Option<Turn> {
+        let heads = self.turns.iter().filter_map(|(client, turns)| {
+            let turn = turns.first()?;
+            let (held, fits) =
+                (self.held_by(*client), self.admits(turn.holder, turn.amount, false));
+            (fits || held == 0).then_some((held, !fits, turn.number, turn))
         });
-        let (_, is_blocked, number, client) = heads.min()?;
-        (!is_blocked).then_some((client, number))
+        let (_, is_blocked, _, turn) = heads.min()?;
+        (!is_blocked).then_some(*turn)
     }
+}
+
+/// Replaces `before` by `after` in the sum of `key`. A sum of zero has no entry.
+fn replace_part<K: Ord>(sums: &mut BTreeMap<K, usize>, key: K, before: usize, after: usize) {
+    match sums.get(&key).unwrap_or(&0) - before + after {
+        0 => sums.remove(&key),
+        sum => sums.insert(key, sum),
+    };
 }
 
 fn reported(used: usize) -> usize {
@@ -351,6 +443,39 @@ mod tests {
     }
 
     #[test]
+    fn a_connection_that_holds_the_half_of_its_address_blocks_no_other() {
+        let budget = Budget::new(3200);
+        let [frozen, other] = [1, 2].map(|connection| budget.for_connection(connection));
+        let stuck = [100; 30].map(|amount| claim(&frozen, 1, amount));
+        assert_eq!(budget.used(), 1600);
+
+        // Small claims pass together, and large ones one after the other.
+        let small = [10; 11].map(|amount| claim(&other, 1, amount));
+        assert_eq!(small.iter().position(Permit::is_waiting), Some(10));
+        drop(small);
+        let [first, second] = [500, 500].map(|amount| claim(&other, 1, amount));
+        assert!(!first.is_waiting() && second.is_waiting());
+        drop(first);
+        assert!(!second.is_waiting());
+
+        // What the frozen one returns goes to the connection that holds less.
+        let third = claim(&other, 1, 500);
+        let _rest = Vec::from_iter(stuck.into_iter().skip(10));
+        assert_eq!((third.is_waiting(), budget.used()), (false, 1600));
+    }
+
+    #[test]
+    fn many_connections_of_an_address_leave_room_for_its_renewals_and_for_others() {
+        let budget = Budget::new(800);
+        let _claims = Vec::from_iter((0..800).map(|it| claim(&budget.for_connection(it), 1, 10)));
+        assert_eq!(budget.used(), 600);
+
+        let mut renewals = budget.permit(client(1));
+        assert_eq!((1..).take_while(|n| renewals.resize_for(true, *n)).count(), 100);
+        assert!(!claim(&budget, 2, 100).is_waiting());
+    }
+
+    #[test]
     fn small_claims_do_not_starve_a_large_one() {
         let budget = Budget::new(90);
         let [first, _second, _third] =
@@ -365,7 +490,8 @@ mod tests {
     fn random_claims_stay_within_the_capacity_and_are_all_granted() {
         let (budget, mut prng, mut permits) = (Budget::new(100), Prng::new(1), Vec::new());
         for _ in 0..2000 {
-            permits.push(claim(&budget, prng.below(5) as u8, 1 + prng.below(60) as usize));
+            let connection = budget.for_connection(prng.below(3));
+            permits.push(claim(&connection, prng.below(5) as u8, 1 + prng.below(60) as usize));
             if permits.len() > 20 {
                 permits.swap_remove(prng.below(20) as usize);
             }
@@ -377,5 +503,7 @@ mod tests {
             permits.remove(holder);
         }
         assert_eq!((permits.len(), budget.used(), budget.is_contended()), (0, 0, false));
+        let accounts = budget.accounts.borrow();
+        assert!(accounts.held_on.is_empty() && accounts.turns.is_empty());
     }
 }

@@ -228,13 +228,13 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let method = call.options.method;
         let bytes = method.decoded_bytes(message.len(), Some(&message), self.budgets.txn);
         let is_large = bytes > self.budgets.small_request_bytes;
-        let mut permit = is_large.then(|| self.port.request_bytes.permit(self.remote.origin));
+        let mut permit = is_large.then(|| self.budgets.request_bytes.permit(self.remote.origin));
         let must_wait = |permit: &mut Permit| !self.pipeline(stream).acquire(permit, bytes);
         let Some(mut claim) = permit.take_if(must_wait) else {
             return self.pass_on(call, Ok(message), permit).map(|()| PipedStage::Waiting);
         };
         // `begin_calls` takes no further message while too much waits.
-        let mut buffer = self.port.buffer_bytes.permit(self.remote.origin);
+        let mut buffer = self.budgets.buffer_bytes.permit(self.remote.origin);
         if !buffer.resize(message.len()) {
             return Err(Error::Overloaded(Overload::WaitingRequests));
         }
@@ -245,7 +245,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         Ok(PipedStage::Admitting((Bytes::copy_from_slice(&message), claim, buffer).into()))
     }
 
-    /// Passes on the requests that have got their budget. A budget keeps the order of one client's claims.
+    /// Passes on the requests that have got their budget. A budget keeps the order of a connection's claims.
     fn admit_requests(&mut self, stream: u64) {
         while let Some(&token) = self.pipeline(stream).admitting.front()
             && let Some(Piped { stage: PipedStage::Admitting(it), .. }) = self.piped.get(token)

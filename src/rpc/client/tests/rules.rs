@@ -164,18 +164,21 @@ fn a_request_over_the_limit_is_refused_before_it_is_sent() {
 #[test]
 fn a_large_request_that_stalls_gives_way_to_those_that_wait() {
     on_each_way(Limits { request_bytes: 90_000, ..Limits::default() }, |way, addr| async move {
-        let holder = way.begin_put(addr, 40_000, "1H").await.send(10_000);
+        // Each takes a third of the budget, and their address gets no more than three quarters.
+        let first = way.begin_put(addr, 40_000, "1H").await.send(10_000);
+        let second = way.begin_put(addr, 40_000, "1H").await.send(10_000);
         assert_eq!(way.put(addr, 10, "1H").await, Some(OK), "a small one needs no admission");
-        while !holder.code.is_finished() {
+        while !first.code.is_finished() && !second.code.is_finished() {
             assert_eq!(way.put(addr, 40_000, "1H").await, Some(OK));
         }
-        assert_eq!(holder.wait().await, Some(EXHAUSTED));
+        let ended = if first.code.is_finished() { first } else { second };
+        assert_eq!(ended.wait().await, Some(EXHAUSTED));
     });
 }
 
 #[test]
 fn open_calls_are_charged_to_their_client() {
-    on_each_way(Limits { buffer_bytes: 6 << 10, ..Limits::default() }, |way, addr| async move {
+    on_each_way(Limits { buffer_bytes: 5 << 10, ..Limits::default() }, |way, addr| async move {
         let open = way.begin_put(addr, 10, "1H").await;
         let mut other = way.put(addr, 10, "1H").await;
         while other == Some(OK) && !open.code.is_finished() {

@@ -50,14 +50,19 @@ fn silent_clients_time_out_but_a_watch_does_not() {
 fn large_requests_wait_for_admission() {
     let server = Server::start(Limits { request_bytes: 90_000, ..Limits::default() });
     let body = put(0, 40_000);
-    let (mut holder, mut small) = (begin_put(&server, body.len()), connect(&server));
-    holder.send(&body[..10_000]);
+    let mut small = connect(&server);
+    let mut holders = [(); 2].map(|()| begin_put(&server, body.len()));
+    for holder in &mut holders {
+        holder.send(&body[..10_000]);
+    }
     let soon = ["Grpc-Timeout: 200m"];
     eventually(|| connect(&server).request("POST /v3/kv/put", &soon, &body).head().0 == 504);
     let mut waiter = begin_put(&server, body.len());
     waiter.send(&body);
     small.post("kv/put", KEY).success();
-    holder.send(&body[10_000..]).success();
+    for holder in &mut holders {
+        holder.send(&body[10_000..]).success();
+    }
     waiter.success();
     server.stop();
 }
