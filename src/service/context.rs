@@ -24,7 +24,6 @@ use std::sync::Arc;
 use super::admission::budget::{Budget, Permit};
 use super::admission::limits::Limits;
 use super::admission::renewals::DeferredRenewals;
-use super::admission::watches::WatchMemory;
 use super::auth::jwt::Jwt;
 use super::auth::password::{Job, JobResult};
 use super::auth::token::Tokens;
@@ -146,7 +145,7 @@ pub(super) struct Shared {
     /// By [`Resource`].
     pub(super) budgets: [Budget; RESOURCES],
     /// See [`Limits::watcher_bytes`].
-    pub(super) watch_memory: WatchMemory,
+    pub(super) watch_memory: Budget,
     /// Signs the tokens of logins, in place of `tokens`.
     pub(super) jwt: Option<Arc<Jwt>>,
     /// The time when the shutdown began.
@@ -235,7 +234,7 @@ impl Shared {
                 response_bytes,
             ]
             .map(Budget::new),
-            watch_memory: WatchMemory::new(limits.watcher_bytes),
+            watch_memory: Budget::new(limits.watcher_bytes),
             jwt,
             draining_since_ms: None,
             led_at_ms: None,

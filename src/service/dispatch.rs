@@ -377,7 +377,7 @@ impl Service {
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
             && self.shared.loans.borrow().is_empty()
-            && self.shared.watch_memory.is_unused()
+            && self.shared.watch_memory.used() == 0
             && self.shared.budgets.iter().all(is_unused)
     }
 }

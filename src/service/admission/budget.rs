@@ -465,6 +465,19 @@ mod tests {
     }
 
     #[test]
+    fn a_leaking_connection_leaves_room_for_others_at_its_address() {
+        let budget = Budget::new(32_000);
+        let leak = |connection| {
+            let permits =
+                std::iter::repeat_with(|| budget.for_connection(connection).permit(client(1)));
+            Vec::from_iter(permits.map_while(|mut permit| permit.resize(100).then_some(permit)))
+        };
+
+        assert_eq!([1, 2, 3].map(leak).map(|permits| permits.len()), [160, 10, 10]);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
     fn many_connections_of_an_address_leave_room_for_its_renewals_and_for_others() {
         let budget = Budget::new(800);
         let _claims = Vec::from_iter((0..800).map(|it| claim(&budget.for_connection(it), 1, 10)));

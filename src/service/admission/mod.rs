@@ -4,5 +4,4 @@ pub(super) mod budget;
 pub(super) mod limits;
 pub(super) mod renewals;
 pub(super) mod turns;
-pub(super) mod watches;
 pub(super) mod writes;

@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::{browse, watch};
 use crate::proto::mokv::v1::BrowseRequest;
-use crate::service::admission::watches::WatchPermit;
+use crate::service::admission::budget::Permit;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::{Error, Overload};
 use crate::service::watchers::Slot;
@@ -159,7 +159,7 @@ struct Waiter {
     slot: Slot,
     cursor: Cursor,
     until_ms: u64,
-    _memory: WatchPermit,
+    _memory: Permit,
 }
 
 impl Waiter {
@@ -181,9 +181,8 @@ impl Waiter {
 
         let [key, range_end] = request.bounds().map(Vec::into_boxed_slice);
         let filter = Filter { key, range_end, ..Filter::default() };
-        let mut memory =
-            cx.shared.watch_memory.permit((cx.progress.client, cx.progress.port).into());
-        if !memory.grow(watch::memory_bytes(&filter)) {
+        let mut memory = watch::memory_permit(cx);
+        if !memory.resize(watch::memory_bytes(&filter)) {
             return Err(Error::Overloaded(Overload::Watches));
         }
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::service::admission::watches::WatchPermit;
+use crate::service::admission::budget::Permit;
 use crate::service::call_id::SERVICE_EXECUTOR;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::{Api, Error, Overload};
@@ -52,7 +52,7 @@ pub(crate) fn watch(
         future_starts: BTreeSet::new(),
         overtaken: BTreeSet::new(),
         overtaken_end_ms: 0,
-        memory: cx.shared.watch_memory.permit((cx.progress.client, cx.progress.port).into()),
+        memory: memory_permit(cx),
         ready: VecDeque::new(),
         horizon: Revision(0),
         progress_asked: None,
@@ -80,7 +80,7 @@ struct Watches {
     /// The ids of the watches from a compacted revision, and the time at which they end.
     overtaken: BTreeSet<i64>,
     overtaken_end_ms: u64,
-    memory: WatchPermit,
+    memory: Permit,
     /// The watchers that have not read up to the horizon. They take turns.
     ready: VecDeque<Slot>,
     horizon: Revision,
@@ -299,7 +299,7 @@ impl Watches {
             id if !self.slots.contains_key(&id) => id,
             _ => return Err("mvcc: duplicate watch ID provided on the WatchStream".into()),
         };
-        if !self.memory.grow(memory_bytes(&filter)) {
+        if !self.memory.resize(self.memory.amount() + memory_bytes(&filter)) {
             cx.shared.refused_watches.borrow_mut().push((filter, Overload::Watches.into()));
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
@@ -403,7 +403,9 @@ impl Watches {
         }
         let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
         if is_cancelled {
-            return self.memory.shrink(memory_bytes(&cx.watchers.remove(slot)));
+            let freed_bytes = memory_bytes(&cx.watchers.remove(slot));
+            let _fits = self.memory.resize(self.memory.amount() - freed_bytes);
+            return;
         }
         let (store, mut cursor) = (cx.replica.store(), Cursor::at(cx.watchers.next(slot)));
         let Ok(events) =
@@ -538,6 +540,11 @@ fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
         let status = Error::from(error).status(Api::Etcd);
         format!("rpc error: code = {:?} desc = {}", status.code, status.message)
     })
+}
+
+/// Returns an empty permit of the budget for watches. A connection that leaks them leaves room for others at its address.
+pub(super) fn memory_permit(cx: &Context<'_>) -> Permit {
+    cx.shared.watch_memory.for_connection(cx.progress.port.into()).permit(cx.progress.client)
 }
 
 pub(super) fn memory_bytes(filter: &Filter) -> usize {
