@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mokv::proto::api::{GetRequest, SetRequest};
@@ -13,6 +14,7 @@ use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::grpc::framed;
 use mokv_test_support::memory::status_bytes;
 use prost::Message;
+use rustix::process::Signal;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -25,6 +27,8 @@ const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
+/// The payload of a client's RST_STREAM.
+const CANCEL: [u8; 4] = [0, 0, 0, 8];
 
 const DEFAULT_WINDOW_BYTES: i64 = 65_535;
 const FRAME_BYTES: usize = 16 << 10;
@@ -101,6 +105,35 @@ async fn padding_does_not_use_up_a_window() {
         client.send(id, &padded, PADDED);
     }
     client.finish(id, b"");
+    assert!(!client.streams[&id].body.is_empty());
+}
+
+#[tokio::test]
+async fn data_after_a_reset_ends_no_connection_and_takes_none_of_its_window() {
+    let mut cluster = start(128).await;
+    let mut client = Connection::open(&cluster, b"").acknowledged();
+    let request = set(100_000);
+
+    // grpc-java resets a call at its deadline, and can then send more of it. A pause of the server makes
+    // those frames meet its own end of the call.
+    let id = client.call_with("/api.KV/Set", b"\0\x0cgrpc-timeout\x04300m");
+    client.send(id, &request[..START_BYTES], 0);
+    client.ping();
+    cluster.signal(0, Signal::STOP);
+    tokio::time::sleep(Duration::from_millis(400)).await;
+    client.write(RST_STREAM, 0, id, &CANCEL);
+    client.send(id, &request[START_BYTES..2 * START_BYTES], 0);
+    cluster.signal(0, Signal::CONT);
+    client.until(|client| client.streams[&id].is_reset);
+
+    // These frames are several times the connection's window.
+    for _ in 0..500 {
+        let id = client.call("/api.KV/Set");
+        client.write(RST_STREAM, 0, id, &CANCEL);
+        client.send(id, &request[..FRAME_BYTES], 0);
+    }
+    let id = client.call("/api.KV/Set");
+    client.finish(id, &request);
     assert!(!client.streams[&id].body.is_empty());
 }
 
@@ -283,8 +316,13 @@ impl Connection {
 
     /// Begins a call of gRPC.
     fn call(&mut self, path: &str) -> u32 {
+        self.call_with(path, b"")
+    }
+
+    /// Does the same with further header fields, in HPACK.
+    fn call_with(&mut self, path: &str, fields: &[u8]) -> u32 {
         let path = [&[path.len() as u8], path.as_bytes()].concat();
-        self.begin(&[b"\x83\x86\x04", &path[..], b"\x0f\x10\x10application/grpc"].concat())
+        self.begin(&[b"\x83\x86\x04", &path[..], b"\x0f\x10\x10application/grpc", fields].concat())
     }
 
     /// Begins a `PUT /kv/k` with a `Content-Length`.

@@ -9,12 +9,15 @@
 //!       any other frame ---------------------------------------> cork
 //!  grants ------------------------- between two frames --------> cork
 //! ```
+//!
+//! The answers to DATA that `h2` does not get take the same way as the grants.
 
 use bytes::{BufMut, BytesMut};
+use h2::Reason;
 
 use super::frames::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FrameHead, FramePart, HEADERS, PADDED,
-    SETTINGS, WINDOW_UPDATE,
+    RST_STREAM, SETTINGS, WINDOW_UPDATE,
 };
 
 /// The stream window that `h2` assumes. It exceeds any connection window, so `h2` never enforces it.
@@ -29,9 +32,9 @@ const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 pub(super) struct Grants {
     /// The first window of a stream, for the next SETTINGS.
     pub(super) stream_bytes: u32,
-    /// The streams and sizes of the grants that are not written. While the cork is full, the socket
+    /// The kind, the stream and the payload of each frame that is not written. While the cork is full, the socket
     /// is not read, so few are added.
-    queued: Vec<(u32, u32)>,
+    queued: Vec<(u8, u32, u32)>,
     /// The client has acknowledged the first SETTINGS. Until then, `h2` enforces the protocol's
     /// default window, and OkHttp would exceed that with a grant.
     is_acknowledged: bool,
@@ -47,12 +50,21 @@ impl Grants {
     /// Queues a WINDOW_UPDATE.
     pub(super) fn grant(&mut self, stream: u32, bytes: u32) {
         debug_assert!(stream != 0 && bytes != 0, "{bytes} bytes for stream {stream}");
-        self.queued.push((stream, bytes));
+        self.queued.push((WINDOW_UPDATE, stream, bytes));
+    }
+
+    /// Answers a dropped DATA frame of a closed stream. `h2` has not counted its bytes, so it would never return them
+    /// to the connection's window.
+    pub(super) fn refuse_data(&mut self, FrameHead { len, stream, .. }: FrameHead) {
+        self.queued.push((RST_STREAM, stream, Reason::STREAM_CLOSED.into()));
+        if len > 0 {
+            self.queued.push((WINDOW_UPDATE, 0, len as u32));
+        }
     }
 
     /// Drops the queued grants of a stream. nginx takes a frame after the end of a response for an error.
     pub(super) fn withdraw(&mut self, stream: u32) {
-        self.queued.retain(|(queued, _)| *queued != stream);
+        self.queued.retain(|(kind, queued, _)| (*kind, *queued) != (WINDOW_UPDATE, stream));
     }
 
     /// Notes the next part of the client's frames.
@@ -106,9 +118,9 @@ impl Grants {
             return;
         }
 
-        for (stream, bytes) in std::mem::take(&mut self.queued) {
-            FrameHead { len: 4, kind: WINDOW_UPDATE, flags: 0, stream }.put(cork);
-            cork.put_u32(bytes);
+        for (kind, stream, payload) in std::mem::take(&mut self.queued) {
+            FrameHead { len: 4, kind, flags: 0, stream }.put(cork);
+            cork.put_u32(payload);
         }
     }
 
@@ -206,6 +218,18 @@ mod tests {
         let padded = frame(DATA, PADDED, 1, b"\0").repeat(MAX_HELD_GRANTS + 1);
         let sent = receive(&mut Grants::default(), &padded);
         assert_eq!(sent, update(1, 1).repeat(MAX_HELD_GRANTS + 1));
+    }
+
+    #[test]
+    fn dropped_data_gets_a_reset_and_returns_to_the_window_of_the_connection() {
+        let mut grants = acknowledged().grants;
+        for len in [0, 700] {
+            grants.refuse_data(FrameHead { len, kind: DATA, flags: 0, stream: 3 });
+        }
+        grants.withdraw(3);
+
+        let closed = frame(RST_STREAM, 0, 3, &[0, 0, 0, 5]);
+        assert_eq!(receive(&mut grants, b""), [closed.repeat(2), update(0, 700)].concat());
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Passes a client's frames to `h2`, with the header fields that [`FieldFilter`] makes of them.
 //!
 //! A field may span frames, and the length of a frame precedes it. So a header block is collected,
-//! rewritten as a whole, and framed again. All other frames pass as they come.
+//! rewritten as a whole, and framed again. DATA after the client's [reset](Resets) of its stream is dropped. All other
+//! frames pass as they come.
 //!
 //! ```text
 //!  HEADERS (padding, priority) CONTINUATION ... --> block --> fields --> HEADERS (priority) ...
@@ -11,8 +12,11 @@ use tokio::io::ReadBuf;
 
 use super::fields::FieldFilter;
 use super::frames::{
-    CONTINUATION, END_HEADERS, FrameHead, FramePart, Frames, HEADERS, MAX_PAYLOAD_BYTES, PADDED,
+    CONTINUATION, DATA, END_HEADERS, FrameHead, FramePart, Frames, HEADERS, MAX_PAYLOAD_BYTES,
+    PADDED, RST_STREAM,
 };
+use super::grants::Grants;
+use super::resets::Resets;
 use crate::service::Limits;
 
 const PRIORITY: u8 = 0x20;
@@ -28,6 +32,9 @@ pub(super) struct HeaderFilter {
     frames: Frames,
     /// The current frame.
     frame: FrameHead,
+    /// `h2` gets nothing of it.
+    is_dropping: bool,
+    pub(super) resets: Resets,
     /// The HEADERS frame of the block that is being collected.
     first: Option<FrameHead>,
     /// The payloads of that block so far.
@@ -41,10 +48,12 @@ pub(super) struct HeaderFilter {
 }
 
 impl HeaderFilter {
-    pub(super) fn new() -> HeaderFilter {
+    pub(super) fn new(max_streams: u32) -> HeaderFilter {
         HeaderFilter {
             frames: Frames::of_client(),
             frame: FrameHead::default(),
+            is_dropping: false,
+            resets: Resets::new(max_streams as usize),
             first: None,
             block: Vec::new(),
             fields: FieldFilter::default(),
@@ -54,8 +63,14 @@ impl HeaderFilter {
         }
     }
 
-    /// Moves bytes from `received` to `out`, until `out` is full or nothing is left to pass.
-    pub(super) fn pass(&mut self, received: &mut &[u8], out: &mut ReadBuf<'_>) {
+    /// Moves bytes from `received` to `out`, until `out` is full or nothing is left to pass. `grants` gets
+    /// the answers to dropped frames.
+    pub(super) fn pass(
+        &mut self,
+        received: &mut &[u8],
+        out: &mut ReadBuf<'_>,
+        grants: &mut Grants,
+    ) {
         loop {
             self.pass_output(out);
             if out.remaining() == 0 || received.is_empty() {
@@ -69,7 +84,8 @@ impl HeaderFilter {
 
             match part {
                 None => continue,
-                Some(FramePart::Head(head)) => self.begin_frame(head),
+                Some(FramePart::Head(head)) => self.begin_frame(head, grants),
+                Some(FramePart::Payload(_)) if self.is_dropping => {}
                 Some(FramePart::Payload(bytes)) if self.first.is_none() => out.put_slice(bytes),
                 Some(FramePart::Payload(bytes)) => self.block.extend_from_slice(bytes),
             }
@@ -105,13 +121,21 @@ impl HeaderFilter {
         }
     }
 
-    fn begin_frame(&mut self, head: FrameHead) {
+    fn begin_frame(&mut self, head: FrameHead, grants: &mut Grants) {
         self.frame = head;
+        self.is_dropping = false;
+        if head.kind == RST_STREAM {
+            self.resets.add(head.stream);
+        }
 
         // `h2` ends the connection when it reads the head of a larger frame.
         let fits = head.len <= MAX_PAYLOAD_BYTES;
         match self.first {
             None if head.kind == HEADERS && fits => self.first = Some(head),
+            None if head.kind == DATA && fits && self.resets.contains(head.stream) => {
+                self.is_dropping = true;
+                grants.refuse_data(head);
+            }
             None => head.put(&mut self.output),
             Some(first) => {
                 let continues = head.kind == CONTINUATION && head.stream == first.stream;
@@ -175,7 +199,6 @@ fn empty(buffer: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::frames::DATA;
     use super::*;
 
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -191,13 +214,13 @@ mod tests {
 
     /// Returns what `h2` reads of `frames`, if reads of the socket and of `h2` have these sizes.
     fn passed(frames: &[Vec<u8>], socket_bytes: usize, h2_bytes: usize) -> Vec<u8> {
-        let mut filter = HeaderFilter::new();
+        let mut filter = HeaderFilter::new(10);
         let mut buffer = vec![0; h2_bytes];
         let mut passed = Vec::new();
         for mut received in [PREFACE, &frames.concat()].concat().chunks(socket_bytes) {
             loop {
                 let mut out = ReadBuf::new(&mut buffer);
-                filter.pass(&mut received, &mut out);
+                filter.pass(&mut received, &mut out, &mut Grants::default());
                 if out.filled().is_empty() {
                     break;
                 }
@@ -227,6 +250,22 @@ mod tests {
                 for h2_bytes in [1, 7, 100] {
                     assert_eq!(passed(&sent, socket_bytes, h2_bytes), expected.concat());
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn only_data_after_the_reset_of_its_stream_is_dropped() {
+        let (data, reset) = (frame(DATA, 0, DECOY), frame(RST_STREAM, 0, &[0, 0, 0, 8]));
+        let mut other_stream = data.clone();
+        other_stream[8] = 3;
+        let (last, too_large) = (frame(DATA, 1, b""), frame(DATA, 0, &[0; MAX_PAYLOAD_BYTES + 1]));
+
+        let sent = [&data, &reset, &data, &other_stream, &last, &too_large].map(Vec::clone);
+        let expected = [data, reset, other_stream, too_large].concat();
+        for socket_bytes in 1..100 {
+            for h2_bytes in [1, 7, 100] {
+                assert!(passed(&sent, socket_bytes, h2_bytes) == expected);
             }
         }
     }

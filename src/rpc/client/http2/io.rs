@@ -106,7 +106,7 @@ impl CorkedSocket {
             stream,
             read_ahead: received,
             unread,
-            header_filter: HeaderFilter::new(),
+            header_filter: HeaderFilter::new(max_streams),
             splitter: Rc::default(),
             cork: BytesMut::new(),
             turn_bytes: 0,
@@ -195,6 +195,7 @@ impl CorkedSocket {
     /// frees the buffers, so that an idle connection needs almost no memory.
     pub(super) fn tick(&mut self) -> Activity {
         (self.unpaid_bytes, self.settings) = (0, 0);
+        self.header_filter.resets.tick();
         let mut activity = std::mem::take(&mut self.activity);
         activity.has_received |= self.is_paused;
         activity.has_read |= self.cork.is_empty() && !self.stream.has_unsent();
@@ -289,7 +290,7 @@ impl AsyncRead for CorkedIo {
         let filled_bytes = out.filled().len();
         loop {
             let mut unread = &socket.read_ahead[socket.unread.clone()];
-            socket.header_filter.pass(&mut unread, out);
+            socket.header_filter.pass(&mut unread, out, &mut socket.splitter.borrow_mut().grants);
             socket.unread.start = socket.unread.end - unread.len();
             if out.filled().len() > filled_bytes || out.remaining() == 0 {
                 return Poll::Ready(Ok(()));

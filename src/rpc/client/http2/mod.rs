@@ -14,6 +14,7 @@ mod io;
 mod keepalive;
 mod linger;
 mod messages;
+mod resets;
 mod stream;
 mod transport;
 mod windows;

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::{Reason, server};
@@ -45,7 +45,7 @@ impl Http2 {
         socket: &Rc<RefCell<CorkedSocket>>,
         limits: &Limits,
     ) -> Result<Http2, ConnectionEnd> {
-        let Limits { stream_window_bytes, max_streams, .. } = *limits;
+        let Limits { stream_window_bytes, max_streams, tick_ms, .. } = *limits;
         let windows = Windows::new(limits);
         socket.borrow().splitter.borrow_mut().grants.stream_bytes = windows.stream_bytes();
 
@@ -55,6 +55,8 @@ impl Http2 {
             // All streams may fill their windows with small frames.
             .data_frame_budget(stream_window_bytes as usize * max_streams as usize)
             .max_concurrent_reset_streams(MAX_RESET_STREAMS)
+            // `resets.rs` must remember a stream for as long as `h2` does.
+            .reset_stream_duration(Duration::from_millis(tick_ms))
             .max_concurrent_streams(max_streams)
             // These guards of `h2` would end a client that cancels many calls. The socket bounds the
             // memory instead: a turn accepts all that it reads, and reads wait while answers do.

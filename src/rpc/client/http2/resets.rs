@@ -1,0 +1,65 @@
+//! Remembers the streams that a client has just reset, so that their late DATA does not reach `h2`.
+//!
+//! Netty writes RST_STREAM at once and DATA at its next flush, so the last DATA of a cancelled call of grpc-java can
+//! follow its reset. `h2` usually answers that with STREAM_CLOSED. But at a deadline, both sides end the call together.
+//! The client's reset then replaces the unsent one of `h2`, which keeps the stream for a tick, and takes DATA on it
+//! for an error of the whole connection.
+
+/// Has at least the last `max_streams` resets, until a whole tick has passed without any. A client has no more
+/// streams whose frames can be on their way.
+#[derive(Debug)]
+pub(super) struct Resets {
+    /// Both are sorted. When `newer` is full, it replaces `older`.
+    newer: Vec<u32>,
+    older: Vec<u32>,
+    max_streams: usize,
+    /// A reset has come since the last tick.
+    is_recent: bool,
+}
+
+impl Resets {
+    pub(super) fn new(max_streams: usize) -> Resets {
+        Resets { newer: Vec::new(), older: Vec::new(), max_streams, is_recent: false }
+    }
+
+    pub(super) fn add(&mut self, stream: u32) {
+        self.is_recent = true;
+        if self.newer.len() == self.max_streams {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        if let Err(position) = self.newer.binary_search(&stream) {
+            self.newer.insert(position, stream);
+        }
+    }
+
+    pub(super) fn contains(&self, stream: u32) -> bool {
+        self.newer.binary_search(&stream).is_ok() || self.older.binary_search(&stream).is_ok()
+    }
+
+    pub(super) fn tick(&mut self) {
+        if !std::mem::take(&mut self.is_recent) {
+            *self = Resets::new(self.max_streams);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_resets_are_kept_in_any_order_and_for_a_whole_tick() {
+        let mut resets = Resets::new(3);
+        let streams = [21, 5, 23, 1, 25, 3, 27, 7];
+        for (count, stream) in streams.into_iter().enumerate() {
+            resets.add(stream);
+            assert!(streams[..=count].iter().rev().take(3).all(|it| resets.contains(*it)));
+        }
+        assert!(!resets.contains(21) && !resets.contains(9));
+
+        resets.tick();
+        assert!(resets.contains(3) && resets.contains(7));
+        resets.tick();
+        assert!(!resets.contains(3) && !resets.contains(7));
+    }
+}
