@@ -172,6 +172,28 @@ async fn a_burst_that_blocks_its_proxy_borrows_memory() {
 }
 
 #[tokio::test]
+async fn a_proxy_that_stops_at_each_waiting_request_stalls_once() {
+    let cluster = start(256).await;
+    let mut proxy = Connection::open(&cluster, b"").acknowledged();
+
+    // As HAProxy does, it passes on nothing more until its last request has a window.
+    let request = set(1_000_000);
+    let mut ids = Vec::new();
+    for _ in 0..30 {
+        let id = proxy.call("/api.KV/Set");
+        proxy.send(id, &request[..START_BYTES], 0);
+        proxy.until(|proxy| proxy.streams[&id].credit_bytes > 0);
+        ids.push(id);
+    }
+    assert_eq!(proxy.pings, 2, "two pings prove a stall");
+
+    for id in ids {
+        proxy.finish(id, &request[START_BYTES..]);
+        assert!(!proxy.streams[&id].body.is_empty(), "a put was refused");
+    }
+}
+
+#[tokio::test]
 async fn a_burst_that_blocks_its_proxy_is_refused_beyond_the_free_memory() {
     let cluster = start(256).await;
     let succeeded = burst_behind_proxy(&cluster, 500);
@@ -266,6 +288,8 @@ struct Connection {
     streams: BTreeMap<u32, Stream>,
     /// The number of frames that the server has sent.
     frames: usize,
+    /// The number of its pings that were answered.
+    pings: usize,
     is_acknowledged: bool,
     is_pinging: bool,
     answers_pings: bool,
@@ -297,6 +321,7 @@ impl Connection {
             first_windows: Vec::new(),
             streams: BTreeMap::new(),
             frames: 0,
+            pings: 0,
             is_acknowledged: false,
             is_pinging: false,
             answers_pings: true,
@@ -403,7 +428,10 @@ impl Connection {
         match (kind, self.streams.get_mut(&number(&head[5..]))) {
             (GOAWAY, _) => panic!("the server closes the connection: {payload:?}"),
             (PING, _) if flags == ACK => self.is_pinging = false,
-            (PING, _) if self.answers_pings => self.write(PING, ACK, 0, &payload),
+            (PING, _) if self.answers_pings => {
+                self.pings += 1;
+                self.write(PING, ACK, 0, &payload);
+            }
             (SETTINGS, _) if flags != ACK => {
                 let window = payload.chunks(6).find(|setting| setting.starts_with(&[0, 4]));
                 self.first_windows.extend(window.map(|setting| i64::from(number(&setting[2..]))));

@@ -233,7 +233,7 @@ impl<S: RequestBody> Body<S> {
     }
 
     /// Admits a waiting message with memory from `room_bytes`, if its client has more to send. Returns
-    /// false if that memory does not suffice.
+    /// false if that memory does not suffice. Either way, the message no longer waits.
     pub(super) fn stop_waiting(
         &mut self,
         budgets: &RequestBudgets,
@@ -244,7 +244,11 @@ impl<S: RequestBody> Body<S> {
         }
 
         let needed_bytes = self.decoder.needed_bytes(self.small_bytes(budgets));
-        let Some(left_bytes) = room_bytes.checked_sub(needed_bytes) else { return false };
+        let Some(left_bytes) = room_bytes.checked_sub(needed_bytes) else {
+            // A refused pipeline stays open until its client has read the results.
+            self.admission = None;
+            return false;
+        };
         *room_bytes = left_bytes;
 
         let mut loan = budgets.borrowed_bytes.permit(budgets.client);

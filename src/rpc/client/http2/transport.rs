@@ -230,6 +230,7 @@ impl Transport for Http2 {
         cx: &mut Context<'_>,
     ) -> Result<bool, ConnectionEnd> {
         self.lingering.tick();
+        self.stall.tick();
         let activity = self.socket.borrow_mut().tick();
         let is_alive = self.keepalive.tick(activity.has_received, limits, cx);
         if is_alive { Ok(activity.has_read) } else { Err(ConnectionEnd::Dead) }

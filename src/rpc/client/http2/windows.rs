@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | [`StreamWindow`] | An admitted message is granted its missing bytes. | A large request takes a round trip for each window. |
 //! | [`Windows`] | Streams begin with 65,535 bytes, and are narrowed at most once. | The waiting requests of a burst exceed their budget, and are refused. |
-//! | [`Stall`] | Requests stop waiting if they block admitted ones. | A burst through a proxy deadlocks. |
+//! | [`Stall`] | Requests stop waiting if they block admitted ones, until the burst is over. | A burst through a proxy deadlocks, or crawls. |
 //!
 //! A request of up to 2 MiB thus takes at most two round trips, once TCP is up to speed. A member with a memory
 //! limit below 1.5 GiB narrows the streams to between 5 and 64 KiB. It does so at a connection's first call of
@@ -37,6 +37,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// The answered pings that prove a stall. One would not do: a client that resumes after a pause
 /// answers before it sends its data.
 const STALL_PINGS: u8 = 2;
+/// The ticks for which a stall is remembered. The first may come at once, so a whole one lies before the second.
+const PROVEN_TICKS: u8 = 2;
 
 /// Counts the window that one stream has been granted beyond its first one.
 pub(super) struct StreamWindow {
@@ -77,8 +79,14 @@ enum Width {
 ///
 /// A paused client and a slow link also deliver nothing of an admitted request. But the first
 /// answers no ping, and the second delivers bytes of other requests before each answer.
+///
+/// One waiting request can be enough: HAProxy reads no frame of a client behind one that it cannot pass on. So after
+/// a stall no request of the connection waits, or each would cost another one. That ends once a whole tick has passed
+/// without a burst, because a proxy's connection lives for days, and a later burst may be small enough to wait.
 #[derive(Default)]
 pub(super) struct Stall {
+    /// The number of ticks without a burst after which a proven stall is forgotten. Zero if there is none.
+    proven_ticks: u8,
     /// `None` unless the connection has both waiting and admitted requests.
     probe: Option<Probe>,
     /// The pings in a row that were answered with no bytes of a large request before the answer.
@@ -207,6 +215,10 @@ impl Stall {
         }
     }
 
+    pub(super) fn tick(&mut self) {
+        self.proven_ticks = self.proven_ticks.saturating_sub(1);
+    }
+
     /// Takes the state after a turn. `is_answered` says that the last ping has its answer.
     pub(super) fn update(
         &mut self,
@@ -214,6 +226,15 @@ impl Stall {
         is_answered: bool,
         now: Instant,
     ) -> Option<StallAction> {
+        if self.proven_ticks > 0 {
+            // A steady load that just fits the budget is still a burst: its next request may have to wait.
+            let is_blocked = uploads.blocked_requests > 0;
+            if is_blocked || uploads.requests > 1 && uploads.missing_bytes > 0 {
+                self.proven_ticks = PROVEN_TICKS;
+            }
+            return is_blocked.then_some(StallAction::EndWaits);
+        }
+
         if uploads.blocked_requests == 0 || uploads.missing_bytes == 0 {
             self.probe = None;
             return None;
@@ -252,10 +273,11 @@ impl Stall {
         now: Instant,
     ) -> (Option<Probe>, Option<StallAction>) {
         self.quiet_pings = if is_quiet { self.quiet_pings + 1 } else { 0 };
-        match self.quiet_pings {
-            STALL_PINGS => (None, Some(StallAction::EndWaits)),
-            _ => (Some(Probe::Due(now + PING_INTERVAL)), None),
+        if self.quiet_pings < STALL_PINGS {
+            return (Some(Probe::Due(now + PING_INTERVAL)), None);
         }
+        self.proven_ticks = PROVEN_TICKS;
+        (None, Some(StallAction::EndWaits))
     }
 }
 
@@ -358,6 +380,31 @@ mod tests {
 
         let arriving = |ms| Uploads { waiting_bytes: ms / 100, ..MIXED };
         assert_eq!(stall_ms(arriving, |ms| ms), Some(520));
+    }
+
+    #[test]
+    fn after_a_stall_no_request_waits_until_a_whole_tick_has_passed_without_a_burst() {
+        let admitted = Uploads { blocked_requests: 0, ..MIXED };
+        let (single, idle) = (Uploads { requests: 1, ..admitted }, Uploads::default());
+
+        for (load, ticks, is_remembered) in [
+            (idle, 1, true),
+            (idle, 2, false),
+            (single, 2, false),
+            (admitted, 9, true),
+            (MIXED, 9, true),
+        ] {
+            let (mut stall, mut now) = (Stall::default(), Instant::now());
+            while stall.update(&MIXED, true, now) != Some(StallAction::EndWaits) {
+                now += PING_INTERVAL;
+            }
+            for _ in 0..ticks {
+                assert_eq!(stall.update(&load, true, now).is_some(), load.blocked_requests > 0);
+                stall.tick();
+            }
+            let ends_waits = stall.update(&MIXED, true, now) == Some(StallAction::EndWaits);
+            assert_eq!(ends_waits, is_remembered, "{ticks} ticks of {load:?}");
+        }
     }
 
     #[test]
