@@ -30,9 +30,6 @@ use crate::store::{Reader, Store};
 
 /// The most memory that a byte of a write needs once it is applied. Tiny keys need this much.
 const WRITE_FACTOR: usize = 8;
-/// The most bytes of writes in flight at which new values are admitted. The rest of the queue is
-/// for deletes.
-const MAX_PENDING_BYTES: usize = 56 << 20;
 /// The time for which the memory is full with nothing being freed before all history is given up.
 /// The buffers of a burst of calls are free again by then.
 const LAST_RESORT_MS: u64 = 500;
@@ -187,7 +184,7 @@ impl Capacity {
             || self.is_exhausted(store)
             || self.exceeds_quota(store, pending_bytes)
             || self.pressure(usage) >= Pressure::Full
-            || pending_bytes > MAX_PENDING_BYTES.min(free_bytes / WRITE_FACTOR)
+            || pending_bytes > free_bytes / WRITE_FACTOR
     }
 
     /// Returns whether a call may take this much memory beside the budgets.

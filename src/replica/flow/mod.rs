@@ -16,7 +16,7 @@
 //! | share | a member's writes, beyond its part of the leader's window | an overloaded cluster commits only writes whose clients have left |
 //! | memory (`capacity/memory.rs`) | values, while the memory could not take all that are in flight | the process exceeds its limit |
 //! | snapshot (`node/deferral.rs`) | values, while a snapshot must first free space | the log fills the disk that the snapshot needs |
-//! | queue | deletes and renewals, which the last two let pass | a stalled leader queues them without a bound |
+//! | queue | deletes and renewals, which the last two let pass, and forwarded writes, which the leader takes beyond any share | a stalled leader queues them without a bound |
 //! | window of the leader | batches, beyond what a majority stores in a short time | leases expire behind a bulk load |
 //! | window of a follower | batches, beyond what its link to the leader carries in that time | the same, on a thin link to a fast leader |
 //! | [`Spacing`] | a batch that could still grow, while two are in flight | each write costs all members a message and a flush |
@@ -40,7 +40,8 @@ use window::{FIRST_BYTES, MIN_DELAY_MS, Window};
 
 /// The pause of a follower after the leader refused a forwarded batch.
 pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
-/// The size of the queue at which deletes wait. The memory check stops values before that.
+/// The size of the queue at which deletes wait, and at which a leader refuses forwarded writes. Shares do not bound
+/// that queue: each of 31 followers has its own, and releases before 0.8.0 know none.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The same for the queue of renewals. It has room for a renewal of the most leases, each in a command of its own.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
