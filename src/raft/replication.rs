@@ -84,12 +84,6 @@ impl Raft {
         }
     }
 
-    /// Returns the bytes that count against [`MAX_UNSETTLED_BYTES`]. Only a leader has some.
-    #[must_use]
-    pub fn unsettled_bytes(&self) -> usize {
-        if let Role::Leader(leader) = &self.role { leader.unsettled_bytes } else { 0 }
-    }
-
     /// Returns whether this server leads, and a follower is not catching up.
     #[must_use]
     pub fn is_current(&self, peer: NodeId) -> bool {

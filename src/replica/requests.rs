@@ -196,7 +196,7 @@ impl<R> Requests<R> {
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
         while cx.raft.accepts_proposals()
             && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_upkeep))
-            && let Some(batch) = self.writes.next_batch(log_of(cx.raft), now_ms)
+            && let Some(batch) = self.writes.next_batch(Route::Log, now_ms)
         {
             self.propose(batch, format, cx, now_ms);
         }
@@ -214,7 +214,7 @@ impl<R> Requests<R> {
         let mut is_accepted = true;
         while cx.raft.accepts_proposals()
             && !self.awaits_upgrade
-            && let Some(batch) = self.writes.next_renewals(log_of(cx.raft), takes_all, now_ms)
+            && let Some(batch) = self.writes.next_renewals(Route::Log, takes_all, now_ms)
         {
             is_accepted &= self.propose(batch, format, cx, now_ms);
         }
@@ -231,7 +231,7 @@ impl<R> Requests<R> {
     ) -> bool {
         let (term, len_bytes) = (cx.raft.leadership().0, builder.len_bytes());
         let Ok(index) = cx.raft.propose(builder) else {
-            // The log has room for any batch that a correct member makes.
+            // Only renewals, or the entries of an earlier leader, can fill the log that far.
             self.fail(waiters, Failure::Overloaded, cx.output);
             return false;
         };
@@ -494,9 +494,4 @@ impl<R> Requests<R> {
         }
         replies
     }
-}
-
-/// Returns the route into the log of a leader.
-fn log_of(raft: &Raft) -> Route {
-    Route::Log { unsettled_bytes: raft.unsettled_bytes() }
 }

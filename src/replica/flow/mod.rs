@@ -21,8 +21,10 @@
 //! | window of a follower | batches, beyond what its link to the leader carries in that time | the same, on a thin link to a fast leader |
 //! | [`Spacing`] | a batch that could still grow, while two are in flight | each write costs all members a message and a flush |
 //! | pause after a refusal | the batches of a follower | it resends them as fast as its link allows |
-//! | [`MAX_UNSETTLED_BYTES`] | batches, while the others commit without the leader's disk | the leader's memory fills with its unwritten log |
 //! | appends in flight (`raft/progress.rs`) | the entries for one follower | the leader's memory fills with messages for a slow one |
+//!
+//! The leader's window ends at the entries that its store has been given, and those are at most 8 MiB ahead of its disk
+//! (`disk/unsynced.rs`). So writes stay well below Raft's own limit for the unwritten log, which also bounds the renewals.
 //!
 //! Nothing waits for a follower that the majority does not need. It falls behind, and catches up from the leader's disk.
 
@@ -32,7 +34,7 @@ use strum::IntoStaticStr;
 
 use super::capacity::adds_values;
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::raft::{MAX_UNSETTLED_BYTES, Spacing};
+use crate::raft::Spacing;
 use crate::store::has_puts;
 use crate::types::Command;
 pub use window::MAX_WINDOW_BYTES;
@@ -45,10 +47,6 @@ pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The same for the queue of renewals. It has room for a renewal of the most leases, each in a command of its own.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
-/// The part of Raft's limit for unsettled bytes that only renewals and ticks may use.
-const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
-/// The part of that reserve which is left for the last batch of renewals, and for ticks.
-const LAST_BATCH_BYTES: usize = 2 << 20;
 /// The number of batches in flight from which the open batch waits a moment for further writes. Each batch costs
 /// every member messages and a disk write, and a disk takes one at a time anyway.
 const ENOUGH_IN_FLIGHT: usize = 2;
@@ -81,8 +79,8 @@ pub enum Backpressure {
 /// The way on which a batch leaves the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// This server leads, and its log has `unsettled_bytes` that are not committed or not durable.
-    Log { unsettled_bytes: usize },
+    /// This server leads, and appends the batch to its log.
+    Log,
     /// The batch is forwarded to the leader.
     Link,
 }
@@ -203,10 +201,7 @@ impl Flow {
         now_ms: u64,
     ) -> Option<usize> {
         let window = match route {
-            Route::Log { unsettled_bytes } => {
-                let has_room = unsettled_bytes < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES;
-                has_room.then_some(&self.uncommitted)?
-            }
+            Route::Log => &self.uncommitted,
             Route::Link => match self.writes.resume_at_ms {
                 // After a refusal, a single batch tests whether the leader accepts writes again.
                 Some(at_ms) if now_ms < at_ms || in_flight > 0 => return None,
@@ -231,9 +226,7 @@ impl Flow {
         now_ms: u64,
     ) -> bool {
         let is_open = match route {
-            Route::Log { unsettled_bytes } => {
-                unsettled_bytes < MAX_UNSETTLED_BYTES - LAST_BATCH_BYTES
-            }
+            Route::Log => true,
             Route::Link => self.renewals.resume_at_ms.is_none_or(|at_ms| now_ms >= at_ms),
         };
         is_open && self.renewals.admits(in_flight, is_closed, now_ms)
@@ -320,16 +313,6 @@ mod tests {
             let reasons = kinds.map(|it| Flow::new().admit(it, admitted_bytes, &conditions).err());
             assert_eq!(reasons, expected, "{admitted_bytes} bytes, {conditions:?}");
         }
-    }
-
-    #[test]
-    fn renewals_use_the_reserve_of_a_log_that_is_not_durable_and_then_wait() {
-        let passes = [16, 4, 1].map(|free_mib: usize| {
-            let route = Route::Log { unsettled_bytes: MAX_UNSETTLED_BYTES - (free_mib << 20) };
-            let mut flow = Flow::new();
-            (flow.batch_bytes(route, 0, true, 0).is_some(), flow.admits_renewals(route, 0, true, 0))
-        });
-        assert_eq!(passes, [(true, true), (false, true), (false, false)]);
     }
 
     #[test]

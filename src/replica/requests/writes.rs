@@ -600,7 +600,7 @@ mod tests {
     use super::*;
     use crate::types::{LeaseCommand, UserId};
 
-    const LOG: Route = Route::Log { unsettled_bytes: 0 };
+    const LOG: Route = Route::Log;
 
     fn set(key: &str, value_bytes: usize) -> Command {
         let value = Bytes::from(vec![b'v'; value_bytes]);
