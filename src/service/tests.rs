@@ -4,6 +4,7 @@ mod allocations;
 mod auth;
 mod browse;
 mod cost;
+mod forwarded;
 mod groups;
 mod large;
 mod leases;
