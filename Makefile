@@ -336,7 +336,7 @@ import-histories: ## Move random histories from etcd and back, and compare with 
 mixin-alerts: ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 patroni: ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
 traefik: ## Check that Traefik follows a changed key, also while a member is down
-large-puts: ## Send large puts from Java's HTTP client, and a burst of them through Traefik
+large-puts: ## Send large puts from Java's HTTP client and grpc-java, and bursts of them through Traefik and HAProxy
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 recipes: ## Run the programs of docs/recipes.md through crashes, compactions and restores
 examples: ## Run the programs in examples/ by the commands of the README

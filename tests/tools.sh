@@ -238,6 +238,15 @@ install_prometheus() {
     unpack_debian prometheus '' prometheus
 }
 
+# Puts Debian's nginx and HAProxy first in PATH, and sets PROXY_LIBRARIES to their LD_LIBRARY_PATH. They are only
+# unpacked, so no service starts.
+install_proxies() {
+    local usr=$tools/proxies/usr
+    PROXY_LIBRARIES=$usr/lib/$(uname -m)-linux-gnu
+    export PROXY_LIBRARIES PATH=$usr/sbin:$PATH
+    unpack_debian proxies 'lib(lua5.3-0|opentracing.*|pcre2-8-0)' nginx haproxy
+}
+
 # Sets ETCD_3_4, unless it is set, to the etcd of Debian 12.
 install_etcd_3_4() {
     export ETCD_3_4=${ETCD_3_4:-$tools/etcd-server/usr/bin/etcd}
