@@ -534,7 +534,8 @@ fn limits(plan: &Plan) -> Limits {
         response_bytes: 3 * part_bytes,
         // Each response counts as one byte, so one or two streams exhaust it.
         event_bytes: 1 + plan.servers % 2,
-        shard_bytes: 16 * part_bytes,
+        // Only the larger budget lets a lent stream queue a burst.
+        shard_bytes: part_bytes * if plan.seed.is_multiple_of(3) { 64 } else { 16 },
         small_group_gets: usize::from(plan.seed.is_multiple_of(5)),
         waiting_group_bytes: 16 * part_bytes,
         watched_history_bytes: 4 * part_bytes,
