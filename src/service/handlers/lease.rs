@@ -225,6 +225,7 @@ struct Renewals {
     logged: usize,
     is_committed: bool,
     has_ended: bool,
+    was_answered: bool,
     /// All earlier requests are answered, and the present ones have not been passed on.
     may_wait: bool,
 }
@@ -293,8 +294,11 @@ impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals
         self.is_committed = self.logged > 0;
         self.may_wait = count == self.ids.len();
 
-        let members = cx.replica.raft().configuration().members.len();
-        cx.shared.renewals.borrow_mut().answered(cx.progress.client, members, cx.now_ms);
+        // A first request cannot wait, so it does not show that its client would suffer from waiting.
+        if std::mem::replace(&mut self.was_answered, true) {
+            let members = cx.replica.raft().configuration().members.len();
+            cx.shared.renewals.borrow_mut().answered(cx.progress.client, members, cx.now_ms);
+        }
         Ok(Next::More(Several(self.ids.drain(..count).map(response).collect())))
     }
 

@@ -108,6 +108,9 @@ fn no_renewal_waits_on_a_new_stream_or_soon_after_an_answer_to_its_address() {
     solo.renew(0, LEASE);
     assert_eq!(solo.answered(0), [0, 1]);
     solo.open_renewals(3);
+
+    solo.renew(3, LEASE);
+    assert!(solo.answered(0).is_empty(), "the first answer of a stream does not count");
 }
 
 #[test]
