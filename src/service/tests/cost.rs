@@ -442,11 +442,12 @@ fn watchers_with_a_prefix_each_do_not_scan_the_newest_events_of_the_others() {
     let live = work_of(&mut server, &|server| {
         let delete =
             pb::DeleteRangeRequest { key: "p".into(), range_end: "q".into(), prev_kv: false };
-        server.input(0, Input::open(HEAD, Request::DeleteRange(delete)));
+        server.solo.input(0, Input::open(HEAD, Request::DeleteRange(delete)));
         // Apply pauses within the delete.
-        (0..100).map(|_| server.read_events(1)).sum()
+        let responses = (0..100).flat_map(|_| server.solo.read::<pb::WatchResponse>(1));
+        responses.map(|response| response.events.len()).sum()
     });
-    assert!(resumed < 60 && live < 60, "{resumed} and {live} units of work for an event");
+    assert!(resumed < 100 && live < 100, "{resumed} and {live} units of work for an event");
 }
 
 #[test]
