@@ -35,6 +35,8 @@ pub(super) struct Requests {
     /// A recent lease, or 0.
     lease: i64,
     value_bytes: usize,
+    /// It draws no ranges of keys, so that a transaction can join a group of writes.
+    names_single_keys: bool,
 }
 
 /// Returns whether a transaction was drawn here, and not made by the service.
@@ -46,7 +48,14 @@ impl Requests {
     pub(super) fn new(seed: u64, number: u64, model: &Model, value_bytes: usize) -> Requests {
         let prng = Prng::new(seed ^ (number << 20) ^ 0x7265_7173);
         let lease = model.leases.keys().next().copied().unwrap_or(0);
-        Requests { prng, number, revision: model.revision(), lease, value_bytes }
+        Requests {
+            prng,
+            number,
+            revision: model.revision(),
+            lease,
+            value_bytes,
+            names_single_keys: false,
+        }
     }
 
     /// Draws a request for a call. Most calls have two methods.
@@ -116,6 +125,8 @@ impl Requests {
                 physical: false,
             });
         }
+
+        self.names_single_keys = self.prng.below(2) == 0;
         loop {
             let mut request = self.txn(2);
             // This always holds, and makes the command unique.
@@ -174,7 +185,7 @@ impl Requests {
         let one = format!("{letter}{}", self.prng.below(KEYS));
         let other = format!("{letter}{}", self.prng.below(KEYS));
         match self.prng.below(4) {
-            0 => (one.into(), Bytes::new()),
+            choice if choice == 0 || self.names_single_keys => (one.into(), Bytes::new()),
             1 => (one.into(), other.into()),
             2 => (letter.to_string().into(), Bytes::from(vec![letter as u8 + 1])),
             _ if letters.len() > 1 => (Bytes::from_static(&[0]), Bytes::from_static(&[0])),

@@ -27,7 +27,7 @@ use crate::types::{
 
 /// The largest batch. A command that is larger has a batch of its own.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// A batch closes at this number of commands.
+/// A batch closes at this number of commands. The last group or forwarded batch in it may exceed that.
 const MAX_BATCH_COMMANDS: u32 = 16 << 10;
 /// A batch closes at this age, because its commands expire together.
 const MAX_BATCH_AGE_MS: u64 = 100;

@@ -2,7 +2,8 @@
 
 use prost::Message;
 
-use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::service::context::{Context, Handled, Resource};
 use crate::service::error::Error;
 use crate::store::{Estimate, MAX_TXN_VISITS, StoreError, TxnLimits, check_txn, is_read_only};
@@ -36,6 +37,20 @@ pub(super) fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error
     check_txn(request, limits)?;
     // This may be more than the client sent: some numbers have several encodings.
     if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
+}
+
+/// Returns whether a transaction concerns only the present versions of single keys, and copies no value. Its cost
+/// then hardly depends on the writes before it, so it can be admitted together with them.
+pub(crate) fn names_single_keys(request: &TxnRequest) -> bool {
+    let is_single = |operation: &RequestOp| match &operation.request {
+        Some(Request::RequestRange(range)) => range.range_end.is_empty() && range.revision <= 0,
+        Some(Request::RequestPut(put)) => !put.ignore_value,
+        Some(Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
+        Some(Request::RequestTxn(txn)) => names_single_keys(txn),
+        None => true,
+    };
+    request.compare.iter().all(|compare| compare.range_end.is_empty())
+        && request.success.iter().chain(&request.failure).all(is_single)
 }
 
 /// Returns the key that the estimate of a transaction will probably look up.

@@ -5,6 +5,8 @@
 //! budget goes back to the service.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::gets::{Get, Gets, Group};
 use super::layout::Layout;
@@ -12,9 +14,10 @@ use super::mesh::Message;
 use super::relay::Relay;
 use super::writes::{Candidate, OpenGroup};
 use crate::service::admission::limits::Limits;
-use crate::service::call::{Input, Output};
+use crate::service::call::{Envelope, Input, Output};
 use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
 use crate::service::loans::Batch;
+use crate::service::methods::Mode;
 use crate::service::response::Encode;
 use crate::store::{Garbage, PREFETCH_KEYS, Table, Version};
 
@@ -32,7 +35,7 @@ pub struct Shard {
     unreported_keys: usize,
     /// The gets of this turn.
     open: Vec<Gets>,
-    /// The small writes of this turn.
+    /// The small writes of this turn. An address has at most one group.
     groups: Vec<OpenGroup>,
     relay: Relay,
     /// The size of each response of this shard that its client has not taken, and whether it is the last.
@@ -76,10 +79,7 @@ impl Shard {
         match input {
             Input::Open(envelope) => match Get::new(id, envelope) {
                 Ok(get) => self.add_get(get),
-                Err(envelope) => match Candidate::new(id, envelope, self.limits.txn) {
-                    Ok(write) => self.add_write(write),
-                    Err(envelope) => self.pass_on(id, Input::Open(envelope)),
-                },
+                Err(envelope) => self.open(id, envelope),
             },
             Input::Close | Input::Cancel if self.unread.get(&id).is_some_and(|(_, last)| *last) => {
                 self.output(id, Output::End(Ok(None)));
@@ -158,19 +158,41 @@ impl Shard {
         self.actions.extend(self.open.drain(..).map(send));
     }
 
+    /// Adds a call other than a get to a group of writes, or passes it on.
+    fn open(&mut self, id: CallId, envelope: Arc<Envelope>) {
+        match Candidate::new(id, envelope, self.limits.txn) {
+            Ok(write) => self.add_write(write),
+            Err(envelope) => {
+                if envelope.request.method().row().mode == Mode::Write {
+                    self.close_group_of(envelope.head.client);
+                }
+                self.pass_on(id, Input::Open(envelope));
+            }
+        }
+    }
+
     fn add_write(&mut self, write: Candidate) {
+        let client = write.client();
         if let Some(group) = self.groups.iter_mut().rfind(|group| group.accepts(&write)) {
             group.push(write);
             if group.is_full() {
-                self.flush_writes();
+                self.close_group_of(client);
             }
             return;
         }
 
+        self.close_group_of(client);
         if self.groups.len() == MAX_OPEN_BATCHES {
             self.flush_writes();
         }
         self.groups.push(OpenGroup::new(write));
+    }
+
+    fn close_group_of(&mut self, client: IpAddr) {
+        if let Some(position) = self.groups.iter().position(|group| group.client() == client) {
+            let message = self.groups.remove(position).close();
+            self.actions.push_back(ShardAction::Send(SERVICE_EXECUTOR, message));
+        }
     }
 
     fn flush_writes(&mut self) {

@@ -10,7 +10,11 @@
 //!
 //! The writes of a group have one address, one credential and one lane. So one check of the member and of the login
 //! holds for all, they take their client's turn, and no delete leads a put past the wait for memory. A lone write is
-//! an ordinary call. Calls that are open at the same time have no order, so groups may overtake each other.
+//! an ordinary call.
+//!
+//! Calls that are open at the same time have no order. But a program that sends a put and then a delete without waiting
+//! gets that order on one executor, and should not lose it on several. So a write that cannot join the open group of its
+//! address ends that group.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -24,9 +28,9 @@ use crate::service::call::{Envelope, Input, Output};
 use crate::service::call_id::CallId;
 use crate::service::context::Write;
 use crate::service::handlers::small_writes;
-use crate::service::handlers::txn_admission::MAX_ENCODED_BYTES;
+use crate::service::handlers::txn_admission::{MAX_ENCODED_BYTES, names_single_keys};
 use crate::service::methods::Request;
-use crate::store::{Effect, TxnLimits, max_copied_bytes};
+use crate::store::{Effect, TxnLimits};
 use crate::types::{EntryBuilder, EntryKind, Revision, UserId};
 
 /// The size at which a group is sent before the end of the turn.
@@ -108,8 +112,7 @@ impl Candidate {
         limits: TxnLimits,
     ) -> Result<Candidate, Arc<Envelope>> {
         let command = match &envelope.request {
-            // The memory check must see each put with `ignore_value`, which counts as the largest value.
-            Request::Txn(txn) if envelope.is_txn_encoded() && max_copied_bytes(txn) == 0 => {
+            Request::Txn(txn) if envelope.is_txn_encoded() && names_single_keys(txn) => {
                 Some(Write::EncodedTxn(UserId::NOBODY))
             }
             request => small_writes::command(request, limits).map(Write::Command),
@@ -126,6 +129,10 @@ impl Candidate {
         Ok(Candidate { write, command, lane: Lane::of(kind, len_bytes) })
     }
 
+    pub(super) fn client(&self) -> IpAddr {
+        self.write.envelope.head.client
+    }
+
     /// Returns all that the service's checks and queues depend on, apart from the keys and the deadline.
     fn terms(&self) -> (Lane, IpAddr, impl PartialEq, &Credential) {
         let head = &self.write.envelope.head;
@@ -136,6 +143,10 @@ impl Candidate {
 impl OpenGroup {
     pub(super) fn new(first: Candidate) -> OpenGroup {
         OpenGroup { len_bytes: first.write.len_bytes, candidates: vec![first] }
+    }
+
+    pub(super) fn client(&self) -> IpAddr {
+        self.candidates[0].client()
     }
 
     /// Returns whether the checks of this group also hold for `candidate`.

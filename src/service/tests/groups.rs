@@ -112,16 +112,47 @@ fn grouped_writes_get_the_responses_of_single_ones() {
 }
 
 #[test]
-fn only_writes_with_one_address_and_lane_form_a_group() {
+fn only_small_writes_of_single_keys_with_one_address_and_lane_form_a_group() {
     let mut server = filled(Limits::default(), 0, 0);
     server.put(&from(1), 0..1, 1);
     server.put(&from(2), 1..2, 1);
     server.put(&from(1), 2..3, VALUE_BYTES);
     server.input(3, Input::open(from(1), Request::Delete(api::DeleteRequest { key: "x".into() })));
     server.put(&from(1), 4..6, 2 * VALUE_BYTES);
+    let all = pb::DeleteRangeRequest { key: "x".into(), range_end: "y".into(), prev_kv: false };
+    for slot in 6..8 {
+        server.input(slot, Input::open(from(1), txn(Operation::RequestDeleteRange(all.clone()))));
+    }
 
-    assert_eq!(server.answers_within(2).into_values().flatten().count(), 6);
+    assert_eq!(server.answers_within(2).into_values().flatten().count(), 8);
     assert_eq!(server.solo.grouped, 0);
+}
+
+#[test]
+fn the_writes_of_an_address_keep_their_order_across_lanes_and_groups() {
+    let mut server = filled(Limits::default(), 0, 0);
+    let small = |key| Request::Put(put(key, 1));
+    let delete = pb::DeleteRangeRequest { key: put(2, 0).key, ..Default::default() };
+    let requests = [
+        small(0),
+        small(1),
+        Request::Put(pb::PutRequest { prev_kv: true, ..put(1, 1) }),
+        small(2),
+        Request::DeleteRange(delete),
+        small(2),
+        Request::Put(put(3, VALUE_BYTES)),
+        small(4),
+        small(5),
+    ];
+    for (slot, request) in requests.into_iter().enumerate() {
+        server.input(slot, Input::open(HEAD, request));
+    }
+
+    // Both kinds of response begin with their header.
+    let revision = |bytes| pb::CompactionResponse::decode(bytes).unwrap().header.unwrap().revision;
+    let revisions = Vec::from_iter(server.answers_within(2).into_values().flatten().map(revision));
+    assert!(revisions.is_sorted_by(|one, next| one + 1 == *next), "{revisions:?}");
+    assert_eq!((revisions.len(), server.solo.grouped), (9, 4));
 }
 
 #[test]
