@@ -4,11 +4,12 @@
 //! half, the next one half of the rest, and the last part is for a client that has none.
 //!
 //! Behind a proxy or NAT, many programs share an address, and one of them can hold that half for a long time. So
-//! two kinds of use may take more of a budget. Neither takes all, so other addresses still get in:
+//! some uses may take more of a budget. None takes all, so other addresses still get in:
 //!
 //! | use | its address may then hold |
 //! |---|---|
 //! | a [connection](Budget::for_connection) that holds nothing or little, beside others of its address | 3/4 |
+//! | the same for a claim that can wait. It leaves room for the largest claim of another address | 2/3 |
 //! | a renewal of leases, so that no writes can crowd it out | 7/8 |
 //!
 //! Claims that do not fit wait in a fair queue. The client that holds least goes first, and within it the
@@ -53,6 +54,17 @@ pub struct Permit {
     claim: Option<u64>,
     /// The amount that it has returned until it is [resumed](Permit::resume).
     suspended: usize,
+}
+
+/// The way in which a permit grows.
+#[derive(Clone, Copy)]
+enum Growth {
+    /// It can wait in the queue, and may be large.
+    Claim,
+    /// It is refused unless it fits now.
+    Immediate,
+    /// The same for a renewal of leases.
+    Renewal,
 }
 
 /// One connection of a client.
@@ -148,7 +160,7 @@ impl Budget {
     #[must_use]
     pub fn has_room(&self, client: IpAddr, amount: usize) -> bool {
         let holder = Holder { connection: self.connection, client };
-        !self.is_contended() && self.accounts.borrow().admits(holder, amount, false)
+        !self.is_contended() && self.accounts.borrow().admits(holder, amount, Growth::Claim)
     }
 
     /// Returns whether a claim waits.
@@ -169,8 +181,9 @@ impl Permit {
     /// Does the same. For a renewal, the client may hold more.
     #[must_use]
     pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
+        let growth = if is_renewal { Growth::Renewal } else { Growth::Immediate };
         let fits = amount <= self.amount
-            || self.accounts.borrow().admits(self.holder, amount - self.amount, is_renewal);
+            || self.accounts.borrow().admits(self.holder, amount - self.amount, growth);
         if fits {
             self.set(amount);
         }
@@ -184,7 +197,7 @@ impl Permit {
         let has_turn = match self.amount {
             0 => {
                 accounts.queues.is_empty()
-                    && accounts.admits(self.holder, accounts.cap(amount), false)
+                    && accounts.admits(self.holder, accounts.cap(amount), Growth::Claim)
             }
             _ => !self.is_waiting(),
         };
@@ -297,7 +310,7 @@ impl Accounts {
     }
 
     /// Returns whether a connection may take `more`.
-    fn admits(&self, holder: Holder, more: usize, is_renewal: bool) -> bool {
+    fn admits(&self, holder: Holder, more: usize, growth: Growth) -> bool {
         let Some(left) = self.present_capacity().checked_sub(self.used + more) else {
             return false;
         };
@@ -308,8 +321,11 @@ impl Accounts {
 
         let own = self.held_on(holder);
         let holds_little = own < held && (own == 0 || own + more <= self.capacity / LITTLE_PARTS);
-        let factor = if is_renewal { RENEWAL_FACTOR } else { LITTLE_FACTOR };
-        (is_renewal || holds_little) && held + more <= left.saturating_mul(factor)
+        match growth {
+            Growth::Claim => holds_little && left >= self.cap(usize::MAX),
+            Growth::Immediate => holds_little && held + more <= left.saturating_mul(LITTLE_FACTOR),
+            Growth::Renewal => held + more <= left.saturating_mul(RENEWAL_FACTOR),
+        }
     }
 
     /// Changes the account or the queue of a connection, and updates its turn.
@@ -373,7 +389,7 @@ impl Accounts {
         let heads = self.turns.iter().filter_map(|(client, turns)| {
             let turn = turns.first()?;
             let (held, fits) =
-                (self.held_by(*client), self.admits(turn.holder, turn.amount, false));
+                (self.held_by(*client), self.admits(turn.holder, turn.amount, Growth::Claim));
             (fits || held == 0).then_some((held, !fits, turn.number, turn))
         });
         let (_, is_blocked, _, turn) = heads.min()?;
@@ -481,11 +497,17 @@ mod tests {
     fn many_connections_of_an_address_leave_room_for_its_renewals_and_for_others() {
         let budget = Budget::new(800);
         let _claims = Vec::from_iter((0..800).map(|it| claim(&budget.for_connection(it), 1, 10)));
-        assert_eq!(budget.used(), 600);
+        assert_eq!(budget.used(), 530);
 
         let mut renewals = budget.permit(client(1));
-        assert_eq!((1..).take_while(|n| renewals.resize_for(true, *n)).count(), 100);
-        assert!(!claim(&budget, 2, 100).is_waiting());
+        assert_eq!((1..).take_while(|n| renewals.resize_for(true, *n)).count(), 170);
+        drop(renewals);
+        assert!(!claim(&budget, 2, usize::MAX).is_waiting(), "the largest claim fits");
+
+        // A second crowded address gets no more than half of the rest.
+        let _more = Vec::from_iter((0..800).map(|it| claim(&budget.for_connection(it), 2, 10)));
+        assert_eq!(budget.used(), 660);
+        assert!(!claim(&budget, 3, 140).is_waiting());
     }
 
     #[test]
