@@ -344,9 +344,8 @@ impl Store {
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
             Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
-            Command::Set { .. } | Command::SetBy { .. } | Command::By(..) => {
-                unreachable!("a command has one user")
-            }
+            Command::Set { .. } | Command::SetBy { .. } => unreachable!("a put has returned above"),
+            Command::By(..) => unreachable!("a command has one user"),
             Command::Batch(_) => Ok(Effect::Unchanged),
             // A faulty peer may have logged it.
             Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),

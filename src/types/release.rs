@@ -17,7 +17,7 @@ pub struct Release {
     pub generation: u32,
 }
 
-/// All releases, oldest first. Only the last row may be unreleased, and only such a row may change.
+/// All releases, oldest first. The first two have the same version. Only the last row may be unreleased, and only such a row may change.
 const RELEASES: &[Release] = &[
     Release { version: "0.1.0", format: Format(0), generation: 0 },
     Release { version: "0.1.0", format: Format(1), generation: 0 },

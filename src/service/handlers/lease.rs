@@ -224,7 +224,9 @@ struct Renewals {
     /// The number of first ones that the last command has.
     logged: usize,
     is_committed: bool,
+    /// The client has sent its last request.
     has_ended: bool,
+    /// The stream has had a response.
     was_answered: bool,
     /// All earlier requests are answered, and the present ones have not been passed on.
     may_wait: bool,
