@@ -12,7 +12,8 @@
 //! Three rules let an election succeed however long it takes, and whatever the timeouts are:
 //! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
 //!   grants none for the time that the disks add to an election.
-//! - A candidate counts late votes, until it wins the pre-vote for the next term.
+//! - A candidate counts late votes, until it wins the pre-vote for the next term. Meanwhile it asks again those that
+//!   have refused.
 //! - Of two simultaneous pre-votes, the one with the shorter log, the worse `rank` or the greater id ends at once. If
 //!   no election follows, it goes on the next time. A server waits for a preferred rival for two heartbeats at most.
 //!
@@ -65,7 +66,7 @@ pub(super) struct Rivals {
 
 impl Ballot {
     fn record(&mut self, voter: NodeId, granted: bool) {
-        // Only the first reply of a voter counts.
+        // Only the first reply to a request counts.
         if granted && !self.refused.contains(&voter) {
             self.granted.insert(voter);
         } else if !granted && !self.granted.contains(&voter) {
@@ -302,6 +303,7 @@ impl Raft {
     }
 
     fn pre_campaign(&mut self) {
+        self.repeat_refused_requests();
         match &mut self.role {
             Role::Candidate(campaign) => campaign.next = Some(Ballot::default()),
             role => *role = Role::PreCandidate(Ballot::default()),
@@ -309,6 +311,19 @@ impl Raft {
         let message = Message::PreVote { term: self.term().next(), last: self.log.last() };
         self.send_to_voters(|| message.clone());
         self.on_pre_vote_reply(self.config.id, self.term().next(), true);
+    }
+
+    /// Asks the voters again that have refused a candidate. One that has just started abstains for a moment, and its
+    /// vote may be the missing one. The next term is no way out then: after a stall of their disks, those that have
+    /// voted refuse pre-votes for many seconds.
+    fn repeat_refused_requests(&mut self) {
+        let Role::Candidate(campaign) = &mut self.role else { return };
+        let refused = std::mem::take(&mut campaign.votes.refused);
+
+        let (term, last) = (self.term(), self.log.last());
+        for voter in refused {
+            self.send(voter, Message::Vote { term, last, transfer: false });
+        }
     }
 
     fn end_pre_vote(&mut self) {

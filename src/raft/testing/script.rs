@@ -61,6 +61,8 @@ enum Command {
     Logs(Vec<String>),
     /// Fires the election timeout of one server.
     Timeout(u64),
+    /// Keeps a server out of elections for a time, as after its start.
+    Abstain { id: u64, ms: u64 },
     /// Fires the election timeout of one server and delivers all messages.
     Elect(u64),
     /// Advances the clock and ticks the given servers, or all.
@@ -198,6 +200,7 @@ impl Script {
                 let chosen = self.take(*count, *from, *to, kind.as_deref());
                 chosen.into_iter().for_each(|envelope| self.cluster.deliver(envelope));
             }
+            Command::Abstain { id, ms } => self.abstain(*id, *ms),
             Command::Settle => self.settle(),
             Command::Lose { from, to, kind } => drop(self.take(None, *from, *to, kind.as_deref())),
             Command::Repeat => cluster.network = cluster.network.iter().flat_map(twice).collect(),
@@ -214,9 +217,7 @@ impl Script {
                 self.show_refusal(result);
             }
             Command::Change { id, voters, learners } => {
-                let learners = learners.as_deref().map_or(Ok(Vec::new()), numbers)?;
-                let target = configuration(&numbers(voters)?, &learners);
-                self.ask(*id, |raft, _| raft.propose_configuration(target));
+                self.change(*id, voters, learners.as_deref())?;
             }
             Command::Transfer { id, to } => {
                 self.ask(*id, |raft, now_ms| {
@@ -272,6 +273,22 @@ impl Script {
         let raft = self.cluster.raft(NodeId(id)).ok_or("it is down")?;
         self.cluster.now_ms = self.cluster.now_ms.max(raft.next_deadline_ms());
         self.cluster.tick(NodeId(id));
+        Ok(())
+    }
+
+    fn abstain(&mut self, id: u64, ms: u64) {
+        self.cluster.with(NodeId(id), |raft, now_ms| raft.abstain_until(now_ms + ms));
+    }
+
+    fn change(
+        &mut self,
+        id: u64,
+        voters: &str,
+        learners: Option<&str>,
+    ) -> Result<(), Box<dyn Error>> {
+        let learners = learners.map_or(Ok(Vec::new()), numbers)?;
+        let target = configuration(&numbers(voters)?, &learners);
+        self.ask(id, |raft, _| raft.propose_configuration(target));
         Ok(())
     }
 
