@@ -8,8 +8,8 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # .ci/run may take 50 minutes. The rest is for the toolchain and the cache.
-    timeout-minutes: 60
+    # .ci/run may take 60 minutes. The rest is for the toolchain and the cache.
+    timeout-minutes: 70
     steps:
       - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@1.95.0
