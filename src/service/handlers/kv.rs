@@ -24,7 +24,7 @@ pub(crate) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb:
 }
 
 /// Returns the command of a valid put that needs no transaction.
-pub(super) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
+pub(crate) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
     let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
     let is_large = value.len() > MAX_VALUE_BYTES || key.len() + value.len() > limits.bytes;
@@ -34,7 +34,7 @@ pub(super) fn plain_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<C
 }
 
 /// Returns the command of a valid put whose options concern only its lease. It reads no value, so it needs no budget.
-pub(super) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
+pub(crate) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<Command> {
     if request.prev_kv || request.ignore_value {
         return None;
     }
@@ -43,7 +43,7 @@ pub(super) fn leased_put(request: &pb::PutRequest, limits: TxnLimits) -> Option<
     check(&txn, limits).is_ok().then(|| Command::Txn(Box::new(txn)))
 }
 
-pub(super) fn put_response(header: ResponseHeader, effect: Effect) -> pb::PutResponse {
+pub(crate) fn put_response(header: ResponseHeader, effect: Effect) -> pb::PutResponse {
     let prev_kv = match only_response(effect) {
         Some(Response::ResponsePut(response)) => response.prev_kv,
         _ => None,
@@ -77,12 +77,12 @@ pub(crate) fn commit_delete(
 }
 
 /// Returns the command of a valid delete that needs no transaction.
-pub(super) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
+pub(crate) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
     let is_plain = !request.prev_kv && request.range_end.is_empty() && is_storable(&request.key);
     is_plain.then(|| Command::Delete { key: request.key.clone() })
 }
 
-pub(super) fn delete_response(header: ResponseHeader, effect: Effect) -> pb::DeleteRangeResponse {
+pub(crate) fn delete_response(header: ResponseHeader, effect: Effect) -> pb::DeleteRangeResponse {
     let deleted = i64::from(effect == Effect::Changed);
     let response = match only_response(effect) {
         Some(Response::ResponseDeleteRange(response)) => response,
@@ -145,7 +145,7 @@ pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<
     Ok(txn_response(header, effect)?)
 }
 
-pub(super) fn txn_response(header: ResponseHeader, effect: Effect) -> Result<TxnResponse, Error> {
+pub(crate) fn txn_response(header: ResponseHeader, effect: Effect) -> Result<TxnResponse, Error> {
     // Only a faulty leader reports a transaction as a write of the first format.
     let Effect::Txn(response) = effect else { return Err(Error::OutcomeUnknown) };
     Ok(TxnResponse { header: Some(header), ..*response })

@@ -23,7 +23,6 @@ pub(super) mod queue;
 pub(super) mod range;
 pub(super) mod range_stream;
 pub(super) mod reflection;
-pub(super) mod small_writes;
 pub(super) mod top;
 pub(super) mod txn_admission;
 pub(super) mod watch;

@@ -27,7 +27,7 @@ pub(crate) fn set(request: &api::SetRequest, cx: &mut Context<'_>) -> Handled<ap
     Ok(set_response(header))
 }
 
-pub(super) fn set_command(request: &api::SetRequest) -> Result<Command, Error> {
+pub(crate) fn set_command(request: &api::SetRequest) -> Result<Command, Error> {
     if request.value.len() > MAX_VALUE_BYTES {
         return Err(Error::ValueTooLarge(request.value.len()));
     }
@@ -35,7 +35,7 @@ pub(super) fn set_command(request: &api::SetRequest) -> Result<Command, Error> {
     Ok(Command::Set { key, value: request.value.clone() })
 }
 
-pub(super) fn set_response(header: ResponseHeader) -> api::SetResponse {
+pub(crate) fn set_response(header: ResponseHeader) -> api::SetResponse {
     api::SetResponse { ok: true, revision: header.revision.cast_unsigned() }
 }
 
@@ -47,11 +47,11 @@ pub(crate) fn delete(
     Ok(delete_response(header, &effect))
 }
 
-pub(super) fn delete_command(request: &api::DeleteRequest) -> Result<Command, Error> {
+pub(crate) fn delete_command(request: &api::DeleteRequest) -> Result<Command, Error> {
     Ok(Command::Delete { key: Bytes::copy_from_slice(checked_key(&request.key)?) })
 }
 
-pub(super) fn delete_response(header: ResponseHeader, effect: &Effect) -> api::DeleteResponse {
+pub(crate) fn delete_response(header: ResponseHeader, effect: &Effect) -> api::DeleteResponse {
     let revision = header.revision.cast_unsigned();
     api::DeleteResponse { ok: true, revision, deleted: *effect == Effect::Changed }
 }

@@ -5,4 +5,5 @@ pub(super) mod layout;
 pub(super) mod mesh;
 mod relay;
 pub(super) mod shard;
+mod small_writes;
 pub(super) mod writes;

@@ -190,14 +190,23 @@ impl Shard {
 
     fn close_group_of(&mut self, client: IpAddr) {
         if let Some(position) = self.groups.iter().position(|group| group.client() == client) {
-            let message = self.groups.remove(position).close();
-            self.actions.push_back(ShardAction::Send(SERVICE_EXECUTOR, message));
+            let group = self.groups.remove(position);
+            self.send_group(group);
         }
     }
 
     fn flush_writes(&mut self) {
-        let send = |group: OpenGroup| ShardAction::Send(SERVICE_EXECUTOR, group.close());
-        self.actions.extend(self.groups.drain(..).map(send));
+        while !self.groups.is_empty() {
+            let oldest = self.groups.remove(0);
+            self.send_group(oldest);
+        }
+    }
+
+    fn send_group(&mut self, group: OpenGroup) {
+        match group.close() {
+            Ok(group) => self.send(SERVICE_EXECUTOR, Message::Writes(Box::new(group))),
+            Err(lone) => self.pass_on(lone.id, Input::Open(lone.envelope)),
+        }
     }
 
     fn copy(&mut self, changes: Vec<Version>) {

@@ -20,14 +20,13 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::mesh::Message;
+use super::small_writes;
 use crate::proto::etcdserverpb::{ResponseHeader, TxnRequest};
 use crate::service::admission::writes::Lane;
 use crate::service::auth::token::Credential;
-use crate::service::call::{Envelope, Input, Output};
+use crate::service::call::{Envelope, Output};
 use crate::service::call_id::CallId;
 use crate::service::context::Write;
-use crate::service::handlers::small_writes;
 use crate::service::handlers::txn_admission::{MAX_ENCODED_BYTES, names_single_keys};
 use crate::service::methods::Request;
 use crate::store::{Effect, TxnLimits};
@@ -163,11 +162,10 @@ impl OpenGroup {
         self.len_bytes >= MAX_GROUP_BYTES
     }
 
-    /// Returns the message for the service.
-    pub(super) fn close(mut self) -> Message {
+    /// Encodes the writes, or returns the only one.
+    pub(super) fn close(mut self) -> Result<WriteGroup, SmallWrite> {
         if self.candidates.len() == 1 {
-            let SmallWrite { id, envelope, .. } = self.candidates.remove(0).write;
-            return Message::Input(id, Input::Open(envelope));
+            return Err(self.candidates.remove(0).write);
         }
 
         let mut group = WriteGroup {
@@ -190,7 +188,7 @@ impl OpenGroup {
             group.writes.push_back(write);
         }
         assert!(group.len_bytes() == self.len_bytes, "each command has its measured size");
-        Message::Writes(Box::new(group))
+        Ok(group)
     }
 }
 

@@ -1,15 +1,15 @@
-//! The parts of the handlers of writes that need no state, so that a worker can run them (`shards/writes.rs`).
+//! The parts of the handlers of writes that need no state, so that a worker can run them (`writes.rs`).
 
-use super::{kv, native};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::error::Error;
+use crate::service::handlers::{kv, native};
 use crate::service::methods::{Request, Response};
 use crate::service::response::Parted;
 use crate::store::{Effect, TxnLimits};
 use crate::types::Command;
 
 /// Returns the command of a valid put or delete of one key, unless it reads the key's value and so needs a budget.
-pub(crate) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
+pub(super) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
     match request {
         Request::Set(set) => native::set_command(set).ok(),
         Request::Delete(delete) => native::delete_command(delete).ok(),
@@ -20,7 +20,7 @@ pub(crate) fn command(request: &Request, limits: TxnLimits) -> Option<Command> {
 }
 
 /// Returns the response to such a request, or to a transaction, once it is applied.
-pub(crate) fn response(
+pub(super) fn response(
     request: &Request,
     header: ResponseHeader,
     effect: Effect,
