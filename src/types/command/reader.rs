@@ -1,0 +1,201 @@
+//! Reads the commands of a batch: decoded, or only their headers.
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint};
+
+use super::{
+    AUTH, BATCH, BatchId, CLAIM, COMPACT, Command, CommandError, DELETE, FINISH, Header,
+    LeaseCommand, SET, TXN, UPGRADE, WITHDRAW,
+};
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::types::{AuthChange, Format, Revision, UserId};
+
+/// Checks that `body` is a batch of commands. Returns their number.
+///
+/// # Errors
+/// When `body` is not a batch of commands.
+pub fn check_commands(body: &Bytes) -> Result<u32, CommandError> {
+    inspect_commands(body, |_| {})
+}
+
+/// Does the same, and passes each transaction to `inspect`.
+///
+/// # Errors
+/// When `body` is not a batch of commands.
+pub fn inspect_commands(
+    body: &Bytes,
+    mut inspect: impl FnMut(&TxnRequest),
+) -> Result<u32, CommandError> {
+    let mut count = 0;
+    for command in (RawCommands { body, passed_bytes: 0 }) {
+        // The header has checked all other kinds.
+        let command = command?;
+        if matches!(command.header.kind, TXN | AUTH | CLAIM | WITHDRAW) {
+            command.decode()?.txn().into_iter().for_each(&mut inspect);
+        }
+        count += 1;
+    }
+    Ok(count)
+}
+
+/// Iterates over the commands of a body without copying. It ends after the first error.
+#[derive(Clone, Debug)]
+pub struct Commands {
+    rest: Bytes,
+}
+
+impl Commands {
+    /// Reads a batch that is not in an entry, such as a forwarded one.
+    #[must_use]
+    pub fn decode(body: Bytes) -> Commands {
+        Commands { rest: body }
+    }
+
+    /// Returns the remaining commands without decoding them.
+    #[must_use]
+    pub fn raw(&self) -> RawCommands<'_> {
+        RawCommands { body: &self.rest, passed_bytes: 0 }
+    }
+
+    /// Skips the commands that such an iterator has [passed](RawCommands::passed_bytes).
+    pub fn advance(&mut self, passed_bytes: usize) {
+        self.rest.advance(passed_bytes);
+    }
+
+    /// Returns the forwarded batches, each with the position of its first command.
+    pub fn batches(&self) -> impl Iterator<Item = (BatchId, u32)> {
+        let mut end = 0;
+        Header::all(&self.rest).zip(1..).filter_map(move |(header, next)| {
+            end += header.command_bytes();
+            let value = &self.rest[end - header.value_bytes..end];
+            (header.kind == BATCH).then(|| (BatchId::decode(value), next))
+        })
+    }
+}
+
+/// Iterates over the commands of a body, and reads only their headers. It ends after the first error.
+#[derive(Clone, Debug)]
+pub struct RawCommands<'a> {
+    body: &'a Bytes,
+    passed_bytes: usize,
+}
+
+impl RawCommands<'_> {
+    /// Returns the size of the commands so far.
+    #[must_use]
+    pub fn passed_bytes(&self) -> usize {
+        self.passed_bytes
+    }
+}
+
+impl<'a> Iterator for RawCommands<'a> {
+    type Item = Result<RawCommand<'a>, CommandError>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let (body, rest) = (self.body, &self.body[self.passed_bytes..]);
+        if rest.is_empty() {
+            return None;
+        }
+
+        let header = Header::read(rest);
+        self.passed_bytes += header.as_ref().map_or(rest.len(), Header::command_bytes);
+        Some(header.map(|header| {
+            let content = &rest[header.len_bytes()..header.command_bytes()];
+            let (key, value) = content.split_at(header.key_bytes);
+            RawCommand { body, header, key, value }
+        }))
+    }
+}
+
+/// A command with a valid header, which borrows from its body.
+#[derive(Debug)]
+pub struct RawCommand<'a> {
+    body: &'a Bytes,
+    header: Header,
+    key: &'a [u8],
+    value: &'a [u8],
+}
+
+impl<'a> RawCommand<'a> {
+    /// Returns the key that the command sets or deletes. A transaction has the key of its first compare, which
+    /// is usually the one that it writes. The key of any other command is empty.
+    #[must_use]
+    #[inline]
+    pub fn key(&self) -> &'a [u8] {
+        match self.header.kind {
+            TXN => compared_key(self.value).unwrap_or_default(),
+            _ => self.key,
+        }
+    }
+
+    /// Does the same as [`Command::as_set`].
+    #[must_use]
+    #[inline]
+    pub fn as_set(&self) -> Option<(UserId, &'a [u8], &'a [u8])> {
+        let user = self.header.user.unwrap_or(UserId::NOBODY);
+        (self.header.kind == SET).then_some((user, self.key, self.value))
+    }
+
+    /// Decodes the command. Its keys and values share the memory of the body.
+    ///
+    /// # Errors
+    /// When its value is a malformed message.
+    pub fn decode(&self) -> Result<Command, CommandError> {
+        let RawCommand { body, header, .. } = self;
+        let (key, mut value) = (body.slice_ref(self.key), body.slice_ref(self.value));
+        let command = match header.kind {
+            SET => Command::Set { key, value },
+            DELETE => Command::Delete { key },
+            TXN => {
+                let request = TxnRequest::decode(value).map_err(|_| CommandError::Txn)?;
+                Command::Txn(Box::new(request))
+            }
+            COMPACT => Command::Compact(Revision(value.get_u64_le())),
+            UPGRADE | FINISH => Command::Upgrade(Format(value.get_u8())),
+            AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
+            CLAIM => Command::Claim(Message::decode(value).map_err(|_| CommandError::Claim)?),
+            WITHDRAW => Command::Withdraw(Message::decode(value).map_err(|_| CommandError::Claim)?),
+            BATCH => Command::Batch(BatchId::decode(&value)),
+            kind => Command::Lease(LeaseCommand::decode(kind, value)),
+        };
+        Ok(match header.user {
+            Some(user) => command.by(user),
+            None => command,
+        })
+    }
+}
+
+/// Returns the key of an encoded transaction's first compare, without decoding the rest.
+pub(super) fn compared_key(txn: &[u8]) -> Option<&[u8]> {
+    const COMPARE: u32 = 1;
+    const KEY: u32 = 3;
+    first_delimited(first_delimited(txn, COMPARE)?, KEY)
+}
+
+/// Returns the first field of a message that is no number, if it has this tag.
+fn first_delimited(mut message: &[u8], tag: u32) -> Option<&[u8]> {
+    loop {
+        let (field, value) = (decode_key(&mut message).ok()?, decode_varint(&mut message).ok()?);
+        match field {
+            (_, WireType::Varint) => {}
+            (found, WireType::LengthDelimited) if found == tag => {
+                return message.get(..value as usize);
+            }
+            _ => return None,
+        }
+    }
+}
+
+impl Iterator for Commands {
+    type Item = Result<Command, CommandError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut raw = self.raw();
+        let command = raw.next()?.and_then(|command| command.decode());
+        let passed_bytes = if command.is_ok() { raw.passed_bytes } else { self.rest.len() };
+        self.advance(passed_bytes);
+        Some(command)
+    }
+}
