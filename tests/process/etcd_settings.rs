@@ -48,7 +48,7 @@ async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
 #[tokio::test]
 async fn a_jwt_is_valid_until_it_expires_or_the_users_change() {
     let mut site = Site::new();
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     for (name, text) in [("key", key.serialize_pem()), ("public", key.public_key_pem())] {
         fs::write(site.machine.path().join(name), text.replace('\n', "\r\n")).expect("a file");
     }
@@ -85,7 +85,9 @@ async fn a_jwt_is_valid_until_it_expires_or_the_users_change() {
     ] {
         assert!(read(&issue(claims)).contains(expected), "{expected}");
     }
-    let other = rcgen::KeyPair::generate().expect("a key").public_key_pem();
+    let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .expect("a key")
+        .public_key_pem();
     fs::write(site.machine.path().join("other"), other).expect("a file");
     for (options, cause) in [
         ("priv-key=key,pub-key=other,sign-method=ES256", "does not belong"),

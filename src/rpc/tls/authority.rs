@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SerialNumber,
+    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber,
 };
 use ring::rand::{SecureRandom, SystemRandom};
 use x509_parser::extensions::GeneralName;
@@ -19,6 +19,11 @@ pub const CERTIFICATE_DAYS: u32 = 365;
 pub const CA_DAYS: u32 = 3650;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
+
+/// Creates an ECDSA key on P-256. rcgen's default is P-384, whose handshakes are several times slower.
+pub(super) fn new_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
 
 /// A certificate authority with its key.
 pub struct Authority {
@@ -44,7 +49,7 @@ impl Authority {
     /// # Errors
     /// When the system has no randomness.
     pub fn new(common_name: &str) -> Result<Authority, Error> {
-        Authority::with_key(common_name, KeyPair::generate()?, CA_DAYS)
+        Authority::with_key(common_name, new_key()?, CA_DAYS)
     }
 
     pub(super) fn with_key(common_name: &str, key: KeyPair, days: u32) -> Result<Authority, Error> {
@@ -68,7 +73,7 @@ impl Authority {
     pub fn sign(&self, common_name: &str, names: &[&str]) -> Result<(String, String), Error> {
         let hosts = names.iter().map(|name| (*name).to_owned()).collect();
         let holder = Holder { common_name: common_name.to_owned(), hosts, is_member: true };
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         Ok((self.certify(&holder, &key, CERTIFICATE_DAYS)?.pem(), key.serialize_pem()))
     }
 

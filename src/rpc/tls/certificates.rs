@@ -4,10 +4,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use rcgen::KeyPair;
-
-use super::authority::parameters;
 pub use super::authority::{Authority, CA_DAYS, CERTIFICATE_DAYS, Holder};
+use super::authority::{new_key, parameters};
 use super::config::{NamedFile, PeerRule, TlsConfig};
 use super::folders::CA_KEY;
 pub use super::folders::{CaFolder, MEMBER_FILES, certifies_host, gossip_key, holder_in};
@@ -101,7 +99,7 @@ fn exists(pair: &[PathBuf; 2]) -> bool {
 
 fn generate(pair: &[PathBuf; 2], hosts: &[String], years: u16) -> io::Result<()> {
     let params = parameters("mokv", hosts, 365 * u32::from(years)).map_err(io::Error::other)?;
-    let key = KeyPair::generate().map_err(io::Error::other)?;
+    let key = new_key().map_err(io::Error::other)?;
     let cert = params.self_signed(&key).map_err(io::Error::other)?;
     write_pair(pair, &cert.pem(), &key.serialize_pem())
 }
@@ -135,12 +133,23 @@ mod tests {
         let trusted = || fs::read(local(dir.path()).unwrap().trusted_ca.path).unwrap();
         let first = trusted();
         let (holder, _) = holder_in(dir.path()).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = new_key().unwrap();
         let expired = Authority::new("ca").unwrap().certify(&holder, &key, 0).unwrap();
         fs::write(dir.path().join("tls.crt"), expired.pem()).unwrap();
 
         assert_eq!(trusted(), first);
         assert_eq!(holder_in(dir.path()), Ok((holder, false)));
+    }
+
+    #[test]
+    fn new_keys_are_on_p256() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = local(dir.path()).unwrap();
+
+        for path in [config.key.path, dir.path().join(CA_KEY)] {
+            let key = rcgen::KeyPair::from_pem(&fs::read_to_string(path).unwrap()).unwrap();
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
     }
 
     #[test]

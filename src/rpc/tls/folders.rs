@@ -20,7 +20,7 @@ use rcgen::{Issuer, KeyPair};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tempfile::NamedTempFile;
 
-use super::authority::{Authority, Holder, random};
+use super::authority::{Authority, Holder, new_key, random};
 use super::config::{NamedFile, TlsConfig};
 use super::expiry::expires_soon;
 use super::key_ring::KeyRing;
@@ -48,7 +48,7 @@ impl CaFolder<'_> {
     pub fn create(&self, days: u32) -> Result<(), String> {
         check_absent(self.0, [CA_KEY, CA_CERT])?;
         let name = format!("{CA_NAME}{:08x}", u32::from_le_bytes(random()));
-        let authority = KeyPair::generate().and_then(|key| Authority::with_key(&name, key, days));
+        let authority = new_key().and_then(|key| Authority::with_key(&name, key, days));
         let authority = authority.map_err(about(self.0))?;
 
         write(self.0, CA_KEY, authority.issuer.key().serialize_pem())?;
@@ -75,7 +75,7 @@ impl CaFolder<'_> {
     /// Writes a new key into `folder`, with its certificate and the other files that `holder` needs.
     pub fn issue(&self, folder: &Path, holder: &Holder, days: u32) -> Result<(), String> {
         check_absent(folder, [KEY, CERT])?;
-        let key = KeyPair::generate().map_err(about(folder))?;
+        let key = new_key().map_err(about(folder))?;
         let (cert, trusted) = self.certify(holder, &key, days)?;
 
         if holder.is_member && !folder.join(GOSSIP_KEY).exists() {
