@@ -24,6 +24,12 @@ impl Hasher {
         Hasher
     }
 
+    /// Does the same, and ignores the length of those bytes too.
+    #[must_use]
+    pub fn new_with_initial_len(_before: u32, _len_bytes: u64) -> Hasher {
+        Hasher
+    }
+
     /// Ignores the bytes.
     pub fn update(&mut self, _bytes: &[u8]) {}
 
