@@ -56,7 +56,12 @@ func rolesBesideWatchers(c *cluster) job {
 	clients := connections(c.urls, watchStreams, watchStreams)
 	c.enableUsers(1)
 	asRoot := c.logIn("root")
-	openWatches(c.logIn(user(0)), clients).create(3*watchers, ofKey)
+	asUser := c.logIn(user(0))
+	// A member of etcd knows a token once it has applied the login. A watch does not wait for that, but a get does.
+	for _, client := range clients {
+		must(client.Get(asRoot, "any"))
+	}
+	openWatches(asUser, clients).create(3*watchers, ofKey)
 	return calls(40, 1, 1, func(i int) {
 		must(c.all.RoleAdd(asRoot, fmt.Sprint("role", i)))
 		time.Sleep(20 * time.Millisecond)
