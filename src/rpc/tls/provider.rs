@@ -5,21 +5,15 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, KeyProvider, ring};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
-/// Returns the algorithms of `ring`, with the cheapest key exchange first. rustls would prefer P-384, which nearly
-/// triples the CPU time of a new connection.
+/// Returns the algorithms of `ring`.
 #[must_use]
-#[expect(
-    deprecated,
-    reason = "it has no post-quantum key exchange, which would need a second library of ciphers"
-)]
 pub fn ring_provider() -> CryptoProvider {
-    CryptoProvider { kx_groups: vec![X25519, SECP256R1, SECP384R1], ..ring::default_provider() }
+    ring::default_provider()
 }
 
 /// Returns the same, for certificates of any version. The caller must compare its key and its certificate with
@@ -48,18 +42,5 @@ impl SigningKey for OpaqueKey {
 
     fn algorithm(&self) -> SignatureAlgorithm {
         self.0.algorithm()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rustls::NamedGroup;
-
-    use super::*;
-
-    #[test]
-    fn the_cheapest_key_exchange_is_preferred() {
-        let groups = Vec::from_iter(crypto_provider().kx_groups.iter().map(|group| group.name()));
-        assert_eq!(groups, [NamedGroup::X25519, NamedGroup::secp256r1, NamedGroup::secp384r1]);
     }
 }
