@@ -10,6 +10,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
@@ -25,7 +26,7 @@ use ureq::unversioned::transport::{
     TcpConnector, Transport, TransportAdapter,
 };
 
-use crate::server::{pem, ring_provider, server_verifier};
+use crate::server::{pem, server_verifier};
 
 /// The lists of CAs of Debian and of Red Hat.
 const SYSTEM_CAS: [&str; 2] =
@@ -39,7 +40,7 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
     let mut paths = given.filter(|it| !it.is_empty()).map(PathBuf::from).chain(system);
     let Some(path) = paths.next() else {
         let tls = TlsConfig::builder().root_certs(RootCerts::WebPki);
-        let tls = tls.unversioned_rustls_crypto_provider(ring_provider().into());
+        let tls = tls.unversioned_rustls_crypto_provider(default_provider().into());
         return Ok(config.tls_config(tls.build()).build().new_agent());
     };
     let bundle = pem::read(&path).map_err(|it| format!("{}: {it}", path.display()))?;
@@ -48,7 +49,7 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
 
 /// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.
 pub(super) fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Agent> {
-    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(ring_provider()));
+    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(default_provider()));
     let trusted = Vec::from_iter(CertificateDer::pem_slice_iter(bundle).flatten());
     roots.add_parsable_certificates(trusted.clone());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
@@ -218,7 +219,7 @@ mod tests {
 
     /// Returns the status of a request to a server with this certificate and key, or the error.
     fn get((certificate, key): &(String, String), bundle: &str) -> String {
-        let config = ServerConfig::builder_with_provider(ring_provider().into());
+        let config = ServerConfig::builder_with_provider(default_provider().into());
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let chain = pem::certificates(certificate.as_bytes()).unwrap();
         let config = config.with_single_cert(chain, pem::private_key(key.as_bytes()).unwrap());

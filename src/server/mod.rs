@@ -44,8 +44,7 @@ pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPoli
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{
-    NamedFile, PeerRule, TlsConfig, certificates, crypto_provider, pem, ring_provider,
-    server_verifier,
+    NamedFile, PeerRule, TlsConfig, certificates, crypto_provider, pem, server_verifier,
 };
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;

@@ -46,5 +46,5 @@ pub use config::{NamedFile, PeerRule, TlsConfig};
 pub use context::Tls;
 pub(crate) use expiry::{Lifetimes, expires_soon};
 pub(super) use key_ring::KeyRing;
-pub use provider::{crypto_provider, ring_provider};
+pub use provider::crypto_provider;
 pub use verifier::server_verifier;

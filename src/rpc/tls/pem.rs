@@ -77,7 +77,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// # Errors
 /// When the certificate is invalid, or belongs to another key.
 pub fn check_pair(pem: &[u8], key: PrivateKeyDer<'static>) -> Result<(), String> {
-    let provider = super::provider::ring_provider();
+    let provider = rustls::crypto::ring::default_provider();
     let leaf = Leaf::new(&certificates(pem)?[0]).der.into_owned();
     CertifiedKey::from_der(vec![leaf], key, &provider).map(drop).map_err(|it| explain(&it))
 }

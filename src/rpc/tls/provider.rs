@@ -10,17 +10,11 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
-/// Returns the algorithms of `ring`.
-#[must_use]
-pub fn ring_provider() -> CryptoProvider {
-    ring::default_provider()
-}
-
-/// Returns the same, for certificates of any version. The caller must compare its key and its certificate with
+/// Returns the algorithms of `ring`. The caller must compare its key and its certificate with
 /// [`check_pair`](super::pem::check_pair).
 #[must_use]
 pub fn crypto_provider() -> CryptoProvider {
-    CryptoProvider { key_provider: &OpaqueKeys, ..ring_provider() }
+    CryptoProvider { key_provider: &OpaqueKeys, ..ring::default_provider() }
 }
 
 #[derive(Debug)]

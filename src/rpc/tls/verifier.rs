@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -72,7 +74,7 @@ impl Verifier {
             allowed_hosts: config.allowed_hosts.clone(),
             revoked_serials: revoked.map_err(|error| config.crl.fault(error))?.unwrap_or_default(),
             checks_server_name: false,
-            algorithms: super::provider::ring_provider().signature_verification_algorithms,
+            algorithms: ring::default_provider().signature_verification_algorithms,
         })
     }
 

@@ -66,11 +66,7 @@ impl Security {
         let root = CertificateDer::from_pem_slice(authority.pem().as_bytes()).expect("it is PEM");
         roots.add(root).expect("an authority");
         let mut config =
-            rustls::ClientConfig::builder_with_provider(mokv::rpc::tls::ring_provider().into())
-                .with_safe_default_protocol_versions()
-                .expect("ring has all of them")
-                .with_root_certificates(roots)
-                .with_no_client_auth();
+            rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
         Security { trust, connector: Arc::new(config).into(), token: Mutex::default() }
     }

@@ -50,10 +50,7 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
     );
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(crate::rpc::tls::ring_provider().into())
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots);
+    let builder = ClientConfig::builder().with_root_certificates(roots);
     let mut anonymous = builder.clone().with_no_client_auth();
     anonymous.alpn_protocols = vec![b"http/1.1".to_vec()];
     let chain = vec![CertificateDer::from_pem_slice(&cert).unwrap()];
@@ -63,6 +60,9 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
         let socket = BufReader::new(StreamOwned::new(tls, connect(&server).socket.into_inner()));
         let mut client = Client { socket };
         client.post("kv/put", &put(0, 400_000)).success();
+        // The client also offers P-384, with which a connection costs nearly thrice the CPU time.
+        let key_exchange = client.socket.get_ref().conn.negotiated_key_exchange_group().unwrap();
+        assert_eq!(key_exchange.name(), rustls::NamedGroup::X25519);
         assert_eq!(client.post("kv/range", ALL_KEYS).success()["count"], "1");
         assert_eq!(client.post("cluster/member/remove", r#"{"ID":9}"#).failure(), failure);
         for (origin, status) in [("Origin: https://other", 200), ("Origin: http://other", 403)] {
