@@ -564,7 +564,7 @@ impl Server {
 
     /// Drains a removed server. Any other exits at once.
     fn end_with(&mut self, ending: Ending, turn: &mut Turn<'_>) {
-        let drains = matches!(ending, Ending::Removed { .. });
+        let drains = matches!(ending, Ending::Removed(_));
         self.why = Exit::Ended { ending, is_wanted: !self.is_dismissed };
         (self.is_stopping, self.is_stopped, self.is_fenced) = (true, true, !drains);
         turn.actions.extend((!drains).then(|| Action::Exit(self.why.clone())));

@@ -135,12 +135,7 @@ pub enum Action {
 pub enum Ending {
     /// It was removed from its cluster. Its log may have entries that the cluster lacks, so it may only
     /// return as a new server.
-    Removed {
-        /// No server may start in its directory again.
-        is_final: bool,
-        /// It was only silent for too long. Its process starts again, and joins this cluster.
-        rejoin: Option<Rejoin>,
-    },
+    Removed(AfterRemoval),
     /// Another cluster has replaced its own. The text is for the operator.
     Superseded(String),
     /// It is restored, and knows its cluster now. Its process starts again.
@@ -148,6 +143,19 @@ pub enum Ending {
     /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again as a new server,
     /// of this cluster if there is one.
     Blank(Option<ClusterId>),
+}
+
+/// The next step of a removed server, once it has quarantined its files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AfterRemoval {
+    /// It exits with success. If it is started again, it joins as a new server.
+    Stop,
+    /// It exits with success, and no server may start in its directory again.
+    StayOut,
+    /// It exits with a failure, so that its supervisor starts it again. Its cluster expects a server at its address.
+    Fail,
+    /// It was only silent for too long. Its process starts again, and joins this cluster.
+    Rejoin(Rejoin),
 }
 
 /// The cluster that a server has founded or found.

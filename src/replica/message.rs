@@ -41,6 +41,7 @@
 //!   31                                        AskUsage, to members that know format 4
 //!   32     a `mokv.v1.TopResponse`            Usage
 //!   33                                        TimedOut, to servers of generation 2
+//!   34     a `google.protobuf.Empty`          Replaced, to servers of generation 3
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -180,6 +181,8 @@ pub enum PeerMessage {
     Expelled,
     /// The same after the dead-server timeout. The receiver should join again as a new server.
     TimedOut,
+    /// The same if a later server has had the receiver's name and address. The receiver should exit with a failure.
+    Replaced,
     /// The settings of the sender.
     Profile(Profile),
     /// A follower forwards a tool's request, or the leader refuses it.
@@ -307,6 +310,7 @@ const FINISH: u8 = 30;
 const ASK_USAGE: u8 = 31;
 const USAGE: u8 = 32;
 const TIMED_OUT: u8 = 33;
+const REPLACED: u8 = 34;
 
 /// The other results of a checked command without puts, with their codes.
 const RESULTS: [(u8, Result<Effect, StoreError>); 10] = [
@@ -379,6 +383,7 @@ impl PeerMessage {
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Expelled => out.put_u8(EXPELLED),
             PeerMessage::TimedOut => out.put_u8(TIMED_OUT),
+            PeerMessage::Replaced => encode_protobuf(REPLACED, &(), out),
             PeerMessage::Profile(profile) => encode_protobuf(PROFILE, profile, out),
             PeerMessage::Change(change) => encode_protobuf(CHANGE, change, out),
             PeerMessage::Stay => out.put_u8(STAY),
@@ -455,6 +460,7 @@ impl PeerMessage {
             REMOVED => PeerMessage::Removed,
             EXPELLED => PeerMessage::Expelled,
             TIMED_OUT => PeerMessage::TimedOut,
+            REPLACED => Message::decode(&mut bytes).map(|()| PeerMessage::Replaced)?,
             PROFILE => decode_profile(&mut bytes)?,
             CHANGE => PeerMessage::Change(Message::decode(&mut bytes)?),
             STAY => PeerMessage::Stay,
@@ -635,6 +641,7 @@ mod tests {
                 PeerMessage::Propose(Proposal { term, origin, number, commands: "commands".into() })
             }),
             Just(PeerMessage::Removed),
+            Just(PeerMessage::Replaced),
             Just(PeerMessage::Stay),
             Just(PeerMessage::AskProgress),
             any::<bool>().prop_map(PeerMessage::Patient),

@@ -227,6 +227,13 @@ impl Peers {
         capability.is_in(format.min(self.latest_format), generation.min(self.generation))
     }
 
+    /// Returns whether [`knows`](Peers::knows) is final for a peer: its profile has arrived, or its release sends none.
+    pub(crate) fn has_named_release(&self, id: NodeId) -> bool {
+        let sends_no_profile =
+            self.format_of(id).is_some() && !self.knows(id, Capability::Profiles);
+        sends_no_profile || self.profile_of(id).is_some()
+    }
+
     /// Returns the latest format that all members know. Those that have not said count as `silent`.
     pub(crate) fn common_format(&self, configuration: &Configuration, silent: Format) -> Format {
         let known =

@@ -63,7 +63,7 @@ pub use {
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
-use crate::replica::startup::{self, Home, Refusal, Remedy};
+use crate::replica::startup::{self, AfterRemoval, Home, Refusal, Remedy};
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
@@ -193,10 +193,18 @@ fn record_ending(
         tracing::info!(archive = %files.path(quarantine).display(), "set this server's data aside");
     }
 
-    let Some(mut rejoin) = shared.rejoin().cloned() else { return Ok(()) };
-    rejoin.quarantines.extend(quarantine);
-    data_dir::restart_to_rejoin(&rejoin);
-    Err("cannot restart; start this server again, and it joins its cluster".to_owned())
+    let cause = match shared.after_removal().cloned() {
+        None | Some(AfterRemoval::Stop | AfterRemoval::StayOut) => return Ok(()),
+        Some(AfterRemoval::Fail) => {
+            "a later server has had this name and address, as after a start without the data volume"
+        }
+        Some(AfterRemoval::Rejoin(mut rejoin)) => {
+            rejoin.quarantines.extend(quarantine);
+            data_dir::restart_to_rejoin(&rejoin);
+            "cannot restart"
+        }
+    };
+    Err(format!("{cause}; start this server again, and it joins its cluster"))
 }
 
 /// Logs the warnings among the checks, and returns their failures.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::replica::startup::{Ending, Rejoin};
+use crate::replica::startup::{AfterRemoval, Ending};
 use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
 use crate::service::Probe;
 use crate::types::Revision;
@@ -63,12 +63,10 @@ impl Shared {
         self.phases[phase as usize].is_cancelled()
     }
 
-    /// Returns the cluster that this process joins again after its drain.
-    pub(super) fn rejoin(&self) -> Option<&Rejoin> {
+    /// Returns the next step of a removed server after its drain. There is none if a signal has asked it to end.
+    pub(super) fn after_removal(&self) -> Option<&AfterRemoval> {
         match self.ending.get()? {
-            Ending::Removed { rejoin, .. } if !self.is_signalled.load(Ordering::Relaxed) => {
-                rejoin.as_ref()
-            }
+            Ending::Removed(after) if !self.is_signalled.load(Ordering::Relaxed) => Some(after),
             _ => None,
         }
     }

@@ -29,6 +29,7 @@ const RELEASES: &[Release] = &[
     Release { version: "0.7.0", format: Format(4), generation: 1 },
     Release { version: "0.8.0", format: Format(4), generation: 2 },
     Release { version: "0.9.0", format: Format(4), generation: 2 },
+    Release { version: "0.10.0", format: Format(4), generation: 3 },
 ];
 
 impl Release {
@@ -83,6 +84,8 @@ pub enum Capability {
     Usage,
     /// A server joins again after `TimedOut`.
     Rejoining,
+    /// A server exits with a failure after `Replaced`.
+    Replacement,
 }
 
 impl Capability {
@@ -95,6 +98,7 @@ impl Capability {
             }
             Capability::Usage => (Format(4), 0),
             Capability::Rejoining => (Format(4), 2),
+            Capability::Replacement => (Format(4), 3),
         }
     }
 
@@ -142,6 +146,7 @@ mod tests {
                 }
                 Capability::Usage => "0.4.0",
                 Capability::Rejoining => "0.8.0",
+                Capability::Replacement => "0.10.0",
             };
             let first = RELEASES.iter().rposition(|release| release.version == version);
             let first = first.expect("the release has a row");

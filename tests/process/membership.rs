@@ -198,6 +198,34 @@ async fn a_dead_member_is_removed_by_its_name() {
 }
 
 #[tokio::test]
+async fn a_member_that_was_replaced_while_its_volume_was_missing_fails_once_and_joins() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.client().set("key", "value").await.expect("a write");
+    let old = cluster.status(2).await.expect("it answers").node_id;
+    let (dir, volume) = (cluster.nodes[2].data_dir.clone(), cluster.directory().join("volume"));
+
+    cluster.stop(2, Signal::TERM).await;
+    fs::rename(&dir, &volume).expect("the volume can be moved");
+    cluster.start_node(2);
+    cluster.wait_until_ready().await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+
+    cluster.stop(2, Signal::TERM).await;
+    fs::remove_dir_all(&dir).expect("the server has made a directory");
+    fs::rename(&volume, &dir).expect("the volume can be moved");
+    cluster.start_node(2);
+    let mut process = cluster.take_process(2);
+    assert_eq!(poll::until_exit(&mut process, READY_LIMIT).await.code(), Some(1));
+    assert!(process.output().contains("a start without the data volume"), "{}", process.output());
+
+    cluster.start_node(2);
+    cluster.wait_until_ready().await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    assert_eq!(cluster.status(2).await.expect("it answers").keys, 1);
+    assert!(dir.join(format!("left-{old}")).exists(), "the old data stays");
+}
+
+#[tokio::test]
 async fn a_member_stays_when_the_client_that_asked_it_to_leave_is_gone() {
     const GIVEN_UP: &str = "removal not finished in time";
     let mut cluster = Cluster::start(3).await;

@@ -38,6 +38,7 @@ fn needed_for(message: &PeerMessage) -> Option<Capability> {
         Expelled => Some(Capability::Expulsion),
         AskUsage => Some(Capability::Usage),
         TimedOut => Some(Capability::Rejoining),
+        Replaced => Some(Capability::Replacement),
         // A displaced server sends its profile before it knows the peer's release.
         Profile(_) => None,
         // These are answers, or depend on a format, or every release knows them.

@@ -32,6 +32,7 @@ mod speeds;
 mod successors;
 mod supervised;
 mod upgrade;
+mod volumes;
 mod work;
 
 use std::collections::BTreeSet;

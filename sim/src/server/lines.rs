@@ -89,6 +89,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Removed
         | PeerMessage::Expelled
         | PeerMessage::TimedOut
+        | PeerMessage::Replaced
         | PeerMessage::Profile(_)
         | PeerMessage::Change(_)
         | PeerMessage::LogRoom(_) => format!("{message:?}"),

@@ -7,7 +7,9 @@ use crate::host::{Asking, Host, Process, Start};
 use crate::invariants::{Seen, of_copy};
 use crate::server::Input;
 use crate::violation::Property;
-use mokv::replica::startup::{self, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup};
+use mokv::replica::startup::{
+    self, AfterRemoval, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup,
+};
 use mokv::replica::{self, DiskQueue};
 use mokv::storage::Storage;
 use mokv::types::{ClusterId, Index, StateReply, host_and_port};
@@ -314,18 +316,18 @@ impl World {
         let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending, segment_bytes));
         let quarantine = result.and_then(Result::ok);
         let is_recorded = quarantine.is_some();
-        if is_recorded && matches!(ending, Ending::Removed { .. } | Ending::Blank(_)) {
+        if is_recorded && matches!(ending, Ending::Removed(_) | Ending::Blank(_)) {
             self.forget_server(at);
         }
         match ending {
-            Ending::Removed { .. } if is_wanted => return self.hosts[at].is_retired = true,
+            Ending::Removed(_) if is_wanted => return self.hosts[at].is_retired = true,
             Ending::Superseded(_) => self.watch.is_fenced(id),
             Ending::Blank(_) => self.watch.counts.add(Seen::Blank),
-            Ending::Removed { .. } | Ending::Founded(_) => {}
+            Ending::Removed(_) | Ending::Founded(_) => {}
         }
         match ending {
             Ending::Founded(_) | Ending::Blank(_) if is_recorded => self.restart(at, None),
-            Ending::Removed { rejoin: Some(rejoin), .. } if is_recorded => {
+            Ending::Removed(AfterRemoval::Rejoin(rejoin)) if is_recorded => {
                 self.watch.counts.add(Seen::Rejoin);
                 self.hosts[at]
                     .rejoin
@@ -335,7 +337,8 @@ impl World {
                 self.restart(at, None);
             }
             // The process exits with 0, so the packaged unit leaves it stopped.
-            Ending::Removed { .. } if is_recorded && self.lacks_operator => {}
+            Ending::Removed(AfterRemoval::Stop | AfterRemoval::StayOut)
+                if is_recorded && self.lacks_operator => {}
             _ => self.start_later(at),
         }
     }

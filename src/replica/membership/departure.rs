@@ -11,6 +11,10 @@
 //! new server, unless another member has its name before it is admitted. It deletes its old files once it has caught up
 //! with the same cluster. Any other removed server stops, and keeps them.
 //!
+//! A machine that boots without its volume starts an empty server, which replaces the member. When the volume is back, so
+//! is the removed server. It has the address of its replacement, which therefore cannot run. So this server exits with a
+//! failure, and its supervisor starts a third one, which takes that place.
+//!
 //! A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
 //!
@@ -29,7 +33,7 @@ use super::scope::{Effect, Scope};
 use super::view::{LeaveRequest, follows};
 use crate::gossip::{Gossip, State};
 use crate::raft::{Fitness, Raft, Rank, TransferError};
-use crate::replica::action::{Action, Ending, Event};
+use crate::replica::action::{Action, AfterRemoval, Ending, Event};
 use crate::replica::advice::Caveat;
 use crate::replica::config::{MAX_MEMBERS, Rejoin};
 use crate::replica::message::PeerMessage;
@@ -75,20 +79,25 @@ enum Departure {
 /// The way in which a server was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// It has left, an operator has removed it, or another member has its name.
+    /// It has left, an operator has removed it, or a member at another address has its name.
     Deliberate,
     /// By `MemberRemove`.
     Expelled,
     /// For its silence alone.
     TimedOut,
+    /// In any way, but a later server has had its name and its address, and was not removed on purpose.
+    Replaced,
 }
 
 impl Removal {
     fn of<R>(id: NodeId, cx: &Scope<'_, R>) -> Removal {
-        if cx.applied.roster.expelled.contains(&id.0) {
-            Removal::Expelled
-        } else if cx.applied.roster.has_timed_out(id) && !has_namesake(id, cx) {
+        let knows_replacement = id == cx.id() || cx.peers.knows(id, Capability::Replacement);
+        if cx.applied.roster.has_timed_out(id) && !has_namesake(id, cx) {
             Removal::TimedOut
+        } else if knows_replacement && has_heir_in_place(id, cx) {
+            Removal::Replaced
+        } else if cx.applied.roster.expelled.contains(&id.0) {
+            Removal::Expelled
         } else {
             Removal::Deliberate
         }
@@ -343,27 +352,34 @@ impl Departures {
             return;
         }
         let is_wanted = self.leaving.contains_key(&cx.id());
-        let rejoins = removal == Removal::TimedOut && !is_wanted && !self.is_stopping();
+        let may_return = !is_wanted && !self.is_stopping();
         self.own = Departure::Removed;
 
-        let mut rejoin = None;
-        let is_final = removal == Removal::Expelled && cx.config.profile.is_managed;
-        if rejoins && let Some(cluster) = cx.cluster {
-            let peers = cx
-                .gossip
-                .members()
-                .filter(|peer| peer.state.is_live() && cx.peers.has_link(peer.id));
-            let seeds = peers.take(MAX_MEMBERS).map(|peer| peer.peer_addr.clone()).collect();
-            let quarantines = self.outdated_quarantines(cx).unwrap_or_default();
-            rejoin = Some(Rejoin { cluster, seeds, quarantines });
-            cx.output.event(Event::TimedOut);
-        } else if !is_final && !is_wanted {
-            cx.output.event(Event::Removed);
+        let after = match (removal, cx.cluster) {
+            (Removal::TimedOut, Some(cluster)) if may_return => {
+                let peers = cx
+                    .gossip
+                    .members()
+                    .filter(|peer| peer.state.is_live() && cx.peers.has_link(peer.id));
+                let seeds = peers.take(MAX_MEMBERS).map(|peer| peer.peer_addr.clone()).collect();
+                let quarantines = self.outdated_quarantines(cx).unwrap_or_default();
+                AfterRemoval::Rejoin(Rejoin { cluster, seeds, quarantines })
+            }
+            (Removal::Replaced, _) if may_return => AfterRemoval::Fail,
+            (Removal::Expelled, _) if cx.config.profile.is_managed => AfterRemoval::StayOut,
+            _ => AfterRemoval::Stop,
+        };
+        match after {
+            AfterRemoval::Rejoin(_) => cx.output.event(Event::TimedOut),
+            AfterRemoval::Stop | AfterRemoval::Fail if !is_wanted => {
+                cx.output.event(Event::Removed)
+            }
+            _ => {}
         }
 
         cx.gossip.leave(cx.now_ms);
         cx.effects.push(Effect::FailRequests);
-        cx.output.push(Action::End(Ending::Removed { is_final, rejoin }));
+        cx.output.push(Action::End(Ending::Removed(after)));
     }
 }
 
@@ -429,6 +445,24 @@ fn has_namesake<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     })
 }
 
+/// Returns whether the last server with the name of a removed one has had its address too, and is still a member or was
+/// removed for its silence. The log keeps no name of a removed member, so that is known only until gossip forgets it.
+fn has_heir_in_place<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
+    let Some(server) = cx.gossip.member(id) else { return false };
+    let configuration = cx.raft.configuration();
+    if has_namesake(id, cx) {
+        return configuration.members.iter().any(|(other, member)| {
+            member.name == server.name && !configuration.has_elsewhere(*other, &server.peer_addr)
+        });
+    }
+
+    let removed = configuration.removed.iter().rev().filter_map(|id| cx.gossip.member(*id));
+    let mut later = removed.take_while(|other| other.id != id);
+    later.find(|other| other.name == server.name).is_some_and(|heir| {
+        heir.peer_addr == server.peer_addr && configuration.roster.has_timed_out(heir.id)
+    })
+}
+
 /// Returns whether a server has started again by itself, and another has taken its name meanwhile.
 fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     cx.peers.profile_of(id).is_some_and(|profile| profile.is_rejoining)
@@ -438,15 +472,18 @@ fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
 }
 
 fn send_removal_notice<R>(to: NodeId, cx: &mut Scope<'_, R>) {
-    let notice = match (Removal::of(to, cx), cx.peers.profile_of(to)) {
-        (Removal::Expelled, _) if cx.peers.knows(to, Capability::Expulsion) => {
-            PeerMessage::Expelled
-        }
-        (Removal::TimedOut, _) if cx.peers.knows(to, Capability::Rejoining) => {
-            PeerMessage::TimedOut
-        }
-        // Its release is not known yet. The notice is repeated.
-        (Removal::TimedOut, None) => return,
+    // A plain notice would stop a server for good that is to return. The notice is repeated.
+    let removal = Removal::of(to, cx);
+    if (removal == Removal::TimedOut || has_heir_in_place(to, cx))
+        && !cx.peers.has_named_release(to)
+    {
+        return;
+    }
+
+    let notice = match removal {
+        Removal::Expelled if cx.peers.knows(to, Capability::Expulsion) => PeerMessage::Expelled,
+        Removal::TimedOut if cx.peers.knows(to, Capability::Rejoining) => PeerMessage::TimedOut,
+        Removal::Replaced => PeerMessage::Replaced,
         _ => PeerMessage::Removed,
     };
     cx.output.send(to, notice);

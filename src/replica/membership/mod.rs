@@ -227,6 +227,7 @@ impl Membership {
             PeerMessage::Removed => departures.removal_received(from, Removal::Deliberate, cx),
             PeerMessage::Expelled => departures.removal_received(from, Removal::Expelled, cx),
             PeerMessage::TimedOut => departures.removal_received(from, Removal::TimedOut, cx),
+            PeerMessage::Replaced => departures.removal_received(from, Removal::Replaced, cx),
             PeerMessage::Change(change) => self.seating.received(from, change, departures, cx),
             // If a forwarded request is refused, it times out at the follower.
             PeerMessage::Remove { term, id, is_forced } if leads(term) => {

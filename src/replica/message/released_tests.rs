@@ -126,6 +126,7 @@ fn each_peer_message_has_its_released_bytes() {
         Change(change) => "15 0802 11 #1 1a01 'p 21 #4 2805",
         Expelled => "16",
         TimedOut => "21",
+        Replaced => "22",
         AskHash(1) => "18 0801",
         Hash(StoreHash { index: 1, hash: Some(2), is_damaged: true }) => "19 0801 11 #2 1801",
         Verdict(HashVerdict { index: 1, agreed: Some(3), alarm: 2 }) => "1a 0801 11 #3 1802",

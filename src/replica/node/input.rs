@@ -120,14 +120,13 @@ impl<R> Replica<R> {
             | PeerMessage::Removed
             | PeerMessage::Expelled
             | PeerMessage::TimedOut
+            | PeerMessage::Replaced
             | PeerMessage::Change(_) => {
                 self.with_membership(now_ms, |membership, cx| membership.message(from, message, cx))
             }
             PeerMessage::Profile(profile) => self.peers.profile_received(from, profile),
             PeerMessage::LogRoom(room) => room_received(&mut self.peers, from, room, now_ms),
-            PeerMessage::Alarms(alarms) if is_from_leader => {
-                self.capacity.alarms_received(alarms, now_ms)
-            }
+            PeerMessage::Alarms(it) if is_from_leader => self.capacity.alarms_received(it, now_ms),
             PeerMessage::AskProgress if is_leader => {
                 let members = self.peers.led_progress(&self.raft, now_ms);
                 self.output.send(from, PeerMessage::Progress(members));

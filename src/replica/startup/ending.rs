@@ -7,7 +7,7 @@ use super::layout::{self, Home};
 use super::stage::{Successor, guard};
 use super::switch::{move_to_quarantine, unused_quarantine};
 use crate::prng::Prng;
-use crate::replica::action::Ending;
+use crate::replica::action::{AfterRemoval, Ending};
 use crate::storage::{FileName, Identity};
 use crate::types::NodeId;
 
@@ -24,11 +24,11 @@ pub fn end(
     segment_bytes: u64,
 ) -> io::Result<Option<String>> {
     match ending.clone() {
-        Ending::Removed { is_final, rejoin } => {
-            if is_final {
-                files.set(layout::EXPELLED)?;
-            } else if rejoin.is_some() {
-                remove_surplus(files, home)?;
+        Ending::Removed(after) => {
+            match after {
+                AfterRemoval::Stop => {}
+                AfterRemoval::StayOut => files.set(layout::EXPELLED)?,
+                AfterRemoval::Fail | AfterRemoval::Rejoin(_) => remove_surplus(files, home)?,
             }
             let quarantine = unused_quarantine(files, node)?;
             return move_to_quarantine(files, home, quarantine).map(Some);

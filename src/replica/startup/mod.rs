@@ -49,7 +49,7 @@ mod state;
 mod switch;
 mod table;
 
-pub use super::action::{Ending, Founded};
+pub use super::action::{AfterRemoval, Ending, Founded};
 pub use super::config::{Rejoin, Restored};
 pub use address::{Advertised, Listing, Lookup, PeerSettings};
 pub use decision::{Decision, import_bytes};

@@ -14,7 +14,7 @@ use super::common::Common;
 use super::contact::Contact;
 use super::mesh::Mesh;
 use crate::raft;
-use crate::replica::startup::{self, Ending, Home};
+use crate::replica::startup::{self, AfterRemoval, Ending, Home};
 use crate::replica::{Action, DiskQueue, FileRead, Input, PeerMessage, Replica, Seeds};
 use crate::rpc::client::Router;
 use crate::rpc::lookup;
@@ -348,8 +348,8 @@ impl Driver {
     /// Drains a removed server. Any other ends at once, and starts again unless it is superseded.
     fn end(&self, ending: Ending) {
         let shared = &self.common.shared;
-        if let Ending::Removed { rejoin, .. } = &ending {
-            if rejoin.is_none() {
+        if let Ending::Removed(after) = &ending {
+            if !matches!(after, AfterRemoval::Rejoin(_)) {
                 // Start scripts wait for these words of etcd.
                 let error = "the member has been permanently removed from the cluster";
                 tracing::warn!(error, "this server was removed from its cluster");

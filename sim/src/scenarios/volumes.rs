@@ -1,0 +1,193 @@
+//! Scenarios in which a machine boots without its volume, and later with it. No operator starts a server that has
+//! exited with success.
+
+use super::cluster::{Cluster, DEAD_AFTER_MS};
+use super::recovery::SAVED;
+use crate::disk::Image;
+use crate::plan::Founding;
+use mokv::types::NodeId;
+
+/// The files of a server, while they are not mounted.
+struct Volume(Image, NodeId);
+
+impl Cluster {
+    fn unattended(size: usize, founding: Founding) -> Cluster {
+        let mut cluster = Cluster::with_key(size, founding, 0);
+        cluster.world.lacks_operator = true;
+        cluster
+    }
+
+    /// Stops a server, and leaves its machine with an empty directory.
+    fn unmount(&mut self, at: usize) -> Volume {
+        self.stop(at);
+        let volume = Volume(self.world.hosts[at].disk.copy(), self.id(at));
+        self.world.wipe(at);
+        volume
+    }
+
+    /// Starts a machine that has an empty directory with these files.
+    fn boot_with(&mut self, at: usize, Volume(image, id): Volume) {
+        self.world.hosts[at].disk.paste(&image);
+        self.world.hosts[at].identity = Some(id);
+        self.start(at);
+    }
+
+    /// Lets an empty server replace the member of a machine, and returns the files of that member.
+    fn boot_without_volume(&mut self, at: usize) -> Volume {
+        let volume = self.unmount(at);
+        self.start(at);
+        self.until_removed(volume.1);
+        assert_eq!(self.served(at), SAVED);
+        volume
+    }
+
+    fn until_removed(&mut self, id: NodeId) {
+        self.run_until("it is removed", |cluster| {
+            let Some(leader) = cluster.world.leader() else { return false };
+            let status = cluster.replica(leader).raft().status();
+            !status.has_pending_change && status.configuration.has_removed(id)
+        });
+    }
+
+    /// Removes a stopped member, as `mokv remove` does.
+    fn remove_dead(&mut self, id: NodeId) {
+        self.world.watch.may_go(id);
+        self.run_for(15_000);
+        let asked = self.tell(self.leader(), |replica, now_ms| replica.remove(id, true, now_ms));
+        assert_eq!(asked, Ok(false));
+        self.until_removed(id);
+    }
+
+    /// Starts a machine with the files of a removed server, and returns whether it serves again by itself.
+    fn returns_with(&mut self, at: usize, volume: Volume) -> bool {
+        let old = volume.1;
+        self.boot_with(at, volume);
+        self.run_until("it ends", |cluster| cluster.world.hosts[at].identity != Some(old));
+        self.run_for(10_000);
+        if self.world.hosts[at].is_down() {
+            return false;
+        }
+
+        assert_eq!(self.served(at), SAVED);
+        self.run_for(5_000);
+        assert!(self.has_file(at, &format!("left-{old}/wal-")), "the old data stays");
+        true
+    }
+}
+
+#[test]
+fn a_member_serves_again_after_each_start_without_its_volume() {
+    for founding in [Founding::One, Founding::Together, Founding::Majority] {
+        let mut cluster = Cluster::unattended(3, founding);
+        let volume = cluster.boot_without_volume(0);
+        let root_disk = cluster.unmount(0);
+        assert!(cluster.returns_with(0, volume), "{founding:?}");
+
+        // The second time, the root disk has the files of the first replacement.
+        let volume = cluster.unmount(0);
+        assert!(cluster.returns_with(0, root_disk), "{founding:?}");
+        cluster.unmount(0);
+        assert!(cluster.returns_with(0, volume), "{founding:?}");
+        assert_eq!((cluster.voters(), cluster.voter_count()), (vec![0, 1, 2], 3));
+    }
+}
+
+#[test]
+fn a_standby_serves_again_after_a_start_without_its_volume() {
+    let mut cluster = Cluster::planned(3, |plan| {
+        plan.founding = Founding::Together;
+        plan.non_voters = 1;
+    });
+    (0..4).for_each(|at| _ = cluster.served(at));
+    cluster.write(0, 0);
+    cluster.world.lacks_operator = true;
+
+    let volume = cluster.boot_without_volume(3);
+    cluster.unmount(3);
+    assert!(cluster.returns_with(3, volume));
+    assert_eq!(cluster.voters(), [0, 1, 2]);
+}
+
+#[test]
+fn a_member_whose_replacement_has_no_vote_yet_goes_on() {
+    let mut cluster = Cluster::unattended(3, Founding::Together);
+    let at = cluster.followers()[0];
+    let volume = cluster.unmount(at);
+    let id = volume.1;
+    cluster.start(at);
+    cluster.step_until(|cluster| cluster.replica(cluster.leader()).servers().len() == 4);
+
+    cluster.unmount(at);
+    cluster.boot_with(at, volume);
+    cluster.run_for(DEAD_AFTER_MS);
+    assert_eq!((cluster.served(at), cluster.id(at)), (SAVED, id));
+}
+
+#[test]
+fn a_removal_before_the_start_without_the_volume_does_not_keep_the_member_down() {
+    for is_by_timeout in [false, true] {
+        let mut cluster = Cluster::unattended(4, Founding::Together);
+        let volume = cluster.unmount(3);
+        if is_by_timeout {
+            cluster.until_removed(volume.1);
+        } else {
+            cluster.remove_dead(volume.1);
+        }
+
+        cluster.start(3);
+        cluster.served(3);
+        cluster.unmount(3);
+        assert!(cluster.returns_with(3, volume), "{is_by_timeout}");
+    }
+}
+
+#[test]
+fn a_member_returns_after_the_timeout_has_removed_its_replacement_but_not_after_an_operator_has() {
+    for is_by_timeout in [false, true] {
+        let mut cluster = Cluster::unattended(4, Founding::Together);
+        let volume = cluster.boot_without_volume(3);
+        let Volume(_, replacement) = cluster.unmount(3);
+        if is_by_timeout {
+            cluster.until_removed(replacement);
+        } else {
+            cluster.remove_dead(replacement);
+        }
+
+        // No process that has seen the replacement is left.
+        for at in 0..3 {
+            cluster.restart(at);
+            cluster.served(at);
+        }
+        assert_eq!(cluster.returns_with(3, volume), is_by_timeout);
+    }
+}
+
+#[test]
+fn a_member_whose_replacement_had_another_address_stays_down() {
+    let mut cluster = Cluster::unattended(3, Founding::Together);
+    let volume = cluster.unmount(2);
+    let heir = cluster.world.add_host().expect("there is room for a machine");
+    cluster.world.hosts[heir].named_after = Some(2);
+    cluster.until_removed(volume.1);
+
+    cluster.stop(heir);
+    assert!(!cluster.returns_with(2, volume));
+}
+
+#[test]
+fn a_member_stays_down_as_before_if_it_or_the_leader_has_the_previous_release() {
+    for (earlier, returns) in [(2, false), (0, false), (1, true)] {
+        let mut cluster = Cluster::planned(3, |plan| plan.founding = Founding::Together);
+        cluster.world.hosts[earlier].generation = 2;
+        let mut cluster = cluster.settle();
+        cluster.world.lacks_operator = true;
+        cluster.write(0, 0);
+
+        let volume = cluster.boot_without_volume(2);
+        if cluster.leader() != 0 {
+            cluster.transfer(cluster.leader(), 0);
+        }
+        cluster.unmount(2);
+        assert_eq!(cluster.returns_with(2, volume), returns, "n{} is earlier", earlier + 1);
+    }
+}
