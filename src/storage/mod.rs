@@ -53,7 +53,9 @@ pub use crash_disk::{CrashDisk, Replaced, SECTOR_BYTES};
 pub use data_dir::{Space, Storage};
 pub use identity::Identity;
 pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource, UNREADABLE};
-pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, entries_in, file_versions};
+pub use recovery::{
+    Damage, Recovered, RecoveryError, RecoveryReport, entries_in, file_versions, verify,
+};
 pub use salvage::{Finding, Remains, Salvage, read_identity, remains, salvage};
 pub use scrub::Scrub;
 pub use snapshot::{

@@ -26,8 +26,8 @@ use super::data_dir::{Snapshots, Storage};
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
-use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
-use super::wal::{self, Extent, Replay, SegmentId};
+use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError, read_snapshot};
+use super::wal::{self, Extent, Replay, SEGMENT_BYTES, SegmentId};
 use super::{acceptor, end_mark, hard_state};
 use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog, Term};
 
@@ -273,6 +273,18 @@ pub enum Damage {
     /// A block's entries leave a gap after those before it.
     #[error("a block's entries don't join those before it")]
     Gap,
+}
+
+/// Reads all files that a start needs, and changes nothing. Returns `None` if no server has ever started there.
+///
+/// # Errors
+/// When the log, the newest snapshot or a small file is missing, damaged or unreadable.
+pub fn verify(disk: &impl Disk) -> Result<Option<RecoveryReport>, RecoveryError> {
+    let Some(found) = recover(disk, SEGMENT_BYTES)? else { return Ok(None) };
+    if let Some(meta) = found.snapshot {
+        read_snapshot(disk, FileName::Snapshot(meta.index), drop)?;
+    }
+    Ok(Some(found.report))
 }
 
 /// Recovers a data directory. Returns `None` if no server has ever started in it.

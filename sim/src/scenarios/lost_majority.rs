@@ -8,6 +8,7 @@ use crate::plan::Founding;
 use crate::world::recovery::BUMP;
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Objection, RecoveryPlan};
+use mokv::storage::{BLOCK_BYTES, FileName};
 use mokv::types::Revision;
 
 impl Cluster {
@@ -32,6 +33,19 @@ impl Cluster {
             cluster.world.hosts[at].outcome.is_some() && cluster.runs(at)
         });
         self.world.hosts[at].outcome.clone().expect("it has restarted")
+    }
+
+    /// Returns the snapshots and spares of a machine, in its quarantine or else at the top.
+    fn large_files(&self, at: usize, is_quarantined: bool) -> Vec<FileName> {
+        let paths = self.world.hosts[at].disk.paths();
+        let names = paths.iter().filter_map(|path| match is_quarantined {
+            true => Some(path.strip_prefix("left-")?.split_once('/')?.1),
+            false => Some(path.as_str()),
+        });
+        let is_large = |file: &FileName| matches!(file, FileName::Snapshot(_) | FileName::Spare(_));
+        let mut files = Vec::from_iter(names.filter_map(FileName::parse).filter(is_large));
+        files.sort_by_key(FileName::to_string);
+        files
     }
 
     fn recover_by_command(&mut self, at: usize) -> Revision {
@@ -85,6 +99,36 @@ fn of_two_survivors_the_newer_is_recovered_and_the_other_rejoins() {
     assert!(cluster.has_file(0, "left-"));
     let now_ms = cluster.world.hosts[1].clock.steady_ms(cluster.world.now_us);
     assert_eq!(cluster.replica(1).neighbours(now_ms).count(), 0, "the old cluster is gone");
+}
+
+#[test]
+fn a_quarantine_keeps_no_spare_and_the_older_snapshot_only_beside_damage() {
+    let mut cluster = Cluster::planned(3, |plan| {
+        plan.founding = Founding::Together;
+        (plan.segment_bytes, plan.snapshot_log_bytes, plan.value_bytes) =
+            (32 << 10, 64 << 10, 8 << 10);
+    })
+    .settle();
+    cluster.world.is_fragile = true;
+    (0..100).for_each(|_| _ = cluster.write(0, 0));
+    cluster.run_for(1_000);
+    (1..3).for_each(|at| cluster.stop(at));
+    let [forced, intact, damaged] = [0, 1, 2].map(|at| match cluster.large_files(at, false)[..] {
+        [older @ FileName::Snapshot(_), newest @ FileName::Snapshot(_), FileName::Spare(_), ..] => {
+            [older, newest]
+        }
+        ref files => panic!("n{} has {files:?}", at + 1),
+    });
+
+    cluster.recover_by_command(0);
+    cluster.served(0);
+    assert_eq!(cluster.large_files(0, true), forced[1..]);
+
+    // The header is intact, so only a read of the whole file finds this.
+    cluster.world.hosts[2].disk.flip(damaged[1], 2 * BLOCK_BYTES);
+    assert!(cluster.world.rejoin(1) && cluster.world.rejoin(2));
+    assert_eq!(cluster.large_files(1, true), intact[1..]);
+    assert_eq!(cluster.large_files(2, true), damaged);
 }
 
 #[test]

@@ -5,10 +5,10 @@ use std::io;
 use super::files::{Durable, Files};
 use super::layout::{self, Home};
 use super::stage::{Successor, guard};
-use super::switch::{move_to_quarantine, unused_quarantine};
+use super::switch::{move_to_quarantine, remove_surplus, unused_quarantine};
 use crate::prng::Prng;
 use crate::replica::action::{AfterRemoval, Ending};
-use crate::storage::{FileName, Identity};
+use crate::storage::Identity;
 use crate::types::NodeId;
 
 /// Records the ending of the server `node`, which writes no more. Returns the quarantine with its data, if it
@@ -48,29 +48,6 @@ pub fn end(
         }
     }
     Ok(None)
-}
-
-/// Removes the files that no recovery reads: spare segments, unfinished snapshots and the older one. A member keeps
-/// room for one more snapshot beside the rest, so the next server's copy then fits beside the quarantine.
-fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<()> {
-    // The newest snapshot may have got its name just before the end.
-    files.sync(home.dir())?;
-
-    let names = files.names(home.dir())?;
-    let found = names.iter().filter_map(|name| FileName::parse(name));
-    for file in found.clone() {
-        let is_surplus = match file {
-            FileName::Spare(_) | FileName::SnapshotTemp(..) => true,
-            FileName::Snapshot(index) => found
-                .clone()
-                .any(|other| matches!(other, FileName::Snapshot(later) if later > index)),
-            _ => false,
-        };
-        if is_surplus {
-            files.clear(&home.path(&file.to_string()))?;
-        }
-    }
-    Ok(())
 }
 
 /// Refuses later starts with this text, or with none if the disk is full.

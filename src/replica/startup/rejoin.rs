@@ -11,7 +11,7 @@ use super::files::{Durable, Files, Folder};
 use super::layout::{self, Home};
 use super::refusal::Refusal;
 use super::state::{DirState, Directory};
-use super::switch::{finish_quarantine, move_to_quarantine, unused_quarantine};
+use super::switch::{finish_quarantine, move_to_quarantine, remove_surplus, unused_quarantine};
 use crate::storage::{Identity, remains};
 use crate::types::{ClusterId, Member, NodeId, ServerInfo, StateReply, StateRequest};
 
@@ -71,6 +71,7 @@ impl FormerMember {
     /// # Errors
     /// When the directory cannot be written. The command can be repeated.
     pub fn move_to_quarantine(self, files: &mut impl Files) -> io::Result<String> {
+        remove_surplus(files, self.home)?;
         let quarantine = unused_quarantine(files, self.node)?;
         let path = move_to_quarantine(files, self.home, quarantine)?;
         FormerMember::finish(files)?;

@@ -10,8 +10,9 @@
 
 use std::io;
 
-use super::files::{Durable, FileOp, Files, join};
+use super::files::{Durable, FileOp, Files, Folder, join};
 use super::layout::{self, Home, Quarantine, is_data, is_of_storage};
+use crate::storage::{FileName, verify};
 use crate::types::NodeId;
 
 /// Returns the quarantine for the files of a server that has left. It is never one that has files
@@ -26,6 +27,34 @@ pub(super) fn unused_quarantine(files: &impl Files, mut node: NodeId) -> io::Res
         node = NodeId(node.0.wrapping_add(1));
     }
     Ok(Quarantine::Left(node))
+}
+
+/// Removes the files that no recovery reads: spare segments, unfinished snapshots and the older one. A member keeps
+/// room for one more snapshot beside the rest, so the next server's copy then fits beside the quarantine.
+///
+/// The quarantine may be the last copy of some writes. If its newest snapshot or its log is damaged, a salvage may need
+/// the older snapshot, so that stays.
+pub(super) fn remove_surplus(files: &mut impl Files, home: Home) -> io::Result<()> {
+    // The newest snapshot may have got its name just before the end.
+    files.sync(home.dir())?;
+
+    let (mut surplus, mut snapshots) = (Vec::new(), Vec::new());
+    for file in files.names(home.dir())?.iter().filter_map(|name| FileName::parse(name)) {
+        match file {
+            FileName::Spare(_) | FileName::SnapshotTemp(..) => surplus.push(file),
+            FileName::Snapshot(index) => snapshots.push(index),
+            _ => {}
+        }
+    }
+
+    snapshots.sort_unstable();
+    if let [older @ .., _newest] = &snapshots[..]
+        && !older.is_empty()
+        && let Ok(Some(_)) = verify(&Folder(&*files, home.dir()))
+    {
+        surplus.extend(older.iter().copied().map(FileName::Snapshot));
+    }
+    surplus.iter().try_for_each(|file| files.clear(&home.path(&file.to_string())))
 }
 
 /// Moves the files of storage into a quarantine, and returns its path.
@@ -95,7 +124,11 @@ fn retire(
 ) -> io::Result<Option<Quarantine>> {
     let has_data = files.names(home.dir())?.iter().any(|name| is_data(name));
     let quarantine = quarantine.filter(|_| has_data);
-    quarantine.map(|quarantine| move_to_quarantine(files, home, quarantine)).transpose()?;
+    if let Some(quarantine) = quarantine {
+        remove_surplus(files, home)?;
+        move_to_quarantine(files, home, quarantine)?;
+    }
+
     let marks = [layout::RESTORED, layout::FOUNDED, layout::SUPERSEDED, layout::FORCED_BACKUP];
     let is_old = |name: &String| is_of_storage(name) || marks.contains(&name.as_str());
     for name in files.names(home.dir())?.into_iter().filter(is_old) {

@@ -9,10 +9,7 @@ use super::{Check, Outcome};
 use crate::backup::archive;
 use crate::server::data_dir;
 use crate::server::disk::StdDisk;
-use crate::storage::{
-    FileName, RecoveryError, SEGMENT_BYTES, SNAPSHOT_VERSION, Storage, WAL_VERSION, file_versions,
-    read_snapshot,
-};
+use crate::storage::{self, FileName, RecoveryError, SNAPSHOT_VERSION, WAL_VERSION, file_versions};
 use crate::types::Format;
 
 const NAME: &str = "data format";
@@ -66,9 +63,5 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
 /// Reads all files in `dir` that a start needs. Returns the version of the log, if there is one.
 pub(super) fn verify(dir: &Path) -> Result<Option<u32>, RecoveryError> {
     let disk = StdDisk::new(&data_dir::home_of(dir));
-    let Some(found) = Storage::open(&disk, SEGMENT_BYTES)? else { return Ok(None) };
-    if let Some(meta) = found.snapshot {
-        read_snapshot(&disk, FileName::Snapshot(meta.index), drop)?;
-    }
-    Ok(Some(found.report.wal_version))
+    Ok(storage::verify(&disk)?.map(|report| report.wal_version))
 }
