@@ -51,22 +51,33 @@ struct AuditFile {
 /// # Errors
 /// When the path is wrong. A full disk, or a pipe without a reader, stops no server.
 pub(super) fn start(path: &Path) -> Result<(), String> {
-    use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
-    let fault =
-        |error| format!("audit-log: {}: {error}; give a file that can be written", path.display());
-    let file = match open(path, &LINES).map_err(|error| (error.kind(), error)) {
-        Err((
-            NotFound | PermissionDenied | IsADirectory | NotADirectory | ReadOnlyFilesystem,
-            error,
-        )) => {
-            return Err(fault(error));
-        }
-        opened => opened.ok(),
-    };
+    let fault = |error| describe(path, &error);
+    let file = open_at_start(path, Some(&LINES))?;
     // Many rules of logrotate send it, and it would end the server.
     signal_hook::flag::register(SIGHUP, Arc::default()).map_err(fault)?;
     let file = AuditFile { path: path.to_owned(), file, torn: Vec::new(), reported: 0 };
     spool::spawn("mokv-audit", move || file.write_lines()).map_err(fault)
+}
+
+/// Checks that a server could start with this file. Another server may be writing to it.
+pub(super) fn check(path: &Path) -> Result<(), String> {
+    open_at_start(path, None).map(drop)
+}
+
+/// Opens the file. Returns `None` after a fault that may pass.
+fn open_at_start(path: &Path, spool: Option<&Spool>) -> Result<Option<File>, String> {
+    use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
+    match open(path, spool).map_err(|error| (error.kind(), error)) {
+        Err((
+            NotFound | PermissionDenied | IsADirectory | NotADirectory | ReadOnlyFilesystem,
+            error,
+        )) => Err(describe(path, &error)),
+        opened => Ok(opened.ok()),
+    }
+}
+
+fn describe(path: &Path, error: &io::Error) -> String {
+    format!("audit-log: {}: {error}; give a file that can be written", path.display())
 }
 
 /// Returns the present time as the lines have it.
@@ -122,7 +133,7 @@ impl AuditFile {
         let is_linked = open_one.as_ref().is_some_and(|it| it.nlink() > 0);
         let mut is_new = open_one.is_some_and(|it| it.is_file() && it.len() == 0);
         if !is_same {
-            match open(&self.path, spool) {
+            match open(&self.path, Some(spool)) {
                 Ok(file) => (self.file, is_new) = (Some(file), true),
                 // The renamed file is better than none.
                 Err(_) if is_linked => {}
@@ -199,7 +210,8 @@ fn mend(mut file: &File, path: &Path, spool: &Spool) -> io::Result<()> {
     if is_own && cut_off(file, line.len()).is_ok() { Ok(()) } else { file.write_all(b"\n") }
 }
 
-fn open(path: &Path, spool: &Spool) -> io::Result<File> {
+/// Opens the file for appends. The writer, which has the `spool`, also mends a torn last line.
+fn open(path: &Path, spool: Option<&Spool>) -> io::Result<File> {
     // A second descriptor of a redirected stream would have an offset of its own, and a socket has none.
     match path.to_str() {
         Some("/dev/stdout") => return Ok(io::stdout().as_fd().try_clone_to_owned()?.into()),
@@ -210,7 +222,7 @@ fn open(path: &Path, spool: &Spool) -> io::Result<File> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = private::file().append(true).create(true).custom_flags(flags).open(path)?;
     // The server may lack the right to read the file.
-    let _ = mend(&file, path, spool);
+    let _ = spool.map(|spool| mend(&file, path, spool));
     Ok(file)
 }
 

@@ -112,7 +112,8 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
-    let start = plan::Start::decide(&settings).map_err(cannot_open)?;
+    let order = recovery::awaited_order(&settings, &shared);
+    let start = plan::Start::decide(&settings, order).map_err(cannot_open)?;
     report(&preflight::check_decision(&settings, &start.decision))?;
     let peer_tls = tls.peers.clone();
     let plan = match plan::prepare(&settings, start, own, listeners.peers, peer_tls, &shared) {

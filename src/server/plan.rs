@@ -52,9 +52,11 @@ pub(super) struct Start {
 
 impl Start {
     /// Observes the directory and the machine, and decides on the first step and the address.
-    pub(super) fn decide(settings: &Settings) -> std::io::Result<Start> {
-        let intent =
-            Intent { recovery: data_dir::inherited_recovery(), ..settings.effective().intent() };
+    pub(super) fn decide(
+        settings: &Settings,
+        recovery: Option<replica::RecoveryOrder>,
+    ) -> std::io::Result<Start> {
+        let intent = Intent { recovery, ..settings.effective().intent() };
         let hosts = Rc::new(Hosts::default());
         let decision = Decision::read(&StdFiles::new(settings), &intent, &|it| hosts.local(it))?;
         Ok(Start { decision, intent, hosts })

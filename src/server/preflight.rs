@@ -20,6 +20,7 @@ mod io_uring;
 mod life_cycle;
 mod memlock;
 mod network;
+mod restart;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 pub use data_format::known_formats;
+pub(super) use restart::check_restart;
 
 use super::data_dir::lock_to_read;
 use super::jwt::JwtConfig;
@@ -95,7 +97,7 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     check_certificates(settings).for_each(|check| refine(&mut checks, check));
     // The log of a running server changes while it is read.
     let start =
-        lock_to_read(&settings.data_dir).ok().and_then(|_lock| Start::decide(settings).ok());
+        lock_to_read(&settings.data_dir).ok().and_then(|_lock| Start::decide(settings, None).ok());
     let decision = start.map(|start| start.decision);
     if let Some(decision) = &decision {
         let mut decided = check_decision(settings, decision);
@@ -108,24 +110,6 @@ pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     }
     checks.extend(life_cycle::check_data(settings, decision.map(|it| it.state)));
     checks
-}
-
-/// Checks that a running member without a leader could start again, with `settings` as they are now.
-///
-/// Such a member cannot heal. If its files are damaged, its memory has the last whole copy of the data.
-pub(super) fn check_restart(settings: &Settings) -> Result<(), String> {
-    if let Some(failure) = failures(&check_keys(settings)).pop() {
-        return Err(failure);
-    }
-
-    // A snapshot that ends meanwhile removes files.
-    let verify = || data_format::verify(&settings.data_dir).map(drop);
-    verify().or_else(|_| verify()).map_err(|error| {
-        format!(
-            "{error}. Keep it running, save its data with `mokv snapshot save FILE`, and restore that \
-             (docs/restore.md)"
-        )
-    })
 }
 
 /// Adds a check, in place of a passed one with its name.
@@ -193,7 +177,7 @@ pub fn failures(checks: &[Check]) -> Vec<String> {
     failed.map(|check| format!("{}: {check}", check.name)).collect()
 }
 
-/// Checks the certificates and keys that the settings name. A start and a recovery both need them.
+/// Checks the certificates and keys that the settings name.
 fn check_keys(settings: &Settings) -> Vec<Check> {
     let mut checks = check_tls(settings);
     checks.extend(settings.jwt.as_ref().and_then(check_jwt));

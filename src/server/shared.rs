@@ -104,7 +104,9 @@ pub(super) struct Handoff {
     waiter: Mutex<Option<mpsc::Sender<Verdict>>>,
     /// The order for which this process drains.
     pub(super) order: OnceLock<RecoveryOrder>,
-    /// The result of the order with which it has started.
+    /// The command waits for the result of the order with which this process has started.
+    pub(super) is_awaited: AtomicBool,
+    /// That result.
     pub(super) outcome: OnceLock<Result<Revision, String>>,
 }
 

@@ -1,7 +1,11 @@
 //! `mokv recover` on real servers.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 
 use mokv::server::certificates::Authority;
@@ -11,7 +15,7 @@ use mokv_test_support::files;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::site::{Site, url};
 use mokv_test_support::tls::{Files, trusting};
-use serde_json::json;
+use serde_json::{Value, json};
 
 async fn recover(cluster: &Cluster, number: usize, flags: &str) -> Ran {
     let line = format!("recover --config-file={} {flags}", cluster.nodes[number].config.display());
@@ -74,6 +78,27 @@ async fn a_survivor_that_could_not_start_again_keeps_running() {
     let sound = fs::read_to_string(config).unwrap();
     fs::write(config, format!("{sound}non-votre: false\n")).unwrap();
     recover().await.says(FAILED, "unknown key non-votre");
+
+    // No machine has an address of 192.0.2.0/24 (RFC 5737).
+    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = format!("rpc-port: {}", other.local_addr().unwrap().port());
+    let missing = format!("audit-log: {}", dir.join("missing/audit.log").display());
+    for (setting, problem) in [
+        ("bind-addr: 192.0.2.1:8401", "set listen-ip"),
+        ("listen-ip: 192.0.2.1", "is not an address of this machine"),
+        ("data-dir: elsewhere", "now name the data directory elsewhere"),
+        (&taken, "is in use by another process"),
+        (&missing, "give a file that can be written"),
+    ] {
+        let (key, _) = setting.split_once(' ').unwrap();
+        let others = Vec::from_iter(sound.lines().filter(|line| !line.starts_with(key)));
+        fs::write(config, format!("{}\n{setting}\n", others.join("\n"))).unwrap();
+        recover().await.says(FAILED, problem);
+    }
+
+    // The member's own ports are free after its restart, also at another address.
+    fs::write(config, format!("{sound}listen-ip: 0.0.0.0\n")).unwrap();
+    run("--dry-run").await.ok();
     fs::write(config, sound).unwrap();
 
     certificates.write("tls.key", "");
@@ -85,6 +110,54 @@ async fn a_survivor_that_could_not_start_again_keeps_running() {
     files::flip(&log, offset.unwrap() as u64);
     recover().await.says(FAILED, "Keep it running, save its data");
     assert_eq!(cluster.status(0).await.unwrap().keys, 1);
+}
+
+/// A stand-in for `mokv recover`, which can end at any step.
+struct Command(BufReader<UnixStream>);
+
+impl Command {
+    fn call(&mut self, request: &Value) -> Value {
+        writeln!(self.0.get_mut(), "{request}").unwrap();
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        serde_json::from_str(&line).unwrap()
+    }
+}
+
+#[tokio::test]
+async fn an_order_is_checked_again_and_ends_with_its_command() {
+    let mut cluster = Cluster::start(2).await;
+    let old = cluster.status(0).await.unwrap().cluster_id;
+    cluster.kill(1);
+
+    // The whole path may be too long for a socket.
+    let dir = File::open(&cluster.nodes[0].data_dir).unwrap();
+    let listener = UnixListener::bind(format!("/proc/self/fd/{}/recover.sock", dir.as_raw_fd()));
+    let mut command = Command(BufReader::new(listener.unwrap().accept().unwrap().0));
+    let log = poll::until("it has a plan", READY_LIMIT, async || {
+        let reply = command.call(&json!("Plan"));
+        reply.pointer("/Ok/log").cloned().ok_or(reply)
+    })
+    .await;
+    let order = json!({ "Execute": { "log": log, "bump": 1 } });
+
+    let config = &cluster.nodes[0].config;
+    let sound = fs::read_to_string(config).unwrap();
+    fs::write(config, format!("{sound}non-votre: false\n")).unwrap();
+    assert!(command.call(&order).to_string().contains("unknown key non-votre"));
+    fs::write(config, sound).unwrap();
+
+    // Nothing listens at the socket any more, as after a command has given up.
+    assert_eq!(command.call(&order), json!({ "Ok": null }));
+    poll::until("the order is cancelled", READY_LIMIT, async || {
+        let output = cluster.nodes[0].output();
+        ensure(output.contains("its order is cancelled"), output)
+    })
+    .await;
+
+    cluster.start_node(1);
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster.status(0).await.unwrap().cluster_id, old);
 }
 
 #[tokio::test]

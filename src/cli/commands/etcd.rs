@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
 use nix::unistd::dup2;
@@ -46,24 +46,28 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     let read = move || plan(flags.clone(), &env, crate::text::read);
     let Plan { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
     if let Some(output) = log_output {
-        redirect_log(&output).map_err(|error| {
-            CliError::Usage(format!(
-                "--log-outputs {output}: {error}; give a file that can be written"
-            ))
-        })?;
+        let file = open_log(&output).map_err(CliError::Usage)?;
+        dup2(file.as_raw_fd(), io::stderr().as_raw_fd())
+            .map_err(|error| CliError::Failed(format!("cannot redirect the log: {error}")))?;
     }
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
-    serve::start(settings, Box::new(move || Ok(read()?.settings)), warnings, warning)
+    let reread = move || {
+        let Plan { settings, log_output, .. } = read()?;
+        log_output.as_deref().map(open_log).transpose()?;
+        Ok(settings)
+    };
+    serve::start(settings, Box::new(reread), warnings, warning)
 }
 
-/// Makes stderr, which the log is written to, lead to stdout or to a file.
-fn redirect_log(output: &str) -> io::Result<()> {
-    let stderr = io::stderr().as_raw_fd();
-    match output {
-        "stdout" => dup2(io::stdout().as_raw_fd(), stderr)?,
-        path => dup2(File::options().append(true).create(true).open(path)?.as_raw_fd(), stderr)?,
+/// Opens stdout or the file that is to replace stderr, to which the log is written.
+fn open_log(output: &str) -> Result<File, String> {
+    let opened = match output {
+        "stdout" => io::stdout().as_fd().try_clone_to_owned().map(File::from),
+        path => File::options().append(true).create(true).open(path),
     };
-    Ok(())
+    opened.map_err(|error| {
+        format!("--log-outputs {output}: {error}; give a file that can be written")
+    })
 }
 
 #[cfg(test)]

@@ -17,6 +17,9 @@ use crate::server::retry::retry;
 /// the lock of a killed server only after it has torn down the process.
 const PATIENCE: Duration = Duration::from_millis(500);
 
+/// The advice if a server holds the lock.
+pub(in crate::server) const IN_USE_FIX: &str = "stop that server or choose another --data-dir";
+
 /// Locked files, by their folders.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Lock(Vec<(PathBuf, File)>);
@@ -61,7 +64,7 @@ impl Lock {
             let holder = fs::read_to_string(&path).unwrap_or_default();
             LockError {
                 problem: format!("{} is in use by process {}", dir.display(), holder.trim()),
-                fix: "stop that server or choose another --data-dir",
+                fix: IN_USE_FIX,
             }
         })?;
         self.0.push((home.to_owned(), file));

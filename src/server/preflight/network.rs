@@ -15,7 +15,7 @@ use crate::server::network::Listeners;
 use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
-const NAME: &str = "address";
+pub(super) const NAME: &str = "address";
 /// The longest wait for a port. The kernel closes the sockets of a killed server some milliseconds
 /// after its process is gone.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);

@@ -24,6 +24,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOPPED: &str = "the server has stopped; its log says why. If `mokv status` shows no \
     leader after its next start, try again";
+const NOT_RESTARTED: &str = "the server has not started again in time, so the recovery is cancelled. \
+    The server's log says why; once it runs, try again";
 
 /// A connection to the server of a data directory.
 #[derive(Debug)]
@@ -81,7 +83,7 @@ impl Session {
 
         // The restart closes the connection.
         let _ = receive::<()>(&self.server);
-        self.server = self.socket.accept(RESTART_TIMEOUT).map_err(|_| STOPPED)?;
+        self.server = self.socket.accept(RESTART_TIMEOUT).map_err(|_| NOT_RESTARTED)?;
         self.call(&Request::Outcome)
     }
 

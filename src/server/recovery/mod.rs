@@ -5,8 +5,13 @@
 //!   creates recover.sock   <── connects ──  looks for it twice a second
 //!                          <── the plan, or an objection
 //!   the order ──>                    drains, and starts again in its process
-//!                          <── connects, and tells the outcome
+//!                          <── connects ──
+//!   asks for the outcome ──>         only now acts on the order
+//!                          <── the outcome
 //! ```
+//!
+//! The restart may wait for DNS or a disk, and the command gives up after some time. An order that outlived its command
+//! would force a cluster at a moment that nobody has chosen, so it acts only if the command still waits.
 //!
 //! The command's authority is its access to the data directory. No port offers a recovery: a member that has restarted
 //! without a leader does not know its users, and any client of a cut-off member could stop the living majority.
@@ -24,4 +29,4 @@ pub use command::Session;
 pub use protocol::Outcome;
 pub use rejoin::{Rejoined, rejoin};
 pub use responder::Reread;
-pub(super) use responder::respond;
+pub(super) use responder::{awaited_order, respond};

@@ -23,7 +23,7 @@ pub(super) enum Request {
     Plan,
     /// Asks to start again with this order.
     Execute(RecoveryOrder),
-    /// Asks the restarted server for the [`Outcome`].
+    /// Asks the restarted server for the [`Outcome`]. Without this request, it drops the order.
     Outcome,
 }
 

@@ -2,7 +2,6 @@
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +10,8 @@ use std::{fs, thread};
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
-use crate::replica::{Objection, RecoveryPlan};
+use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
+use crate::server::data_dir::inherited_recovery;
 use crate::server::preflight::check_restart;
 use crate::server::retry::retry;
 use crate::server::settings::Settings;
@@ -24,6 +24,8 @@ pub type Reread = Box<dyn Fn() -> Result<Settings, String> + Send>;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest wait for a plan. A server makes none until it has loaded its data.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest wait of a restarted server for the command that has ordered the restart.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time in which the only member of a new cluster serves, once it has loaded its data.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -33,27 +35,36 @@ pub(in crate::server) fn respond(
     reread: Reread,
     shared: Arc<Shared>,
 ) -> io::Result<()> {
-    let responder = Responder {
-        reread,
-        dir: settings.data_dir.clone(),
-        name: settings.member.node_name.clone(),
-        is_managed: settings.member.is_managed,
-        shared,
-    };
+    let responder = Responder { reread, running: settings.clone(), shared };
     thread::Builder::new().name("mokv-recover".to_owned()).spawn(move || responder.run()).map(drop)
+}
+
+/// Returns the order for which this process has started again, if its command still waits. The thread must run.
+pub(in crate::server) fn awaited_order(
+    settings: &Settings,
+    shared: &Shared,
+) -> Option<RecoveryOrder> {
+    let order = inherited_recovery()?;
+    let is_awaited = || shared.recovery.is_awaited.load(Ordering::Relaxed);
+    let is_settled = || is_awaited() || !settings.data_dir.join(SOCKET).exists();
+    if retry(COMMAND_TIMEOUT, || is_settled().then_some(()).ok_or(())).is_ok() && is_awaited() {
+        return Some(order);
+    }
+
+    tracing::warn!("`mokv recover` has ended before this restart, so its order is cancelled");
+    None
 }
 
 struct Responder {
     reread: Reread,
-    dir: PathBuf,
-    name: String,
-    is_managed: bool,
+    /// The settings with which this process has started.
+    running: Settings,
     shared: Arc<Shared>,
 }
 
 impl Responder {
     fn run(self) {
-        let socket = self.dir.join(SOCKET);
+        let socket = self.running.data_dir.join(SOCKET);
         let mut was_refused = false;
         while !self.shared.has_reached(Phase::Draining) {
             let served = socket.exists().then(|| self.serve());
@@ -71,7 +82,7 @@ impl Responder {
 
     /// Answers one command until it ends.
     fn serve(&self) -> io::Result<()> {
-        let stream = at_socket(&self.dir, UnixStream::connect_addr)?;
+        let stream = at_socket(&self.running.data_dir, UnixStream::connect_addr)?;
 
         // Some volumes let every user create files.
         let user = getsockopt(&stream, sockopt::PeerCredentials)?.uid();
@@ -83,14 +94,13 @@ impl Responder {
             match receive(&stream)? {
                 Request::Plan => send(&stream, &self.plan())?,
                 Request::Outcome => send(&stream, &self.outcome())?,
-                Request::Execute(_) if self.is_serving() => {
-                    send(
-                        &stream,
-                        &Err::<(), _>(Objection::HasLeader(self.name.clone()).to_string()),
-                    )?;
-                }
                 Request::Execute(order) => {
-                    send(&stream, &Ok::<_, String>(()))?;
+                    let verdict = self.check_order();
+                    send(&stream, &verdict)?;
+                    if verdict.is_err() {
+                        continue;
+                    }
+
                     tracing::warn!(
                         user,
                         "`mokv recover` orders a new cluster; draining and restarting"
@@ -108,21 +118,37 @@ impl Responder {
             .map_err(|_| "the server has not finished its start; see its log, and try again")?
             .map_err(|objection| objection.to_string())?;
 
-        (self.reread)().and_then(|settings| check_restart(&settings)).map_err(|problem| {
+        self.check_restart().map(|()| plan)
+    }
+
+    /// Checks again what may have changed while the operator read the plan.
+    fn check_order(&self) -> Result<(), String> {
+        self.check_restart()?;
+        if self.is_serving() {
+            return Err(Objection::HasLeader(self.running.member.node_name.clone()).to_string());
+        }
+        Ok(())
+    }
+
+    fn check_restart(&self) -> Result<(), String> {
+        let checked = (self.reread)().and_then(|settings| check_restart(&self.running, &settings));
+        checked.map_err(|problem| {
             format!("the recovery restarts this member, and that would fail: {problem}")
-        })?;
-        Ok(plan)
+        })
     }
 
     /// Waits until the restarted server has its verdict and, after a force, takes writes.
     fn outcome(&self) -> Result<Outcome, String> {
+        self.shared.recovery.is_awaited.store(true, Ordering::Relaxed);
         while !self.shared.has_reached(Phase::Running) {
             thread::sleep(POLL_INTERVAL);
         }
 
         match self.shared.recovery.outcome.get() {
             Some(Ok(revision)) => retry(LEAD_TIMEOUT, || match self.is_serving() {
-                true => Ok(Outcome { revision: revision.0, is_managed: self.is_managed }),
+                true => {
+                    Ok(Outcome { revision: revision.0, is_managed: self.running.member.is_managed })
+                }
                 false => {
                     Err("the new cluster exists, but does not serve yet; see the server's log"
                         .to_owned())

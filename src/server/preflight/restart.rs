@@ -1,0 +1,93 @@
+//! Checks that a running member could start again, before `mokv recover` restarts it.
+//!
+//! These are the checks of a start. They only leave out the lock and the ports that the member itself holds.
+
+use std::path::PathBuf;
+
+use super::{Check, Outcome, check_decision, data_format, network};
+use crate::replica::startup::Step;
+use crate::runtime::Address;
+use crate::server::audit;
+use crate::server::data_dir::IN_USE_FIX;
+use crate::server::network::{ListenAddr, Network};
+use crate::server::plan::Start;
+use crate::server::settings::Settings;
+
+/// Checks that the member which has started with the settings `running` could start with `settings`.
+pub(in crate::server) fn check_restart(
+    running: &Settings,
+    settings: &Settings,
+) -> Result<(), String> {
+    // This comes first, because the advice for another fault may be a restart.
+    check_files(running)?;
+    if settings.data_dir != running.data_dir {
+        let dir = settings.data_dir.display();
+        return Err(format!("its settings now name the data directory {dir}; undo that change"));
+    }
+
+    let network = without_ports_of(running.network.clone(), settings.network.clone());
+    let mut checks = super::run(&Settings { network, ..settings.clone() });
+    checks.retain(|check| check.fix.as_deref() != Some(IN_USE_FIX));
+    let is_unbound = |check: &Check| check.name == network::NAME && check.outcome == Outcome::Fail;
+    let lacks_address = checks.iter().any(is_unbound);
+
+    let decision = Start::decide(settings, None).map_err(|error| error.to_string())?.decision;
+    checks.extend(check_decision(settings, &decision));
+    let mut failures = super::failures(&checks);
+    if let Step::Refuse(refusal) = &decision.step
+        && failures.is_empty()
+    {
+        failures.push(refusal.to_string());
+    }
+    if lacks_address {
+        failures.push(
+            "If DNS is down, set listen-ip in the server's config file: it then needs no lookup"
+                .to_owned(),
+        );
+    }
+    if !failures.is_empty() {
+        return Err(failures.join(". "));
+    }
+
+    if settings.audits() { audit::check(&settings.audit_log) } else { Ok(()) }
+}
+
+/// Verifies the data. A member without a leader cannot heal, so its memory may have the last whole copy.
+fn check_files(settings: &Settings) -> Result<(), String> {
+    // A snapshot that ends meanwhile removes files.
+    let verify = || data_format::verify(&settings.data_dir).map(drop);
+    verify().or_else(|_| verify()).map_err(|error| {
+        format!(
+            "{error}. Keep it running, save its data with `mokv snapshot save FILE`, and restore that \
+             (docs/restore.md)"
+        )
+    })
+}
+
+/// Returns `network` with port 0 in place of each port of `running`. That port is always free, and its address is
+/// still checked. An empty path does the same for a Unix socket.
+fn without_ports_of(mut running: Network, mut network: Network) -> Network {
+    let held = Vec::from_iter(listen_addrs(&mut running).map(|addr| addr.clone()));
+    let holds = |port: u16| {
+        held.iter().any(|addr| match addr {
+            ListenAddr::OwnHost(own) => *own == port,
+            ListenAddr::At(addr) => addr.as_ip().is_some_and(|addr| addr.port() == port),
+        })
+    };
+
+    for addr in listen_addrs(&mut network) {
+        let is_same = held.contains(addr);
+        match addr {
+            ListenAddr::OwnHost(port) if holds(*port) => *port = 0,
+            ListenAddr::At(Address::Ip(addr)) if holds(addr.port()) => addr.set_port(0),
+            ListenAddr::At(Address::Unix(path)) if is_same => *path = PathBuf::new(),
+            _ => {}
+        }
+    }
+    network
+}
+
+fn listen_addrs(network: &mut Network) -> impl Iterator<Item = &mut ListenAddr> {
+    let clients = network.clients.iter_mut().map(|(addr, _)| addr);
+    clients.chain(network.peers.iter_mut().map(|(addr, _)| addr)).chain(&mut network.metrics)
+}
