@@ -20,8 +20,8 @@ pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored
     first start this server once without it, or delete its file `forced`";
 
 /// The advice for a member whose cluster was replaced.
-pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv recover --rejoin` here, \
-    or move this member's data \
+pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, run `mokv recover --rejoin` here \
+    with this member's --config-file or --data-dir, or move its data \
     directory aside and start it with an empty one, and with a member of that cluster among its seeds; \
     under etcd's flags, run `etcdctl member add` \
     first. If that cluster is a mistake, stop all its members, run `mokv resume --data-dir DIR` here, \

@@ -36,13 +36,19 @@ async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
     recover(&cluster, standby, "--yes --lost=node-0").await.says(FAILED, "has a leader");
 
     cluster.kill_all();
-    recover(&cluster, 0, "--rejoin").await.says(FAILED, "nothing was changed");
+    let refused = recover(&cluster, 0, "--rejoin").await;
+    refused.says(
+        FAILED,
+        &format!("at {}, so nothing was changed", cluster.nodes[standby].gossip_addr),
+    );
+    refused.says(FAILED, "add that to --start-join-addrs");
     cluster.start_node(standby);
     recover(&cluster, standby, "--yes").await.says(2, "--yes needs --lost");
     recover(&cluster, standby, "--yes --lost=node-7")
         .await
         .says(FAILED, "exactly the silent members, node-0");
     let output = recover(&cluster, standby, "--yes --lost=node-0").await.ok();
+    assert!(output.contains("its revision:     unknown\n"), "{output}");
     assert!(output.contains("node-1 leads a new cluster, at revision 1000000002"), "{output}");
 
     recover(&cluster, 0, "--rejoin").await.ok();
@@ -188,12 +194,21 @@ async fn a_survivor_with_etcds_flags_and_a_long_path_is_recovered_after_a_killed
     .await;
     let output = cli::run(cli::command(&line).env("MOKV_BOOTSTRAP_EXPECT", "3"), b"y\n").await.ok();
     assert!(output.contains("etcdctl member add") && !socket.exists(), "{output}");
+    assert!(output.contains("its revision:     3\n"), "{output}");
     assert_eq!(site.get('a', "kept", 0), "new");
     assert!(site.get('a', "kept", 3).contains("compacted"));
 
     site.start('b', "abc", "");
     assert!(site.until_exit('b').await.1.contains("mokv recover --rejoin"));
-    assert!(site.run("recover --rejoin --data-dir=b.etcd").await.ok().contains("member add"));
+    site.run("recover --data-dir=b.etcd").await.says(FAILED, "repeat this command with --rejoin");
+    site.run("recover --rejoin --data-dir=none")
+        .await
+        .says(FAILED, "Give the member's --config-file");
+
+    fs::write(site.machine.path().join("etcd.yaml"), "name: b\n").unwrap();
+    site.run("recover --rejoin --config-file=etcd.yaml").await.says(2, "etcd --config-file=FILE");
+    let output = site.run("recover --rejoin etcd --config-file=etcd.yaml").await.ok();
+    assert!(output.contains("member add"), "{output}");
     site.ok('a', "cluster/member/add", &json!({ "peerURLs": [url('b')] }));
     site.start('b', "abc", "");
     site.until_voters("ab").await;

@@ -148,7 +148,7 @@ def recover(box: Sandbox) -> None:
     lose_majority()
     start_unit(box, "node-1", "mokv")
     box.until("the survivor runs", lambda: "candidate" in run(box, "mokv status"))
-    follow(box, choose + force)
+    follow(box, re.sub(r"(its revision: +)\d+", r"\1unknown", choose) + force)
     wait_for_event("DELETE\tapp/lost")
     wait_for_archive(box)
 

@@ -76,6 +76,14 @@ fn a_restarted_survivor_is_recovered_twice_beside_empty_replacements() {
 }
 
 #[test]
+fn the_plan_names_the_revision_unless_the_member_has_restarted() {
+    let mut cluster = Cluster::after_loss(3, 1);
+    assert_eq!(cluster.plan(0).map(|plan| plan.revision.map(Revision)), Ok(SAVED));
+    cluster.restart(0);
+    assert_eq!(cluster.plan(0).map(|plan| plan.revision), Ok(None));
+}
+
+#[test]
 fn of_two_survivors_the_newer_is_recovered_and_the_other_rejoins() {
     let mut cluster = Cluster::after_loss(5, 5);
     cluster.stop(0);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use super::doctor::examined;
 use crate::backup::MAX_BUMPED_REVISION;
-use crate::cli::config::{ServeArgs, given_data_dir};
+use crate::cli::config::{ConfigError, ServeArgs, given_data_dir};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::confirm_blocking;
@@ -53,10 +54,11 @@ pub(crate) struct RecoverArgs {
 pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
     let settings = || examined(&args.serve, &args.etcd, &env).map(|server| server.settings);
+    let given = data_dir(args)?;
     if args.rejoin {
         return rejoin(&settings()?, args.dry_run);
     }
-    let dir = match given_data_dir(&args.serve)? {
+    let dir = match given {
         Some(dir) if args.etcd.is_empty() => dir,
         _ => settings()?.data_dir,
     };
@@ -96,13 +98,26 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     print(next_steps(&plan, outcome).as_bytes())
 }
 
-fn describe(RecoveryPlan { name, log, survivors, silent }: &RecoveryPlan, bump: u64) -> String {
+/// Returns the data directory, if an option or the config file gives it.
+fn data_dir(args: &RecoverArgs) -> Result<Option<PathBuf>, CliError> {
+    given_data_dir(&args.serve).map_err(|error| match error {
+        ConfigError::UnknownKey { .. } => CliError::Usage(format!(
+            "{error}. A config file of etcd follows the word `etcd`: mokv recover [OPTIONS] etcd --config-file=FILE"
+        )),
+        _ => error.into(),
+    })
+}
+
+fn describe(plan: &RecoveryPlan, bump: u64) -> String {
+    let RecoveryPlan { name, log, revision, survivors, silent } = plan;
+    let revision = revision.map_or("unknown".to_owned(), |revision| revision.to_string());
     let revisions = match bump {
         0 => "New writes will reuse the revisions of lost ones.".to_owned(),
         _ => format!("The revision will rise by {bump}, and watchers must list their keys again."),
     };
     format!(
         "this member:      {name}, whose log ends in term {}, at index {}\n\
+         its revision:     {revision}\n\
          other survivors:  {}\n\
          silent members:   {}\n\n\
          {name} will be the only member of a new cluster, without the writes that only the silent members have.\n\
@@ -127,7 +142,7 @@ fn next_steps(plan: &RecoveryPlan, Outcome { revision, is_managed }: Outcome) ->
     if !plan.survivors.is_empty() {
         let survivors = list(&plan.survivors);
         text += &format!(
-            "- run `mokv recover --rejoin` on {survivors}; with the Helm chart, delete their claims and pods\n"
+            "- run `mokv recover --rejoin` on {survivors}, each with its --config-file or --data-dir; with the Helm chart, delete their claims and pods\n"
         );
     }
     text + &format!(

@@ -19,6 +19,7 @@ mod table;
 mod token;
 pub(super) mod yaml;
 
+pub(super) use layer::ConfigError;
 pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
 pub(super) use resolve::{Resolved, given_data_dir, resolve, resolve_with};

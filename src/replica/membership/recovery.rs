@@ -38,6 +38,9 @@ pub struct RecoveryPlan {
     pub name: String,
     /// The log that the new cluster would begin with.
     pub log: MemberLog,
+    /// The last revision that this member has applied. A restarted member does not know how much of its log is
+    /// committed, so it names none.
+    pub revision: Option<u64>,
     /// The names of the other members that answer.
     pub survivors: BTreeSet<String>,
     /// The names of those that do not. Only the operator can know whether they are lost.
@@ -142,6 +145,7 @@ impl Survivors {
         Ok(RecoveryPlan {
             name: own.name.clone(),
             log,
+            revision: None,
             survivors: names(true),
             silent: names(false),
         })

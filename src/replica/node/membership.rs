@@ -246,7 +246,12 @@ impl<R> Replica<R> {
     /// second, until it returns the verdict. Nothing changes.
     pub fn plan_recovery(&mut self, now_ms: u64) -> Option<Result<RecoveryPlan, Objection>> {
         let verdict = self.with_membership(now_ms, Membership::plan_recovery)?;
-        Some(verdict.and_then(|plan| self.check_own_files().map(|()| plan)))
+        let revision = self.has_caught_up().then(|| self.store().revision().0);
+        Some(
+            verdict.and_then(|plan| {
+                self.check_own_files().map(|()| RecoveryPlan { revision, ..plan })
+            }),
+        )
     }
 
     /// Objects if a force would fail, or would lack entries that this member has only in memory.

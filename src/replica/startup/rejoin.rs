@@ -47,7 +47,8 @@ impl FormerMember {
             (DirState::InterruptedQuarantine(..) | DirState::FormerMember, _) => Ok(None),
             (DirState::Superseded(_), _) if !dir.has_data => Ok(None),
             _ => Err(Refusal::failed(format!(
-                "this is not the directory of a former member; its state is: {dir}"
+                "this is not the directory of a former member; its state is: {dir}. Give the member's --config-file \
+                 or --data-dir"
             ))),
         }
     }

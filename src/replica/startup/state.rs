@@ -214,6 +214,12 @@ impl Directory {
         self.etcd_member.as_ref().is_some_and(|member| member.is_frozen)
     }
 
+    /// Returns whether a forced cluster has fenced the member.
+    #[must_use]
+    pub fn is_superseded(&self) -> bool {
+        matches!(self.state, DirState::Superseded(_))
+    }
+
     /// Returns whether the server needs no list of members to find its cluster.
     #[must_use]
     pub fn knows_members(&self) -> bool {

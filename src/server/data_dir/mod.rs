@@ -45,6 +45,11 @@ pub fn was_member(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
 }
 
+/// Returns whether a forced cluster has fenced the member of `dir`.
+pub(super) fn is_superseded(dir: &Path) -> bool {
+    Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_superseded())
+}
+
 /// Returns whether a server with these settings needs no list of members to find its cluster.
 #[must_use]
 pub fn knows_members(settings: &Settings) -> bool {

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::protocol::{Outcome, Request, SOCKET, at_socket, receive, send};
 use crate::replica::{RecoveryOrder, RecoveryPlan};
-use crate::server::data_dir::{LOCK_FILE, home_of};
+use crate::server::data_dir::{LOCK_FILE, home_of, is_superseded};
 use crate::server::error::ServeError;
 
 /// The time in which a running server connects.
@@ -24,6 +24,10 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOPPED: &str = "the server has stopped; its log says why. If `mokv status` shows no \
     leader after its next start, try again";
+const SILENT: &str = "no server answers; start the member, with this release, and run this command as \
+    root or as its user";
+const FENCED: &str = "this member is fenced, because a recovered cluster has replaced its own; to join that \
+    cluster, repeat this command with --rejoin. If that cluster is lost too, see docs/lost-majority.md";
 const NOT_RESTARTED: &str = "the server has not started again in time, so the recovery is cancelled. \
     The server's log says why; once it runs, try again";
 
@@ -59,10 +63,7 @@ impl Session {
             )
         })?;
 
-        let server = socket.accept(CONNECT_TIMEOUT).map_err(|_| {
-            "no server answers; start the member, with this release, and run this command as root or as its user. \
-             A fenced member needs `mokv recover --rejoin`"
-        })?;
+        let server = socket.accept(CONNECT_TIMEOUT).map_err(|_| socket.explain(SILENT))?;
         Ok(Session { socket, server })
     }
 
@@ -83,14 +84,15 @@ impl Session {
 
         // The restart closes the connection.
         let _ = receive::<()>(&self.server);
-        self.server = self.socket.accept(RESTART_TIMEOUT).map_err(|_| NOT_RESTARTED)?;
+        self.server =
+            self.socket.accept(RESTART_TIMEOUT).map_err(|_| self.socket.explain(NOT_RESTARTED))?;
         self.call(&Request::Outcome)
     }
 
     fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ServeError> {
         let reply =
             send(&self.server, request).and_then(|()| receive::<Result<T, String>>(&self.server));
-        Ok(reply.map_err(|_| STOPPED)??)
+        Ok(reply.map_err(|_| self.socket.explain(STOPPED))??)
     }
 }
 
@@ -119,6 +121,11 @@ impl Socket {
             lchown(&socket.path, Some(owner), None)?;
         }
         Ok(socket)
+    }
+
+    /// Returns the reason why the server does not answer. A fenced one stops at each start, so trying again is no help.
+    fn explain(&self, usual: &'static str) -> &'static str {
+        if self.path.parent().is_some_and(is_superseded) { FENCED } else { usual }
     }
 
     fn accept(&self, timeout: Duration) -> io::Result<UnixStream> {

@@ -99,11 +99,15 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
         let successor = wait::within(ANSWER_TIMEOUT, ask).await;
         transport.shutdown().await;
 
-        Ok(successor.ok_or(
-            "no cluster that has replaced this member's answers with a leader, so nothing was changed; run `mokv \
-             recover` on one survivor first. With TLS, give this member's settings, such as its --config-file. If that \
-             cluster is lost too, run `mokv resume` here, start the member, and recover it with a larger --bump-revision",
-        )?)
+        Ok(successor.ok_or_else(|| {
+            format!(
+                "no cluster that has replaced this member's answers with a leader at {}, so nothing was changed. If the \
+                 recovered member has another address, add that to {}. With TLS, give this member's settings, such as \
+                 its --config-file. If no survivor is recovered yet, or that one is lost too, see docs/lost-majority.md",
+                Vec::from_iter(BTreeSet::from_iter(peers)).join(", "),
+                settings.member.flag_names.seeds
+            )
+        })?)
     })?
 }
 
