@@ -62,7 +62,7 @@ pub use {
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
-use crate::replica::startup::{self, Home, Refusal, Remedy};
+use crate::replica::startup::{self, AfterRemoval, Home, Refusal, Remedy};
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
@@ -111,7 +111,8 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
-    let start = plan::Start::decide(&settings).map_err(cannot_open)?;
+    let order = recovery::awaited_order(&settings, &shared);
+    let start = plan::Start::decide(&settings, order).map_err(cannot_open)?;
     report(&preflight::check_decision(&settings, &start.decision))?;
     let peer_tls = tls.peers.clone();
     let plan = match plan::prepare(&settings, start, own, listeners.peers, peer_tls, &shared) {
@@ -192,10 +193,18 @@ fn record_ending(
         tracing::info!(archive = %files.path(quarantine).display(), "set this server's data aside");
     }
 
-    let Some(mut rejoin) = shared.rejoin().cloned() else { return Ok(()) };
-    rejoin.quarantines.extend(quarantine);
-    data_dir::restart_to_rejoin(&rejoin);
-    Err("cannot restart; start this server again, and it joins its cluster".to_owned())
+    let cause = match shared.after_removal().cloned() {
+        None | Some(AfterRemoval::Stop | AfterRemoval::StayOut) => return Ok(()),
+        Some(AfterRemoval::Fail) => {
+            "a later server has had this name and address, as after a start without the data volume"
+        }
+        Some(AfterRemoval::Rejoin(mut rejoin)) => {
+            rejoin.quarantines.extend(quarantine);
+            data_dir::restart_to_rejoin(&rejoin);
+            "cannot restart"
+        }
+    };
+    Err(format!("{cause}; start this server again, and it joins its cluster"))
 }
 
 /// Logs the warnings among the checks, and returns their failures.

@@ -11,7 +11,7 @@ use super::files::{Durable, Files, Folder};
 use super::layout::{self, Home};
 use super::refusal::Refusal;
 use super::state::{DirState, Directory};
-use super::switch::{finish_quarantine, move_to_quarantine, unused_quarantine};
+use super::switch::{finish_quarantine, move_to_quarantine, remove_surplus, unused_quarantine};
 use crate::storage::{Identity, remains};
 use crate::types::{ClusterId, Member, NodeId, ServerInfo, StateReply, StateRequest};
 
@@ -47,7 +47,8 @@ impl FormerMember {
             (DirState::InterruptedQuarantine(..) | DirState::FormerMember, _) => Ok(None),
             (DirState::Superseded(_), _) if !dir.has_data => Ok(None),
             _ => Err(Refusal::failed(format!(
-                "this is not the directory of a former member; its state is: {dir}"
+                "this is not the directory of a former member; its state is: {dir}. Give the member's --config-file \
+                 or --data-dir"
             ))),
         }
     }
@@ -71,6 +72,7 @@ impl FormerMember {
     /// # Errors
     /// When the directory cannot be written. The command can be repeated.
     pub fn move_to_quarantine(self, files: &mut impl Files) -> io::Result<String> {
+        remove_surplus(files, self.home)?;
         let quarantine = unused_quarantine(files, self.node)?;
         let path = move_to_quarantine(files, self.home, quarantine)?;
         FormerMember::finish(files)?;

@@ -14,7 +14,7 @@ use std::path::Path;
 pub(super) use announcer::Announcer;
 pub(super) use files::StdFiles;
 pub use files::{LOCK_FILE, home_of};
-pub(super) use lock::{Lock, LockError, lock, lock_to_read};
+pub(super) use lock::{IN_USE_FIX, Lock, LockError, lock, lock_to_read};
 pub(super) use restart::{
     Damage, inherited_recovery, inherited_rejoin, restart, restart_to_recover, restart_to_rejoin,
 };
@@ -43,6 +43,11 @@ pub fn has_data(dir: &Path) -> bool {
 #[must_use]
 pub fn was_member(dir: &Path) -> bool {
     Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
+}
+
+/// Returns whether a forced cluster has fenced the member of `dir`.
+pub(super) fn is_superseded(dir: &Path) -> bool {
+    Directory::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_superseded())
 }
 
 /// Returns whether a server with these settings needs no list of members to find its cluster.
