@@ -4,12 +4,14 @@ use std::fs;
 use std::ops::Range;
 
 use mokv_client::{Client, Error};
+use mokv_test_support::cli;
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::files::{ballast_of, disk_bytes};
 use mokv_test_support::keys::delete_all;
 use mokv_test_support::memory::resident_bytes;
 use mokv_test_support::room::{VALUE_BYTES, fill, wait_for_room};
 use mokv_test_support::skip;
+use rustix::process::Signal;
 
 /// The number of writes of one client, each in its own log entry.
 const WRITES: u64 = 20_000;
@@ -75,6 +77,32 @@ async fn full_disks_refuse_only_values_until_there_is_space() {
         let output = cluster.nodes[number].output();
         assert!(output.lines().any(names_it), "the log says which disk is full: {output}");
     }
+}
+
+#[tokio::test]
+async fn a_member_starts_on_a_disk_without_a_free_block() {
+    skip::unless!(skip::mounts());
+    let volume = skip::Volume::new(40 << 20);
+    let mut cluster = Cluster::empty();
+    let number = cluster.add_node();
+    std::os::unix::fs::symlink(volume.path(""), &cluster.nodes[number].data_dir).expect("a link");
+    cluster.start_node(number);
+    cluster.wait_until_ready().await;
+    let client = cluster.client();
+    client.set("key", "value").await.expect("the volume has room for it");
+    cluster.stop(number, Signal::TERM).await;
+
+    // XFS does not give a file the block back that it has just freed, but tmpfs does.
+    fs::write(volume.path("LOCK"), "").expect("that frees a block");
+    fs::remove_file(volume.path("log-end")).expect("it is there");
+    fs::write(volume.path("ballast"), vec![1; 40 << 20]).expect_err("it fills the volume");
+    cluster.start_node(number);
+    cluster.wait_until_ready().await;
+    assert_eq!(cli::on_first_member(&cluster, "get key").await.1.trim(), "value");
+    client.delete("key").await.expect("deletes go on");
+
+    let second = cli::within(cluster.directory(), "serve --config-file node-0.yaml").await;
+    second.says(cli::FAILED, "is in use by another process; stop that server");
 }
 
 /// Deletes keys. No delete may be refused for lack of disk space.

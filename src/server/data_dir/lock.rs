@@ -51,16 +51,18 @@ impl Lock {
             // Without truncation: the file may contain the process id of another server.
             let file = private::file().append(true).create(true).open(&path)?;
             retry(PATIENCE, || file.try_lock())?;
-            fs::write(&path, format!("{}\n", std::process::id()))?;
+            // A full disk must not keep a member from running. The file is then empty.
+            let _ = fs::write(&path, format!("{}\n", std::process::id()));
             Ok(file)
         };
         let file = lock().map_err(|error| {
             if error.kind() != ErrorKind::WouldBlock {
                 return LockError::not_writable(&path, &error);
             }
-            let holder = fs::read_to_string(&path).unwrap_or_default();
+            let holder = fs::read_to_string(&path).ok().filter(|id| !id.is_empty());
+            let holder = holder.map_or("another process".to_owned(), |id| format!("process {id}"));
             LockError {
-                problem: format!("{} is in use by process {}", dir.display(), holder.trim()),
+                problem: format!("{} is in use by {}", dir.display(), holder.trim()),
                 fix: "stop that server or choose another --data-dir",
             }
         })?;
