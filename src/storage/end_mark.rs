@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The mark names a block only after that block is durable, so no crash leaves a mark above the log.
-//! A mark that is missing, older, torn or another node's proves nothing, and is written again. So
+//! A mark that is missing, unreadable, older, torn or another node's proves nothing, and is written again. So
 //! one copy is enough, and releases that ignore the file may run in between.
 //!
 //! The file's name sorts before the segments. A tool that copies a running server in the order of
@@ -109,18 +109,20 @@ impl Storage {
     }
 }
 
-/// Returns the mark of `node`, if there is a sound one.
+/// Returns the mark of `node`, if there is a sound one in a file that can be overwritten. Otherwise the next
+/// mark creates the file.
 ///
 /// # Errors
-/// When the log, which ends with `last`, does not reach the mark, or the file may not be read.
+/// When the log, which ends with `last`, does not reach the mark, or a later read of the file may succeed.
 pub(super) fn check(
     disk: &impl Disk,
     node: NodeId,
     last: LastBlock,
 ) -> Result<Option<LastBlock>, RecoveryError> {
+    let without_mark = [ErrorKind::NotFound, ErrorKind::PermissionDenied, UNREADABLE];
     let mark = match disk.read_at(FILE, 0, BLOCK_BYTES) {
         Ok(bytes) => decode(&bytes, node),
-        Err(error) if [ErrorKind::NotFound, UNREADABLE].contains(&error.kind()) => None,
+        Err(error) if without_mark.contains(&error.kind()) => None,
         Err(source) => return Err(RecoveryError::Read { file: FILE, source }),
     };
     match mark {
@@ -128,7 +130,7 @@ pub(super) fn check(
             let file = FileName::Segment(segment);
             Err(RecoveryError::Shortened { file, last: last.index, marked: index })
         }
-        mark => Ok(mark),
+        mark => Ok(mark.filter(|_| disk.is_writable(FILE))),
     }
 }
 

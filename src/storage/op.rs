@@ -139,6 +139,11 @@ pub trait Disk {
     /// # Errors
     /// Returns an error if there is no such file or it cannot be read.
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
+
+    /// Returns whether the ops of this process could write `file`. The default suits a disk without permissions.
+    fn is_writable(&self, _file: FileName) -> bool {
+        true
+    }
 }
 
 impl BlockWrite {

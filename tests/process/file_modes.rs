@@ -1,11 +1,20 @@
-//! Other users of the machine cannot read a member's files.
+//! Other users of the machine cannot read a member's files, and files that it cannot write do not end it later.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use mokv_client::Client;
+use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::within;
-use mokv_test_support::cluster::Cluster;
+use mokv_test_support::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::machine::until_ready;
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::process::Process;
+use mokv_test_support::scrape::metric;
+use mokv_test_support::skip;
+use rustix::process::Signal;
 
 fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o777
@@ -47,4 +56,101 @@ async fn a_restore_is_private_and_a_start_closes_only_its_own_files_and_only_to_
     }
     assert!(own.iter().any(|file| file.exists() && mode(file) == 0o660));
     assert_eq!(mode(&notes), 0o664);
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+/// Returns the files whose names have `prefix` and no suffix, oldest first.
+fn named(dir: &Path, prefix: &str) -> Vec<PathBuf> {
+    let mut files = entries(dir);
+    files.retain(|file| file.file_name().unwrap().to_string_lossy().starts_with(prefix));
+    files.retain(|file| file.extension().is_none());
+    files.sort();
+    files
+}
+
+/// Starts a server with an empty log. Without a mapping of users, not even root may ignore a mode.
+fn start_without_privileges(node: &Node) -> Process {
+    fs::write(&node.log, "").unwrap();
+    let mut command = Command::new("unshare");
+    command.arg("--user").arg(mokv()).arg("--config-file").arg(&node.config);
+    Process::spawn(&mut command, &node.log).unwrap()
+}
+
+/// Overwrites a large value until `is_done`.
+async fn write_until(client: &Client, is_done: impl Fn() -> bool) {
+    poll::until("the log has grown enough", 4 * READY_LIMIT, async || {
+        client.set("large", vec![7; 1_000_000]).await.expect("the server serves");
+        ensure(is_done(), "not yet")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_member_replaces_removes_or_only_reads_the_files_that_it_cannot_write() {
+    skip::unless!(skip::mounts());
+    let mut cluster = Cluster::empty().patient();
+    cluster.settings = "max-memory-bytes: 128Mi\n".to_owned();
+    let mut cluster = cluster.grow(1).await;
+    let (client, dir) = (cluster.client(), cluster.nodes[0].data_dir.clone());
+    write_until(&client, || named(&dir, "snapshot-").len() == 2).await;
+    cluster.stop(0, Signal::TERM).await;
+
+    let snapshots = named(&dir, "snapshot-");
+    let [.., older, newest] = &snapshots[..] else { panic!("two are kept") };
+    set_mode(older, 0o000);
+    set_mode(newest, 0o400);
+    set_mode(&dir.join("log-end"), 0o400);
+
+    let spare = |number: u64| dir.join(format!("spare-{number:016x}"));
+    named(&dir, "spare-").iter().for_each(|file| fs::remove_file(file).unwrap());
+    for (number, mode) in [(1, 0o000), (2, 0o200), (3, 0o400)] {
+        fs::File::create(spare(number)).unwrap().set_len(mokv::storage::SEGMENT_BYTES).unwrap();
+        set_mode(&spare(number), mode);
+    }
+    symlink("missing", spare(4)).unwrap();
+    fs::create_dir(spare(5)).unwrap();
+
+    let mut server = start_without_privileges(&cluster.nodes[0]);
+    until_ready(&server).await;
+    assert!((1..=4).all(|number| spare(number).symlink_metadata().is_err()));
+    assert!(server.output().contains("delete it to free its space"), "{}", server.output());
+
+    // A new member gets the read-only snapshot.
+    let joiner = cluster.add_node();
+    cluster.start_node(joiner);
+    cluster.wait_until_ready().await;
+    assert!(metric(&cluster, joiner, "mokv_snapshot_installs_total").await > 0);
+    assert!(!server.output().contains("cannot read a file"), "{}", server.output());
+
+    let segment = named(&dir, "wal-").pop();
+    let has_rolled = || named(&dir, "wal-").pop() > segment;
+    write_until(&client, || has_rolled() && !older.exists()).await;
+    assert_eq!(mode(&dir.join("log-end")), 0o600);
+    assert_eq!(server.exit_status(), None);
+}
+
+#[tokio::test]
+async fn a_start_refuses_only_what_would_end_the_server_later() {
+    skip::unless!(skip::mounts());
+    let mut cluster = Cluster::start(1).await;
+    cluster.stop(0, Signal::TERM).await;
+    let (node, dir) = (&cluster.nodes[0], &cluster.nodes[0].data_dir);
+
+    for path in [dir, &dir.join("hard-state"), &named(dir, "wal-")[0]] {
+        let before = mode(path);
+        set_mode(path, before & !0o200);
+        let mut server = start_without_privileges(node);
+        let status = poll::until_exit(&mut server, STOP_LIMIT).await;
+        set_mode(path, before);
+
+        let (name, output) = (path.file_name().unwrap().to_string_lossy(), server.output());
+        let names_it = |line: &str| line.contains(&*name) && line.contains("Permission denied");
+        assert!(status.code() == Some(1) && output.lines().any(names_it), "{output}");
+    }
+
+    set_mode(&dir.join("log-end"), 0o000);
+    until_ready(&start_without_privileges(node)).await;
 }

@@ -52,6 +52,11 @@ pub trait Files {
     /// Reads `len_bytes` at `offset`, or fewer if the file ends before.
     fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>>;
 
+    /// Returns whether this process could write a file. The default suits a disk without permissions.
+    fn is_writable(&self, _path: &str) -> bool {
+        true
+    }
+
     /// Returns the free space.
     fn free_bytes(&self) -> u64;
 
@@ -155,6 +160,10 @@ impl<F: Files> Disk for Folder<'_, F> {
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
         self.0.read_at(&join(self.1, &file.to_string()), offset, len_bytes)
+    }
+
+    fn is_writable(&self, file: FileName) -> bool {
+        self.0.is_writable(&join(self.1, &file.to_string()))
     }
 }
 

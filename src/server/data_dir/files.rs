@@ -12,7 +12,7 @@ use crate::replica::startup::{
     is_own,
 };
 use crate::runtime::private;
-use crate::server::disk::{StdDisk, failed, free_bytes, read_range, write_behind};
+use crate::server::disk::{StdDisk, failed, free_bytes, is_writable, read_range, write_behind};
 use crate::server::progress;
 use crate::server::settings::Settings;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
@@ -106,6 +106,10 @@ impl Files for StdFiles {
             tracing::info!(file = path, offset, "reading the data directory");
         }
         read_range(&self.path(path), offset, len_bytes)
+    }
+
+    fn is_writable(&self, path: &str) -> bool {
+        is_writable(&self.path(path))
     }
 
     fn free_bytes(&self) -> u64 {

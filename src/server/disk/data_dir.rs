@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
-use super::std_disk::{StdDisk, classify_read, consume_range, is_durable};
+use super::std_disk::{
+    StdDisk, classify_read, consume_range, is_durable, is_refusal, open_to_write,
+};
 use crate::replica::DiskUse;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
@@ -129,7 +131,13 @@ impl DataDir {
         offset: u64,
         len_bytes: usize,
     ) -> io::Result<Bytes> {
-        let open = self.opened(file).await?;
+        let open = match self.opened(file).await {
+            // A snapshot may be read-only.
+            Err(error) if is_refusal(&error) => {
+                return self.read_once(file, offset, len_bytes).await;
+            }
+            open => open?,
+        };
         let read = open.read_at(offset, len_bytes).await;
         read.map_err(classify_read).map_err(failed("read", &self.path(file)))
     }
@@ -189,7 +197,12 @@ impl DataDir {
             return Err(failed("create", &path)(io::ErrorKind::StorageFull.into()));
         }
         self.forget(&[file]);
-        let made = runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
+        let open = async || runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
+        let made = match open().await {
+            // An earlier file of this name may be another user's.
+            Err(error) if is_refusal(&error) && self.remove(file).await.is_ok() => open().await,
+            made => made,
+        };
         let made = made.map_err(failed("create", &path))?;
         if let Err(error) = self.zero(&made, len_bytes).await {
             drop(made);
@@ -249,15 +262,24 @@ impl DataDir {
         let unlink = {
             let path = path.clone();
             move || {
-                let open = OpenOptions::new().write(true).open(&path)?;
-                fs::remove_file(&path)?;
-                io::Result::Ok(open)
+                // The blocks of a file that cannot be opened are freed at once.
+                let open = open_to_write(&path).ok();
+                fs::remove_file(&path).map(|()| open)
             }
         };
         let removed = runtime::unblock(unlink).await;
         self.forget(&[file]);
-        let removed = removed.map_err(failed("remove", &path))?;
-        self.removed.send(removed).expect("the thread runs as long as the disk is there");
+
+        // An old snapshot or a spare that stays costs only its space. It may be immutable, as a backup.
+        let may_stay = matches!(file, FileName::Snapshot(_) | FileName::Spare(_));
+        match removed.map_err(failed("remove", &path)) {
+            Ok(Some(open)) => self.removed.send(open).expect("the thread outlasts the disk"),
+            Ok(None) => {}
+            Err(error) if may_stay && is_refusal(&error) => {
+                tracing::warn!(%error, "a file is not needed any more; delete it to free its space");
+            }
+            Err(error) => return Err(error),
+        }
         Ok(())
     }
 

@@ -27,12 +27,15 @@
 //! A write is continued after `EAGAIN`, `EINTR` or a short count. After any other error the server
 //! stops, unless the disk is full and the op can wait for room. The effect of the failed op is unknown,
 //! so the server recovers from the disk.
+//!
+//! A tool that ran as root, or a restore from a backup, may leave files that the server cannot write. A start refuses
+//! that for the identity, the vote and the segments. Any other file is replaced, removed or only read.
 
 mod data_dir;
 mod std_disk;
 
 pub(super) use data_dir::{DataDir, failed, free_bytes, may_retry};
-pub(super) use std_disk::{StdDisk, read_range, write_behind};
+pub(super) use std_disk::{StdDisk, is_writable, read_range, write_behind};
 
 #[cfg(test)]
 mod tests;

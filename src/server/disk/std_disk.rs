@@ -44,14 +44,16 @@ impl StdDisk {
     pub(crate) fn settle(&self, is_stopping: impl Fn() -> bool) -> io::Result<bool> {
         let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|it| FileName::parse(it)));
         for name in names {
-            let file = match OpenOptions::new().write(true).open(self.path(name)) {
-                // A snapshot may be read-only.
+            let file = match open_to_write(&self.path(name)) {
+                // The server replaces such a file, removes it, or only reads it. A link may lead nowhere.
                 Err(error)
-                    if error.kind() == io::ErrorKind::PermissionDenied && !is_durable(&name) =>
+                    if (is_refusal(&error) || error.kind() == io::ErrorKind::NotFound)
+                        && !is_durable(&name) =>
                 {
                     continue;
                 }
-                file => file?,
+                Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
+                Ok(file) => file,
             };
             let mut is_reported = false;
             while is_open_for_writes(&file)? {
@@ -94,6 +96,25 @@ impl Disk for StdDisk {
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
         read_range(&self.path(file), offset, len_bytes)
     }
+
+    fn is_writable(&self, file: FileName) -> bool {
+        is_writable(&self.path(file))
+    }
+}
+
+/// Opens an existing file with the access that a [`runtime::File`](crate::runtime::File) needs.
+pub(super) fn open_to_write(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).open(path)
+}
+
+/// Returns whether the ops of this process could write the file at `path`.
+pub(crate) fn is_writable(path: &Path) -> bool {
+    open_to_write(path).is_ok()
+}
+
+/// Returns whether an error follows from the owner, the mode or the type of a file, and so from no fault of the disk.
+pub(super) fn is_refusal(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
 }
 
 /// Returns whether a [`runtime::File`](crate::runtime::File), or one of its writes, has its lock on `file`.

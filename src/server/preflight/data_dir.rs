@@ -30,11 +30,15 @@ pub(super) fn closest_existing(dir: &Path) -> &Path {
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
 fn check_usable(dir: &Path, existing: &Path) -> Check {
     let home = home_of(dir);
+    let may_create_in = |folder: &Path| {
+        let allowed = access(folder, Access::WRITE_OK | Access::EXEC_OK);
+        allowed.map_err(|error| LockError::not_writable(folder, &error.into()))
+    };
     let usable = if home.join(LOCK_FILE).exists() {
-        lock(dir, &home).map(drop)
+        // A server that could only overwrite its files would stop at the end of its segment.
+        lock(dir, &home).and_then(|_lock| may_create_in(&home))
     } else {
-        let allowed = access(existing, Access::WRITE_OK | Access::EXEC_OK);
-        allowed.map_err(|error| LockError::not_writable(existing, &error.into()))
+        may_create_in(existing)
     };
     match usable {
         Ok(()) if existing == dir => {

@@ -84,7 +84,7 @@ pub(in crate::storage) fn replay(
         let file = FileName::Segment(SegmentId(first.id.0 - 1));
         return Err(RecoveryError::Missing { file });
     }
-    let (spares, mut repairs) = recover_spares(disk, segment_bytes, files, &leftovers)?;
+    let (spares, mut repairs) = recover_spares(disk, segment_bytes, files, &leftovers);
     let active = ids.last().expect("there is a living segment");
     let tail = reader.position as usize;
     let unfilled = &image.bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
@@ -137,7 +137,7 @@ fn recover_spares(
     segment_bytes: u64,
     files: &[FileName],
     leftovers: &[SegmentId],
-) -> Result<(Spares, Vec<DiskOp>), RecoveryError> {
+) -> (Spares, Vec<DiskOp>) {
     let numbers = || {
         files.iter().filter_map(|file| match file {
             FileName::Spare(number) => Some(*number),
@@ -155,10 +155,13 @@ fn recover_spares(
     let next = numbers().max().map_or(1, |number| number + 1);
     let mut spares = Spares::new(next);
     let mut ops = Vec::new();
+
+    // The first write to a spare may be weeks away, and all members would fail at the same entry.
+    let is_usable =
+        |file| disk.is_writable(file) && disk.len_bytes(file).is_ok_and(|it| it == segment_bytes);
     for number in numbers() {
         let file = FileName::Spare(number);
-        let whole = length_of(disk, file)? == segment_bytes;
-        if whole && spares.ready.len() < spares.limit {
+        if is_usable(file) && spares.ready.len() < spares.limit {
             spares.ready.push(number);
         } else {
             ops.push(DiskOp::Remove { file });
@@ -166,15 +169,10 @@ fn recover_spares(
     }
     for id in leftovers {
         let file = FileName::Segment(*id);
-        let reusable = length_of(disk, file)? == segment_bytes;
-        spares.retire(file, reusable, &mut ops);
+        spares.retire(file, is_usable(file), &mut ops);
     }
     ops.push(DiskOp::SyncDir);
-    Ok((spares, ops))
-}
-
-fn length_of(disk: &impl Disk, file: FileName) -> Result<u64, RecoveryError> {
-    disk.len_bytes(file).map_err(|source| RecoveryError::Read { file, source })
+    (spares, ops)
 }
 
 /// A whole segment in memory.
@@ -187,13 +185,12 @@ impl Image {
     fn read(disk: &impl Disk, node: NodeId, id: SegmentId) -> Result<Image, RecoveryError> {
         let file = FileName::Segment(id);
         let damaged = |damage| RecoveryError::Damaged { file, offset: 0, damage };
-        let file_bytes = length_of(disk, file)?;
+        let unread = |source| RecoveryError::Read { file, source };
+        let file_bytes = disk.len_bytes(file).map_err(unread)?;
         if file_bytes > MAX_SEGMENT_BYTES || !file_bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Err(damaged(Damage::Length(file_bytes)));
         }
-        let bytes = disk
-            .read_at(file, 0, file_bytes as usize)
-            .map_err(|source| RecoveryError::Read { file, source })?;
+        let bytes = disk.read_at(file, 0, file_bytes as usize).map_err(unread)?;
         let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
             HeaderError::Damaged => damaged(Damage::Header),
             HeaderError::Version(version) => RecoveryError::Version { file, version },
