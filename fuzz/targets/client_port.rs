@@ -39,7 +39,8 @@ async fn run(started: Sender<SocketAddr>) {
     let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
     let mut acceptor = ClientAcceptor::new(limits.max_connections);
     let serving = serve(acceptor.add_executor(), member, Rc::new(Ignored), PortConfig::default(), limits);
-    futures_lite::future::zip(acceptor.run(listeners, std::future::pending()), serving).await;
+    let accepting = acceptor.run(listeners, Default::default(), std::future::pending());
+    futures_lite::future::zip(accepting, serving).await;
 }
 
 /// The real service, on a cluster of one without a disk.

@@ -24,8 +24,8 @@ fuzz_target!(|input: &[u8]| {
 
 async fn run(started: Sender<SocketAddr>) {
     let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), Scheme::Plaintext)];
-    let config =
-        PeerConfig { listeners, node: NodeId(1), seed: 1, tls: None, tunnel_from: None };
+    let host = Default::default();
+    let config = PeerConfig { listeners, host, node: NodeId(1), seed: 1, tls: None, tunnel_from: None };
     let transport = PeerTransport::start(config, Rc::new(Ignored)).expect("a free port");
     transport.set_cluster(ClusterId(7));
     started.send(transport.local_addr().expect("it has a port")).expect("the fuzzer waits");

@@ -11,10 +11,12 @@
 
 pub mod client;
 pub(crate) mod failure_log;
+mod host_addresses;
 pub(crate) mod lookup;
 pub mod nss;
 pub mod peer;
 mod stream;
 pub mod tls;
 
+pub use host_addresses::HostAddresses;
 pub use stream::Scheme;

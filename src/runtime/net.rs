@@ -1,4 +1,4 @@
-//! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`.
+//! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`, unless they are exclusive.
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
@@ -46,7 +46,7 @@ pub(crate) struct Detached(socket2::Socket);
 /// A UDP socket.
 pub struct UdpSocket {
     watched: Watched,
-    pub(super) local: SocketAddr,
+    pub(crate) local: SocketAddr,
 }
 
 impl From<SocketAddr> for Address {
@@ -89,7 +89,15 @@ impl Listener {
                 socket.bind(&SockAddr::unix(path)?).map(|()| socket)?
             }
         };
-        let mut addr = addr.clone();
+        Listener::listen(socket, addr.clone())
+    }
+
+    /// Listens on `addr`, unless another socket does.
+    pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<Listener> {
+        Listener::listen(bound(addr, Type::STREAM, false)?, addr.into())
+    }
+
+    fn listen(socket: socket2::Socket, mut addr: Address) -> io::Result<Listener> {
         if let (Address::Ip(addr), Some(local)) = (&mut addr, socket.local_addr()?.as_socket()) {
             addr.set_port(local.port());
         }
@@ -232,7 +240,15 @@ impl AsyncWrite for Socket {
 
 impl UdpSocket {
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
-        let socket = bound(addr, Type::DGRAM, true)?;
+        UdpSocket::new(bound(addr, Type::DGRAM, true)?, addr)
+    }
+
+    /// Binds `addr`, unless another socket has it.
+    pub(crate) fn bind_exclusive(addr: SocketAddr) -> io::Result<UdpSocket> {
+        UdpSocket::new(bound(addr, Type::DGRAM, false)?, addr)
+    }
+
+    fn new(socket: socket2::Socket, addr: SocketAddr) -> io::Result<UdpSocket> {
         let local = socket.local_addr()?.as_socket().unwrap_or(addr);
         Ok(UdpSocket { watched: Watched::new(socket)?, local })
     }

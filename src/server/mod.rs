@@ -26,6 +26,7 @@ pub mod logging;
 mod metrics;
 mod names;
 mod network;
+mod own_host;
 mod plan;
 pub mod preflight;
 mod progress;
@@ -98,14 +99,14 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     report(&checks)?;
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
     recovery::respond(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;
-    let own = own.transpose()?;
+    let own = own.transpose()?.map(|own| own.follow(&shared.own_addresses)).transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
     advertise_free_port(&mut settings, &listeners);
     let tls = settings.network.start_tls()?;
     let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
     let jwt = jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new);
-    warn_of_plaintext(&settings, &listeners);
+    warn_of_plaintext(&settings, &listeners, &shared);
     settings.audits().then(|| audit::start(&settings.audit_log)).transpose()?;
     let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
     if let Some(addr) = listeners.metrics {
@@ -261,9 +262,9 @@ fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
     }
 }
 
-fn warn_of_plaintext(settings: &Settings, listeners: &Listeners) {
+fn warn_of_plaintext(settings: &Settings, listeners: &Listeners, shared: &Shared) {
     let (FlagNames { tls, to_require_tls, .. }, ports) =
-        (settings.member.flag_names, listeners.open_ports());
+        (settings.member.flag_names, listeners.open_ports(&shared.own_addresses.current()));
     if !ports.is_empty() {
         tracing::warn!(
             "plaintext is accepted: anyone who reaches port {} can read and change all data; see {tls}",

@@ -1,14 +1,15 @@
 //! Looks up the names in the settings: the server's own, and those of its seeds.
 //!
-//! A server waits for its own name only to choose an address to listen on. Others resolve it for themselves.
+//! A server waits for its own name only to choose the addresses to listen on. Others resolve it for themselves.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::own_host::{OwnHost, probe, resolve};
 use super::settings::Settings;
 use super::shared::{Phase, Shared};
 use crate::replica::Seeds;
@@ -24,30 +25,34 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest wait for a lookup that the start does not depend on.
 const HINT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the address on which the listeners of the server's own host listen. May block.
+/// Returns the addresses on which the listeners of the server's own host listen. May block.
 ///
 /// # Errors
 /// When the host has no address on this machine.
-pub(super) fn own_address(settings: &Settings) -> Result<IpAddr, String> {
+pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
     let host = settings.bind_host().unwrap_or_default();
-    let found = (host, 0).to_socket_addrs();
-    let found = found
+    let resolved = resolve(host)
         .map_err(|error| format!("the host of bind-addr, {host}, does not resolve: {error}"))?;
-    let mut problem = format!("{host} has no address");
-    for ip in found.map(|addr| addr.ip()) {
+
+    let (mut local, mut problem) = (Vec::new(), format!("{host} has no address"));
+    for ip in resolved.iter().copied() {
         let shown = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
-        match TcpListener::bind((ip, 0)) {
-            Ok(_) if is_placeholder(host, ip) && has_remote_seed(settings) => {
-                return Ok(Ipv4Addr::UNSPECIFIED.into());
-            }
-            Ok(_) => return Ok(ip),
+        match probe(ip) {
+            Ok(()) => local.push(ip),
             Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
                 problem = format!("{shown} is not an address of this machine");
             }
             Err(error) => problem = format!("{shown} cannot be used: {error}"),
         }
     }
-    Err(problem)
+    if local.is_empty() {
+        return Err(problem);
+    }
+
+    if local.iter().any(|ip| is_placeholder(host, *ip)) && has_remote_seed(settings) {
+        local = vec![Ipv4Addr::UNSPECIFIED.into()];
+    }
+    Ok(OwnHost::new(host, resolved, &local, settings.network.encrypts_peers()))
 }
 
 /// Returns whether `host` is a name whose address `ip` says nothing about the machine's network.
@@ -69,7 +74,7 @@ fn has_remote_seed(settings: &Settings) -> bool {
 pub(super) fn wait_for_own_address(
     settings: &Settings,
     shared: &Shared,
-) -> Option<Result<IpAddr, String>> {
+) -> Option<Result<OwnHost, String>> {
     let is_name = settings.bind_host().is_some_and(|host| host.parse::<IpAddr>().is_err());
     let mut warned_at: Option<Instant> = None;
     while !shared.has_reached(Phase::Draining) {
@@ -99,14 +104,14 @@ impl Hosts {
     pub(super) fn local(&self, host: &str) -> Option<Vec<IpAddr>> {
         let all =
             self.resolve(host).filter(|all| !all.iter().all(|ip| is_placeholder(host, *ip)))?;
-        Some(all.into_iter().filter(|ip| TcpListener::bind((*ip, 0)).is_ok()).collect())
+        Some(all.into_iter().filter(|ip| probe(*ip).is_ok()).collect())
     }
 
     fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {
         let look_up = || {
-            let (name, (sender, found)) = ((host.to_owned(), 0), mpsc::channel());
-            thread::Builder::new().spawn(move || sender.send(name.to_socket_addrs())).ok()?;
-            Some(found.recv_timeout(HINT_TIMEOUT).ok()?.ok()?.map(|it| it.ip()).collect())
+            let (name, (sender, found)) = (host.to_owned(), mpsc::channel());
+            thread::Builder::new().spawn(move || sender.send(resolve(&name))).ok()?;
+            found.recv_timeout(HINT_TIMEOUT).ok()?.ok()
         };
         let named = || self.0.borrow_mut().entry(host.to_owned()).or_insert_with(look_up).clone();
         host.parse().ok().map(|ip| vec![ip]).or_else(named)

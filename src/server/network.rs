@@ -41,11 +41,12 @@ pub struct Network {
 pub enum ListenAddr {
     /// This address.
     At(Address),
-    /// This port, at the address of the host that the server advertises to its peers.
+    /// This port, at the addresses of the host that the server advertises to its peers. All listeners of
+    /// a server have this kind, or none.
     OwnHost(u16),
 }
 
-/// The listeners of a [`Network`], with the server's own address filled in.
+/// The listeners of a [`Network`], with the server's first own address filled in.
 #[derive(Clone)]
 pub(super) struct Listeners {
     pub(super) clients: Vec<(Address, Services)>,
@@ -143,14 +144,16 @@ impl Listeners {
         Ok(holders)
     }
 
-    /// Returns the ports at which other machines can reach the data in plaintext.
-    pub(super) fn open_ports(&self) -> Vec<String> {
+    /// Returns the ports at which other machines can reach the data in plaintext, if the listeners also
+    /// have the addresses `further`.
+    pub(super) fn open_ports(&self, further: &[IpAddr]) -> Vec<String> {
         let with_data = self.clients.iter().filter(|(_, it)| it.grpc || it.gateway);
         let all = with_data
             .map(|(addr, it)| (addr, &it.scheme))
             .chain(self.peers.iter().map(|it| (&it.0, &it.1)));
         let open = all.filter(|(_, scheme)| **scheme != Scheme::Tls).filter_map(|it| it.0.as_ip());
-        open.filter(|addr| !addr.ip().is_loopback()).map(|addr| addr.port().to_string()).collect()
+        let is_reachable = |first: IpAddr| !further.iter().chain([&first]).all(IpAddr::is_loopback);
+        open.filter(|addr| is_reachable(addr.ip())).map(|addr| addr.port().to_string()).collect()
     }
 }
 

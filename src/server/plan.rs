@@ -73,7 +73,7 @@ pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>,
     Ok(settled.map_err(cannot_open)?.then_some(lock))
 }
 
-/// Runs the start in a locked directory, and returns its result. `own` is the address of its host, if it listens there.
+/// Runs the start in a locked directory, and returns its result. `own` is the first address of its host, if it listens there.
 pub(super) fn prepare(
     settings: &Settings,
     Start { decision, intent, hosts }: Start,
@@ -92,8 +92,8 @@ pub(super) fn prepare(
     )
     .after(decision);
     let tunnel_from = settings.network.tunnels_gossip.then_some((name, addr));
-    let mut peers =
-        PeerConfig { listeners, node: startup.asker(), seed: random_u64(), tls, tunnel_from };
+    let (node, host) = (startup.asker(), shared.own_addresses.clone());
+    let mut peers = PeerConfig { listeners, host, node, seed: random_u64(), tls, tunnel_from };
     let (launch, announcer) =
         data_dir::start(startup, settings, &peers, Rc::clone(&hosts), shared)?;
     if let Some(outcome) = launch.recovery.clone()

@@ -22,7 +22,6 @@ mod memlock;
 mod network;
 
 use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -32,6 +31,7 @@ pub use data_format::known_formats;
 use super::data_dir::lock_to_read;
 use super::jwt::JwtConfig;
 use super::names;
+use super::own_host::OwnHost;
 use super::plan::Start;
 use super::settings::Settings;
 use super::tls::Sides;
@@ -71,9 +71,9 @@ pub fn run(settings: &Settings) -> Vec<Check> {
     run_at(settings, settings.network.needs_own_address().then(|| names::own_address(settings)))
 }
 
-/// Does the same, given the address of the server's own host if it needs that. The ports are not checked
-/// if that address cannot be used.
-pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -> Vec<Check> {
+/// Does the same, given the server's own host if it listens there. The ports are not checked if that host
+/// has no usable address.
+pub(super) fn run_at(settings: &Settings, own: Option<Result<OwnHost, String>>) -> Vec<Check> {
     let mut checks = check_io(settings);
     checks.push(network::check_address(settings, own.as_ref()));
     checks.extend(data_dir::check(&settings.data_dir));
@@ -81,7 +81,7 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -
     checks.extend(life_cycle::check_for_other_data(settings));
     checks.extend(check_keys(settings));
     if let Ok(own) = own.transpose() {
-        checks.extend(network::check_ports(settings.network.listeners(own)));
+        checks.extend(network::check_all_ports(&settings.network, own.as_ref()));
     }
     checks
 }

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::replica::startup::{Ending, Rejoin};
 use crate::replica::{Objection, RecoveryOrder, RecoveryPlan};
+use crate::rpc::HostAddresses;
 use crate::service::Probe;
 use crate::types::Revision;
 
@@ -39,6 +40,8 @@ pub(super) struct Shared {
     pub(super) ending: OnceLock<Ending>,
     /// A signal has asked the process to end.
     pub(super) is_signalled: AtomicBool,
+    /// The addresses of the server's name at which all ports listen.
+    pub(super) own_addresses: HostAddresses,
     /// The state of `mokv recover`.
     pub(super) recovery: Handoff,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.

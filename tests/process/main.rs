@@ -19,6 +19,7 @@
 //! | `tools`        | etcd's tools add, promote, update and remove members                    |
 //! | `recovery`     | restores on every member, forced clusters, backups in etcd's format     |
 //! | `networks`     | odd names, late DNS, IPv6, Unix sockets, self-signed certificates       |
+//! | `own_name`     | a server listens at each address of its name, also when they change     |
 //! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `everyday`     | `mokv incr`, `edit` and `ttl`, and the hints after common mistakes      |
@@ -49,7 +50,7 @@
 //! | `auth`         | each method needs its right; users and tokens reach every member        |
 //! | `users`        | `mokv user`, `role` and `auth`, and the advice after a refusal          |
 //! | `certificates` | `mokv tls`; commands follow renewals; members report bad certificates   |
-//! | `file_modes`   | other users of the machine cannot read a member's files                 |
+//! | `file_modes`   | others cannot read a member's files; read-only ones end no member       |
 //! | `on_call`      | slow calls in the log, and the audit log                                |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
@@ -100,6 +101,7 @@ mod migrate;
 mod namespaces;
 mod networks;
 mod on_call;
+mod own_name;
 mod pause;
 mod pipelines;
 mod placement;

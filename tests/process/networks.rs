@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
@@ -32,6 +32,7 @@ fn start_with_names(machine: &Machine, name: &str, hosts: &str, arguments: &str)
     );
     let mut command = Command::new("env");
     command.args(UNSHARE.split(' ')).args(["sh", "-ec", &script]);
+    command.env("RESOLV_MULTI", "on");
     machine.spawn(command.arg(fs::canonicalize(mokv()).expect("it exists")))
 }
 
@@ -85,6 +86,25 @@ async fn a_member_serves_without_its_own_name_or_waits_for_it() {
         until_ready(&server).await;
         assert_eq!(cli::at(&format!("127.0.0.1:{rpc}"), "get key").await.ok().trim(), "kept");
     }
+}
+
+#[tokio::test]
+async fn a_port_that_is_taken_at_a_further_address_stops_no_start_and_is_opened_later() {
+    skip::unless!(own_hosts_file());
+    let (machine, ports) = (Machine::new(), free_ports(3));
+    let [rpc, peer, metrics] = ports[..] else { panic!("three ports") };
+    let further = format!("127.0.0.2:{metrics}");
+    let other = TcpListener::bind(&further).expect("the port is free");
+
+    let flags =
+        format!("--bootstrap --bind-addr kv:{peer} --rpc-port {rpc} --metrics-port {metrics}");
+    let server = start_with_names(&machine, "kv", "127.0.0.1 kv\n127.0.0.2 kv\n", &flags);
+    until_ready(&server).await;
+    until_logged(&server, "cannot listen on a further address").await;
+
+    drop(other);
+    poll::until("the port is open", READY_LIMIT, async || TcpStream::connect(&further)).await;
+    assert!(http_get(&further, "/metrics").await.contains("mokv_raft"));
 }
 
 #[tokio::test]

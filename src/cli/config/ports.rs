@@ -30,7 +30,7 @@ pub(crate) struct Options {
 pub(crate) struct Ports {
     pub(crate) rpc: u16,
     pub(crate) metrics: u16,
-    /// The address of all listeners. The default is that of the host of `bind_addr`.
+    /// The address of all listeners. The default is those of the host of `bind_addr`.
     pub(crate) listen_ip: Option<IpAddr>,
     /// The files of TLS. All or none must be given.
     pub(crate) cert_file: PathBuf,

@@ -69,7 +69,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "start-join-addrs" => server.member.start_join_addrs: list("HOST:PORT"),
         "Join through these members, comma separated or repeated";
     "listen-ip" => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
-        default "the address of --bind-addr's host";
+        default "the addresses of --bind-addr's host";
     "bootstrap" => server.member.bootstrap: SWITCH,
         "Create a cluster, unless the data directory or a server in --start-join-addrs has one";
     "bootstrap-expect" => server.member.bootstrap_expect: COUNT,

@@ -13,6 +13,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use super::port::Services;
 use crate::rpc::failure_log::FailureLog;
+use crate::rpc::host_addresses::HostAddresses;
 use crate::runtime::{self, Detached, Listener, Timer};
 
 /// The pause after a failed accept, usually for lack of file descriptors.
@@ -56,17 +57,25 @@ impl ClientAcceptor {
         Incoming(receiver)
     }
 
-    /// Accepts connections until `shutdown` is ready, and closes the listeners.
+    /// Accepts connections until `shutdown` is ready, and closes the listeners. Their ports also listen at the
+    /// addresses of `host`.
     pub async fn run(
         self,
         listeners: Vec<(Listener, Services)>,
+        host: HostAddresses,
         shutdown: impl Future<Output = ()>,
     ) {
         let acceptor = Rc::new(self);
-        let accept = |(listener, services)| {
-            runtime::spawn(Rc::clone(&acceptor).accept_all(listener, services))
-        };
-        let tasks: Vec<_> = listeners.into_iter().map(accept).collect();
+        let mut tasks = Vec::new();
+        for (listener, services) in listeners {
+            let (acceptor, first) = (Rc::clone(&acceptor), listener.addr().as_ip());
+            let accept = move |listener| Rc::clone(&acceptor).accept_all(listener, services);
+            tasks.push(runtime::spawn(accept(listener)));
+
+            let open = move |addr| Listener::bind_exclusive(addr).map(&accept);
+            tasks
+                .extend(first.map(|first| runtime::spawn(host.clone().serve_further(first, open))));
+        }
 
         shutdown.await;
         for task in tasks {

@@ -2,14 +2,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_lite::future::or;
 
 use super::local::LocalNode;
 use super::seal::{self, OVERHEAD_BYTES, OpenError};
 use crate::rpc::failure_log::FailureLog;
+use crate::rpc::host_addresses::HostAddresses;
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Address, Timer, UdpSocket};
 
@@ -23,6 +26,66 @@ pub const MAX_QUEUED_PACKETS: usize = 1024;
 /// The pause after a failed receive, so that a broken socket does not keep the core busy.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
+/// The UDP sockets of a server, one for each of its addresses.
+pub(super) struct PacketSockets {
+    first: Rc<UdpSocket>,
+    /// The future that receives from such a socket owns it.
+    further: RefCell<Vec<Weak<UdpSocket>>>,
+    host: HostAddresses,
+}
+
+impl PacketSockets {
+    pub(super) fn new(first: UdpSocket, host: HostAddresses) -> PacketSockets {
+        PacketSockets { first: Rc::new(first), further: RefCell::default(), host }
+    }
+
+    /// Passes the packets of all sockets to the server, until the future is dropped.
+    pub(super) async fn receive_all(&self, local: &LocalNode) {
+        let open = |addr| {
+            let socket = Rc::new(UdpSocket::bind_exclusive(addr)?);
+            let mut further = self.further.borrow_mut();
+            further.retain(|other| other.strong_count() > 0);
+            further.push(Rc::downgrade(&socket));
+            Ok(async move { receive(local, &socket).await })
+        };
+        let further = self.host.clone().serve_further(self.first.local, open);
+        or(further, receive(local, &self.first)).await;
+    }
+
+    /// Returns the sockets that can send. The first one stays open after the machine has lost its address.
+    pub(super) fn usable(&self) -> Vec<Rc<UdpSocket>> {
+        let mut sockets = Vec::from_iter(self.further.borrow().iter().filter_map(Weak::upgrade));
+        if sockets.is_empty() || self.host.current().contains(&self.first.local.ip()) {
+            sockets.insert(0, Rc::clone(&self.first));
+        }
+        sockets
+    }
+
+    /// Returns the first of the addresses `to` that a socket reaches, with the socket that is nearest to it.
+    fn route(&self, to: &[Address]) -> Option<(Rc<UdpSocket>, SocketAddr)> {
+        let sockets = self.usable();
+        let route_to = |to: SocketAddr| {
+            let reaching = sockets.iter().filter(|socket| socket.reaches(to));
+            let nearest = reaching.min_by_key(|socket| distance(socket.local.ip(), to.ip()))?;
+            Some((Rc::clone(nearest), to))
+        };
+
+        // A send that cannot succeed logs its error.
+        let mut addrs = to.iter().filter_map(Address::as_ip);
+        addrs.clone().find_map(route_to).or_else(|| Some((Rc::clone(&self.first), addrs.next()?)))
+    }
+}
+
+/// Ranks `from` as the source of a packet for `to`. The peer answers to that source, so the longest common
+/// prefix wins, as in rule 8 of RFC 6724. A packet from a loopback address cannot leave the machine.
+fn distance(from: IpAddr, to: IpAddr) -> (bool, u128) {
+    let bits = |ip| match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    (from.is_loopback() != to.is_loopback(), bits(from) ^ bits(to))
+}
+
 /// The queue of outgoing packets.
 #[derive(Debug, Default)]
 pub(super) struct PacketQueue {
@@ -34,7 +97,7 @@ pub(super) struct PacketQueue {
 }
 
 impl PacketQueue {
-    /// Queues a packet for the first of the addresses `to` that the socket reaches.
+    /// Queues a packet for the first of the addresses `to` that a socket reaches.
     ///
     /// # Panics
     /// When it is over [`MAX_PACKET_BYTES`]. Gossip limits its packets to less.
@@ -58,26 +121,24 @@ impl PacketQueue {
     }
 
     /// Sends queued packets until the queue is closed and empty.
-    pub(super) async fn send_to(&self, local: &LocalNode, socket: &UdpSocket) {
+    pub(super) async fn send_to(&self, local: &LocalNode, sockets: &PacketSockets) {
         while !self.closed.get() {
             self.filled.wait().await;
-            self.drain_to(local, socket).await;
+            self.drain_to(local, sockets).await;
         }
     }
 
-    async fn drain_to(&self, local: &LocalNode, socket: &UdpSocket) {
+    async fn drain_to(&self, local: &LocalNode, sockets: &PacketSockets) {
         loop {
             let packet = self.packets.borrow_mut().pop_front();
             let Some((to, packet)) = packet else { return };
-            let mut addrs = to.iter().filter_map(Address::as_ip);
-            let reachable = addrs.clone().find(|to| socket.reaches(*to));
-            let Some(to) = reachable.or(addrs.next()) else { continue };
+            let Some((socket, to)) = sockets.route(&to) else { continue };
             if let Some(key_ring) = local.tls.as_ref().and_then(|tls| tls.key_ring()) {
-                self.send(socket, to, &seal::seal(&key_ring, &local.timestamps, &packet)).await;
+                self.send(&socket, to, &seal::seal(&key_ring, &local.timestamps, &packet)).await;
             }
             if local.allows_plaintext {
                 // The receiver may have no key yet.
-                self.send(socket, to, &packet).await;
+                self.send(&socket, to, &packet).await;
             }
         }
     }
@@ -93,7 +154,7 @@ impl PacketQueue {
 }
 
 /// Passes each received packet to the server until the future is dropped.
-pub(super) async fn receive(local: &LocalNode, socket: &UdpSocket) {
+async fn receive(local: &LocalNode, socket: &UdpSocket) {
     // The extra byte detects packets over the limit, which the kernel would truncate silently.
     let mut buffer = [0; MAX_DATAGRAM_BYTES + 1];
     let (mut failures, mut refusals) = (FailureLog::default(), FailureLog::default());

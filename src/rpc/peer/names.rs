@@ -22,10 +22,14 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 const MAX_NAMES: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Names(RefCell<BTreeMap<String, Rc<Name>>>);
+pub(super) struct Names {
+    names: RefCell<BTreeMap<String, Rc<Name>>>,
+    prefers_ipv4: bool,
+}
 
 #[derive(Default)]
 struct Name {
+    prefers_ipv4: bool,
     /// The one that was last dialed with success comes first.
     addrs: RefCell<Vec<SocketAddr>>,
     /// The error of the last lookup.
@@ -36,6 +40,12 @@ struct Name {
 }
 
 impl Names {
+    /// Creates an empty table. With `prefers_ipv4`, a name's IPv6 addresses come last until only they answer.
+    /// Packets get no error, so they would be lost for good in a firewall that admits only IPv4.
+    pub(super) fn new(prefers_ipv4: bool) -> Names {
+        Names { names: RefCell::default(), prefers_ipv4 }
+    }
+
     /// Returns the current addresses of `target`, or else its last ones.
     pub(super) async fn resolve(&self, target: &str) -> io::Result<Vec<Address>> {
         if let Some(addr) = literal(target) {
@@ -65,17 +75,18 @@ impl Names {
 
     /// Notes that a peer has answered at this address of `target`.
     pub(super) fn prefer(&self, target: &str, addr: &Address) {
-        if let Some(name) = self.0.borrow().get(target) {
+        if let Some(name) = self.names.borrow().get(target) {
             name.addrs.borrow_mut().sort_by_key(|known| Some(*known) != addr.as_ip());
         }
     }
 
     fn name(&self, target: &str) -> Rc<Name> {
-        let mut names = self.0.borrow_mut();
+        let mut names = self.names.borrow_mut();
         if names.len() >= MAX_NAMES {
             names.clear();
         }
-        Rc::clone(names.entry(target.to_owned()).or_default())
+        let new = || Rc::new(Name { prefers_ipv4: self.prefers_ipv4, ..Name::default() });
+        Rc::clone(names.entry(target.to_owned()).or_insert_with(new))
     }
 }
 
@@ -107,7 +118,7 @@ impl Name {
         self.error.replace(found.as_ref().err().map(ToString::to_string));
         if let Some(mut found) = found.ok().filter(|found| !found.is_empty()) {
             let preferred = self.addrs.borrow().first().copied();
-            found.sort_by_key(|addr| Some(*addr) != preferred);
+            found.sort_by_key(|it| (Some(*it) != preferred, self.prefers_ipv4 && it.is_ipv6()));
             self.addrs.replace(found);
         }
     }
@@ -140,5 +151,16 @@ mod tests {
         assert_eq!(names.known("kv:1"), Some(vec![b.into(), a.into()]));
         names.name("kv:1").record(Ok(vec![c, b]));
         assert_eq!(names.known("kv:1"), Some(vec![b.into(), c.into()]));
+    }
+
+    #[test]
+    fn ipv4_comes_first_until_a_peer_has_answered_at_ipv6() {
+        let [v6, v4] = ["[fd00::1]:1", "10.0.0.1:1"].map(|it| it.parse::<SocketAddr>().unwrap());
+        let names = Names::new(true);
+        names.name("kv:1").record(Ok(vec![v6, v4]));
+        assert_eq!(names.known("kv:1"), Some(vec![v4.into(), v6.into()]));
+        names.prefer("kv:1", &v6.into());
+        names.name("kv:1").record(Ok(vec![v6, v4]));
+        assert_eq!(names.known("kv:1"), Some(vec![v6.into(), v4.into()]));
     }
 }

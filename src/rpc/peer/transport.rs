@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
 use super::acceptor::Acceptor;
-use super::datagram::{self, PacketQueue};
+use super::datagram::{PacketQueue, PacketSockets};
 use super::events::PeerEvents;
 use super::hello::Purpose;
 use super::links::Links;
@@ -22,6 +22,7 @@ use super::push_pull::{self, MAX_OUTGOING_PUSH_PULLS};
 use super::retry::FailureLogs;
 use super::seal::Timestamps;
 use super::tunnel::Tunnels;
+use crate::rpc::host_addresses::HostAddresses;
 use crate::rpc::stream::Scheme;
 use crate::rpc::tls::Tls;
 use crate::runtime::{Address, Listener, Task, UdpSocket, wait};
@@ -36,6 +37,8 @@ pub struct PeerConfig {
     /// The addresses to listen on. The first one with a port also receives UDP. Port 0 selects a
     /// free port.
     pub listeners: Vec<(Address, Scheme)>,
+    /// The further addresses at which those ports listen.
+    pub host: HostAddresses,
     /// The id of this server.
     pub node: NodeId,
     /// The seed for the jitter of reconnects. It must differ between servers.
@@ -88,6 +91,7 @@ pub struct PeerTransport {
 struct Tasks {
     receiving: Vec<Task<()>>,
     sending: Option<Task<()>>,
+    sockets: Option<Rc<PacketSockets>>,
 }
 
 impl PeerTransport {
@@ -102,14 +106,15 @@ impl PeerTransport {
         let listen = |(addr, scheme): &(Address, Scheme)| Ok((listen(addr)?, *scheme));
         let listeners = config.listeners.iter().map(listen).collect::<Result<Vec<_>, _>>()?;
         let addr = listeners.iter().find_map(|(listener, _)| listener.addr().as_ip());
-        let socket = addr.map(bind_udp).transpose()?.map(Rc::new);
+        let socket = addr.map(bind_udp).transpose()?;
+        let sockets = socket.map(|first| Rc::new(PacketSockets::new(first, config.host.clone())));
         let local = Rc::new(LocalNode {
             node: config.node,
             seed: config.seed,
             cluster: Cell::new(None),
             tls: config.tls,
             allows_plaintext: listeners.iter().any(|(_, scheme)| *scheme != Scheme::Tls),
-            names: Names::default(),
+            names: Names::new(config.host.current().iter().any(IpAddr::is_ipv4)),
             timestamps: Timestamps::default(),
             timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
             events,
@@ -118,15 +123,24 @@ impl PeerTransport {
         let express = Links::new(Rc::clone(&local), Purpose::Express);
         let acceptor = Acceptor::new(Rc::clone(&local), Rc::clone(&links));
         let packets = Rc::new(PacketQueue::default());
-        let accept = |(listener, scheme)| spawn_later(Rc::clone(&acceptor).run(listener, scheme));
-        let mut receiving: Vec<_> = listeners.into_iter().map(accept).collect();
-        receiving.extend(socket.clone().map(|socket| {
+
+        let mut receiving = Vec::new();
+        for (listener, scheme) in listeners {
+            let (acceptor, first) = (Rc::clone(&acceptor), listener.addr().as_ip());
+            let accept = move |listener| Rc::clone(&acceptor).run(listener, scheme);
+            receiving.push(spawn_later(accept(listener)));
+
+            let open = move |addr| Listener::bind_exclusive(addr).map(&accept);
+            let further = first.map(|first| config.host.clone().serve_further(first, open));
+            receiving.extend(further.map(spawn_later));
+        }
+        receiving.extend(sockets.clone().map(|sockets| {
             let local = Rc::clone(&local);
-            spawn_later(async move { datagram::receive(&local, &socket).await })
+            spawn_later(async move { sockets.receive_all(&local).await })
         }));
-        let sending = socket.map(|socket| {
+        let sending = sockets.clone().map(|sockets| {
             let (local, packets) = (Rc::clone(&local), Rc::clone(&packets));
-            spawn_later(async move { packets.send_to(&local, &socket).await })
+            spawn_later(async move { packets.send_to(&local, &sockets).await })
         });
         Ok(PeerTransport {
             tunnels: config.tunnel_from.map(|sender| Tunnels::new(Rc::clone(&local), sender)),
@@ -138,7 +152,7 @@ impl PeerTransport {
             packets,
             outgoing_push_pulls: Rc::default(),
             push_pull_failures: Rc::default(),
-            tasks: RefCell::new(Some(Tasks { receiving, sending })),
+            tasks: RefCell::new(Some(Tasks { receiving, sending, sockets })),
         })
     }
 
@@ -202,10 +216,11 @@ impl PeerTransport {
         is_busy && self.express.send(to, &write) || self.links.send(to, write)
     }
 
-    /// Queues a packet. Drops it if [`datagram::MAX_QUEUED_PACKETS`] are waiting, or `to` does not resolve.
+    /// Queues a packet. Drops it if [`MAX_QUEUED_PACKETS`](crate::rpc::peer::MAX_QUEUED_PACKETS) are waiting,
+    /// or `to` does not resolve.
     ///
     /// # Panics
-    /// When it is over [`datagram::MAX_PACKET_BYTES`].
+    /// When it is over [`MAX_PACKET_BYTES`](crate::rpc::peer::MAX_PACKET_BYTES).
     pub fn send_packet(&self, to: String, bytes: Bytes) {
         if let Some(tunnels) = &self.tunnels {
             return tunnels.send(to, &bytes);
@@ -250,6 +265,8 @@ impl PeerTransport {
     /// Stops accepting, sends queued messages for at most a second, and closes all connections.
     pub async fn shutdown(&self) {
         let Some(tasks) = self.tasks.take() else { return };
+        // The last packets need the sockets that the receiving tasks own.
+        let _sockets = tasks.sockets.map(|sockets| sockets.usable());
         for task in tasks.receiving {
             task.cancel().await;
         }

@@ -64,7 +64,8 @@ fn listen(acceptor: ClientAcceptor, common: &Common, priority: Priority) -> Resu
 
     let shared = Arc::clone(&common.shared);
     let draining = async move { shared.reaches(Phase::Draining).await };
-    runtime::spawn_at(priority, acceptor.run(listeners, draining)).detach();
+    let host = common.shared.own_addresses.clone();
+    runtime::spawn_at(priority, acceptor.run(listeners, host, draining)).detach();
     runtime::spawn(readiness::announce(Arc::clone(&common.shared))).detach();
     Ok(())
 }

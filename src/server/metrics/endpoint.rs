@@ -3,6 +3,7 @@
 //! A connection carries one request, whose body is not read. The limits below bound the cost of
 //! slow or hostile clients.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
@@ -10,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::future::or;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
 use hyper::server::conn::http1;
@@ -21,6 +23,7 @@ use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::table::Metrics;
+use crate::rpc::HostAddresses;
 use crate::server::shared::Shared;
 use crate::service::Probe;
 
@@ -42,13 +45,17 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Returns the response for a path.
 type Responder = Arc<dyn Fn(&str) -> prometheus::Result<Response<String>> + Send + Sync>;
 
-/// Serves the metrics at `addr` on a separate thread, until the process ends.
+/// Serves the metrics at `addr` and the server's further addresses, on a separate thread, until the process ends.
 pub(in crate::server) fn serve(
     metrics: Arc<Metrics>,
     shared: Arc<Shared>,
     addr: SocketAddr,
 ) -> io::Result<()> {
-    listen(addr, Arc::new(move |path| respond(&metrics, &shared, path)))
+    listen(
+        addr,
+        shared.own_addresses.clone(),
+        Arc::new(move |path| respond(&metrics, &shared, path)),
+    )
 }
 
 /// Serves the result of `text` at every path, for a process that is no server.
@@ -59,31 +66,39 @@ pub fn serve_metrics(
     addr: SocketAddr,
     text: impl Fn() -> prometheus::Result<String> + Send + Sync + 'static,
 ) -> io::Result<()> {
-    listen(addr, Arc::new(move |_| text().map(metrics_response)))
+    listen(addr, HostAddresses::default(), Arc::new(move |_| text().map(metrics_response)))
 }
 
-fn listen(addr: SocketAddr, respond: Responder) -> io::Result<()> {
+fn listen(addr: SocketAddr, host: HostAddresses, respond: Responder) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let socket = crate::runtime::bound(addr, socket2::Type::STREAM, false)?;
-    socket.listen(1024).and_then(|()| socket.set_nonblocking(true))?;
-    let listener = runtime.block_on(async { TcpListener::from_std(socket.into()) })?;
-    let accept = move || runtime.block_on(accept_all(listener, respond));
-    std::thread::Builder::new().name("mokv-metrics".to_owned()).spawn(accept)?;
+    let listener = runtime.block_on(async { bind(addr) })?;
+    let serve = move || {
+        let connections = RefCell::default();
+        let accept = |listener| accept_all(listener, &connections, &respond);
+        let further = host.serve_further(addr, |addr| bind(addr).map(accept));
+        runtime.block_on(or(further, accept(listener)));
+    };
+    std::thread::Builder::new().name("mokv-metrics".to_owned()).spawn(serve)?;
     Ok(())
 }
 
-async fn accept_all(listener: TcpListener, respond: Responder) {
-    let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
+fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = crate::runtime::bound(addr, socket2::Type::STREAM, false)?;
+    socket.listen(1024).and_then(|()| socket.set_nonblocking(true))?;
+    TcpListener::from_std(socket.into())
+}
+
+/// Accepts connections for ever. All listeners share the open `connections`.
+async fn accept_all(
+    listener: TcpListener,
+    connections: &RefCell<VecDeque<JoinHandle<()>>>,
+    respond: &Responder,
+) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.retain(|connection| !connection.is_finished());
-                if connections.len() >= MAX_CONNECTIONS
-                    && let Some(oldest) = connections.pop_front()
-                {
-                    oldest.abort();
-                }
-                connections.push_back(tokio::spawn(serve_connection(stream, Arc::clone(&respond))));
+                let connection = tokio::spawn(serve_connection(stream, Arc::clone(respond)));
+                admit(&mut connections.borrow_mut(), connection);
                 // During a flood, the connection begins before others can take its place.
                 yield_now().await;
             }
@@ -93,6 +108,16 @@ async fn accept_all(listener: TcpListener, respond: Responder) {
             }
         }
     }
+}
+
+fn admit(connections: &mut VecDeque<JoinHandle<()>>, new: JoinHandle<()>) {
+    connections.retain(|connection| !connection.is_finished());
+    if connections.len() >= MAX_CONNECTIONS
+        && let Some(oldest) = connections.pop_front()
+    {
+        oldest.abort();
+    }
+    connections.push_back(new);
 }
 
 async fn serve_connection(stream: TcpStream, respond: Responder) {

@@ -5,13 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::{Check, Settings};
+use super::{Check, Outcome, Settings};
 use crate::replica::Presence;
 use crate::replica::startup::{Advertised, Decision, Listing};
 use crate::rpc::peer;
 use crate::runtime::Address;
 use crate::server::names::is_placeholder;
-use crate::server::network::Listeners;
+use crate::server::network::{Listeners, Network};
+use crate::server::own_host::{OwnHost, list};
 use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
@@ -20,26 +21,32 @@ const NAME: &str = "address";
 /// after its process is gone.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Reports the address of the server's own host, if it listens there.
-pub(super) fn check_address(settings: &Settings, own: Option<&Result<IpAddr, String>>) -> Check {
+/// Reports the addresses of the server's own host, if it listens there.
+pub(super) fn check_address(settings: &Settings, own: Option<&Result<OwnHost, String>>) -> Check {
     let host = settings.bind_host().unwrap_or(&settings.bind_addr);
     match own {
         None if settings.network.has_implied_peer_urls => {
             Check::ok(NAME, format!("{host} is advertised, unless the member has a stored address"))
         }
         None => Check::ok(NAME, format!("{host} is advertised")),
-        Some(Ok(ip)) if is_placeholder(host, *ip) => Check::warn(
-            NAME,
-            format!("{host} is {ip} on this machine, where no other can reach this server"),
-            "give --listen-ip 0.0.0.0",
-        ),
-        Some(Ok(ip)) if host == ip.to_string() => {
-            Check::ok(NAME, format!("{host} is of this machine"))
-        }
-        Some(Ok(ip)) => Check::ok(NAME, format!("{host}, {ip}, is of this machine")),
+        Some(Ok(own)) => check_own_host(host, own),
         Some(Err(cause)) => {
             Check::fail(NAME, cause, "give --bind-addr with a name or address of this machine")
         }
+    }
+}
+
+fn check_own_host(host: &str, own: &OwnHost) -> Check {
+    let ips = list(&own.listening);
+    if is_placeholder(host, own.first) && own.listening.iter().all(IpAddr::is_loopback) {
+        let cause =
+            format!("{host} is {ips} on this machine, where no other can reach this server");
+        return Check::warn(NAME, cause, "give --listen-ip 0.0.0.0");
+    }
+    match own.omission() {
+        Some((cause, fix)) => Check::warn(NAME, format!("listening on {ips}; {cause}"), fix),
+        None if host == ips => Check::ok(NAME, format!("{host} is of this machine")),
+        None => Check::ok(NAME, format!("{host}, {ips}, is of this machine")),
     }
 }
 
@@ -72,9 +79,24 @@ pub(super) fn check_advertised(settings: &Settings, decision: &Decision) -> Opti
     })
 }
 
+/// Checks the ports at each address. A server starts without a port at a further address of its name.
+pub(super) fn check_all_ports(network: &Network, own: Option<&OwnHost>) -> Vec<Check> {
+    let mut checks = check_ports(network.listeners(own.map(|own| own.first)), PORT_PATIENCE);
+    for ip in own.iter().flat_map(|own| &own.listening[1..]) {
+        // The first address has outlasted the sockets of a killed server.
+        for mut check in check_ports(network.listeners(Some(*ip)), Duration::ZERO) {
+            if check.outcome == Outcome::Fail {
+                check.outcome = Outcome::Warn;
+            }
+            checks.push(check);
+        }
+    }
+    checks
+}
+
 /// Checks each of the server's ports. The server's own sockets share their ports (SO_REUSEPORT), so
 /// a later bind would not fail if another process used one.
-pub(super) fn check_ports(Listeners { clients, peers, metrics }: Listeners) -> Vec<Check> {
+fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Duration) -> Vec<Check> {
     let gossip = peers.iter().find_map(|(addr, _)| addr.as_ip());
     let clients = clients.into_iter().map(|(addr, _)| ("rpc port", "tcp", addr));
     let ports = clients
@@ -82,9 +104,9 @@ pub(super) fn check_ports(Listeners { clients, peers, metrics }: Listeners) -> V
         .chain(gossip.map(|addr| ("gossip port", "udp", addr.into())))
         .chain(metrics.map(|addr| ("metrics port", "tcp", addr.into())));
     let check = |(name, protocol, addr): (_, _, Address)| match &addr {
-        Address::Ip(addr) => check_port(name, protocol, *addr),
+        Address::Ip(addr) => check_port(name, protocol, *addr, patience),
         Address::Unix(path) => {
-            match retry(PORT_PATIENCE, || UnixStream::connect(path).err().ok_or(())) {
+            match retry(patience, || UnixStream::connect(path).err().ok_or(())) {
                 Ok(_) => Check::ok(name, format!("{addr} is free")),
                 Err(()) => Check::fail(
                     name,
@@ -97,9 +119,9 @@ pub(super) fn check_ports(Listeners { clients, peers, metrics }: Listeners) -> V
     ports.map(check).collect()
 }
 
-fn check_port(name: &'static str, protocol: &str, addr: SocketAddr) -> Check {
+fn check_port(name: &'static str, protocol: &str, addr: SocketAddr, patience: Duration) -> Check {
     let is_taken = if protocol == "udp" { peer::is_udp_taken } else { peer::is_tcp_taken };
-    let free = retry(PORT_PATIENCE, || match is_taken(addr) {
+    let free = retry(patience, || match is_taken(addr) {
         Ok(true) => Err(io::Error::from(ErrorKind::AddrInUse)),
         other => other,
     });
@@ -132,7 +154,6 @@ fn check_port(name: &'static str, protocol: &str, addr: SocketAddr) -> Check {
 mod tests {
     use std::net::{TcpListener, UdpSocket};
 
-    use super::super::Outcome;
     use super::*;
     use crate::rpc::Scheme;
     use crate::server::names::own_address;
@@ -148,7 +169,7 @@ mod tests {
     fn a_port_in_use_is_reported_with_a_fix() {
         let other = TcpListener::bind((LOOPBACK, 0)).expect("a free port");
         let port = other.local_addr().expect("bound").port();
-        let rpc = &check_port("rpc port", "tcp", (LOOPBACK, port).into());
+        let rpc = &check_port("rpc port", "tcp", (LOOPBACK, port).into(), Duration::ZERO);
         assert_eq!(
             failure(rpc),
             format!(
@@ -166,7 +187,7 @@ mod tests {
         socket.bind(&SocketAddr::new(LOOPBACK, 0).into()).expect("a free port");
         socket.listen(1).expect("a bound socket listens");
         let addr = socket.local_addr().expect("bound").as_socket().expect("an IP socket");
-        let check = check_port("rpc port", "tcp", addr);
+        let check = check_port("rpc port", "tcp", addr, Duration::ZERO);
         assert!(failure(&check).contains("in use"));
     }
 
@@ -175,7 +196,8 @@ mod tests {
         let other = UdpSocket::bind((LOOPBACK, 0)).expect("a free port");
         let addr = other.local_addr().expect("bound");
         let peers = vec![(addr.into(), Scheme::Plaintext)];
-        let gossip = &check_ports(Listeners { clients: Vec::new(), peers, metrics: None })[1];
+        let listeners = Listeners { clients: Vec::new(), peers, metrics: None };
+        let gossip = &check_ports(listeners, Duration::ZERO)[1];
         assert!(failure(gossip).contains("/udp is in use"));
     }
 

@@ -77,8 +77,14 @@ fn find_successor(former: &FormerMember, settings: &Settings) -> Result<ServerIn
     let tls = settings.network.start_tls()?.peers;
     tls.iter().for_each(|tls| tls.set_members(peers.clone()));
     let node = NodeId(random_u64().max(1));
-    let config =
-        PeerConfig { listeners: Vec::new(), node, seed: random_u64(), tls, tunnel_from: None };
+    let config = PeerConfig {
+        listeners: Vec::new(),
+        host: Default::default(),
+        node,
+        seed: random_u64(),
+        tls,
+        tunnel_from: None,
+    };
 
     runtime::block_on(Io::Epoll, async {
         let replies = Rc::new(Replies::default());

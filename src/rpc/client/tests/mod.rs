@@ -70,7 +70,7 @@ impl Server {
             let config = PortConfig { tls, hosts, has_console: true, ..PortConfig::default() };
             let mut acceptor = super::ClientAcceptor::new(limits.max_connections);
             let incoming = acceptor.add_executor();
-            runtime::spawn(acceptor.run(listeners, stopped)).detach();
+            runtime::spawn(acceptor.run(listeners, Default::default(), stopped)).detach();
             serve(incoming, backend, Rc::clone(&census) as _, config, limits).await;
             census.close()
         };

@@ -1,5 +1,7 @@
 //! Tests of push-pulls and packets.
 
+use std::net::IpAddr;
+
 use super::*;
 
 #[test]
@@ -86,6 +88,35 @@ fn a_port_of_all_addresses_serves_both_families_and_names() {
         assert_eq!(b.seen.packets.borrow()[0].0, a.target());
         b.transport.send_packet(a.target(), "ack".into());
         until("the answer came", || !a.seen.packets.borrow().is_empty()).await;
+    });
+}
+
+#[test]
+fn a_server_with_several_addresses_sends_from_the_nearest_that_it_still_has() {
+    run_on_both(async || {
+        let [first, second, near] =
+            [[127, 0, 0, 1], [127, 9, 0, 1], [127, 9, 0, 2]].map(IpAddr::from);
+        let config = config(A, None);
+        let host = config.host.clone();
+        host.publish(vec![first, second]);
+        let a = Node::with(config).expect("a free port");
+        let (b, c) = (Node::outsider(B), Node::at(C, (near, 0).into()).expect("a free port"));
+        let further = SocketAddr::new(second, a.addr().port()).to_string();
+        let source_at = async |peer: &Node| {
+            a.transport.send_packet(peer.target(), "ping".into());
+            until("the packet came", || !peer.seen.packets.borrow().is_empty()).await;
+            peer.seen.packets.take().remove(0).0
+        };
+
+        assert_eq!(source_at(&b).await, a.target());
+        assert_eq!(source_at(&c).await, further);
+        c.transport.send_packet(further.clone(), "ack".into());
+        until("the answer came", || !a.seen.packets.borrow().is_empty()).await;
+        c.transport.push_pull(further.clone(), "hello".into());
+        assert!(c.replies(1).await[0].is_ok());
+
+        host.publish(vec![second]);
+        assert_eq!(source_at(&b).await, further);
     });
 }
 

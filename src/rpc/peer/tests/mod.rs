@@ -235,7 +235,7 @@ fn config(node: NodeId, tls: Option<&TlsConfig>) -> PeerConfig {
     let scheme = if tls.is_some() { Scheme::Tls } else { Scheme::Plaintext };
     let tls = tls.map(|tls| Arc::new(Tls::load(tls.clone(), &[]).expect("valid files")));
     let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), scheme)];
-    PeerConfig { listeners, node, seed: node.0, tls, tunnel_from: None }
+    PeerConfig { listeners, host: Default::default(), node, seed: node.0, tls, tunnel_from: None }
 }
 
 fn listen() -> Listener {

@@ -1,0 +1,125 @@
+//! Keeps the ports of a server open at each address of its name, while those addresses change.
+//!
+//! A port is bound at one address from the start, and a failure there stops the server. Its further addresses
+//! come and go with DNS and the network. A failure at one of those is logged and tried again, because the
+//! server is still reachable.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
+use std::time::Instant;
+
+use futures_lite::future::or;
+use tokio_util::sync::CancellationToken;
+
+use super::failure_log::FailureLog;
+
+/// The addresses at which a server listens for its name. Clones share them, also between threads.
+///
+/// The list is empty if the settings give the addresses of the listeners.
+#[derive(Clone, Debug, Default)]
+pub struct HostAddresses(Arc<Mutex<Published>>);
+
+#[derive(Clone, Debug, Default)]
+struct Published {
+    ips: Vec<IpAddr>,
+    /// Cancelled by the next publication.
+    is_outdated: CancellationToken,
+}
+
+impl HostAddresses {
+    /// Replaces the addresses. Even if they are the same, the ports try again those that have failed.
+    pub(crate) fn publish(&self, ips: Vec<IpAddr>) {
+        let next = Published { ips, is_outdated: CancellationToken::new() };
+        let previous = std::mem::replace(&mut *self.lock(), next);
+        previous.is_outdated.cancel();
+    }
+
+    /// Returns the present addresses.
+    pub(crate) fn current(&self) -> Vec<IpAddr> {
+        self.lock().ips.clone()
+    }
+
+    /// Serves the port of `first` at all other addresses, until the future is dropped. `open` binds one
+    /// address, and returns the future that owns and serves the socket. It runs on any executor.
+    pub(crate) async fn serve_further<F: Future<Output = ()>>(
+        self,
+        first: SocketAddr,
+        open: impl Fn(SocketAddr) -> io::Result<F>,
+    ) {
+        let mut serving: BTreeMap<IpAddr, Pin<Box<F>>> = BTreeMap::new();
+        let mut failures = FailureLog::default();
+        loop {
+            let Published { ips, is_outdated } = self.lock().clone();
+            serving.retain(|ip, _| ips.contains(ip));
+
+            for ip in ips.into_iter().filter(|ip| *ip != first.ip()) {
+                let Entry::Vacant(entry) = serving.entry(ip) else { continue };
+                let addr = SocketAddr::new(ip, first.port());
+                match open(addr) {
+                    Ok(socket) => drop(entry.insert(Box::pin(socket))),
+                    Err(error) if failures.is_news(&addr.to_string(), Instant::now()) => {
+                        tracing::warn!(%addr, %error, "cannot listen on a further address; retrying");
+                    }
+                    Err(_) => {}
+                }
+            }
+
+            // These are no tasks of their own, so that a cancelled caller has closed all sockets.
+            let serve_all = poll_fn(|cx| {
+                serving.retain(|_, socket| socket.as_mut().poll(cx).is_pending());
+                Poll::Pending
+            });
+            or(is_outdated.cancelled(), serve_all).await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Published> {
+        self.0.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+    use std::pin::pin;
+    use std::rc::{Rc, Weak};
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn further_addresses_are_opened_once_retried_and_closed() {
+        let [first, second, taken] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
+        let (host, is_taken) = (HostAddresses::default(), Cell::new(true));
+        let sockets = RefCell::new(Vec::new());
+        let open = |addr: SocketAddr| {
+            if addr.ip() == taken && is_taken.get() {
+                return Err(io::ErrorKind::AddrInUse.into());
+            }
+            let socket = Rc::new(addr.ip());
+            sockets.borrow_mut().push(Rc::downgrade(&socket));
+            Ok(async move {
+                let _open = socket;
+                std::future::pending().await
+            })
+        };
+
+        let mut serving = pin!(host.clone().serve_further((first, 1).into(), open));
+        let mut open_after = |ips: &[IpAddr]| {
+            host.publish(ips.to_vec());
+            assert!(serving.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            Vec::from_iter(sockets.borrow().iter().filter_map(Weak::upgrade).map(|ip| *ip))
+        };
+        assert_eq!(open_after(&[first, second, taken]), [second]);
+        is_taken.set(false);
+        assert_eq!(open_after(&[first, second, taken]), [second, taken]);
+        assert_eq!(open_after(&[taken]), [taken]);
+        assert_eq!(sockets.borrow().len(), 2);
+    }
+}

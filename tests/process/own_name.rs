@@ -1,0 +1,161 @@
+//! A server listens at each address of its name, also when they change.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
+
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::machine::{Machine, until_logged, until_ready};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::process::Process;
+use mokv_test_support::skip;
+
+const UNSHARE: &str = "unshare --map-root-user --mount --net";
+/// The sockets of a server with the default ports, for each of its addresses.
+const SOCKETS: [(&str, u16); 4] = [("tcp", 8400), ("tcp", 8401), ("udp", 8401), ("tcp", 4000)];
+
+/// A network namespace, with the names in the file `hosts` of a machine.
+struct Network<'a> {
+    machine: &'a Machine,
+    holder: Process,
+}
+
+impl Network<'_> {
+    async fn new(machine: &Machine) -> Network<'_> {
+        fs::write(machine.path().join("hosts"), "").expect("a file");
+        fs::write(machine.path().join("nsswitch"), "hosts: files\n").expect("a file");
+        let script = "mount --bind hosts /etc/hosts; mount --bind nsswitch /etc/nsswitch.conf; \
+                      ip link set lo up; echo ready; exec sleep 600";
+        let mut command = Command::new("env");
+        let holder = machine.spawn(command.args(UNSHARE.split(' ')).args(["sh", "-ec", script]));
+        until_logged(&holder, "ready").await;
+        Network { machine, holder }
+    }
+
+    fn command(&self, script: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--user", "--mount", "--net", "--preserve-credentials", "--wd", "--target"]);
+        command.arg(self.holder.id().to_string()).args(["sh", "-ec", script]);
+        command.arg(fs::canonicalize(mokv()).expect("it exists"));
+        // Otherwise glibc may return only the first line of a name.
+        command.env("RESOLV_MULTI", "on").env_remove("MOKV_BINARY");
+        command
+    }
+
+    /// Runs a script that has `mokv` in `$0`, and returns its output.
+    fn run(&self, script: &str) -> String {
+        let output = self.command(script).output().expect("nsenter can be started");
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn serve(&self, flags: &str) -> Process {
+        self.machine.spawn(&mut self.command(&format!("exec \"$0\" {flags}")))
+    }
+
+    fn set_names(&self, hosts: &str) {
+        fs::write(self.machine.path().join("hosts"), hosts).expect("a file");
+    }
+
+    /// Waits until the servers listen on all their ports at these addresses, and nowhere else.
+    async fn until_listening(&self, ips: &[&str]) {
+        let at = |ip| SOCKETS.map(|(protocol, port)| format!("{protocol} {ip}:{port}"));
+        let expected = BTreeSet::from_iter(ips.iter().flat_map(at));
+        poll::until(&format!("the sockets are at {ips:?}"), READY_LIMIT, async || {
+            let found = self.sockets();
+            ensure(found == expected, found)
+        })
+        .await;
+    }
+
+    /// Returns the listening TCP sockets and all UDP sockets.
+    fn sockets(&self) -> BTreeSet<String> {
+        let mut sockets = BTreeSet::new();
+        for (table, state) in [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07")] {
+            let text = fs::read_to_string(format!("/proc/{}/net/{table}", self.holder.id()));
+            let text = text.expect("the namespace exists");
+            let rows = text.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+            let addrs = rows.filter(|row| row[3] == state).map(|row| kernel_addr(row[1]));
+            sockets.extend(addrs.map(|addr| format!("{} {addr}", &table[..3])));
+        }
+        sockets
+    }
+}
+
+/// Parses an address in `/proc/net`, which has hexadecimal words in the byte order of the machine.
+fn kernel_addr(text: &str) -> SocketAddr {
+    let (ip, port) = text.split_once(':').expect("it has a port");
+    let word = |at| u32::from_str_radix(&ip[at..at + 8], 16).expect("a word").to_ne_bytes();
+    let bytes = Vec::from_iter((0..ip.len()).step_by(8).flat_map(word));
+    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
+        Ok(v4) => IpAddr::from(v4),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).expect("it is IPv6")),
+    };
+    SocketAddr::new(ip, u16::from_str_radix(port, 16).expect("a port"))
+}
+
+fn own_network() -> skip::Requirement {
+    let script = "ip address add fd00::1/64 dev lo; mount --bind /dev/null /etc/nsswitch.conf";
+    skip::succeeds("network namespaces with IPv6", &format!("{UNSHARE} sh -ec '{script}'"))
+}
+
+#[tokio::test]
+async fn a_server_listens_at_each_address_of_its_name_but_no_public_one_without_tls() {
+    skip::unless!(own_network());
+    let machine = Machine::new();
+    let network = Network::new(&machine).await;
+    network.run("for ip in 10.0.0.1 fd00::1 2001:db8::1; do ip address add $ip dev lo nodad; done");
+    network.set_names("2001:db8::1 kv\nfd00::1 kv\n10.0.0.9 kv\n10.0.0.1 kv\n");
+    let flags = "--bootstrap --bind-addr kv:8401 --data-dir data";
+
+    let report = network.run(&format!("\"$0\" doctor {flags}"));
+    let warning = "listening on 10.0.0.1, fd00::1; kv also has a public address; without TLS, not \
+                   listening on 2001:db8::1";
+    assert!(report.contains(warning) && report.contains("[fd00::1]:8401/udp is free"), "{report}");
+
+    let server = network.serve(flags);
+    until_ready(&server).await;
+    assert!(server.output().contains(warning), "{}", server.output());
+    network.until_listening(&["10.0.0.1", "[fd00::1]"]).await;
+    network.run("\"$0\" set key value --endpoints [fd00::1]:8400");
+    drop(server);
+
+    machine.sign("kv", "kv");
+    fs::write(machine.path().join("gossip"), mokv::rpc::tls::certificates::gossip_key())
+        .expect("a file");
+    let _server = network.serve(&format!(
+        "{flags} --tls-cert-file kv.crt --tls-key-file kv.key --tls-trusted-ca-file kv-ca.crt \
+         --tls-gossip-key-file gossip --tls-peer-name kv"
+    ));
+    network.until_listening(&["10.0.0.1", "[fd00::1]", "[2001:db8::1]"]).await;
+}
+
+#[tokio::test]
+async fn a_running_member_follows_its_name_to_other_addresses() {
+    skip::unless!(own_network());
+    let machine = Machine::new();
+    let network = Network::new(&machine).await;
+    network.run("for ip in 10.0.0.1 10.0.0.2 fd00::1; do ip address add $ip dev lo nodad; done");
+    network.set_names("10.0.0.1 n1\nfd00::1 n1\n10.0.0.2 n2\nfd00::2 n2\n");
+    let servers = ["n1", "n2"].map(|name| {
+        network.serve(&format!(
+            "--node-name {name} --data-dir {name} --bind-addr {name}:8401 --bootstrap-expect 2 \
+             --start-join-addrs n1:8401,n2:8401"
+        ))
+    });
+    until_ready(&servers[1]).await;
+    network.until_listening(&["10.0.0.1", "10.0.0.2", "[fd00::1]"]).await;
+
+    // An address of the name reaches the machine late, and the other name leaves DNS.
+    network.set_names("10.0.0.2 n2\nfd00::2 n2\n");
+    network.run("ip address add fd00::2 dev lo");
+    network.until_listening(&["10.0.0.1", "10.0.0.2", "[fd00::1]", "[fd00::2]"]).await;
+
+    // The first member moves. Only the sockets of its start stay at an address that is gone.
+    network.run("ip address add 10.0.0.3 dev lo; for ip in 10.0.0.1/32 fd00::1; do ip address del $ip dev lo; done");
+    network.set_names("10.0.0.3 n1\n10.0.0.2 n2\nfd00::2 n2\n");
+    network.until_listening(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "[fd00::2]"]).await;
+    network.run("\"$0\" set key value --endpoints 10.0.0.3:8400 --timeout 30s");
+}
