@@ -3,12 +3,17 @@
 #[allow(unreachable_pub, reason = "the library exports it to the fuzz targets")]
 mod cli;
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::panic::PanicHookInfo;
 use std::process::{self, ExitCode};
 use std::time::Duration;
 use std::{panic, thread};
 
+use mokv::server::journal;
 use mokv::{backup, duration, escape, server, text};
 use tikv_jemallocator::Jemalloc;
+use tracing::Level;
 
 /// The C library's allocator needs more time for large buffers, and more memory for small versions.
 #[global_allocator]
@@ -40,7 +45,53 @@ fn abort_on_panic() {
             process::abort();
         });
         server::logging::flush();
-        report(info);
+        if journal::has_stderr() {
+            report_to_journal(info);
+        } else {
+            report(info);
+        }
         process::abort();
     }));
+}
+
+/// Reports a panic as an error. The lines of the standard report would have the level info.
+fn report_to_journal(info: &PanicHookInfo<'_>) {
+    let mut text = format!("thread '{}' {info}\n", thread::current().name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text += &backtrace.to_string();
+    }
+    let _unread = io::stderr().write_all(&journal::with_level(Level::ERROR, text.into_bytes()));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+    use std::{env, fs};
+
+    use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+
+    use super::*;
+
+    /// No input makes the program panic, so this test runs itself as a process that does.
+    #[test]
+    fn each_line_of_a_panic_is_an_error_in_the_journal() {
+        if env::var_os("PANICS").is_some() {
+            set_dumpable_behavior(DumpableBehavior::NotDumpable).expect("any process may");
+            abort_on_panic();
+            panic!("first\nsecond");
+        }
+
+        let journal = tempfile::NamedTempFile::new().expect("a temporary file");
+        let stream = journal.as_file().metadata().expect("it exists");
+        let mut command = process::Command::new(env::current_exe().expect("it has a path"));
+        command.args(["--exact", "tests::each_line_of_a_panic_is_an_error_in_the_journal"]);
+        command.env("JOURNAL_STREAM", format!("{}:{}", stream.dev(), stream.ino()));
+        command.env("PANICS", "1").env("RUST_BACKTRACE", "1");
+        command.stderr(journal.reopen().expect("it exists")).output().expect("it can be started");
+
+        let text = fs::read_to_string(journal.path()).expect("it is text");
+        assert!(text.contains("\n<3>first\n<3>second\n<3>"), "{text}");
+        assert!(text.lines().all(|line| line.starts_with("<3>")), "{text}");
+    }
 }

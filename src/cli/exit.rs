@@ -4,6 +4,9 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use mokv_client::Error as ClientError;
+use tracing::Level;
+
+use crate::server::journal;
 
 /// The exit codes of commands. `--help` documents them, so the numbers must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,16 +116,22 @@ impl Exit {
             Ok(()) => Exit::Success,
             Err(error) if error.is_closed_pipe() => Exit::Success,
             Err(error) => {
-                tell(&format!("mokv: {error}"));
+                tell_at(Level::ERROR, &format!("mokv: {error}"));
                 Exit::from(&error)
             }
         }
     }
 }
 
-/// Writes a line to stderr. Ignores a failed write, on which `eprintln!` panics.
+/// Writes a line to stderr. In the journal it is a warning if it says so.
 pub(crate) fn tell(text: &str) {
-    let _unread = writeln!(io::stderr(), "{text}");
+    tell_at(if text.starts_with("mokv: warning: ") { Level::WARN } else { Level::INFO }, text);
+}
+
+/// Writes lines to stderr, with their level in the journal. Ignores a failed write, on which `eprintln!` panics.
+pub(crate) fn tell_at(level: Level, text: &str) {
+    let lines = journal::with_level(level, format!("{text}\n").into_bytes());
+    let _unread = io::stderr().write_all(&lines);
 }
 
 /// Warns if this build is too slow to be judged by.

@@ -53,6 +53,7 @@ use std::ffi::OsString;
 
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use tracing::Level;
 
 #[cfg(feature = "fuzz")]
 pub use commands::access::check as check_auth_file;
@@ -62,6 +63,7 @@ pub use exit::Exit;
 #[cfg(feature = "fuzz")]
 pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};
 
+use crate::server::journal;
 use commands::{
     access, bench, check, dev, doctor, du, edit, etcd, export, files, incr, kv, lease, list, lock,
     members, migrate, pre_stop, recover, resume, seccomp, serve, snapshot, status, tls, top, txn,
@@ -248,6 +250,10 @@ pub fn main() -> Exit {
             Exit::report(run(cli).map_err(exit::CliError::needing_root))
         }
         Ok(cli) => Exit::report(run(cli)),
+        Err(error) if error.use_stderr() && journal::has_stderr() => {
+            exit::tell_at(Level::ERROR, error.to_string().trim_end());
+            Exit::Usage
+        }
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
             match error.print() {

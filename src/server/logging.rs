@@ -5,12 +5,14 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
 
-use super::audit;
 use super::error::ServeError;
 use super::settings::{LogFormat, Settings};
 use super::spool::{self, Spool};
+use super::{audit, journal};
 
 /// The target of the event with which a server stops after an error.
 const FATAL: &str = "mokv::fatal";
@@ -30,7 +32,7 @@ pub fn start(settings: &Settings) -> Result<(), ServeError> {
     LOGS_FATAL.store(has_etcd_fields && !has_etcd_files, Ordering::Relaxed);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(settings.log_directives()))
-        .with_writer(move || Writer { has_etcd_fields })
+        .with_writer(Writer { has_etcd_fields, level: Level::INFO })
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal());
     match settings.log_format {
@@ -63,7 +65,7 @@ pub fn exit(code: i32) -> ! {
 pub fn fail(code: i32, error: &ServeError) -> ! {
     log_fatal(error);
     // Stderr may be stuck, so this line goes through the queue, too.
-    LINES.push(format!("mokv: {error}\n").into_bytes());
+    LINES.push(journal::with_level(Level::ERROR, format!("mokv: {error}\n").into_bytes()));
     flush();
     std::process::exit(code);
 }
@@ -96,14 +98,29 @@ fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Takes the output of the subscriber, which writes each event at once.
+#[derive(Clone, Copy)]
 struct Writer {
     has_etcd_fields: bool,
+    /// The level of the event.
+    level: Level,
+}
+
+impl MakeWriter<'_> for Writer {
+    type Writer = Writer;
+
+    fn make_writer(&self) -> Writer {
+        *self
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Writer {
+        Writer { level: *event.level(), ..*self }
+    }
 }
 
 impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let longer = self.has_etcd_fields.then(|| with_etcd_fields(line)).flatten();
-        LINES.push(longer.unwrap_or_else(|| line.to_vec()));
+        LINES.push(journal::with_level(self.level, longer.unwrap_or_else(|| line.to_vec())));
         Ok(line.len())
     }
 

@@ -21,6 +21,7 @@ mod event_log;
 mod executor;
 mod fail_stop;
 mod host;
+pub mod journal;
 mod jwt;
 pub mod logging;
 mod metrics;

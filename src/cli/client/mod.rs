@@ -15,9 +15,10 @@ use std::time::Duration;
 use mokv_client::{Client, Credentials, DetailedStatus, Options};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tracing::Level;
 
 use crate::cli::config;
-use crate::cli::exit::{CliError, Exit, tell};
+use crate::cli::exit::{CliError, Exit, tell, tell_at};
 use crate::cli::input::environment::{
     self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Unknown, Value,
 };
@@ -123,7 +124,10 @@ impl ClientArgs {
             Ok(Some(found)) if given.is_none() || found.cacert.is_some() => found,
             Ok(_) => return,
             Err(problem) => {
-                return tell(&format!("mokv: ignoring the ETCD_* variables: {problem}"));
+                return tell_at(
+                    Level::WARN,
+                    &format!("mokv: ignoring the ETCD_* variables: {problem}"),
+                );
             }
         };
         let mut used = Vec::new();
@@ -216,7 +220,9 @@ impl ClientArgs {
         // Other unknown variables may belong to the user's scripts.
         for Unknown { name, similar } in environment::unknown(config::env_names()) {
             if let Some(similar) = similar {
-                tell(&format!("mokv: unknown variable {name} is ignored; did you mean {similar}?"));
+                let text =
+                    format!("mokv: unknown variable {name} is ignored; did you mean {similar}?");
+                tell_at(Level::WARN, &text);
             }
         }
         if self.endpoints().is_empty() {
