@@ -23,8 +23,9 @@ pub(crate) mod wait;
 
 use std::io;
 use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::sched::{sched_getaffinity, sched_setaffinity};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 pub(crate) use file::File;
@@ -39,6 +40,9 @@ pub(crate) use uring::probe as probe_uring;
 /// Threads per executor for blocking calls. With several, the sync of a snapshot does not delay a
 /// write of the log.
 const DISK_THREADS: usize = 4;
+
+/// Some thread of this process is pinned to a core.
+static HAS_PINNED: AtomicBool = AtomicBool::new(false);
 
 /// The kernel interface for sockets and files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
@@ -84,8 +88,21 @@ fn with_disk_threads() -> tokio::runtime::Builder {
     builder
 }
 
+/// Restricts this thread to one core.
+pub(crate) fn pin(core: usize) -> nix::Result<()> {
+    let mut own = CpuSet::new();
+    own.set(core)?;
+    sched_setaffinity(Pid::from_raw(0), &own)?;
+    HAS_PINNED.store(true, Ordering::Relaxed);
+    Ok(())
+}
+
 /// Gives this thread the cores of the process. It has inherited those of its parent, which may be pinned.
 pub(crate) fn unpin() {
+    // A filter of system calls may end a process that sets its cores. A pin has shown that this one may.
+    if !HAS_PINNED.load(Ordering::Relaxed) {
+        return;
+    }
     let _ = sched_getaffinity(Pid::this()).and_then(|it| sched_setaffinity(Pid::from_raw(0), &it));
 }
 

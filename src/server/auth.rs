@@ -8,6 +8,7 @@ use std::{io, thread};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::oneshot;
 
+use super::host::filter;
 use crate::service::{Job, JobResult, Service};
 
 /// The increase of the nice value of the threads. Beside a busy executor they get a quarter of a core.
@@ -27,10 +28,14 @@ impl Hashers {
     pub(super) fn start(count: usize) -> io::Result<Hashers> {
         let (sender, jobs) = mpsc::channel::<(Job, oneshot::Sender<JobResult>)>();
         let jobs = Arc::new(Mutex::new(jobs));
+        // The usual hardening of a unit forbids `nice`. Trying it would leave a SIGSYS in the kernel's log at each start.
+        let may_renice = !filter::may_kill();
         for jobs in std::iter::repeat_n(jobs, count) {
             thread::Builder::new().name("mokv-bcrypt".to_owned()).spawn(move || {
                 // On Linux this applies to one thread. Without it, hashing merely competes more.
-                let _ = rustix::process::nice(NICENESS);
+                if may_renice {
+                    let _ = rustix::process::nice(NICENESS);
+                }
                 let next = || jobs.lock().ok()?.recv().ok();
                 while let Some((job, result)) = next() {
                     let mut random = [0; 48];

@@ -30,6 +30,7 @@ pub(super) fn start(
     for warning in warning.into_iter().chain(of_settings) {
         tracing::warn!("{warning}");
     }
+    server::log_memory_limit(settings.max_memory_bytes);
     if let Err(error) = server::run(settings, reread) {
         logging::fail(Exit::Failure as i32, &error);
     }

@@ -3,45 +3,65 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::errno::Errno;
+use nix::libc::SYS_sched_setaffinity;
+use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
 use rustix::process::{Resource, getrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::system::sysinfo;
 
+use super::filter;
+use crate::runtime;
+
 /// Returns the least of the machine's memory, the process's resource limits and the limits of its
-/// control groups.
-pub(crate) fn memory_bytes() -> usize {
+/// control groups, with the name of that one.
+fn least_memory() -> (u64, String) {
     let system = sysinfo();
-    let machine_bytes = system.totalram as usize * system.mem_unit as usize;
-    let rlimits = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
-    let cgroup = cgroup_limit(|path| fs::read_to_string(path).unwrap_or_default());
-    let limits = rlimits.into_iter().chain([cgroup]).flatten();
-    limits.flat_map(usize::try_from).fold(machine_bytes, usize::min)
+    let machine = (system.totalram * u64::from(system.mem_unit), "the machine's memory".to_owned());
+    let rlimits = [(Resource::As, "RLIMIT_AS"), (Resource::Data, "RLIMIT_DATA")]
+        .map(|(resource, name)| Some((getrlimit(resource).current?, name.to_owned())));
+    let cgroup = cgroup_limit(|path| fs::read_to_string(path).unwrap_or_default())
+        .map(|(bytes, file)| (bytes, file.display().to_string()));
+    rlimits.into_iter().chain([cgroup]).flatten().fold(machine, Ord::min)
 }
 
 /// Returns the limit that a value of `max-memory-bytes` stands for.
 pub fn memory_limit_bytes(setting: usize) -> usize {
-    if setting == 0 { memory_bytes() / 4 * 3 } else { setting }
+    memory_limit(setting).0
+}
+
+/// Logs the limit that a value of `max-memory-bytes` stands for, and its source.
+pub fn log_memory_limit(setting: usize) {
+    let (max_memory_bytes, source) = memory_limit(setting);
+    tracing::info!(max_memory_bytes, source, "the memory limit is {} MiB", max_memory_bytes >> 20);
+}
+
+fn memory_limit(setting: usize) -> (usize, String) {
+    if setting != 0 {
+        return (setting, "the setting max-memory-bytes".to_owned());
+    }
+    let (bytes, name) = least_memory();
+    (bytes as usize / 4 * 3, format!("3/4 of {name} ({} MiB)", bytes >> 20))
 }
 
 /// Pins this thread to the `executor`th core of its affinity mask, if the mask has one core for
 /// each executor. Otherwise, as under a CPU quota, the kernel places the executors better.
 pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
-    let this_thread = Pid::from_raw(0);
-    let mask = sched_getaffinity(this_thread)?;
+    let mask = sched_getaffinity(Pid::from_raw(0))?;
     let cores: Vec<_> =
         (0..CpuSet::count()).filter(|core| mask.is_set(*core) == Ok(true)).collect();
     if cores.len() != executors {
         return Ok(());
     }
-    let mut own = CpuSet::new();
-    own.set(cores[executor])?;
-    sched_setaffinity(this_thread, &own)
+    if filter::kills(&[SYS_sched_setaffinity]) {
+        return Err(Errno::EPERM);
+    }
+    runtime::pin(cores[executor])
 }
 
-/// Returns the least memory limit of the process's control groups and their ancestors.
-fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
+/// Returns the least memory limit of the process's control groups and their ancestors, and the file that has it.
+fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<(u64, PathBuf)> {
     let mounts = read("/proc/self/mountinfo".as_ref());
     let mut limits = Vec::new();
     for line in read("/proc/self/cgroup".as_ref()).lines() {
@@ -56,17 +76,19 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
         };
         let mounts = mounts_of(&mounts, filesystem).chain([("/", usual_mount)]);
         for dir in mounts.flat_map(|(root, mount)| directories(group, root, mount)) {
-            for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
-                limits.extend(read(&dir.join(file)).trim().parse::<u64>());
+            for name in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
+                let file = dir.join(name);
+                limits.extend(read(&file).trim().parse::<u64>().map(|bytes| (bytes, file)));
             }
             // Version 1 also reports the limit of ancestors that a container cannot see.
-            let stat = read(&dir.join("memory.stat"));
+            let file = dir.join("memory.stat");
+            let stat = read(&file);
             let inherited =
                 stat.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "));
-            limits.extend(inherited.and_then(|bytes| bytes.parse::<u64>().ok()));
+            limits.extend(inherited.and_then(|bytes| Some((bytes.parse().ok()?, file))));
         }
     }
-    limits.into_iter().min()
+    limits.into_iter().min_by_key(|(bytes, _)| *bytes)
 }
 
 /// Returns the root and the mount point of each mount of `filesystem`; see proc_pid_mountinfo(5).
@@ -96,7 +118,7 @@ pub(crate) fn random_u64() -> u64 {
 mod tests {
     use super::*;
 
-    fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+    fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<(u64, PathBuf)> {
         let own = [("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts)];
         cgroup_limit(|path| {
             let file = own.iter().chain(files).find(|(name, _)| Path::new(name) == path);
@@ -112,10 +134,11 @@ mod tests {
             ("/sys/fs/cgroup/memory/a/b/memory.limit_in_bytes", "300"),
             ("/sys/fs/cgroup/memory/other/memory.limit_in_bytes", "100"),
         ];
-        assert_eq!(limit("5:cpu:/other\n4:memory:/a/b\n0::/", "", &first), Some(200));
+        let groups = "5:cpu:/other\n4:memory:/a/b\n0::/";
+        assert_eq!(limit(groups, "", &first), Some((200, first[1].0.into())));
         let second =
             [("/sys/fs/cgroup/a/memory.high", "400"), ("/sys/fs/cgroup/a/b/memory.max", "max")];
-        assert_eq!(limit("0::/a/b", "", &second), Some(400));
+        assert_eq!(limit("0::/a/b", "", &second), Some((400, second[0].0.into())));
         assert_eq!(limit("0::/c", "", &second), None);
     }
 
@@ -123,8 +146,9 @@ mod tests {
     fn a_container_sees_only_a_part_of_the_hierarchy() {
         let groups = "4:cpu,memory:/docker/1/inner";
         let mounts = "40 30 0:35 /docker/1 /cg ro master:9 - cgroup cgroup rw,cpu,memory";
-        assert_eq!(limit(groups, mounts, &[("/cg/inner/memory.limit_in_bytes", "7")]), Some(7));
+        let own = ("/cg/inner/memory.limit_in_bytes", "7");
+        assert_eq!(limit(groups, mounts, &[own]), Some((7, own.0.into())));
         let stat = ("/cg/memory.stat", "cache 1\nhierarchical_memory_limit 8");
-        assert_eq!(limit(groups, mounts, &[stat]), Some(8));
+        assert_eq!(limit(groups, mounts, &[stat]), Some((8, stat.0.into())));
     }
 }

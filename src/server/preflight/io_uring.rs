@@ -3,10 +3,12 @@
 use std::fs::read_to_string;
 use std::io;
 
+use nix::libc::{SYS_io_uring_enter, SYS_io_uring_register, SYS_io_uring_setup};
 use rustix::io::Errno;
 
 use super::Check;
 use crate::runtime;
+use crate::server::host::filter;
 
 pub(super) const NAME: &str = "io_uring";
 /// The first kernel with every operation that glommio needs.
@@ -19,14 +21,15 @@ pub(super) fn check() -> Check {
         let fix = format!("run Linux {major}.{minor} or newer");
         return Check::fail(NAME, format!("Linux {release} is too old"), fix);
     }
+    if filter::kills(&[SYS_io_uring_setup, SYS_io_uring_enter, SYS_io_uring_register]) {
+        return Check::fail(NAME, "the unit's SystemCallFilter= forbids it", "allow @aio there");
+    }
     let Err(error) = runtime::probe_uring() else {
         return Check::ok(NAME, format!("usable, Linux {release}"));
     };
     // 0 permits all processes, 1 only some, 2 none. The file exists since Linux 6.6.
     let disabled = read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
-    let status = read_to_string("/proc/self/status").unwrap_or_default();
-    let is_filtered = status.lines().any(|line| line.split_whitespace().eq(["Seccomp:", "2"]));
-    let (cause, fix) = explain(&error, disabled.trim(), is_filtered);
+    let (cause, fix) = explain(&error, disabled.trim(), filter::exists());
     Check::fail(NAME, cause, fix)
 }
 

@@ -22,12 +22,14 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
+use nix::libc::SYS_fchownat;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
 use rustix::process::geteuid;
 
 use super::paths::{Files, about, check_path, folders, is_folder, shown};
 use crate::cli::exit::CliError;
 use crate::cli::file::directory_of;
+use crate::server::filter;
 
 /// The most files that are flushed one by one. Beyond that, one flush of the file system is faster,
 /// although it also waits for the writes of other programs.
@@ -237,7 +239,7 @@ fn inherit_group(link: &Path, home: &Path) -> io::Result<()> {
     };
 
     // This fails for a user outside that group, and on volumes without owners. The files then get the user's group.
-    if chown(home, None, Some(prepared.gid())).is_err() {
+    if filter::kills(&[SYS_fchownat]) || chown(home, None, Some(prepared.gid())).is_err() {
         return Ok(());
     }
     fs::set_permissions(home, Permissions::from_mode(home.metadata()?.mode() | SET_GROUP_ID))
