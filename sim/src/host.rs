@@ -441,7 +441,8 @@ impl Host {
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
         let free_bytes = if plan.has_long_logs { u64::MAX } else { 0 };
-        let disk_use = replica::DiskUse { free_bytes, disk_bytes: free_bytes, data_bytes: 0 };
+        let disk_use =
+            replica::DiskUse { free_bytes, disk_bytes: free_bytes, ..Default::default() };
         replica.input(replica::Input::DiskUse(disk_use), now_ms);
         let disk = self.disk.view();
         while let Some(action) = replica.poll() {

@@ -51,6 +51,8 @@ pub struct DiskUse {
     pub disk_bytes: u64,
     /// Its free space.
     pub free_bytes: u64,
+    /// It has free space, but no inode for a new file. Only the status uses this.
+    pub lacks_inodes: bool,
 }
 
 /// The leader's knowledge of one member.

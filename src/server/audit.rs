@@ -19,6 +19,7 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use rustix::io::Errno;
 use signal_hook::consts::SIGHUP;
 
+use super::disk::remedy;
 use super::spool::{self, Spool};
 use crate::runtime::private;
 
@@ -52,8 +53,10 @@ struct AuditFile {
 /// When the path is wrong. A full disk, or a pipe without a reader, stops no server.
 pub(super) fn start(path: &Path) -> Result<(), String> {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
-    let fault =
-        |error| format!("audit-log: {}: {error}; give a file that can be written", path.display());
+    let fault = |error: io::Error| {
+        let fix = remedy(path, &error).unwrap_or("give a file that can be written");
+        format!("audit-log: {}: {error}; {fix}", path.display())
+    };
     let file = match open(path, &LINES).map_err(|error| (error.kind(), error)) {
         Err((
             NotFound | PermissionDenied | IsADirectory | NotADirectory | ReadOnlyFilesystem,

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+pub use data_dir::KEEP_DATA;
 pub use data_format::known_formats;
 
 use super::data_dir::lock_to_read;
@@ -77,6 +78,7 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -
     let mut checks = check_io(settings);
     checks.push(network::check_address(settings, own.as_ref()));
     checks.extend(data_dir::check(&settings.data_dir));
+    checks.extend(data_dir::check_inodes(&settings.data_dir));
     checks.extend(life_cycle::check_for_etcd(settings));
     checks.extend(life_cycle::check_for_other_data(settings));
     checks.extend(check_keys(settings));

@@ -160,7 +160,7 @@ impl SimDisk {
         let disk_bytes = self.plan.capacity_bytes.or(self.plan.nominal_bytes)?;
         let data_bytes = self.used_bytes();
         let free_bytes = disk_bytes.saturating_sub(data_bytes).min(self.room_bytes());
-        Some(DiskUse { data_bytes, disk_bytes, free_bytes })
+        Some(DiskUse { data_bytes, disk_bytes, free_bytes, lacks_inodes: false })
     }
 
     /// Submits an op.

@@ -39,7 +39,7 @@ Output:
          slow_disk_ms and slow_link_ms are null unless the member is slow; store_format and
          can_go_back are null if unknown; clock_skew_ms is how far another member's clock is
          ahead (negative if behind), and null below one second; certificate_warnings is a list,
-         and absent if it is empty
+         and absent if it is empty; lacks_inodes is true, or absent
 
 WAY BACK is open while a member can be downgraded to {way_back}; `mokv upgrade finish` closes it.
 A rollback to {always} or later is always possible.
@@ -91,6 +91,8 @@ struct StatusFields<'a> {
     clock_skew_ms: Option<i64>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     certificate_warnings: &'a [String],
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    lacks_inodes: bool,
 }
 
 /// The address of a member and its response.
@@ -169,6 +171,11 @@ fn tell_remarks(status: &Status) {
     if let Some(percent @ FILLING_PERCENT..) = percent {
         tell(&format!(
             "mokv: warning: {name} uses {percent}% of its memory limit; see docs/runbook.md#mokvmemoryfilling"
+        ));
+    }
+    if status.lacks_inodes {
+        tell(&format!(
+            "mokv: warning: the disk of {name} is out of inodes; see docs/runbook.md#mokvdiskfilling"
         ));
     }
     if *slow_disk_ms > 0 {
@@ -345,21 +352,6 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         };
         Some(format!("{} ({addr}) {problem}{cause}", status.name))
     };
-    let alarms = [
-        ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit"),
-        (
-            "disk",
-            "a disk is full",
-            "delete keys, or enlarge the volumes; the log names any quarantined copies",
-        ),
-    ];
-    let no_space = alarms.into_iter().filter_map(|(alarm, cause, remedy)| {
-        let raised = answered(answers).filter(|(_, it)| it.alarms.iter().any(|it| it == alarm));
-        let names = Vec::from_iter(raised.map(|(_, status)| status.name.as_str())).join(", ");
-        (!names.is_empty()).then(|| {
-            format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
-        })
-    });
     let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
     let former = dialed.map(|(_, status)| {
         let (name, servers) = (&status.name, status.former_members.join(", "));
@@ -367,7 +359,33 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
     });
     let second = answered(answers).find(|(_, it)| it.has_lasting_foreign_server);
     let others = former.chain(second.map(|(_, status)| second_cluster(status)));
-    answered(answers).filter_map(fault).chain(no_space).chain(others).chain(remedy).collect()
+    answered(answers)
+        .filter_map(fault)
+        .chain(no_space(answers))
+        .chain(others)
+        .chain(remedy)
+        .collect()
+}
+
+/// Describes the alarms for which new values are refused.
+fn no_space(answers: &[Answer]) -> impl Iterator<Item = String> {
+    let memory =
+        ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit");
+    let disk = if answered(answers).any(|(_, status)| status.lacks_inodes) {
+        let remedy = "delete files of other programs there, or enlarge the volumes";
+        ("disk", "a disk is out of inodes", remedy)
+    } else {
+        let remedy = "delete keys, or enlarge the volumes; the log names any quarantined copies";
+        ("disk", "a disk is full", remedy)
+    };
+
+    [memory, disk].into_iter().filter_map(|(alarm, cause, remedy)| {
+        let raised = answered(answers).filter(|(_, it)| it.alarms.iter().any(|it| it == alarm));
+        let names = Vec::from_iter(raised.map(|(_, status)| status.name.as_str())).join(", ");
+        (!names.is_empty()).then(|| {
+            format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
+        })
+    })
 }
 
 fn second_cluster(Status { name, foreign_servers, .. }: &Status) -> String {
@@ -488,6 +506,7 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 store_format: store_format(s),
                 can_go_back: can_go_back_to(Release::WAY_BACK, s),
                 certificate_warnings: &s.certificate_warnings,
+                lacks_inodes: s.lacks_inodes,
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
         }

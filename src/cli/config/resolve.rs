@@ -11,7 +11,7 @@ use super::table::SETTINGS;
 use crate::cli::input::environment::{self, Unknown};
 use crate::cli::input::marks;
 use crate::server::data_dir::has_data;
-use crate::server::preflight::{Check, Outcome};
+use crate::server::preflight::{Check, KEEP_DATA, Outcome};
 use crate::server::{Settings, SettingsError};
 
 /// Valid settings, and what is probably not meant in them.
@@ -112,7 +112,7 @@ fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
     if settings.data_dir == Settings::default().data_dir {
         warn(
             format!("the data directory {dir} is temporary, and the system may delete it"),
-            "to keep the data, stop the server, move the directory and set --data-dir",
+            KEEP_DATA,
         );
     } else if dir.starts_with(['~', '$']) {
         warn(

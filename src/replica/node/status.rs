@@ -338,6 +338,12 @@ impl<R> Replica<R> {
         self.capacity.has_memory_for(bytes, self.usage())
     }
 
+    /// Returns whether this server's disk has free space, but no inode for a new file.
+    #[must_use]
+    pub fn lacks_inodes(&self) -> bool {
+        self.persistence.disk_use().lacks_inodes
+    }
+
     /// Returns the quota, or the memory limit if that is lower.
     #[must_use]
     pub fn quota_bytes(&self) -> usize {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::files::{LOCK_FILE, home_of};
 use crate::runtime::private;
+use crate::server::disk::remedy;
 use crate::server::retry::retry;
 
 /// The longest wait for the lock. A preflight check holds it for a moment, and the kernel releases
@@ -33,7 +34,9 @@ impl LockError {
     pub(in crate::server) fn not_writable(path: &Path, error: &io::Error) -> LockError {
         LockError {
             problem: format!("{} cannot be written: {error}", path.display()),
-            fix: "give the user that runs mokv the permission to, or choose another --data-dir",
+            fix: remedy(path, error).unwrap_or(
+                "give the user that runs mokv the permission to, or choose another --data-dir",
+            ),
         }
     }
 }

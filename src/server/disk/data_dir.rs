@@ -39,6 +39,14 @@ const MIN_ZEROS_BYTES: u64 = 64 << 10;
 /// The largest one.
 const MAX_ZEROS_BYTES: u64 = 4 << 20;
 
+/// The free space from which a lack of inodes is a cause of its own. XFS and ZFS make inodes from free space,
+/// so they report none when they are full.
+const MIN_BYTES_BESIDE_INODES: u64 = 1 << 20;
+
+/// The advice for a filesystem that is short of inodes. Deleting keys frees none.
+pub(crate) const FREE_INODES: &str =
+    "to free inodes (`df -i`), delete files of other programs there, or enlarge the volume";
+
 /// The data directory of one server. Only one executor writes it.
 pub(crate) struct DataDir {
     dir: PathBuf,
@@ -80,7 +88,8 @@ impl DataDir {
             let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
             let [free_bytes, disk_bytes] = space_bytes(&dir).unwrap_or_default();
             let gone = files.into_iter().find(|(_, path, id)| is_gone(path, *id));
-            (DiskUse { data_bytes, disk_bytes, free_bytes }, gone)
+            let lacks_inodes = free_inodes(&dir) == Some(0);
+            (DiskUse { data_bytes, disk_bytes, free_bytes, lacks_inodes }, gone)
         };
         let (used, gone) = runtime::unblock(look).await;
         self.data_bytes.update(|unchanged| unchanged.and(Some(used.data_bytes)));
@@ -326,6 +335,36 @@ fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
     Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
 }
 
+/// Returns the number of files that can still be created at `path`. Returns `None` if its filesystem is full anyway,
+/// or reports no inodes, as Btrfs does.
+pub(crate) fn free_inodes(path: &Path) -> Option<u64> {
+    let dir = closest_existing(path);
+    let has_space = free_bytes(dir).is_none_or(|bytes| bytes >= MIN_BYTES_BESIDE_INODES);
+    statvfs(dir).ok().filter(|disk| has_space && disk.f_files > 0).map(|disk| disk.f_favail)
+}
+
+/// Returns `path` or its closest existing ancestor.
+pub(crate) fn closest_existing(path: &Path) -> &Path {
+    // If no part of a relative path exists, it starts in the working directory.
+    path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
+}
+
+/// Returns the advice after `path` could not be written, if the cause is the state of its filesystem.
+pub(crate) fn remedy(path: &Path, error: &io::Error) -> Option<&'static str> {
+    match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => Some(
+            "if systemd's ProtectSystem= makes it read-only, add its directory to the unit's \
+             ReadWritePaths= (docs/production.md#mount-the-volume); otherwise look for disk errors in \
+             the kernel's log, and mount it read-write",
+        ),
+        ErrorKind::StorageFull if free_inodes(path) == Some(0) => Some(FREE_INODES),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            Some("free some space, or enlarge the volume")
+        }
+        _ => None,
+    }
+}
+
 /// Returns the size of the files in `dir`. What cannot be read counts as 0.
 fn data_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
@@ -383,6 +422,10 @@ pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io:
     move |source| {
         let cause = format!("cannot {action} {}: {source}", path.display());
         match source.kind() {
+            ErrorKind::StorageFull if free_inodes(path) == Some(0) => io::Error::new(
+                ErrorKind::StorageFull,
+                format!("out of inodes: {cause}; {FREE_INODES}"),
+            ),
             // A full disk may also take no byte without an error.
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::WriteZero => {
                 io::Error::new(ErrorKind::StorageFull, format!("disk full: {cause}"))

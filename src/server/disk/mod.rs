@@ -31,7 +31,9 @@
 mod data_dir;
 mod std_disk;
 
-pub(super) use data_dir::{DataDir, failed, free_bytes, may_retry};
+pub(super) use data_dir::{
+    DataDir, FREE_INODES, closest_existing, failed, free_bytes, free_inodes, may_retry, remedy,
+};
 pub(super) use std_disk::{StdDisk, read_range, write_behind};
 
 #[cfg(test)]

@@ -1,17 +1,26 @@
 //! Checks that the data directory is writable, has free space, and is not used by another server.
 
+use std::fs;
 use std::path::Path;
 
 use rustix::fs::{Access, access, statfs};
 
 use super::Check;
 use crate::server::data_dir::{LOCK_FILE, LockError, home_of, lock};
-use crate::server::disk;
+use crate::server::disk::{self, FREE_INODES, closest_existing};
+use crate::server::settings::Settings;
+
+/// The advice for a data directory that does not last. Under systemd's `PrivateTmp=`, even a stop deletes it, so the
+/// data must leave through the running server.
+pub const KEEP_DATA: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
+    then set --data-dir to a lasting directory, and restore FILE there (docs/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
 pub(super) const DISK_SPACE: &str = "disk space";
 /// The free space below which the check warns: some log segments and a small snapshot.
 const COMFORTABLE_BYTES: u64 = 256 << 20;
+/// The free inodes below which it warns: the files of a new member, and some log segments.
+const COMFORTABLE_INODES: u64 = 32;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
 const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
@@ -21,19 +30,31 @@ pub(super) fn check(dir: &Path) -> [Check; 2] {
     [check_usable(dir, existing), check_room(existing)]
 }
 
-/// Returns `dir` or its closest existing ancestor.
-pub(super) fn closest_existing(dir: &Path) -> &Path {
-    // If no part of a relative path exists, it starts in the working directory.
-    dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
+/// Warns if few files can be created in `dir`. `df` then still shows free space.
+pub(super) fn check_inodes(dir: &Path) -> Option<Check> {
+    let free = disk::free_inodes(dir).filter(|free| *free < COMFORTABLE_INODES)?;
+    Some(Check::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES))
 }
 
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
 fn check_usable(dir: &Path, existing: &Path) -> Check {
+    let allowed = access(existing, Access::WRITE_OK | Access::EXEC_OK);
+    // The packaged unit leaves `/tmp` read-only for this case. The usual advice would put the data there.
+    if let Err(error) = allowed
+        && dir == Settings::default().data_dir
+    {
+        let cause = format!("the default, {}, cannot be written: {error}", dir.display());
+        return Check::fail(
+            NAME,
+            cause,
+            "set data-dir to a lasting directory, such as /var/lib/mokv",
+        );
+    }
+
     let home = home_of(dir);
     let usable = if home.join(LOCK_FILE).exists() {
         lock(dir, &home).map(drop)
     } else {
-        let allowed = access(existing, Access::WRITE_OK | Access::EXEC_OK);
         allowed.map_err(|error| LockError::not_writable(existing, &error.into()))
     };
     match usable {
@@ -53,11 +74,17 @@ fn check_room(dir: &Path) -> Check {
             return Check::warn(DISK_SPACE, cause, "see whether the disk is healthy");
         }
     };
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    if dir.canonicalize().is_ok_and(|dir| is_in_private_tmp(&dir, &mounts)) {
+        let cause =
+            format!("systemd deletes {} at each stop, because of PrivateTmp=", dir.display());
+        return Check::warn(DISK_SPACE, cause, KEEP_DATA);
+    }
     if VOLATILE_FILE_SYSTEMS.contains(&space.f_type) {
         return Check::warn(
             DISK_SPACE,
             format!("{} is in memory: this node forgets everything at a reboot", dir.display()),
-            "choose a --data-dir on a disk",
+            KEEP_DATA,
         );
     }
     let Some(free_bytes) = disk::free_bytes(dir) else {
@@ -74,10 +101,39 @@ fn check_room(dir: &Path) -> Check {
     Check::ok(DISK_SPACE, format!("{free_mib} MiB free"))
 }
 
+/// Returns whether `dir` is in a directory that systemd has mounted for `PrivateTmp=`; see proc_pid_mountinfo(5).
+fn is_in_private_tmp(dir: &Path, mounts: &str) -> bool {
+    let roots_and_points = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        fields.next().zip(fields.next())
+    });
+    let around = roots_and_points.filter(|(_, point)| dir.starts_with(point));
+    let innermost = around.max_by_key(|(_, point)| point.len());
+    innermost.is_some_and(|(root, _)| root.contains("/systemd-private-"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::Outcome;
     use super::*;
+
+    #[test]
+    fn only_the_innermost_mount_makes_a_directory_private() {
+        let mounts = "1 0 8:1 / / ro - ext4 /dev/sda1 rw\n\
+            2 1 8:2 / /var/tmp rw - ext4 /dev/sda2 rw\n\
+            3 2 8:2 /systemd-private-1-kv.service-a/tmp /var/tmp rw - ext4 /dev/sda2 rw\n\
+            4 3 8:3 / /var/tmp/volume rw - xfs /dev/sda3 rw\n";
+        let dirs = ["/var/tmp", "/var/tmp/kv", "/var/tmp/volume/kv", "/var/tmp2", "/var/lib/mokv"];
+
+        let found = dirs.map(|dir| is_in_private_tmp(dir.as_ref(), mounts));
+        assert_eq!(found, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn a_filesystem_that_reports_no_inodes_lacks_none() {
+        assert_eq!(statfs("/proc").expect("it is mounted").f_files, 0);
+        assert!(check_inodes("/proc".as_ref()).is_none());
+    }
 
     #[test]
     fn a_directory_is_created_and_has_one_holder_at_a_time() {

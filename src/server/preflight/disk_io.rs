@@ -7,10 +7,9 @@ use std::{fs, process};
 
 use bytes::Bytes;
 
-use super::Check;
-use super::data_dir::closest_existing;
+use super::{Check, Outcome};
 use crate::runtime::{self, Io};
-use crate::server::disk::DataDir;
+use crate::server::disk::{DataDir, closest_existing, remedy};
 use crate::storage::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 
 const NAME: &str = "disk io";
@@ -24,11 +23,13 @@ pub(super) fn check(data_dir: &Path, io: Io) -> Check {
     });
     match result {
         Ok(took) => Check::ok(NAME, format!("a durable write took {took:.1?} and was read back")),
-        // A server starts on a full disk, so that keys can be deleted.
-        Err(error) if error.kind() == ErrorKind::StorageFull => {
-            Check::warn(NAME, error.to_string(), "free some space, or enlarge the volume")
+        Err(error) => {
+            // A server starts on a full disk, so that keys can be deleted.
+            let is_full = error.kind() == ErrorKind::StorageFull;
+            let outcome = if is_full { Outcome::Warn } else { Outcome::Fail };
+            let fix = remedy(&dir, &error).unwrap_or("choose another --data-dir");
+            Check { outcome, ..Check::fail(NAME, error.to_string(), fix) }
         }
-        Err(error) => Check::fail(NAME, error.to_string(), "choose another --data-dir"),
     }
 }
 

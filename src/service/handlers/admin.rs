@@ -64,6 +64,7 @@ pub(crate) fn status(
         certificate_warnings: certificate_warnings(status.id, cx),
         occupied_memory_bytes: cx.replica.occupied_memory_bytes() as u64,
         max_memory_bytes: cx.replica.max_memory_bytes() as u64,
+        lacks_inodes: cx.replica.lacks_inodes(),
         former_cluster_ids: predecessors
             .map(|former| ClusterId(former.cluster).to_string())
             .collect(),
