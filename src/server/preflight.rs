@@ -15,6 +15,7 @@
 mod data_dir;
 mod data_format;
 mod disk_io;
+mod file_access;
 mod import;
 mod io_uring;
 mod life_cycle;
@@ -29,6 +30,7 @@ use serde::Serialize;
 
 pub use data_dir::KEEP_DATA;
 pub use data_format::known_formats;
+pub use file_access::{OtherFiles, check_file_access};
 
 use super::data_dir::lock_to_read;
 use super::jwt::JwtConfig;

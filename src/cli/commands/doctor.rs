@@ -1,6 +1,7 @@
 //! Runs the checks of a server's start without starting one: `mokv doctor`.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use super::etcd::is_etcd;
 use crate::cli::config::etcd::{self, Flags, Plan};
@@ -8,7 +9,7 @@ use crate::cli::config::{self, Resolved, ServeArgs};
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer};
 use crate::server::Settings;
-use crate::server::preflight::{self, Check, Outcome};
+use crate::server::preflight::{self, Check, OtherFiles, Outcome};
 
 const HELP: &str = "\
 With etcd's flags, examines the server that `mokv etcd` would start, and says so in its first line: \
@@ -35,6 +36,7 @@ pub(super) struct Examined {
     /// Says whether etcd's flags and variables were used, if there are any.
     source: Option<Check>,
     warnings: Vec<Check>,
+    files: OtherFiles,
 }
 
 /// Inserts the word `etcd` into `mokv doctor FLAGS`, if these are flags of etcd.
@@ -53,6 +55,8 @@ pub(super) fn examined(
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
     let mut sources = etcd::variables(env);
     let own = serve.own_server(&variable)?;
+    let mut files =
+        OtherFiles { configs: Vec::from_iter(serve.config_path(&variable)?), log: None };
     let check = |outcome, detail, fix| Check { name: "settings", outcome, detail, fix };
     if flags.is_empty() && (sources.is_empty() || own.is_some()) {
         let Resolved { settings, warnings, .. } = config::resolve_with(serve, &variable)?;
@@ -65,7 +69,7 @@ pub(super) fn examined(
                 Some("`mokv doctor etcd` reads these variables".to_owned()),
             )
         });
-        return Ok(Examined { settings, source, warnings });
+        return Ok(Examined { settings, source, warnings, files });
     }
     if let Some(own) = serve.own_server(&|_| None)? {
         return Err(CliError::Usage(format!(
@@ -74,18 +78,23 @@ pub(super) fn examined(
     }
     let words = &flags[usize::from(flags.first().is_some_and(|word| is_etcd(word)))..];
     let env = [&serve.to_variables(), env].concat();
-    let Plan { settings, warnings, .. } = etcd::plan_of(words, &env).map_err(CliError::Usage)?;
+    let Plan { settings, warnings, config_file, log_output, .. } =
+        etcd::plan_of(words, &env).map_err(CliError::Usage)?;
+    files.configs.extend(config_file.map(PathBuf::from));
+    files.log = log_output.filter(|output| output != "stdout").map(PathBuf::from);
     if !words.is_empty() {
         sources.insert(0, "the flags");
     }
     let sources = if sources.is_empty() { "its defaults".to_owned() } else { sources.join(", ") };
     let detail = format!("those of `mokv etcd`, from {sources}");
-    Ok(Examined { settings, source: Some(check(Outcome::Ok, detail, None)), warnings })
+    Ok(Examined { settings, source: Some(check(Outcome::Ok, detail, None)), warnings, files })
 }
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
-    let Examined { settings, source, warnings } = examined(&args.serve, &args.etcd, &env)?;
+    let Examined { settings, source, mut warnings, files } =
+        examined(&args.serve, &args.etcd, &env)?;
+    warnings.extend(preflight::check_file_access(&settings, &files));
     let mut checks = Vec::from_iter(source);
     checks.extend(preflight::examine(&settings, warnings));
     let mut printer = Printer::stdout();

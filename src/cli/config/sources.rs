@@ -103,6 +103,18 @@ impl ServeArgs {
         Ok(merge(self, env)?.into_iter().find(|(name, _)| is_own(name)).map(|(_, it)| it.origin))
     }
 
+    /// Returns the config file that the flag or the variable names.
+    pub(crate) fn config_path(
+        &self,
+        env: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Result<Option<PathBuf>, ConfigError> {
+        let of_variable =
+            || env(CONFIG_FILE_ENV).filter(|text| !text.is_empty()).map(PathBuf::from);
+        let path = self.config_file.clone().or_else(of_variable).map(values::expand_home);
+        path.transpose()
+            .map_err(|problem| ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem })
+    }
+
     /// Returns the variables that mean the same as these flags.
     pub(crate) fn to_variables(&self) -> Vec<(OsString, OsString)> {
         let file = self.config_file.iter().map(|path| (CONFIG_FILE_ENV.into(), path.into()));
@@ -118,12 +130,8 @@ pub(super) fn merge(
     env: &dyn Fn(&str) -> Option<OsString>,
 ) -> Result<Layer, ConfigError> {
     let env = |name: &str| env(name).filter(|text| !text.is_empty());
-    let file = args.config_file.clone().or_else(|| env(CONFIG_FILE_ENV).map(PathBuf::from));
-    let mut merged = match file.map(values::expand_home) {
-        Some(Ok(path)) => file_layer(&path)?,
-        Some(Err(problem)) => {
-            return Err(ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem });
-        }
+    let mut merged = match args.config_path(&env)? {
+        Some(path) => file_layer(&path)?,
         None => Layer::new(),
     };
     merged.extend(env_layer(&env)?);

@@ -48,17 +48,19 @@ pub(crate) fn plan(
     read: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Plan, String> {
     flags.add_variables(env)?;
-    if let Some(path) = flags.get("config-file").map(|given| given.text.clone()) {
-        let yaml = read(Path::new(&path)).map_err(|error| {
+    let config_file = flags.get("config-file").map(|given| given.text.clone());
+    if let Some(path) = &config_file {
+        let yaml = read(Path::new(path)).map_err(|error| {
             format!("{path}: {error}; give --config-file a file that can be read")
         })?;
-        flags = flags.replaced_by_file(&path, &yaml)?;
+        flags = flags.replaced_by_file(path, &yaml)?;
     }
     let mut of_first_start = Vec::from_iter(flags.refused().map(|(_, fault)| fault));
     let mut plan = translate(&flags, env).or_else(|fault| {
         of_first_start.push(fault.clone());
         translate(&flags.for_restart(), env).map_err(|_| fault)
     })?;
+    plan.config_file = config_file;
     let unenforced = std::mem::take(&mut plan.unenforced);
     waive(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
     waive(&mut plan, of_first_start, knows_members, "ignored after the first start")?;

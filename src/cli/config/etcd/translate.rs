@@ -65,6 +65,8 @@ pub(crate) struct Plan {
     pub(crate) warnings: Vec<Check>,
     /// `stdout` or a file. Otherwise the log goes to stderr.
     pub(crate) log_output: Option<String>,
+    /// The file that has replaced the flags.
+    pub(crate) config_file: Option<String>,
     /// The flags, variables and values without an effect.
     pub(crate) ignored: Vec<String>,
     /// The errors about flags for security without an effect. etcd starts with these.
@@ -144,7 +146,8 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             *path = settings.data_dir.join(&*path);
         }
     }
-    Ok(Plan { settings, warnings, log_output, ignored: it.ignored, unenforced: it.unenforced })
+    let Translation { ignored, unenforced, .. } = it;
+    Ok(Plan { settings, warnings, log_output, config_file: None, ignored, unenforced })
 }
 
 impl Translation<'_> {
