@@ -9,7 +9,8 @@ use bytes::Bytes;
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cluster::{Cluster, Node, READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::poll::{self, ensure};
-use mokv_test_support::skip;
+use mokv_test_support::room::{fill, wait_for_room};
+use mokv_test_support::{cli, skip};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -189,6 +190,63 @@ async fn a_filesystem_without_a_size_or_direct_io_takes_writes() {
     let shell = ["unshare", "--map-root-user", "--mount", "sh"];
     stop(start(node, &shell, script, log_of(node)).await).await;
     assert!(node.output().contains("ok    disk io"), "{}", node.output());
+}
+
+#[tokio::test]
+async fn the_log_the_status_and_doctor_name_exhausted_inodes() {
+    skip::unless!(skip::mounts());
+    let cluster = one_node();
+    let node = &cluster.nodes[0];
+    let script =
+        "mount -t tmpfs -o size=300m,nr_inodes=100 tmpfs \"$DATA\"; cd \"$DATA\"; exec \"$@\"";
+    let shell = ["unshare", "--map-root-user", "--mount", "sh"];
+    let server = start(node, &shell, script, log_of(node)).await;
+    let volume = format!("/proc/{}/cwd", server.id().expect("it runs"));
+    let doctor = async || {
+        let mut doctor = cli::command(&format!("doctor --data-dir {volume} --config-file"));
+        cli::run(doctor.arg(&node.config), b"").await.stdout
+    };
+    assert!(!doctor().await.contains("inodes"));
+
+    let others = Path::new(&volume).join("others");
+    fs::create_dir(&others).expect("inodes are left");
+    assert!((0..100).any(|number| File::create(others.join(number.to_string())).is_err()));
+    fill(&client_of(node), 0, "disk full").await;
+
+    poll::until("the log and the status name the cause", READY_LIMIT, async || {
+        let (log, status) = (node.output(), cli::at(&node.rpc_addr, "status").await.stderr);
+        ensure(
+            log.contains("to free inodes") && log.contains("out of inodes: cannot create"),
+            log,
+        )?;
+        let texts =
+            ["the disk of node-0 is out of inodes", "NOSPACE on node-0: a disk is out of inodes"];
+        ensure(texts.iter().all(|text| status.contains(text)), status)
+    })
+    .await;
+    assert!(doctor().await.contains("warn  inodes: 0 inodes are free"));
+
+    fs::remove_dir_all(others).expect("they can be deleted");
+    wait_for_room(&client_of(node)).await;
+}
+
+#[tokio::test]
+async fn the_start_logs_the_memory_limit_and_its_source() {
+    let cluster = one_node();
+    let node = &cluster.nodes[0];
+    for (script, expected) in [
+        (
+            "ulimit -d 1048576; exec \"$@\" --shards=1",
+            "is 768 MiB max_memory_bytes=805306368 source=\"3/4 of RLIMIT_DATA (1024 MiB)\"",
+        ),
+        (
+            "exec \"$@\" --max-memory-bytes=128Mi",
+            "is 128 MiB max_memory_bytes=134217728 source=\"the setting max-memory-bytes\"",
+        ),
+    ] {
+        stop(start(node, &["sh"], script, log_of(node)).await).await;
+        assert!(node.output().contains(expected), "{}", node.output());
+    }
 }
 
 #[tokio::test]

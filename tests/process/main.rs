@@ -55,6 +55,7 @@
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
 //! | `http2`        | the windows suit clients and proxies, and ignoring them gains no memory |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
+//! | `systemd`      | read-only and private directories, call filters and the journal         |
 //! | `foreign_data` | directories of the Go program and of Bitnami's etcd are named           |
 //! | `bad_input`    | a server survives invalid input on every port                           |
 #![allow(clippy::print_stdout, reason = "tests print what they measured")]
@@ -112,6 +113,7 @@ mod serving;
 mod settings;
 mod shutdown;
 mod stale;
+mod systemd;
 mod tls;
 mod tools;
 mod typed_input;

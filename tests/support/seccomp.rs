@@ -13,17 +13,26 @@ const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
 /// Calls `work` on a thread where io_uring fails, as under the default profiles of Docker and containerd.
 /// Processes that it starts inherit that.
 pub fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let denial = SeccompAction::Errno(Errno::PERM.raw_os_error().unsigned_abs());
+    filtered(&IO_URING_CALLS, denial, work)
+}
+
+/// Calls `work` on a thread whose children are killed by any of `calls`, as under systemd's `SystemCallFilter=`.
+pub fn killing<T: Send>(calls: &[i64], work: impl FnOnce() -> T + Send) -> T {
+    filtered(calls, SeccompAction::KillProcess, work)
+}
+
+fn filtered<T: Send>(calls: &[i64], denial: SeccompAction, work: impl FnOnce() -> T + Send) -> T {
     let confined = || {
-        deny().expect("the kernel takes seccomp filters");
+        deny(calls, denial).expect("the kernel takes seccomp filters");
         work()
     };
     thread::scope(|scope| scope.spawn(confined).join())
         .unwrap_or_else(|cause| panic::resume_unwind(cause))
 }
 
-fn deny() -> Result<(), seccompiler::Error> {
-    let calls = BTreeMap::from(IO_URING_CALLS.map(|call| (call, Vec::new())));
-    let denial = SeccompAction::Errno(Errno::PERM.raw_os_error().unsigned_abs());
+fn deny(calls: &[i64], denial: SeccompAction) -> Result<(), seccompiler::Error> {
+    let calls = BTreeMap::from_iter(calls.iter().map(|call| (*call, Vec::new())));
     let filter = SeccompFilter::new(calls, SeccompAction::Allow, denial, ARCH.try_into()?)?;
     seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
 }
