@@ -19,6 +19,7 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use rustix::io::Errno;
 use signal_hook::consts::SIGHUP;
 
+use super::disk::remedy;
 use super::spool::{self, Spool};
 use crate::runtime::private;
 
@@ -77,7 +78,8 @@ fn open_at_start(path: &Path, spool: Option<&Spool>) -> Result<Option<File>, Str
 }
 
 fn describe(path: &Path, error: &io::Error) -> String {
-    format!("audit-log: {}: {error}; give a file that can be written", path.display())
+    let fix = remedy(path, error).unwrap_or("give a file that can be written");
+    format!("audit-log: {}: {error}; {fix}", path.display())
 }
 
 /// Returns the present time as the lines have it.

@@ -15,6 +15,7 @@
 mod data_dir;
 mod data_format;
 mod disk_io;
+mod file_access;
 mod import;
 mod io_uring;
 mod life_cycle;
@@ -27,7 +28,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+pub use data_dir::KEEP_DATA;
 pub use data_format::known_formats;
+pub use file_access::{OtherFiles, check_file_access};
 pub(super) use restart::check_restart;
 
 use super::data_dir::lock_to_read;
@@ -79,6 +82,7 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<OwnHost, String>>) 
     let mut checks = check_io(settings);
     checks.push(network::check_address(settings, own.as_ref()));
     checks.extend(data_dir::check(&settings.data_dir));
+    checks.extend(data_dir::check_inodes(&settings.data_dir));
     checks.extend(life_cycle::check_for_etcd(settings));
     checks.extend(life_cycle::check_for_other_data(settings));
     checks.extend(check_keys(settings));
