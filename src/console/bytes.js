@@ -107,15 +107,54 @@ export function valuePieces(value, notation) {
 }
 
 /**
- * Returns whether a text area can show the value as it is. It would drop carriage returns, and obey bidirectional controls.
+ * Returns whether a value has line breaks, and all of them are CRLF.
  * @param {Bytes} value
  */
-export function isText(value) {
+export const isCrlf = (value) => value.includes("\r\n") && !/\r(?!\n)|(?<!\r)\n/.test(value);
+
+/**
+ * Returns a value with LF in place of CRLF, unless its line breaks are mixed.
+ * @type {(value: Bytes) => Bytes}
+ */
+export const withLf = (value) => (isCrlf(value) ? value.replaceAll("\r\n", "\n") : value);
+
+/**
+ * Returns whether a value is UTF-8, and has none of the forbidden characters.
+ * @type {(value: Bytes, forbidden: RegExp) => boolean}
+ */
+function isUtf8Without(value, forbidden) {
   try {
-    return !/(?![\n\t])[\p{Cc}\p{Bidi_Control}]/u.test(decoder.decode(toArray(value)));
+    return !forbidden.test(decoder.decode(toArray(value)));
   } catch {
     return false;
   }
+}
+
+/**
+ * Returns whether a text area can edit the value without loss. It turns each line break into LF, and obeys bidirectional controls.
+ * @param {Bytes} value
+ */
+export const isText = (value) => isUtf8Without(withLf(value), /(?![\n\t])[\p{Cc}\p{Bidi_Control}]/u);
+
+/**
+ * Returns the start of a value on one line, or `undefined` if it is binary.
+ * @param {Bytes} start
+ * @param {boolean} isCut  The value is longer, so its last character may be incomplete.
+ */
+export function previewPieces(start, isCut) {
+  const whole = isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "") : start;
+  const line = whole.replace(/^\xef\xbb\xbf/, "").split(/[ \t\r\n]+/).filter(Boolean).join(" ");
+  return isUtf8Without(line, /\p{Cc}/u) ? valuePieces(line, "text") : undefined;
+}
+
+/**
+ * Returns the name for the download of a value: the last part of its key, in characters that any file system takes.
+ * @type {(key: Bytes, value: Bytes) => string}
+ */
+export function fileName(key, value) {
+  const last = new TextDecoder().decode(toArray(key.split("/").findLast(Boolean) ?? ""));
+  const name = [...last.replace(/[^\p{L}\p{M}\p{N}.@+-]+/gu, "_")].slice(-60).join("") || "value";
+  return name.includes(".") || isText(value) ? name : `${name}.bin`;
 }
 
 /**
@@ -129,18 +168,19 @@ export function write(value, notation) {
     return value.replace(/[^]/g, (byte, at) => hexByte(byte) + (at % 16 === 15 ? "\n" : " ")).trimEnd();
   }
   if (notation === "escaped") return valuePieces(value, notation).map((piece) => piece.text).join("");
-  if (!isText(value)) throw new SyntaxError("the value has control characters or is not UTF-8; edit it as Escaped or Hex");
-  return decoder.decode(toArray(value));
+  if (!isText(value)) throw new SyntaxError("the value has control characters or mixed line endings, or is not UTF-8; edit it as Escaped or Hex");
+  return decoder.decode(toArray(withLf(value)));
 }
 
 /**
  * Parses a key or a value. Throws a `SyntaxError` if it is malformed.
  * @param {string} text
  * @param {Notation} notation
+ * @param {boolean} hadCrlf  The text was written from a value with CRLF.
  * @returns {Bytes}
  */
-export function read(text, notation) {
-  if (notation === "text") return utf8(text);
+export function read(text, notation, hadCrlf = false) {
+  if (notation === "text") return utf8(hadCrlf ? text.replaceAll("\n", "\r\n") : text);
   if (notation === "hex") {
     if (text.split(/\s+/).some((word) => word.length % 2 || /[^\da-f]/i.test(word))) {
       throw new SyntaxError("the text is not hex; write two digits for each byte");

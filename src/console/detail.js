@@ -1,12 +1,15 @@
 // Shows one key: its value and its past revisions, also after it was deleted.
 
-import { keyText, toArray } from "./bytes.js";
-import { button, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
+import { fileName, keyText, toArray } from "./bytes.js";
+import { button, closeLink, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
+import { leaseTag } from "./expiry.js";
 import { count, int, leaseId, size } from "./format.js";
 import { call, Code, deletesOf, hasCode } from "./gateway.js";
 import { isStale } from "./listing.js";
 import { address, here } from "./place.js";
+import { only } from "./ranges.js";
+import { mayWrite } from "./session.js";
 import { changesPart, objectPart, valuePart } from "./value.js";
 
 /** @import { Bytes } from "./bytes.js" */
@@ -21,6 +24,7 @@ import { changesPart, objectPart, valuePart } from "./value.js";
  * @property {{ kv: KeyValue, at: string }[]} history  Newest first, without values. `at` can be read. A delete has version "0".
  * @property {"created" | "compacted" | "more"} end  What comes after the history.
  * @property {string} newestAt  A revision at which the first version of the history can be read.
+ * @property {boolean} mayEdit
  * @property {KeyValue | undefined} shown
  * @property {KeyValue | undefined} [compared]
  */
@@ -100,12 +104,12 @@ function historyPart({ history, end, shown, compared, newestAt }) {
 }
 
 /** @type {(key: Bytes, ...buttons: (Element | false)[]) => Element} */
-const titleBar = (key, ...buttons) => h("div", { class: "bar" }, h("h2", { class: "title grow" }, keyLabel(key)), ...buttons);
+const titleBar = (key, ...buttons) =>
+  h("div", { class: "bar" }, h("h2", { class: "title grow" }, keyLabel(key)), ...buttons, closeLink(here({ key: "", at: "", versus: "" })));
 
 function render() {
   if (!detail) return;
-  const { selection, history, shown, compared } = detail;
-  const mayEdit = selection.revision === "0" && !isStale();
+  const { selection, history, shown, compared, mayEdit } = detail;
   if (!shown) {
     const text = selection.revision === "0" ? "This key does not exist." : "This key did not exist at this revision.";
     return show("key-detail", titleBar(selection.key, mayEdit && button("Create", "create")), h("p", { class: "empty" }, text));
@@ -119,6 +123,7 @@ function render() {
     fact("Version", count(shown.version)),
     fact("Value", size(value.length)),
     fact("Lease", lease || "none"),
+    shown.lease && isNewest && selection.revision === "0" && !isStale() && fact("Expires", leaseTag(shown.lease, true)),
   ];
   const content = compared && compared.mod_revision !== shown.mod_revision ? changesPart(compared, shown) : valuePart(value, chosenFormat);
   const absent = selection.versus !== "0" && !compared && h("p", { class: "remark" }, `The key did not exist at revision ${count(selection.versus)}.`);
@@ -141,12 +146,13 @@ export async function showDetail(selection, signal) {
   const { key, revision, at, versus } = selection;
   reload = () => void showDetail(selection, signal).catch(() => {});
   if (detail?.selection.key !== key) [detail, depth] = [undefined, HISTORY_STEP];
-  if (!key) return void show("key-detail", h("p", { class: "empty" }, "Select a key to see its value and history."));
+  if (!key) return void show("key-detail");
   try {
     const { header, kvs: [newest] = [] } = await readKey(key, revision, true, signal);
     const newestAt = revision !== "0" ? revision : header.revision;
+    const mayEdit = revision === "0" && !isStale() && (await mayWrite([only(key)], signal));
     /** @type {Detail} */
-    const next = { selection, newestAt, shown: undefined, ...(await readHistory(key, newest, int(newestAt), signal)) };
+    const next = { selection, newestAt, mayEdit, shown: undefined, ...(await readHistory(key, newest, int(newestAt), signal)) };
     const lastValue = next.history.find((it) => !isDelete(it.kv));
     if (lastValue) {
       const wantedAt = at !== "0" ? at : lastValue.at;
@@ -158,7 +164,7 @@ export async function showDetail(selection, signal) {
       if (versus !== "0") next.compared = known ?? (await readKey(key, versus, false, signal)).kvs?.[0];
     }
     signal.throwIfAborted();
-    const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end]) === JSON.stringify([selection, next.history, next.end]);
+    const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end, detail?.mayEdit]) === JSON.stringify([selection, next.history, next.end, mayEdit]);
     detail = next;
     if (!isSame || renderedFor !== location.hash) render();
     renderedFor = location.hash;
@@ -182,7 +188,7 @@ onAction("key-detail", (action) => {
     const base = isDelete(history[0]?.kv) ? undefined : history[0]?.kv;
     edit({ action, keyText: keyText(selection.key), value, base, losesLease: !base && Boolean(shown?.lease) });
   } else if (action === "download") {
-    saveFile(`${selection.key.replace(/[^\w-]+/g, "_").slice(-64)}.bin`, [toArray(value)]);
+    saveFile(fileName(selection.key, value), [toArray(value)]);
   } else if (action.startsWith("versus")) {
     location.hash = here({ versus: action.split(" ")[1] });
   } else if (action === "older") {

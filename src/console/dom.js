@@ -147,12 +147,19 @@ export const sortHeader = (label, action, order, attributes) => h("th", { ...att
 export const emptyRow = (columns, text) => h("tr", {}, h("td", { class: "empty", colspan: columns }, text));
 
 /**
- * Creates the link of a row in a list.
+ * Creates the link of a row in a list. The row may cut a label of bytes, so its tooltip has all of that.
  * @type {(id: string, href: string, isCurrent: boolean, label: Child, after?: Child) => Element}
  */
 export function rowLink(id, href, isCurrent, label, after) {
-  return h("td", {}, h("a", { href, "data-id": id, "aria-current": isCurrent && "true" }, label), after);
+  const title = label instanceof Element && (label.textContent ?? "");
+  return h("td", {}, h("a", { href, title, "data-id": id, "aria-current": isCurrent && "true" }, label), after);
 }
+
+/**
+ * Creates the link that closes the details beside a list, which then has the whole width.
+ * @param {string} href
+ */
+export const closeLink = (href) => h("a", { href, class: "close", title: "Close", "aria-label": "Close" }, "×");
 
 /**
  * Makes one row of each list a tab stop. The arrow keys reach the others.

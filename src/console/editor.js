@@ -1,7 +1,7 @@
 // Creates, changes and deletes a key. Each write is a transaction that compares the revision that
 // the user has seen, so it never overwrites a change unnoticed.
 
-import { isText, jsonFault, keyText, read, valuePieces, visible, write } from "./bytes.js";
+import { isCrlf, isText, jsonFault, keyText, read, valuePieces, visible, withLf, write } from "./bytes.js";
 import { byId, describe, h, marked, show } from "./dom.js";
 import { count, leaseId, size } from "./format.js";
 import { call, Code, hasCode } from "./gateway.js";
@@ -27,6 +27,8 @@ const fillButton = byId("editor-fill", HTMLButtonElement);
 const draft = {
   action: /** @type {Action} */ ("create"),
   notation: /** @type {Notation} */ ("text"),
+  /** The lines of the value end with CRLF, which the text area cannot hold. */
+  hasCrlf: false,
   /** The version that the write replaces. Without one, the key must not exist. */
   base: /** @type {KeyValue | undefined} */ (undefined),
   /** The label of the button that writes. */
@@ -54,7 +56,12 @@ function setGuard(base, label) {
 function setValue(value, notation) {
   valueInput.value = write(value, notation);
   notationInput.value = draft.notation = notation;
+  draft.hasCrlf = isCrlf(value);
+  const hints = { text: draft.hasCrlf && "Each line is saved with CRLF.", escaped: "A backslash begins an escape; type \\\\ for a backslash.", hex: "" };
+  show("editor-hint", hints[notation]);
 }
+
+const readValue = () => read(valueInput.value, draft.notation, draft.hasCrlf);
 
 /** @param {boolean} fills */
 function fillWindow(fills) {
@@ -101,7 +108,7 @@ function showConflict(theirs) {
   show(
     "editor-theirs",
     h("h3", {}, `Value at revision ${count(theirs.mod_revision)}${part}`),
-    h("pre", { tabindex: 0 }, marked(valuePieces(value.slice(0, MAX_SHOWN_BYTES), isText(value) ? "text" : "escaped"))),
+    h("pre", { tabindex: 0 }, marked(valuePieces((isText(value) ? withLf(value) : value).slice(0, MAX_SHOWN_BYTES), isText(value) ? "text" : "escaped"))),
   );
   setGuard(theirs, draft.action === "delete" ? "Delete anyway" : "Overwrite");
   // A repeated key press must not confirm this.
@@ -144,7 +151,7 @@ async function commit(key, value, ttl) {
 }
 
 async function save() {
-  const [key, value, ttl] = [read(keyInput.value, "escaped"), read(valueInput.value, draft.notation), ttlInput.value.trim()];
+  const [key, value, ttl] = [read(keyInput.value, "escaped"), readValue(), ttlInput.value.trim()];
   if (!key) throw new SyntaxError("the key is empty; type one");
   if (!/^([1-9]\d{0,9})?$/.test(ttl)) throw new SyntaxError("the time to live is invalid; type whole seconds, such as 60, or nothing");
   const fault = draft.action !== "delete" && !draft.isWarned && jsonFault(key, value, draft.former);
@@ -188,7 +195,7 @@ keyInput.addEventListener("input", () => {
 
 notationInput.addEventListener("change", () => {
   try {
-    setValue(read(valueInput.value, draft.notation), /** @type {Notation} */ (notationInput.value));
+    setValue(readValue(), /** @type {Notation} */ (notationInput.value));
     show("editor-error");
   } catch (error) {
     notationInput.value = draft.notation;

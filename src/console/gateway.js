@@ -29,7 +29,7 @@ import { toFields } from "./ranges.js";
  * @typedef {{ counted_ms?: Int64, total?: Load, clients?: TopRow[], prefixes?: TopRow[], keys?: TopRow[],
  *   watches?: TopWatch[], watch_count?: Int64, missing_members?: string[] }} Top
  * @typedef {{ permType?: string, key?: string, range_end?: string }} Permission
- * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number }} Lease
+ * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number, first_key?: string }} Lease
  * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
  * @typedef {{
  *   "auth/authenticate": { token: string },

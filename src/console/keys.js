@@ -4,11 +4,14 @@ import { keyText, read, visible } from "./bytes.js";
 import { showDetail } from "./detail.js";
 import { button, byId, describe, emptyRow, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show, sortHeader } from "./dom.js";
 import { edit } from "./editor.js";
-import { count, counted, int, leaseId, size } from "./format.js";
+import { followExpiry, leaseTag } from "./expiry.js";
+import { count, counted, int, size } from "./format.js";
 import { forgetLargest, readLargest } from "./largest.js";
 import { countKeys, folderNames, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
 import { below, clip, only } from "./ranges.js";
+import { mayWrite } from "./session.js";
+import { preview } from "./value.js";
 
 /** @import { Bytes } from "./bytes.js" */
 /** @import { Entry } from "./gateway.js" */
@@ -38,28 +41,22 @@ const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", fr
 /** Returns the field by which the address sorts the list, unless that is the name. */
 const sortField = () => /** @type {const} */ (["size_bytes", "memory_bytes"]).find((it) => it === `${place().settings.sort}_bytes`);
 
-/**
- * Returns the start of a key's value, on one line.
- * @param {Entry} entry
- */
-function preview({ name, value = "", size_bytes }) {
+/** @param {Entry} entry */
+function valueLabel({ name, value = "", size_bytes }) {
   const start = atob(value);
-  const isCut = atob(name).length + start.length < Number(size_bytes);
-
-  // The server may have cut the last character in two.
-  return h("span", { class: "preview muted" }, keyLabel(isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]{0,2}$/, "") : start), isCut && "…");
+  return h("span", { class: "preview muted" }, preview(start, atob(name).length + start.length < Number(size_bytes)));
 }
 
 /** @type {(entry: Entry, query: Query, selected: Bytes) => Element} */
-function entryRow(entry, { prefix, search }, selected) {
+function entryRow(entry, { prefix, search, revision }, selected) {
   const name = atob(entry.name);
   const label = keyLabel(name.slice(folderOf(prefix).length) || name, keyText(search));
   const href = entry.is_folder ? folderAddress(name) : here({ key: keyText(name), at: "", versus: "" });
   return h(
     "tr",
     { class: entry.is_folder ? "folder" : "key" },
-    rowLink(entry.name, href, !entry.is_folder && name === selected, label, !entry.is_folder && preview(entry)),
-    numberCell(entry.is_folder ? count(entry.keys) : entry.lease && h("span", { class: "tag", title: leaseId(entry.lease) }, "leased")),
+    rowLink(entry.name, href, !entry.is_folder && name === selected, label, !entry.is_folder && valueLabel(entry)),
+    numberCell(entry.is_folder ? count(entry.keys) : entry.lease && leaseTag(entry.lease, revision === "0" && !isStale())),
     numberCell(size(Number(entry.size_bytes)), entry.is_folder ? "" : "muted"),
     numberCell(sortField() ? size(Number(entry.memory_bytes ?? 0)) : !entry.is_folder && count(entry.mod_revision), "muted wide"),
   );
@@ -73,7 +70,7 @@ function showHead() {
   show(
     "key-head",
     name,
-    h("th", { class: "number short" }, "Keys"),
+    h("th", { class: "number medium" }, "Keys"),
     sortHeader("Size", "size", field === "size_bytes" && "descending", { class: "number short", title: "Keys and values" }),
     field ? memory : h("th", { class: "number medium wide" }, "Revision"),
   );
@@ -124,6 +121,7 @@ async function showList(query, selected, signal) {
   const largest = field && (await readLargest(query, field, signal, (keys, total) => isAwaited() && showProgress(keys, total)));
   const listing = largest ?? (await readListing(query, signal));
   const { entries, ranges } = listing;
+  newKey.hidden = isStale() || !(await mayWrite([below("")], signal));
   pager.show(await summarize(query, listing, signal), keyText(listing.next));
   const absent = search ? "No name has this text." : prefix ? "No key has this prefix." : "There are no keys.";
   const nothing = !ranges.length ? "This user may not read these keys." : from ? "There are no further keys." : absent;
@@ -165,7 +163,7 @@ function showFailure(error) {
 export function showKeys(signal) {
   const { settings } = place();
   if (typing === undefined) for (const [name, input] of Object.entries(inputs)) input.value = visible(settings[name] ?? "");
-  newKey.hidden = isStale();
+  if (isStale()) newKey.hidden = true;
   showStaleness("keys-stale");
   show("keys-progress");
   if (!listed) showHead();
@@ -186,6 +184,7 @@ export function showKeys(signal) {
     return { ranges: watched, readAt: since };
   };
   follow(signal, step, showFailure);
+  followExpiry(signal);
 }
 
 function applyInputs() {

@@ -1,16 +1,20 @@
 // Lists the leases, a page at a time, and the keys of one. Revokes a lease.
 
 import { keyText } from "./bytes.js";
-import { button, byId, describe, emptyRow, fact, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
+import { button, byId, closeLink, describe, emptyRow, fact, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
 import { count, counted, duration, leaseId } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
 import { address, here, Pager, place } from "./place.js";
+import { only } from "./ranges.js";
+import { mayWrite } from "./session.js";
 
 /** @import { Lease } from "./gateway.js" */
 
 const PAGE_LEASES = 50;
 /** The server counts the keys of a lease up to this number, and the page lists as many. */
 const MAX_KEYS = 100;
+/** The server cuts the first key of a lease to this length. */
+const MAX_KEY_BYTES = 256;
 const INTERVAL_MS = 1_000;
 
 const rows = byId("lease-rows", Element);
@@ -27,12 +31,14 @@ function readId(hex) {
 }
 
 /** @type {(lease: Lease, selected: string | undefined) => Element} */
-function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0 }, selected) {
+function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0, first_key = "" }, selected) {
   const [hex, granted, left] = [leaseId(id), Number(granted_ttl), Number(left_ms) / 1000];
+  const key = atob(first_key);
   return h(
     "tr",
-    {},
-    rowLink(hex, here({ lease: hex }), hex === selected, h("span", { class: "mono" }, hex)),
+    { title: keyText(key) },
+    rowLink(hex, here({ lease: hex }), hex === selected, hex),
+    h("td", {}, keyLabel(key), key.length === MAX_KEY_BYTES && "…"),
     numberCell(keys < MAX_KEYS ? count(keys) : `${MAX_KEYS}+`),
     numberCell(duration(granted), "muted wide"),
     numberCell(duration(left)),
@@ -46,8 +52,9 @@ function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0 }, selected) 
  * @param {AbortSignal} signal
  */
 function followLease(hex, signal) {
-  /** @param {Element[]} buttons */
-  const title = (...buttons) => h("div", { class: "bar" }, h("h2", { class: "title" }, "Lease ", h("span", { class: "bytes" }, hex.replace(/\W/g, "?"))), ...buttons);
+  /** @param {(Element | false)[]} buttons */
+  const title = (...buttons) =>
+    h("div", { class: "bar" }, h("h2", { class: "title" }, "Lease ", h("span", { class: "bytes" }, hex.replace(/\W/g, "?"))), ...buttons, closeLink(here({ lease: "" })));
   /** @type {string[]} */
   let keys = [];
   let keyCount = 0;
@@ -61,7 +68,8 @@ function followLease(hex, signal) {
     const keyRows = keys.map((key) => h("tr", {}, rowLink(key, address("keys", { key: keyText(atob(key)) }), false, keyLabel(atob(key)))));
     const list = h("table", { class: "list", "aria-label": "Keys of the lease" }, h("tbody", {}, ...keyRows));
     const remark = keyCount > MAX_KEYS && h("p", { class: "remark" }, `These are the first ${MAX_KEYS} keys.`);
-    show("lease-detail", title(button("Revoke", `${hex} ${keyCount}`)), h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
+    const mayRevoke = await mayWrite(keys.map((key) => only(atob(key))), signal);
+    show("lease-detail", title(mayRevoke && button("Revoke", `${hex} ${keyCount}`)), h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
     setTabStops(document);
   };
   void repeat(INTERVAL_MS, signal, step, (error) => show("lease-detail", title(), h("p", { class: "empty" }, describe(error))));
@@ -74,10 +82,10 @@ function followLease(hex, signal) {
 export function showLeases(signal) {
   const { from = "0", lease: selected } = place().settings;
   if (selected) followLease(selected, signal);
-  else show("lease-detail", h("p", { class: "empty" }, "Select a lease to see its keys."));
+  else show("lease-detail");
   const step = async () => {
     const { leases = [], next, count: all } = await call("mokv/leases", { from: readId(from), limit: PAGE_LEASES }, signal);
-    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(5, `There are no ${all ? "further " : ""}leases.`)]));
+    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(6, `There are no ${all ? "further " : ""}leases.`)]));
     setTabStops(document);
     pager.show(counted(all, "lease"), next ? leaseId(next) : "");
     show("leases-error");
@@ -85,7 +93,7 @@ export function showLeases(signal) {
   };
   void repeat(INTERVAL_MS, signal, step, (error) => {
     // A key or a lock leads here, and its user may see that one lease.
-    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(5, "Only users who may read all keys see the list of all leases."));
+    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(6, "Only users who may read all keys see the list of all leases."));
     show("leases-error", describe(error));
     rows.classList.add("stale");
   });

@@ -1,12 +1,13 @@
 // Lists locks and elections, and the queue of one. Each candidate has a key `NAME/LEASE`, and the oldest one holds the lock.
 
 import { keyText, read } from "./bytes.js";
-import { byId, describe, emptyRow, fact, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
+import { byId, closeLink, describe, emptyRow, fact, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
 import { count, counted, int, leaseId } from "./format.js";
 import { call } from "./gateway.js";
 import { follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
 import { below, toFields } from "./ranges.js";
+import { preview } from "./value.js";
 
 /** @import { Bytes } from "./bytes.js" */
 /** @import { Entry, KeyValue } from "./gateway.js" */
@@ -22,7 +23,7 @@ const pager = new Pager("lock-pager");
 /** @type {(folder: Bytes) => Element} */
 const queueLabel = (folder) => keyLabel(folder.slice(0, -1) || folder);
 /** @type {(value: string | undefined) => Element} */
-const valueCell = (value = "") => h("td", {}, keyLabel(atob(value).slice(0, MAX_VALUE_BYTES)));
+const valueCell = (value = "") => h("td", {}, preview(atob(value).slice(0, MAX_VALUE_BYTES), atob(value).length >= MAX_VALUE_BYTES));
 
 /** @type {(entry: Entry, selected: string | undefined) => Element} */
 function queueRow({ name, keys, lease, value }, selected) {
@@ -56,11 +57,12 @@ function candidateRow({ key, lease, value, create_revision }, position) {
  * @param {AbortSignal} signal
  */
 function followQueue(name, signal) {
+  const close = () => closeLink(here({ queue: "" }));
   const step = async () => {
     const folder = read(name, "escaped");
     const order = { sort_target: "CREATE", sort_order: "ASCEND", limit: MAX_CANDIDATES, serializable: isStale() };
     const { header, kvs = [], count: all } = await call("kv/range", { ...toFields(below(folder)), ...order }, signal);
-    const title = h("div", { class: "bar" }, h("h2", { class: "title" }, queueLabel(folder)), isStale() && h("span", { class: "tag warn" }, "stale"));
+    const title = h("div", { class: "bar" }, h("h2", { class: "title" }, queueLabel(folder)), isStale() && h("span", { class: "tag warn" }, "stale"), close());
     if (kvs[0]) {
       const facts = [fact("Fencing revision", count(kvs[0].create_revision)), fact("Waiting", count(int(all) - 1n))];
       const columns = Object.entries({ Position: "short", Lease: "id", Value: "", Created: "number medium wide" });
@@ -74,7 +76,7 @@ function followQueue(name, signal) {
     setTabStops(document);
     return { ranges: [below(folder)], readAt: int(header.revision) };
   };
-  follow(signal, step, (error) => show("lock-detail", h("p", { class: "empty" }, describe(error))));
+  follow(signal, step, (error) => show("lock-detail", h("div", { class: "bar" }, h("h2", {}, "Queue"), close()), h("p", { class: "empty" }, describe(error))));
 }
 
 /**
@@ -84,7 +86,7 @@ function followQueue(name, signal) {
 export function showLocks(signal) {
   const { from = "", queue } = place().settings;
   if (queue) followQueue(queue, signal);
-  else show("lock-detail", h("p", { class: "empty" }, "Select a lock or an election to see its queue."));
+  else show("lock-detail");
   showStaleness("locks-stale");
   const step = async () => {
     const { entries, next, ranges, readAt, isCut } = await readListing({ prefix: "", from: read(from, "escaped"), search: "", grouping: "QUEUES", revision: "0" }, signal);

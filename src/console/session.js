@@ -19,7 +19,7 @@ const signOut = byId("sign-out", HTMLButtonElement);
 let user = "";
 /** @type {PromiseWithResolvers<void> | undefined} */
 let login;
-/** @type {{ ranges: KeyRange[], isRoot: boolean, untilMs: number } | undefined} */
+/** @type {{ ranges: KeyRange[], writable: KeyRange[], isRoot: boolean, untilMs: number } | undefined} */
 let rights;
 /** Aborts at the next login. */
 let session = new AbortController();
@@ -127,12 +127,23 @@ export async function readableRanges({ isOutdated, isStale }, signal) {
   if (isOutdated || !rights || performance.now() > rights.untilMs) {
     const { roles = [] } = await call("auth/user/get", { name: user }, signal);
     const isRoot = roles.includes("root");
-    let ranges = [below("")];
+    let [ranges, writable] = [[below("")], [below("")]];
     if (!isRoot) {
       const answers = await Promise.all(roles.map((role) => call("auth/role/get", { role }, signal)));
-      ranges = answers.flatMap(({ perm = [] }) => perm.filter((it) => it.permType !== "WRITE")).map(fromFields);
+      const permissions = answers.flatMap(({ perm = [] }) => perm);
+      ranges = permissions.filter((it) => it.permType !== "WRITE").map(fromFields);
+      writable = permissions.filter(({ permType = "READ" }) => permType !== "READ").map(fromFields);
     }
-    rights = { ranges, isRoot, untilMs: performance.now() + RIGHTS_MS };
+    rights = { ranges, writable, isRoot, untilMs: performance.now() + RIGHTS_MS };
   }
   return rights.ranges;
+}
+
+/**
+ * Returns whether the user's roles may write a key of each range. Without a login, only the member knows, and checks each write anyway.
+ * @type {(ranges: KeyRange[], signal: AbortSignal) => Promise<boolean>}
+ */
+export async function mayWrite(ranges, signal) {
+  await readableRanges({ isOutdated: false, isStale: false }, signal);
+  return ranges.every((range) => clip(rights?.writable ?? [range], range).length > 0);
 }

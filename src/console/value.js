@@ -1,6 +1,6 @@
 // Draws a value, or its difference from another revision.
 
-import { indentJson, isText, valuePieces } from "./bytes.js";
+import { indentJson, isCrlf, isText, keyPieces, previewPieces, valuePieces, withLf } from "./bytes.js";
 import { diff } from "./diff.js";
 import { button, fact, h, keyLabel, marked } from "./dom.js";
 import { count, counted, int, size } from "./format.js";
@@ -22,6 +22,17 @@ const CONTEXT_BYTES = 512;
 /** @param {Bytes} value */
 const asJson = (value) => (value.length <= MAX_SHOWN_BYTES && isText(value) ? indentJson(value) : undefined);
 
+/**
+ * Draws the start of a value for a row of a list. A binary value is only named.
+ * @type {(start: Bytes, isCut: boolean) => Element}
+ */
+export function preview(start, isCut) {
+  const pieces = previewPieces(start, isCut);
+  if (pieces) return h("span", { class: "bytes" }, marked(pieces), isCut && "…");
+  const kind = kubernetesObject(start)?.kind;
+  return h("span", { class: "tag" }, kind ? marked(keyPieces(kind)) : "binary");
+}
+
 /** @param {Bytes} value */
 export function objectPart(value) {
   const object = kubernetesObject(value);
@@ -36,12 +47,12 @@ export function valuePart(value, chosenFormat) {
   const formats = [...(json ? ["JSON"] : []), isText(value) ? "Text" : "Escaped", "Hex"];
   const format = formats.find((it) => it === chosenFormat) ?? formats[0];
   const notation = /** @type {Notation} */ (format === "JSON" ? "text" : format?.toLowerCase());
-  const bytes = format === "JSON" && json ? json : value.slice(0, MAX_SHOWN_BYTES);
+  const bytes = format === "JSON" && json ? json : (format === "Text" ? withLf(value) : value).slice(0, MAX_SHOWN_BYTES);
   return [
     h(
       "div",
       { class: "part" },
-      h("h3", {}, "Value"),
+      h("h3", {}, "Value", format === "Text" && isCrlf(value) && h("span", { class: "tag", title: "Each line ends with CRLF" }, "CRLF")),
       ...formats.map((it) => button(it, `format ${it}`, { class: "quiet", "aria-pressed": String(it === format) })),
       button("Download", "download", { class: "quiet" }),
     ),
@@ -88,7 +99,10 @@ function changeRows(lines, notation) {
 /** @type {(one: KeyValue, other: KeyValue) => (Element | false)[]} */
 export function changesPart(one, other) {
   const [old, now] = int(one.mod_revision) < int(other.mod_revision) ? [one, other] : [other, one];
-  const [before, after] = [atob(old.value ?? ""), atob(now.value ?? "")];
+  const values = [atob(old.value ?? ""), atob(now.value ?? "")];
+
+  // A change of the line endings must stay visible.
+  const [before = "", after = ""] = values.every(isCrlf) ? values.map(withLf) : values;
   const [oldJson, newJson] = [asJson(before), asJson(after)];
   const lines = oldJson && newJson && oldJson !== newJson ? diff(oldJson, newJson) : diff(before, after);
   const { rows, isCut } = changeRows(lines, isText(before) && isText(after) ? "text" : "escaped");

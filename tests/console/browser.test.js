@@ -137,6 +137,7 @@ test("two revisions are compared, and an object of Kubernetes is named", async (
   await put("/registry/pods/shop/web-0", `k8s\0${field(1, field(1, "v1") + field(2, "Pod"))}${field(2, field(1, meta))}`);
   await page.goto(`${first().url}/ui/#keys?prefix=/registry/pods/shop/&key=/registry/pods/shop/web-0`);
   await shows(page, "#object dd", ["Pod", "web-0", "shop", "v1"]);
+  await shows(page, "#key-rows .preview", ["Pod"]);
   await shoot(page, "kubernetes");
 });
 
@@ -291,7 +292,7 @@ test("leases are listed in pages with their keys, and revoked", async (t) => {
   await shoot(page, "leases");
   await press(page, "Next");
   await page.getByRole("link", { name: "ffffffffffffffff" }).click();
-  await shows(page, "#lease-detail a", ["leased/a"]);
+  await shows(page, "#lease-detail td a", ["leased/a"]);
   await press(page, "Revoke");
   await shows(page, "#revoke:modal :focus", ["Cancel"]);
   await shoot(page, "revoke");
@@ -371,7 +372,9 @@ test("a user signs in, and sees the keys of the user's roles", async (t) => {
   await page.reload();
   await page.getByRole("link", { name: "team/motd" }).click();
   await shows(page, "#value", ["team/motd"]);
-  await press(page, "Edit");
+  await shows(page, "#key-detail .bar button", []);
+  await press(page, "New key");
+  await page.locator("#editor-key").fill("team/motd");
   await press(page, "Save");
   await shows(page, "#editor-error", ["Permission denied."]);
   await press(page, "Cancel");

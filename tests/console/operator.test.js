@@ -106,7 +106,7 @@ test("users and roles are shown, and each view keeps to the user's rights", asyn
   await page.getByRole("link", { name: "Locks" }).click();
   await shows(page, "#lock-rows a", ["team/a/lock"]);
   await page.goto(`${first().url}/ui/#locks?queue=team/b/lock/`);
-  await shows(page, "#lock-detail", ["Permission denied."]);
+  await shows(page, "#lock-detail p", ["Permission denied."]);
   await page.goto(`${first().url}/ui/#leases?lease=d`);
   await shows(page, "#lease-detail p", ["Permission denied."]);
   await shows(page, "#lease-rows", /^Only users who may read all keys/);
@@ -141,7 +141,7 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
   await shows(page, "#key-rows a", ["a"]);
   await shows(page, "#value", ["last"]);
   await shows(page, "#keys-stale", new RegExp(`^Stale read. .* at revision ${revision}\\.`));
-  await shows(page, "#key-detail .bar > :not(h2)", ["stale"]);
+  await shows(page, "#key-detail .bar > :not(h2)", ["stale", "×"]);
   await shoot(page, "stale");
   await shootNarrow(page, "stale");
 
@@ -149,7 +149,7 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
   third.start();
   await shows(page, "#connection.good", [own.name]);
   await page.getByRole("link", { name: "Read with a quorum" }).click();
-  await shows(page, "#key-detail .bar > :not(h2)", ["Edit", "Delete"]);
+  await shows(page, "#key-detail .bar > :not(h2)", ["Edit", "Delete", "×"]);
 });
 
 test("a stale read keeps to the user's rights", async (t) => {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { indentJson, isText, keyText, read, utf8, visible, write } from "../../src/console/bytes.js";
+import { fileName, indentJson, isCrlf, isText, keyText, previewPieces, read, utf8, visible, write } from "../../src/console/bytes.js";
 import { diff } from "../../src/console/diff.js";
 import { count, fine, leaseId } from "../../src/console/format.js";
 import { findings } from "../../src/console/health.js";
@@ -30,9 +30,30 @@ test("all bytes read back from every notation", () => {
     assert.equal(read(write(bytes, "escaped"), "escaped"), bytes);
     assert.doesNotMatch(write(bytes, "escaped"), /[\r\0]/);
     assert.equal(read(write(bytes, "hex"), "hex"), bytes);
-    if (isText(bytes)) assert.equal(read(write(bytes, "text"), "text"), bytes);
+    // A text area turns each line break into LF.
+    if (isText(bytes)) assert.equal(read(write(bytes, "text").replace(/\r\n?/g, "\n"), "text", isCrlf(bytes)), bytes);
     else assert.throws(() => write(bytes, "text"), SyntaxError);
   }
+});
+
+test("a value with CRLF is text, unless its line endings are mixed", () => {
+  for (const value of ["\r\n", "a\r\nb", "\xef\xbb\xbfa\r\n\r\n"]) assert.ok(isText(value) && isCrlf(value), value);
+  for (const value of ["a\r\nb\n", "\na\r\n", "a\r", "a\r\r\n", "a\r\n\xff"]) assert.ok(!isText(value), value);
+});
+
+test("a preview has one line of text, or nothing", () => {
+  /** @type {(start: string, isCut?: boolean) => string | undefined} */
+  const text = (start, isCut = false) => previewPieces(start, isCut)?.map((piece) => piece.text).join("");
+  assert.equal(text("\xef\xbb\xbf [a]\r\n\tdir = C:\\new\n"), "[a] dir = C:\\new");
+  assert.equal(text(utf8("à\u202eà")), "à\\xe2\\x80\\xaeà");
+  assert.deepEqual([text("a\xe2\x82", true), text("a\xe2\x82"), text("k8s\0"), text("")], ["a", undefined, undefined, ""]);
+});
+
+test("a download has the last name of its key", () => {
+  const names = { "win/app.ini": "app.ini", "db/host": "host", "a/b/": "b", "/": "value", "größe.txt": "größe.txt", "a\\b:\u202ec": "a_b_c" };
+  for (const [key, name] of Object.entries(names)) assert.equal(fileName(utf8(key), "text"), name);
+  assert.deepEqual(["a/logo.png", "pods/web-0"].map((key) => fileName(key, "\0")), ["logo.png", "web-0.bin"]);
+  assert.equal(fileName(`${"n".repeat(300)}.yaml`, ""), `${"n".repeat(55)}.yaml`);
 });
 
 test("any typed text gives bytes or a syntax error", () => {

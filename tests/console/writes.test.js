@@ -90,7 +90,8 @@ test("a refused write leaves no lease", async (t) => {
   await enableAccessControl(t);
   const page = await open(t, "keys?prefix=team/&key=team/motd");
   await signIn(page, "alice");
-  await press(page, "Edit");
+  await press(page, "New key");
+  await page.locator("#editor-key").fill("team/motd");
   await page.getByLabel("Time to live").fill("600");
   await press(page, "Save");
   await shows(page, "#editor-error", ["Permission denied."]);

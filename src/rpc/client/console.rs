@@ -34,6 +34,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "diff.js",
     "dom.js",
     "editor.js",
+    "expiry.js",
     "format.js",
     "gateway.js",
     "health.js",

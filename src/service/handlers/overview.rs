@@ -1,5 +1,7 @@
 //! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
 
+use bytes::Bytes;
+
 use super::admin::{alarm_names, certificate_warnings};
 use crate::proto::mokv::v1;
 use crate::replica::{MemberProgress, Report, Role, ServerView, Unready};
@@ -12,6 +14,8 @@ const MAX_WAIT_MS: u64 = 500;
 const MAX_LEASES: usize = 100;
 /// The most keys of a lease that are counted.
 const MAX_COUNTED_KEYS: usize = 100;
+/// The most bytes of a lease's first key.
+const MAX_FIRST_KEY_BYTES: usize = 256;
 
 pub(crate) fn overview(
     _: &v1::OverviewRequest,
@@ -127,6 +131,10 @@ pub(crate) fn leases(
         granted_ttl: lease.ttl_s,
         left_ms: cx.replica.lease_left_ms(lease),
         keys: store.leased_keys(lease.id).take(MAX_COUNTED_KEYS).count() as u32,
+        first_key: store.leased_keys(lease.id).next().map_or_else(Bytes::new, |version| {
+            let key = version.key();
+            Bytes::copy_from_slice(&key[..key.len().min(MAX_FIRST_KEY_BYTES)])
+        }),
     };
     let mut rest = store.leases_from(request.from);
     let page = rest.by_ref().take(limit.unwrap_or(MAX_LEASES).min(MAX_LEASES));

@@ -94,7 +94,12 @@ fn leases_are_listed_in_pages_by_their_unsigned_id() {
         client.post("lease/grant", &format!(r#"{{"TTL":600,"ID":"{id}"}}"#)).success();
     }
     client.post("kv/put", r#"{"key":"YQ==","lease":3}"#).success();
-    let first = &client.post("mokv/leases", "").success()["leases"][0];
+    let long = json!({"key": "YWFh".repeat(100), "lease": 5}).to_string();
+    client.post("kv/put", &long).success();
+    let leases = &client.post("mokv/leases", "").success()["leases"];
+    let cut = json!("YWFh".repeat(85) + "YQ==");
+    assert_eq!([0, 1, 2].map(|at| &leases[at]["first_key"]), [&json!("YQ=="), &cut, &Value::Null]);
+    let first = &leases[0];
     assert_eq!([&first["granted_ttl"], &first["keys"]], [&json!("600"), &json!(1)]);
     let (mut pages, mut from) = (Vec::new(), json!(0));
     while !from.is_null() {
