@@ -86,7 +86,7 @@ impl Cache {
     }
 
     /// Waits until the keys or [`Cache::error`] may have changed since the last call on this handle.
-    /// Cancelling the call misses no change.
+    /// A further error of the [same kind](Error::is_same_kind) is no change. Cancelling the call misses none.
     pub async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
             // The runtime of the task has shut down.
@@ -138,7 +138,11 @@ async fn list_and_watch(client: &Client, keys: &Keys) -> Result<(State, Watch), 
 
 async fn follow(client: &Client, keys: &Keys, mut watch: Watch, sender: &Sender<State>) {
     let report = |error: Error| {
-        sender.send_if_modified(|state| state.error.replace(error).is_none());
+        sender.send_if_modified(|state| {
+            let is_new = !state.error.as_ref().is_some_and(|last| last.is_same_kind(&error));
+            state.error = Some(error);
+            is_new
+        });
         sleep(RETRY_PAUSE)
     };
     loop {

@@ -17,12 +17,16 @@
 //! A read is retried if the failure is retriable, a write only if its outcome is also "not done".
 
 use std::error::Error as StdError;
+use std::mem::discriminant;
 
 use tonic::{Code, ConnectError};
 
 use crate::details::Details;
 use crate::handshake;
 use crate::reason::Reason;
+
+/// Follows the address in the message of a failed TLS handshake.
+const HANDSHAKE_FAILED: &str = ": TLS handshake failed: ";
 
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,6 +101,19 @@ impl Error {
     #[must_use]
     pub fn is_compacted(&self) -> bool {
         matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::Compacted))
+    }
+
+    /// Returns whether two errors need the same remedy. Each retry may name another member or another
+    /// symptom of one outage, so a program that logs each cause once cannot compare the messages.
+    /// An outage, a failed TLS handshake, a wrong password and a missing permission are four kinds.
+    #[must_use]
+    pub fn is_same_kind(&self, other: &Error) -> bool {
+        let is_of_tls = |error: &Error| error.to_string().contains(HANDSHAKE_FAILED);
+        match (self, other) {
+            (Error::Other { code, .. }, Error::Other { code: other, .. }) => code == other,
+            _ if self.is_transient() && other.is_transient() => is_of_tls(self) == is_of_tls(other),
+            _ => discriminant(self) == discriminant(other),
+        }
     }
 
     /// Returns whether a read may succeed later.
@@ -213,7 +230,7 @@ impl Failure {
         if let Some(advice) = handshake::advice(chain(status)) {
             let cause = chain(status).find_map(handshake::reason_of_verifier);
             let cause = cause.unwrap_or_else(|| root_cause(status));
-            failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
+            failure.message = format!("{addr}{HANDSHAKE_FAILED}{advice} ({cause})");
         } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             // The connection may close before the server's alert is read.
             failure.message += match has_tls {
@@ -450,6 +467,32 @@ mod tests {
         let silent = |previous| Failure::timed_out("b:1").after(Some(previous));
         let text = silent(silent(answer)).into_error(Intent::Read).to_string();
         assert!(text.ends_with("b:1 did not answer; a:1: no majority"), "{text}");
+    }
+
+    #[test]
+    fn the_symptoms_of_an_outage_are_one_kind_and_each_refusal_is_another() {
+        let of = |addr, status| Failure::judge(addr, &status).into_error(Intent::Read);
+        let alert = rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA);
+        let handshake = |addr| {
+            let status = tonic::Status::from_error(std::io::Error::other(alert.clone()).into());
+            Failure::cannot_connect(addr, &status, true).into_error(Intent::Read)
+        };
+        let kinds = [
+            [
+                of("a:1", tonic::Status::unavailable("no leader")),
+                Failure::timed_out("b:1").into_error(Intent::Read),
+            ],
+            ["a:1", "b:1"].map(handshake),
+            ["a:1", "b:1"].map(|addr| of(addr, tonic::Status::unauthenticated("wrong password"))),
+            ["a:1", "b:1"].map(|addr| of(addr, tonic::Status::permission_denied("no role"))),
+            ["a:1", "b:1"].map(|addr| of(addr, tonic::Status::invalid_argument("too long"))),
+        ];
+
+        for (row, [one, _]) in kinds.iter().enumerate() {
+            for (column, [_, other]) in kinds.iter().enumerate() {
+                assert_eq!(one.is_same_kind(other), row == column, "{one} and {other}");
+            }
+        }
     }
 
     #[test]
