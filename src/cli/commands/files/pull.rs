@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mokv_client::{Cache, Client, Error, KeyValue};
 use serde_json::json;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::paths::{Files, Prefix, about, check_path, is_folder, shown};
 use super::target::{self, Target};
@@ -26,6 +26,8 @@ use crate::cli::process::signals::Signals;
 /// The pause after a failure. It doubles while the same state keeps failing.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The time after which a running command gets a warning.
+const SLOW_COMMAND: Duration = Duration::from_secs(30);
 
 const HELP: &str = "\
 Writes the keys of one revision as files. DIR must be missing, empty, or from an earlier pull. It becomes \
@@ -36,7 +38,8 @@ Leaves out keys with a lease, and keys that end in a slash. Skips a key with a w
 relative path, or also a folder.
 
 COMMAND runs after each switch, without a shell, and gets the client options as under `mokv lock`. If it \
-fails, the pull exits with its code, and the next pull runs it again. --watch repeats it instead, after 1 to 30 s.
+fails, the pull exits with its code, and the next pull runs it again. --watch repeats it instead, after 1 to 30 s. \
+The pull waits for COMMAND without a limit, and warns after 30 s.
 
 Output, a line a switch:
   plain  only a message on stderr (the default)
@@ -75,6 +78,8 @@ struct Pull<'a> {
     signals: Signals,
     /// The skipped keys of the last state, with their faults. Each gets one warning.
     skipped: BTreeMap<Bytes, String>,
+    /// The reported errors since the cluster last answered, one of each kind. The latest is the last.
+    told: Vec<Error>,
 }
 
 /// The reason why a round has not ended well.
@@ -96,7 +101,8 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
     args.client.streams_json()?;
     args.client.run(|client| async move {
         let target = Target::open(&args.dir, args.mode)?;
-        let pull = Pull { args, target, signals: Signals::forwarded()?, skipped: BTreeMap::new() };
+        let signals = Signals::forwarded()?;
+        let pull = Pull { args, target, signals, skipped: BTreeMap::new(), told: Vec::new() };
 
         let result = if args.watch { pull.follow(&client).await } else { pull.once(&client).await };
         match result {
@@ -119,18 +125,19 @@ impl Pull<'_> {
 
     async fn follow(mut self, client: &Client) -> Result<(), Failure> {
         let mut cache = self.connect(client).await?;
+        self.told.clear();
+
         let mut last_files = None;
-        let mut was_away = false;
         let mut retry_at = None;
         let mut pause = FIRST_PAUSE;
 
         loop {
-            match (cache.error(), was_away) {
-                (Some(error), false) => self.tell_outage(&error),
-                (None, true) => tell("mokv: following the cluster again"),
-                _ => {}
+            if let Some(error) = cache.error() {
+                self.tell_error(&error);
+            } else if !self.told.is_empty() {
+                self.told.clear();
+                tell("mokv: following the cluster again");
             }
-            was_away = cache.error().is_some();
 
             // Locks and expiring keys wake the cache too, and must not hasten a retry.
             let files = self.select(cache.pairs());
@@ -154,14 +161,11 @@ impl Pull<'_> {
 
     /// Waits for the first state. A machine may start before its cluster, but a refused user is a mistake.
     async fn connect(&mut self, client: &Client) -> Result<Cache, Failure> {
-        let mut has_told = false;
         loop {
             match self.wait(client.cache(&self.args.prefix.0)).await? {
                 Err(error) if error.is_compacted() => {}
                 Err(error) if Exit::from(&error) == Exit::Unavailable => {
-                    if !std::mem::replace(&mut has_told, true) {
-                        self.tell_outage(&error);
-                    }
+                    self.tell_error(&error);
                     must_retry(self.run_command().await)?;
                 }
                 cache => return Ok(cache?),
@@ -216,7 +220,10 @@ impl Pull<'_> {
         let dir = shown(&self.args.dir);
         if files.is_empty() {
             tell(&format!("mokv: warning: {}", self.no_files()));
-        } else if !self.target.update(files)? {
+            return self.run_command().await;
+        }
+
+        if !self.target.update(files)? {
             tell(&format!("mokv: {dir} is up to date"));
         } else if self.args.client.output == Some(Format::Json) {
             // The command must run also if the reader of this line is gone.
@@ -226,7 +233,11 @@ impl Pull<'_> {
         } else {
             tell(&format!("mokv: switched {dir} to revision {revision}"));
         }
-        self.run_command().await
+
+        // The removal of a large state must not delay the reload.
+        let result = self.run_command().await;
+        self.target.clean();
+        result
     }
 
     /// Runs the command, unless it has succeeded for the present state.
@@ -238,6 +249,14 @@ impl Pull<'_> {
         command.args(arguments).envs(self.args.client.variables_for_command());
         let mut job = Job::start(command, Group::Shared)
             .map_err(|error| Failure::Fatal(job::cannot_run(program, &error)))?;
+        if timeout(SLOW_COMMAND, job.wait(&mut self.signals)).await.is_err() {
+            tell(&format!(
+                "mokv: warning: {program:?} has run for {} s, and {} gets no change until it ends; \
+                 to limit it, put `timeout 60` before it",
+                SLOW_COMMAND.as_secs(),
+                shown(&self.args.dir)
+            ));
+        }
         let code = job.wait(&mut self.signals).await;
 
         // A command that handles a signal may end with 0 before its work is done.
@@ -263,12 +282,27 @@ impl Pull<'_> {
         format!("no key below {prefix} makes a file; {} stays as it is", shown(&self.args.dir))
     }
 
-    fn tell_outage(&self, error: &Error) {
-        tell(&format!(
-            "mokv: warning: {error}; {} stays as it is meanwhile",
-            shown(&self.args.dir)
-        ));
+    fn tell_error(&mut self, error: &Error) {
+        if note_error(&mut self.told, error) {
+            let dir = shown(&self.args.dir);
+            tell(&format!("mokv: warning: {error}; {dir} stays as it is meanwhile"));
+        }
     }
+}
+
+/// Returns whether an error needs a report, and then adds it to `told`. Members that fail in different ways
+/// take turns, so each kind of outage is reported once. A refusal lasts until the operator acts, so it is
+/// reported again if another report has followed it.
+fn note_error(told: &mut Vec<Error>, error: &Error) -> bool {
+    let is_same = |earlier: &Error| earlier.is_same_kind(error);
+    let is_outage = Exit::from(error) == Exit::Unavailable;
+    if told.last().is_some_and(is_same) || is_outage && told.iter().any(is_same) {
+        return false;
+    }
+
+    told.retain(|earlier| !is_same(earlier));
+    told.push(error.clone());
+    true
 }
 
 /// Returns whether a watch must repeat a round. Fails if the watch must end.
@@ -281,5 +315,31 @@ fn must_retry(result: Result<(), Failure>) -> Result<bool, Failure> {
             Ok(true)
         }
         Err(fatal @ Failure::Fatal(_)) => Err(fatal),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_error_is_reported_once_and_no_outage_hides_a_refusal() {
+        let down = |message: &str| Error::Unavailable { message: message.to_owned() };
+        let refused = |code: &str| Error::Other { code: code.to_owned(), message: String::new() };
+
+        let mut told = Vec::new();
+        for (error, is_reported) in [
+            (refused("UNAUTHENTICATED"), true),
+            (refused("UNAUTHENTICATED"), false),
+            (down("a:1: Connection refused"), true),
+            (down("b:1: no leader"), false),
+            (down("a:1: TLS handshake failed: the certificate has expired"), true),
+            (down("b:1: Connection refused"), false),
+            (refused("UNAUTHENTICATED"), true),
+            (refused("PERMISSION_DENIED"), true),
+        ] {
+            assert_eq!(note_error(&mut told, &error), is_reported, "{error}");
+        }
+        assert_eq!(told.len(), 4);
     }
 }

@@ -11,10 +11,11 @@
 //!
 //! A state is durable before the link names it, and is never changed. It is made of new folders and regular
 //! files alone, so no write follows a link. States are counted, since revisions repeat after a restore.
+//! A leftover that cannot be removed gets a warning, and the count skips its number.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, DirBuilder, File, Metadata, Permissions, TryLockError};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{
@@ -23,10 +24,10 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
-use rustix::process::geteuid;
+use rustix::process::{getegid, geteuid};
 
 use super::paths::{Files, about, check_path, folders, is_folder, shown};
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, tell};
 use crate::cli::file::directory_of;
 
 /// The most files that are flushed one by one. Beyond that, one flush of the file system is faster,
@@ -44,6 +45,10 @@ pub(super) struct Target {
     /// The open home. It holds the lock.
     handle: File,
     file_mode: u32,
+    /// The number of the state before the present one.
+    previous: u64,
+    /// The leftovers that the last cleaning could not remove. Each gets one warning.
+    stuck: BTreeSet<PathBuf>,
 }
 
 impl Target {
@@ -64,56 +69,118 @@ impl Target {
         }
 
         let handle = lock_home(&link, &home, file_mode)?;
-        Ok(Target { link, home, handle, file_mode })
+        let previous = present_state(&link, &home)?.saturating_sub(1);
+        Ok(Target { link, home, handle, file_mode, previous, stuck: BTreeSet::new() })
     }
 
-    /// Switches to `files`. Returns false if the directory has them already.
+    /// Switches to `files`. Returns false if the directory has them already. The caller then calls [`Target::clean`].
     pub(super) fn update(&mut self, files: &Files) -> Result<bool, CliError> {
         // A deployment may empty the parent while a pull watches.
         if !self.home.exists() {
+            let former = self.handle.metadata().map_err(|error| about(&self.home, error))?;
             self.handle = lock_home(&self.link, &self.home, self.file_mode)?;
+            if former.mode() & SET_GROUP_ID != 0 {
+                self.pass_on_group(former.gid());
+            }
         }
 
         let present = present_state(&self.link, &self.home)?;
-        let clean = |present| self.clean(present).map_err(|error| about(&self.home, error));
-        clean(present)?;
-        if self.count_equal(&self.state(present), Path::new(""), files) == Some(files.len()) {
+        let group = self.wanted_group();
+        let equal = self.count_equal(&self.state(present), Path::new(""), files, group);
+        if equal == Some(files.len()) {
             return Ok(false);
         }
 
-        let next = present + 1;
+        // The remains of a kill take space, and the name of the next link.
+        self.clean();
+        if let Some(group) = group {
+            self.pass_on_group(group);
+        }
+
+        let next = self.free_number(present);
         let switched = self
             .write(next, files)
-            .and_then(|()| self.switch(next).map_err(|error| about(&self.link, error)));
+            .and_then(|()| self.switch(present, next).map_err(|error| about(&self.link, error)));
 
         // After a failure, this frees the space of the incomplete state.
-        let cleaned = clean(present_state(&self.link, &self.home)?);
-        switched.and(cleaned).map(|()| true)
+        switched.inspect_err(|_| self.clean())?;
+        if let Some(group) = group {
+            self.check_group(group, files);
+        }
+        Ok(true)
     }
 
     /// Returns the file to create when the command has succeeded, unless it has done so for the present state.
     pub(super) fn missing_mark(&self) -> Result<Option<PathBuf>, CliError> {
-        let state = self.state(present_state(&self.link, &self.home)?);
-        let mark = state.with_extension("done");
-        Ok((state.exists() && !mark.exists()).then_some(mark))
+        let present = present_state(&self.link, &self.home)?;
+        let mark = self.mark(present);
+        Ok((self.state(present).exists() && !mark.exists()).then_some(mark))
     }
 
     fn state(&self, number: u64) -> PathBuf {
         self.home.join(number.to_string())
     }
 
-    /// Returns the number of files below a folder of `state`, or `None` if one differs from `files`.
-    fn count_equal(&self, state: &Path, folder: &Path, files: &Files) -> Option<usize> {
+    fn mark(&self, number: u64) -> PathBuf {
+        self.state(number).with_extension("done")
+    }
+
+    /// Returns the first number after `present` that no leftover has. A stale mark would suppress the command.
+    fn free_number(&self, present: u64) -> u64 {
+        let exists = |path: PathBuf| path.symlink_metadata().is_ok();
+        let mut number = present + 1;
+        while exists(self.state(number)) || exists(self.mark(number)) {
+            number += 1;
+        }
+        number
+    }
+
+    /// Returns the group of the directory that the next state replaces: a prepared one, or the present state.
+    /// A service in that group could otherwise read nothing. A state of the user's own group needs no care.
+    fn wanted_group(&self) -> Option<u32> {
+        let group = self.link.metadata().ok()?.gid();
+        (group != getegid().as_raw() || !self.link.is_symlink()).then_some(group)
+    }
+
+    /// Makes the home pass a group on to all new files. This fails for a user outside the group, often
+    /// without an error, so [`Target::check_group`] looks at the result.
+    fn pass_on_group(&self, group: u32) {
+        let _checked_later = chown(&self.home, None, Some(group)).and_then(|()| {
+            let mode = self.home.metadata()?.mode() | SET_GROUP_ID;
+            fs::set_permissions(&self.home, Permissions::from_mode(mode))
+        });
+    }
+
+    fn check_group(&self, group: u32, files: &Files) {
+        let first = files.keys().next().map(|path| self.link.join(OsStr::from_bytes(path)));
+        if first.and_then(|path| path.metadata().ok()).is_some_and(|file| file.gid() != group) {
+            let problem = format!(
+                "the files cannot get the directory's group {group}; if a service needs that, \
+                 pull as a member of the group, and give it to the directory again"
+            );
+            tell(&format!("mokv: warning: {}", about(&self.link, problem)));
+        }
+    }
+
+    /// Returns the number of files below a folder of `state`, or `None` if one differs from `files` or `group`.
+    fn count_equal(
+        &self,
+        state: &Path,
+        folder: &Path,
+        files: &Files,
+        group: Option<u32>,
+    ) -> Option<usize> {
         let count = |entry: fs::DirEntry| {
             let path = folder.join(entry.file_name());
             let metadata = entry.metadata().ok()?;
             if metadata.is_dir() && is_folder(files, path.as_os_str().as_bytes()) {
-                return self.count_equal(state, &path, files);
+                return self.count_equal(state, &path, files, group);
             }
 
             let content = files.get(path.as_os_str().as_bytes())?;
             let is_equal = metadata.is_file()
                 && metadata.mode() & 0o777 == self.file_mode
+                && group.is_none_or(|group| metadata.gid() == group)
                 && metadata.len() == content.len() as u64
                 && fs::read(entry.path()).ok()? == *content;
             is_equal.then_some(1)
@@ -146,7 +213,7 @@ impl Target {
         paths.try_for_each(|path| at(path, &|path| File::open(path)?.sync_all()))
     }
 
-    fn switch(&self, number: u64) -> io::Result<()> {
+    fn switch(&mut self, present: u64, number: u64) -> io::Result<()> {
         // A relative link also works where the parent is mounted into a container.
         let home = Path::new(self.home.file_name().expect("the home has a name"));
         let next = self.home.join(NEXT_LINK);
@@ -158,35 +225,61 @@ impl Target {
             fs::remove_dir(&self.link)?;
         }
         fs::rename(next, &self.link)?;
+        self.previous = present;
 
         // A directory may be writable and not readable.
         File::open(directory_of(&self.link)).map_or(Ok(()), |parent| parent.sync_all())
     }
 
     /// Removes what pulls have left, except for the present state, its mark, and the previous state.
-    fn clean(&self, present: u64) -> io::Result<()> {
-        let old = self.home.join(OLD_STATE);
-        if old.exists() {
-            fs::remove_dir_all(&old)?;
-        }
+    /// A failure only gets a warning: a leftover takes space, but no program reads it.
+    pub(super) fn clean(&mut self) {
+        // The next update reports a foreign link, and creates a missing home.
+        let Ok(present) = present_state(&self.link, &self.home) else { return };
+        let Ok(entries) = fs::read_dir(&self.home) else { return };
 
-        for entry in fs::read_dir(&self.home)? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let marked = name.strip_suffix(".done").and_then(|number| number.parse::<u64>().ok());
-
-            if name == NEXT_LINK || marked.is_some_and(|number| number != present) {
-                fs::remove_file(entry.path())?;
-            } else if name
-                .parse()
-                .is_ok_and(|number: u64| number != present && number != present.saturating_sub(1))
-            {
-                // A slow reader then fails, and does not find a state with missing files.
-                fs::rename(entry.path(), &old)?;
-                fs::remove_dir_all(&old)?;
+        let is_leftover = |name: &str| match name.strip_suffix(".done") {
+            Some(marked) => marked.parse().is_ok_and(|number: u64| number != present),
+            None if name == NEXT_LINK || name == OLD_STATE => true,
+            None => {
+                name.parse().is_ok_and(|number: u64| ![present, self.previous].contains(&number))
             }
+        };
+        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        let mut leftovers = Vec::from_iter(names.filter(|name| is_leftover(name)));
+
+        // The other folders need this name.
+        leftovers.sort_by_key(|name| name != OLD_STATE);
+
+        let mut stuck = BTreeSet::new();
+        for name in leftovers {
+            let Err((path, error)) = self.remove(&name) else { continue };
+            if !self.stuck.contains(&path) {
+                let path = shown(&path);
+                tell(&format!(
+                    "mokv: warning: cannot remove {path}: {error}; remove it to free its space"
+                ));
+            }
+            stuck.insert(path);
         }
-        Ok(())
+        self.stuck = stuck;
+    }
+
+    /// Removes an entry of the home. The error has the path of what remains.
+    fn remove(&self, name: &str) -> Result<(), (PathBuf, io::Error)> {
+        let mut path = self.home.join(name);
+        let removed = if path.is_dir() {
+            // After the rename, a slow reader fails, and does not find a state with missing files. An overlay
+            // cannot rename the folders of its image, so those are removed in place.
+            let old = self.home.join(OLD_STATE);
+            if fs::rename(&path, &old).is_ok() {
+                path = old;
+            }
+            fs::remove_dir_all(&path)
+        } else {
+            fs::remove_file(&path)
+        };
+        removed.map_err(|error| (path, error))
     }
 }
 
@@ -202,7 +295,7 @@ fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError>
     let created =
         fs::create_dir_all(directory_of(home)).and_then(|()| create_folder(home, file_mode));
     match created {
-        Ok(()) => inherit_group(link, home).map_err(|error| about(home, error))?,
+        Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) if link.is_dir() => {
             return Err(unusable(link, &format!("cannot write beside it: {error}")));
@@ -227,20 +320,6 @@ fn lock_home(link: &Path, home: &Path, file_mode: u32) -> Result<File, CliError>
         }
         Err(TryLockError::Error(error)) => Err(about(home, error)),
     }
-}
-
-/// Gives the group of a prepared directory to a new home, which passes it on to all files. The link replaces that
-/// directory, and a service in its group could otherwise read nothing.
-fn inherit_group(link: &Path, home: &Path) -> io::Result<()> {
-    let Some(prepared) = link.symlink_metadata().ok().filter(Metadata::is_dir) else {
-        return Ok(());
-    };
-
-    // This fails for a user outside that group, and on volumes without owners. The files then get the user's group.
-    if chown(home, None, Some(prepared.gid())).is_err() {
-        return Ok(());
-    }
-    fs::set_permissions(home, Permissions::from_mode(home.metadata()?.mode() | SET_GROUP_ID))
 }
 
 /// Returns whether a path leads into a state of some pull.
