@@ -1,11 +1,14 @@
 //! Tests `mokv push` and `mokv pull`. `make recipes` also runs them against etcd.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mokv_client::{Client, PutRequest, RangeRequest};
+use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, FAILED, Ran};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
@@ -13,6 +16,8 @@ use mokv_test_support::process::Process;
 use mokv_test_support::{auth, skip};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -52,7 +57,19 @@ impl Desk {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = cli::command(&format!("--timeout=30s {line}"));
+        self.prepare(cli::command(&format!("--timeout=30s {line}")))
+    }
+
+    /// Returns a script for bash, which finds `mokv` in its `PATH`.
+    fn shell(&self, script: &str) -> Command {
+        let mut command = cli::command_of("/bin/bash".as_ref(), ["-ec", script].into_iter());
+        let _exists = fs::create_dir(self.path("bin"));
+        let _exists = symlink(mokv(), self.path("bin/mokv"));
+        command.env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
+        self.prepare(command)
+    }
+
+    fn prepare(&self, mut command: Command) -> Command {
         command
             .current_dir(&self.dir)
             .env("MOKV_ENDPOINTS", &self.endpoints)
@@ -62,6 +79,10 @@ impl Desk {
 
     async fn run(&self, line: &str) -> Ran {
         cli::run(&mut self.command(line), b"").await
+    }
+
+    async fn run_shell(&self, script: &str) -> Ran {
+        cli::run(&mut self.shell(script), b"").await
     }
 
     fn spawn(&self, line: &str) -> Process {
@@ -81,6 +102,17 @@ async fn revision(client: &Client) -> u64 {
 
 async fn set_leased(client: &Client, key: &str) {
     client.set_with_lease(key, "held", client.grant(HOUR).await.unwrap().id).await.unwrap();
+}
+
+/// Returns all keys with their values.
+async fn contents(client: &Client) -> Vec<String> {
+    let pairs = client.get_prefix("").await.unwrap();
+    Vec::from_iter(pairs.iter().map(|pair| format!("{:?}={:?}", pair.key, pair.value)))
+}
+
+/// Returns the command that a prune has printed.
+fn undo_command(ran: &Ran) -> &str {
+    ran.stderr.lines().find_map(|line| Some(line.split_once(", run: ")?.1)).expect(&ran.stderr)
 }
 
 #[tokio::test]
@@ -186,12 +218,151 @@ async fn a_large_push_is_one_revision_or_needs_split() {
     assert_eq!(revision(&client).await, before + 1);
 
     let mut watch = client.watch_prefix("app/").await.unwrap();
-    desk.run("push second app --prune --split").await.ok();
+    let pushed = desk.run("push second app --prune --split").await;
     let mut events = Vec::new();
     while events.len() < 1100 {
         events.extend(watch.next().await.unwrap());
     }
     assert_eq!(events.iter().position(|event| event.is_delete()), Some(200));
+
+    pushed.says(0, "and any other write below the prefix");
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    desk.run("push first app --prune").await.says(0, "nothing to change");
+}
+
+#[tokio::test]
+async fn the_printed_undo_keeps_to_low_limits_as_its_push_does() {
+    let mut cluster = Cluster::empty();
+    cluster.settings = "max-txn-ops: 8\nmax-request-bytes: 2000\n".to_owned();
+    let cluster = cluster.grow(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    (0..40).for_each(|number| desk.write(&format!("first/{number}"), "1".repeat(20 * number)));
+    desk.write("second/a", "2");
+    desk.run("push first app --split").await.ok();
+
+    let before = contents(&client).await;
+    let pushed = desk.run("push second app --prune --split").await;
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    assert_eq!(contents(&client).await, before);
+}
+
+#[tokio::test]
+async fn a_prune_beyond_its_bound_is_refused_before_any_write() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    for key in ["app/a", "app/b", "app/.kept"] {
+        client.set(key, "1").await.unwrap();
+    }
+    set_leased(&client, "app/lock").await;
+    desk.write("in/new", "1");
+
+    let before = revision(&client).await;
+    for options in ["0", "1", "1 --dry-run", "1 --split"] {
+        let ran = desk.run(&format!("push in app --prune --max-delete {options}")).await;
+        ran.says(FAILED, "would delete 2 keys, such as app/a");
+        assert_eq!(ran.stdout, "");
+    }
+    assert_eq!(revision(&client).await, before);
+
+    // Only a push that has deleted keys prints an undo.
+    for (options, lines, has_undo) in [
+        ("2 --prune --dry-run", 3, false),
+        ("0", 1, false),
+        ("2 --prune", 2, true),
+        ("0 --prune", 0, false),
+    ] {
+        let ran = desk.run(&format!("push in app --max-delete {options}")).await;
+        assert_eq!(ran.stderr.contains("mokv undo"), has_undo, "{ran:?}");
+        assert_eq!(ran.ok().lines().count(), lines);
+    }
+}
+
+#[tokio::test]
+async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() {
+    let (cluster, addr) = auth::start(1, "").await;
+    auth::enable(&addr).await;
+    let (desk, password) = (Desk::new(&cluster), auth::PASSWORD);
+    let root = cluster.client().with_credentials(mokv_client::Credentials::new("root", password));
+    desk.write("in/changed", "new");
+    desk.write("in/created", "new");
+    desk.write("the password", password);
+
+    let (variable, flag) =
+        (format!("MOKV_USER=alice:{password}"), format!("--user=alice:{password}"));
+    let typed = format!("MOKV_PASSWORD={password}");
+    for (prefix, [before_push, options, before_undo]) in [
+        ("app/it's $HOME `id` \\!*", ["", "--user alice --password-file 'the password'", ""]),
+        ("app/\n\x1b'ö", [&*variable, "", &*variable]),
+        ("app/plain", ["", &*flag, &*typed]),
+    ] {
+        for name in ["changed", "deleted"] {
+            root.set(format!("{prefix}/{name}"), "old").await.unwrap();
+        }
+        let before = contents(&root).await;
+
+        let mut push = desk.shell(&format!("{before_push} mokv push in \"$P\" --prune {options}"));
+        let pushed = cli::run(push.env("P", prefix), b"").await;
+        assert!(!pushed.stderr.contains(password) && !pushed.stderr.contains('\x1b'), "{pushed:?}");
+        assert_ne!(contents(&root).await, before);
+
+        let undo = undo_command(&pushed);
+        desk.run_shell(&format!("cd /; unset MOKV_ENDPOINTS; echo y | {before_undo} {undo}"))
+            .await
+            .ok();
+        assert_eq!(contents(&root).await, before);
+    }
+}
+
+/// Passes on the bytes of a connection. The first request with `lost` is applied, but gets no answer.
+async fn relay(mut near: TcpStream, addr: String, direct: Client, has_lost: Arc<AtomicBool>) {
+    let Ok(mut far) = TcpStream::connect(addr).await else { return };
+    let ((mut requests, mut to_near), (mut answers, mut to_far)) = (near.split(), far.split());
+    let mut bytes = vec![0; 1 << 16];
+
+    let forward = async {
+        loop {
+            let count = requests.read(&mut bytes).await.ok().filter(|count| *count > 0)?;
+            to_far.write_all(&bytes[..count]).await.ok()?;
+            let is_marked = bytes[..count].windows(4).any(|part| part == b"lost");
+            if is_marked && !has_lost.swap(true, Ordering::Relaxed) {
+                return Some(());
+            }
+        }
+    };
+    tokio::select! {
+        _ = tokio::io::copy(&mut answers, &mut to_near) => {}
+        Some(()) = forward => {
+            while direct.get("app/new").await.is_err() {}
+            direct.set("other", "1").await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_printed_undo_covers_a_prune_whose_answer_was_lost() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoints = listener.local_addr().unwrap().to_string();
+    let mut cluster = Cluster::empty();
+    cluster.settings = format!("advertise-rpc-addr: {endpoints}\n");
+    cluster.options.discover = false;
+    let cluster = cluster.grow(1).await;
+
+    let (desk, client) = (Desk { endpoints, ..Desk::new(&cluster) }, cluster.client());
+    client.set("app/old", "1").await.unwrap();
+    desk.write("in/new", "lost");
+
+    let (addr, direct, has_lost) =
+        (cluster.nodes[0].rpc_addr.clone(), client.clone(), Arc::default());
+    tokio::spawn(async move {
+        while let Ok((near, _)) = listener.accept().await {
+            tokio::spawn(relay(near, addr.clone(), direct.clone(), Arc::clone(&has_lost)));
+        }
+    });
+
+    let pushed = desk.run("push in app --prune --max-delete 1").await;
+    pushed.says(0, "and any other write below the prefix");
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    assert_eq!(contents(&client).await, [r#"b"app/old"=b"1""#, r#"b"other"=b"1""#]);
 }
 
 #[tokio::test]
@@ -245,20 +416,150 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
 }
 
 #[tokio::test]
-async fn the_files_get_the_group_of_a_prepared_directory() {
+async fn the_files_get_the_group_of_the_directory_that_they_replace() {
     skip::unless!(skip::root());
     let cluster = Cluster::start(1).await;
     let (desk, client) = (Desk::new(&cluster), cluster.client());
-    fs::create_dir(desk.path("out")).unwrap();
-    chown(desk.path("out"), None, Some(1234)).unwrap();
-
-    for key in ["app/a/first", "app/a/second"] {
-        client.set(key, "1").await.unwrap();
-        desk.run("pull app out --mode 640").await.ok();
-        for name in [".out.mokv", "out", "out/a", "out/a/first"] {
-            assert_eq!(desk.path(name).metadata().unwrap().gid(), 1234, "{name}");
+    let assert_group = |group| {
+        for name in ["etc/.out.mokv", "etc/out", "etc/out/a", "etc/out/a/first"] {
+            assert_eq!(desk.path(name).metadata().unwrap().gid(), group, "{name}");
         }
+    };
+    client.set("app/a/first", "1").await.unwrap();
+
+    for (preparation, group) in [
+        ("install -d -g 1234 etc/out", 1234),
+        ("mokv set app/a/second 1", 1234),
+        ("rm etc/out; install -d etc/out", 0),
+        ("rm etc/out; install -d -g 1235 etc/out", 1235),
+        ("install -d -g 1236 etc/out", 1236),
+    ] {
+        let ran = desk.run_shell(&format!("{preparation}; mokv pull app etc/out --mode 640")).await;
+        assert!(ran.code == Some(0) && !ran.stderr.contains("warning"), "{ran:?}");
+        assert_group(group);
     }
+
+    let mut pull = desk.spawn("pull app etc/out --mode 640 --watch");
+    desk.until_has("log", "up to date").await;
+    fs::remove_dir_all(desk.path("etc")).unwrap();
+    client.set("app/a/first", "2").await.unwrap();
+    desk.until_has("etc/out/a/first", "2").await;
+    assert_group(1236);
+    pull.kill();
+
+    // Without the first capability, `chown` fails. Without the second, `chmod` drops a bit in silence.
+    for capability in ["chown", "fsetid"] {
+        fs::create_dir(desk.path(capability)).unwrap();
+        chown(desk.path(capability), None, Some(1234)).unwrap();
+        let pull = format!("setpriv --bounding-set=-{capability} mokv pull app {capability}");
+        desk.run_shell(&pull).await.says(0, "cannot get the directory's group 1234");
+        desk.run_shell(&pull).await.says(0, "up to date");
+    }
+}
+
+#[tokio::test]
+async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() {
+    skip::unless!(skip::mounts());
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    client.set("app/a", "0").await.unwrap();
+    desk.run("pull app out").await.ok();
+
+    // The second leftover has the number of the next state.
+    let stuck = [".out.mokv/old/stuck", ".out.mokv/2/stuck"];
+    let set_modes = |mode| {
+        for folder in stuck {
+            fs::set_permissions(desk.path(folder), fs::Permissions::from_mode(mode)).unwrap();
+        }
+    };
+    for folder in stuck {
+        desk.write(&format!("{folder}/file"), "");
+    }
+    set_modes(0o500);
+
+    // In a user namespace without a mapping, the modes also bind root.
+    let mut pull = desk.shell("exec unshare --user mokv pull app out --watch -- cp out/a loaded");
+    let _pull = Process::spawn(pull.as_std_mut(), &desk.path("log")).unwrap();
+    desk.until_has("loaded", "0").await;
+    let until_home_has = async |names: &str| {
+        let list = || desk.list(".out.mokv");
+        poll::until(names, READY_LIMIT, async || ensure(list() == names, list())).await;
+    };
+
+    for (value, names) in [("1", "1 2 3 3.done old"), ("2", "2 3 4 4.done old")] {
+        client.set("app/a", value).await.unwrap();
+        desk.until_has("loaded", value).await;
+        until_home_has(names).await;
+    }
+    let log = desk.read("log");
+    assert_eq!(log.matches("warning: cannot remove").count(), stuck.len(), "{log}");
+
+    set_modes(0o700);
+    client.set("app/a", "3").await.unwrap();
+    until_home_has("4 5 5.done").await;
+}
+
+#[tokio::test]
+async fn a_pull_removes_the_state_that_an_image_has_brought() {
+    let in_container = |script: &str| {
+        format!(
+            "unshare --map-root-user --mount sh -ec 'mount -t tmpfs none layers; mkdir layers/a layers/b
+            mount -t overlay none -o userxattr,lowerdir=image,upperdir=layers/a,workdir=layers/b root; {script}'"
+        )
+    };
+    let cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    desk.run_shell("mkdir layers root; mokv set app/a 0; mokv pull app image/out").await.ok();
+    let probe = format!("cd '{}'; {}", desk.path("").display(), in_container(""));
+    skip::unless!(skip::succeeds("an overlay in a user namespace", &probe));
+
+    let pulls = "for value in 1 2 3; do mokv set app/a $value >&2; mokv pull app root/out -- cat root/out/a; done";
+    let ran = desk.run_shell(&in_container(&format!("{pulls}; echo; ls root/.out.mokv"))).await;
+    assert_eq!(ran.ok(), "123\n3\n4\n4.done\n");
+}
+
+#[tokio::test]
+async fn a_hung_command_gets_a_warning_and_the_changes_follow_its_end() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    client.set("app/a", "1").await.unwrap();
+
+    // The loop also ends with the directory of a failed test.
+    desk.write("reload", "echo >started; while [ -e started ]; do /bin/sleep 0.1; done");
+    let _pull = desk.spawn("pull app out --watch -- /bin/sh reload");
+    desk.until_has("started", "\n").await;
+    client.set("app/a", "2").await.unwrap();
+
+    desk.until_has("log", "\"/bin/sh\" has run for 30 s").await;
+    assert_eq!(desk.read("out/a"), "1");
+    fs::remove_file(desk.path("started")).unwrap();
+    desk.until_has("out/a", "2").await;
+}
+
+#[tokio::test]
+async fn a_login_that_is_refused_after_an_outage_is_reported() {
+    let (mut cluster, addr) = auth::start(1, "").await;
+    auth::enable(&addr).await;
+    let desk = Desk { user: format!("root:{}", auth::PASSWORD), ..Desk::new(&cluster) };
+    desk.run("set app/a 1").await.ok();
+    desk.write("password", auth::PASSWORD);
+    let mut pull =
+        desk.shell("exec mokv pull app out --watch --user=alice --password-file=password");
+    let mut pull = Process::spawn(pull.as_std_mut(), &desk.path("log")).unwrap();
+    desk.until_has("out/a", "1").await;
+
+    cluster.kill(0);
+    desk.until_has("log", "stays as it is meanwhile").await;
+    pull.signal(Signal::STOP);
+    cluster.start_node(0);
+    desk.run("user passwd alice --new-user-password=another-horse").await.ok();
+    desk.run("set app/a 2").await.ok();
+    pull.signal(Signal::CONT);
+    desk.until_has("log", "UNAUTHENTICATED").await;
+
+    desk.write("password", "another-horse");
+    desk.until_has("out/a", "2").await;
+    desk.until_has("log", "following the cluster again").await;
 }
 
 #[tokio::test]

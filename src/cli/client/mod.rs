@@ -8,7 +8,7 @@ mod user;
 use std::ffi::OsString;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::cli::input::environment::{
     self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Unknown, Value,
 };
 use crate::cli::input::values;
-use crate::cli::output::{Format, escape};
+use crate::cli::output::{Format, escape, shell_word};
 use crate::server::LOST_MAJORITY_REMEDY;
 pub(crate) use files::TlsFiles;
 use user::UserArgs;
@@ -30,6 +30,7 @@ use user::UserArgs;
 /// The heading of these flags in the help.
 pub(crate) const HEADING: &str = "Client options";
 const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8400);
+const DEFAULT_TIMEOUT: &str = "5s";
 /// The time limit of the requests that explain a failure.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -41,7 +42,8 @@ pub(crate) struct ClientArgs {
     #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV)]
     endpoints: Vec<String>,
     /// Give up after this time: 500ms, 1.5s, 1m30s
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::time_limit)]
+    #[arg(long, value_name = "TIME", default_value = DEFAULT_TIMEOUT)]
+    #[arg(value_parser = values::time_limit)]
     pub(crate) timeout: Duration,
     /// Use TLS, and trust members whose certificate this CA has signed, in PEM
     #[arg(long, value_name = "FILE", env = CACERT_ENV)]
@@ -174,6 +176,30 @@ impl ClientArgs {
         variables
     }
 
+    /// Returns the flags with which a printed command calls this cluster as this user, quoted for a shell.
+    /// They include the cluster of the variables: the reader's shell may have those of another one.
+    pub(crate) fn flags_for_advice(&self) -> Vec<String> {
+        let endpoints = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
+        let timeout = Some(format!("{:?}", self.timeout)).filter(|text| text != DEFAULT_TIMEOUT);
+        let (user, password_file) = self.user.for_advice();
+
+        let flags = [
+            ("endpoints", endpoints.map(OsString::from)),
+            ("timeout", timeout.map(OsString::from)),
+            ("cacert", self.cacert.as_deref().map(absolute)),
+            ("cert", self.cert.as_deref().map(absolute)),
+            ("key", self.key_file.as_deref().map(absolute)),
+            ("tls-server-name", self.tls_server_name.clone().map(OsString::from)),
+            ("user", user.map(OsString::from)),
+            // This process has emptied a pipe.
+            ("password-file", password_file.map(absolute).filter(|path| Path::new(path).is_file())),
+        ];
+        let quote = |(name, value): (&str, Option<OsString>)| {
+            Some(format!("--{name}={}", shell_word(value?.as_encoded_bytes())))
+        };
+        flags.into_iter().filter_map(quote).collect()
+    }
+
     /// Returns whether an endless output is JSON. Refuses a table, which needs all rows first.
     pub(crate) fn streams_json(&self) -> Result<bool, CliError> {
         if self.output == Some(Format::Table) {
@@ -295,6 +321,12 @@ impl ClientArgs {
             false => error.into(),
         })
     }
+}
+
+/// Returns a path that names the same file in any working directory.
+fn absolute(path: &Path) -> OsString {
+    let expanded = values::expand_home(path.to_owned()).unwrap_or_else(|_| path.to_owned());
+    std::path::absolute(&expanded).unwrap_or(expanded).into()
 }
 
 /// Returns the statuses of the servers at `addrs` that answer at once.

@@ -69,6 +69,18 @@ impl UserArgs {
         environment::additions(&[(USER_ENV, name), (PASSWORD_ENV, text), (PASSWORD_FILE_ENV, file)])
     }
 
+    /// Returns the name and the password file for a printed command, which never shows a password.
+    pub(super) fn for_advice(&self) -> (Option<&str>, Option<&Path>) {
+        let is_of_variable =
+            self.user.as_ref().is_some_and(|Secret(user)| is_variable(USER_ENV, user.as_ref()));
+        match self.choose(is_variable) {
+            Ok(Some((name, Password::File(path)))) => (Some(name), Some(path)),
+            // The flag would hide a password in the user's variable.
+            Ok(Some((name, _))) if !is_of_variable => (Some(name), None),
+            _ => (None, None),
+        }
+    }
+
     /// Returns the name, and the origin of the password. Any flag wins over all variables.
     fn choose(
         &self,

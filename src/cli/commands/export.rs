@@ -21,6 +21,8 @@ use format::{Line, Pairs};
 pub(super) const BATCH_KEYS: usize = 127;
 /// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
 pub(super) const BATCH_BYTES: usize = 192 << 10;
+/// The text of `TOO_MANY_OPERATIONS` in etcd's API, which never changes.
+const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 /// The texts of `REQUEST_TOO_LARGE` and `MESSAGE_TOO_LARGE` in etcd's API, which never change. etcd sends
 /// no reason code, and appends the sizes to the second text.
 const TOO_LARGE: [&str; 2] =
@@ -321,9 +323,14 @@ async fn check_size(client: &Client, pair: (Bytes, Bytes), if_absent: bool) -> R
     })
 }
 
+/// Returns whether a server has refused a transaction for its size or its number of operations.
+pub(super) fn exceeds_limits(error: &Error) -> bool {
+    is_too_large(error) || error.to_string().contains(TOO_MANY)
+}
+
 /// Returns whether a server has refused a request for its size. The code does not tell: a full store
 /// has that of a large message, and every invalid request that of a large request.
-pub(super) fn is_too_large(error: &Error) -> bool {
+fn is_too_large(error: &Error) -> bool {
     let (Error::Invalid { message } | Error::Other { message, .. }) = error else { return false };
     let Some((_addr, text)) = message.split_once(": ") else { return false };
 

@@ -21,8 +21,10 @@ use serde_json::json;
 
 use super::paths::{Files, MAX_ATTEMPTS, Prefix, about, check_path, folders, is_folder, names};
 use super::source;
+use crate::backup::undo::Mistake;
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::export::{BATCH_BYTES, BATCH_KEYS, is_too_large};
+use crate::cli::commands::export::{BATCH_BYTES, BATCH_KEYS, exceeds_limits};
+use crate::cli::commands::undo;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{Format, Printer, escape, json_value};
 use crate::server::MAX_TXN_BYTES;
@@ -30,8 +32,7 @@ use crate::server::MAX_TXN_BYTES;
 /// The compares of a nested transaction, and the writes of each inner one. By default, etcd allows 128 for
 /// their sum, and mökv 1,024 operations in all.
 const NESTED_WIDTH: usize = 64;
-/// The text of `TOO_MANY_OPERATIONS` in etcd's API, which never changes.
-const TOO_MANY: &str = "etcdserver: too many operations in txn request";
+const DELETE: &str = "delete";
 
 const HELP: &str = "\
 A file's path below DIR is its key below PREFIX, and its bytes are the value. Writes only the differences, \
@@ -39,7 +40,8 @@ in one transaction. With the servers' default limits, that holds about 900 chang
 push is refused before any write, unless --split is given.
 
 Skips hidden files and folders. A link out of DIR or to a hidden file is an error, and so is a file whose key has a lease. \
---prune keeps keys with a lease, and those that no push could have written.
+--prune keeps keys with a lease, and those that no push could have written. After a prune that has deleted keys, \
+stderr has the `mokv undo` command that reverts the push.
 
 Output, a line a change:
   plain  create, update or delete, and the key, between tabs (the default)
@@ -58,6 +60,9 @@ pub(crate) struct PushArgs {
     /// Also delete the keys without a file; refused if DIR has no files
     #[arg(long)]
     prune: bool,
+    /// Fail before any write if --prune would delete more than N keys, also in a dry run
+    #[arg(long, value_name = "N")]
+    max_delete: Option<usize>,
     /// Print the changes, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -93,6 +98,10 @@ struct Push<'a> {
     done: BTreeMap<Bytes, &'static str>,
     /// The changes whose outcome is unknown.
     in_doubt: Vec<Change>,
+    /// The revision of the read before the first write with an unknown outcome.
+    doubt_base: Option<u64>,
+    /// The revisions that contain all applied changes.
+    written: Option<Mistake>,
 }
 
 pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
@@ -103,12 +112,24 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
     }
 
     args.client.run(|client| async move {
-        let mut push = Push { args, client, done: BTreeMap::new(), in_doubt: Vec::new() };
-        let Err(error) = push.converge(&files).await else { return push.print() };
+        let mut push = Push {
+            args,
+            client,
+            done: BTreeMap::new(),
+            in_doubt: Vec::new(),
+            doubt_base: None,
+            written: None,
+        };
+        let Err(error) = push.converge(&files).await else {
+            let printed = push.print();
+            push.tell_undo();
+            return printed;
+        };
 
         if !push.done.is_empty() {
             // A closed pipe must not hide the failure.
             let _unread = push.print();
+            push.tell_undo();
             tell(&format!("mokv: the push stopped after {} changes; repeat it", push.done.len()));
         }
         if push.in_doubt.is_empty() {
@@ -170,21 +191,60 @@ impl PushArgs {
 impl Push<'_> {
     async fn converge(&mut self, files: &Files) -> Result<(), CliError> {
         for _ in 0..MAX_ATTEMPTS {
-            let (_, stored) = self.args.prefix.read(&self.client).await?;
+            let (revision, stored) = self.args.prefix.read(&self.client).await?;
             let changes = self.args.plan(files, &stored)?;
 
             // An unanswered change that is no longer needed was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
             let applied = self.in_doubt.extract_if(.., |change| !needed.contains(&change.key));
-            self.done.extend(applied.map(|change| (change.key.clone(), change.kind())));
+            let applied = Vec::from_iter(applied);
+            if let Some(base) = self.doubt_base.filter(|_| !applied.is_empty()) {
+                self.record(&applied);
+                self.record_revisions(base, revision);
+            }
 
+            self.check_deletes(&changes)?;
             if changes.is_empty() || self.apply(&changes).await? {
                 return Ok(());
+            }
+            if !self.in_doubt.is_empty() {
+                self.doubt_base.get_or_insert(revision);
             }
         }
         Err(CliError::Failed(format!(
             "other clients changed the same keys during {MAX_ATTEMPTS} attempts; repeat the push"
         )))
+    }
+
+    /// Refuses a plan that exceeds `--max-delete`. The deletes of earlier attempts count too.
+    fn check_deletes(&self, changes: &[Change]) -> Result<(), CliError> {
+        let planned = changes.iter().filter(|change| change.value.is_none());
+        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(self.deleted()));
+        let Some(most) = self.args.max_delete.filter(|most| keys.len() > *most) else {
+            return Ok(());
+        };
+
+        let first = escape(keys.first().expect("there are more than the limit"));
+        let effect = if self.done.is_empty() { ", so nothing was written" } else { "" };
+        Err(CliError::Failed(format!(
+            "--prune would delete {} keys, such as {first}, and --max-delete is {most}{effect}; \
+             check the directory and the prefix, or raise the limit",
+            keys.len()
+        )))
+    }
+
+    fn deleted(&self) -> impl Iterator<Item = &Bytes> {
+        self.done.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key)
+    }
+
+    fn record(&mut self, changes: &[Change]) {
+        self.done.extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
+    }
+
+    /// Notes that the push has written after revision `base`, and up to `until`.
+    fn record_revisions(&mut self, base: u64, until: u64) {
+        let base = self.written.map_or(base, |written| written.base.min(base));
+        self.written = Some(Mistake { base, until: Some(until), timeline: None });
     }
 
     /// Returns false if the push needs a new plan.
@@ -235,7 +295,7 @@ impl Push<'_> {
 
         match result {
             Ok(Sent::Accepted) => {
-                self.done.extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
+                self.record(changes);
                 result
             }
             Err(Error::OutcomeUnknown { .. }) => {
@@ -247,7 +307,7 @@ impl Push<'_> {
     }
 
     /// Sends the first form of the transaction that the servers take. A probe has a compare that always fails.
-    async fn send(&self, changes: &[Change], is_probe: bool) -> Result<Sent, Error> {
+    async fn send(&mut self, changes: &[Change], is_probe: bool) -> Result<Sent, Error> {
         if total_bytes(changes) > MAX_TXN_BYTES {
             return Ok(Sent::TooLarge);
         }
@@ -259,11 +319,13 @@ impl Push<'_> {
             }
 
             return match self.client.txn(request).await {
-                Ok(response) if response.succeeded || is_probe => Ok(Sent::Accepted),
-                Ok(_) => Ok(Sent::Outdated),
-                Err(error) if is_too_large(&error) || error.to_string().contains(TOO_MANY) => {
-                    continue;
+                Ok(_) if is_probe => Ok(Sent::Accepted),
+                Ok(response) if response.succeeded => {
+                    self.record_revisions(response.revision() - 1, response.revision());
+                    Ok(Sent::Accepted)
                 }
+                Ok(_) => Ok(Sent::Outdated),
+                Err(error) if exceeds_limits(&error) => continue,
                 // The user of a dry run need not be allowed to write.
                 Err(error) if self.args.dry_run && error.is_permission_denied() => {
                     Ok(Sent::Accepted)
@@ -309,12 +371,27 @@ impl Push<'_> {
         }
         Ok(())
     }
+
+    /// Prints the command that reverts a prune. It goes to stderr, because programs read the changes on stdout.
+    fn tell_undo(&self) {
+        let Some(written) = self.written.filter(|_| self.deleted().next().is_some()) else {
+            return;
+        };
+
+        let others = if written.until == Some(written.base + 1) {
+            ""
+        } else {
+            ", and any other write below the prefix during it"
+        };
+        let command = undo::command(written, &self.args.prefix.0, &self.args.client);
+        tell(&format!("mokv: to revert this push{others}, run: {command}"));
+    }
 }
 
 impl Change {
     fn kind(&self) -> &'static str {
         match (&self.value, self.revision) {
-            (None, _) => "delete",
+            (None, _) => DELETE,
             (Some(_), 0) => "create",
             (Some(_), _) => "update",
         }

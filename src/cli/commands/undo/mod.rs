@@ -19,12 +19,13 @@ use mokv_client::{
 };
 use serde_json::json;
 
-use super::export::{BATCH_BYTES, BATCH_KEYS, progress};
+use super::export::{BATCH_BYTES, BATCH_KEYS, exceeds_limits, progress};
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Mistake, Policy, Step};
+use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::confirm;
-use crate::cli::output::{Format, Printer, escape};
+use crate::cli::output::{Format, Printer, escape, shell_word};
 pub(crate) use args::UndoArgs;
 
 /// The most keys with one action that a terminal shows before the question.
@@ -97,6 +98,8 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 struct Done {
     steps: usize,
     written: usize,
+    /// The most steps of a transaction, once the servers have refused a larger one.
+    most_steps: Option<usize>,
     /// The first and the last revision of the writes.
     revisions: Option<(u64, u64)>,
 }
@@ -109,7 +112,7 @@ async fn write_batch(
     policy: Policy,
 ) -> Result<(), CliError> {
     let (mut count, mut bytes) = (0, 0);
-    for step in steps[done.steps..].iter().take(BATCH_KEYS) {
+    for step in steps[done.steps..].iter().take(done.most_steps.unwrap_or(BATCH_KEYS)) {
         bytes += step.bytes();
         // A large value may fit only into a transaction of its own.
         if count > 0 && bytes > BATCH_BYTES {
@@ -127,6 +130,11 @@ async fn write_batch(
             batch.iter_mut().for_each(|step| step.note_ended(&ended, policy));
             let problem = || CliError::Failed("a lease was revoked and granted again".to_owned());
             return if ended.is_empty() { Err(problem()) } else { Ok(()) };
+        }
+        // The servers have lower limits than the defaults.
+        Err(error) if count > 1 && exceeds_limits(&error) => {
+            done.most_steps = Some(count / 2);
+            return Ok(());
         }
         response => response?,
     };
@@ -163,6 +171,12 @@ async fn ended(client: &Client, leases: BTreeSet<i64>) -> Result<BTreeSet<i64>, 
     }
     bar.finish_and_clear();
     Ok(ended)
+}
+
+/// Returns the command that undoes a mistake. Without the prefix, it would need the permission to read all keys.
+pub(super) fn command(mistake: Mistake, prefix: &str, client: &ClientArgs) -> String {
+    let start = format!("mokv undo {} --prefix={}", flags(mistake), shell_word(prefix.as_bytes()));
+    [vec![start], client.flags_for_advice()].concat().join(" ")
 }
 
 /// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.
