@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from cluster import ETCDCTL_TIMEOUTS, Cluster
+from manual import scripts
 from sandbox import Failed, Sandbox, sandbox
 
 # More than one list of a transaction holds.
@@ -37,7 +38,7 @@ class Pipeline:
 
         box.write("reloads", "")
         reload = ["sh", "-c", "cat conf/* | sort | uniq -c >>reloads"]
-        box.start("pull", [*self.command("app", "pull app conf --watch --"), *reload])
+        box.start("pull", [*self.command("app", "pull app conf --watch -- timeout 60"), *reload])
 
     def command(self, user: str, line: str) -> list[str]:
         return [os.environ["MOKV"], self.endpoints, "--timeout=20s", f"--user={user}:secret", *line.split()]
@@ -76,6 +77,41 @@ class Pipeline:
     def await_last_push(self) -> None:
         self.box.until("the program has the last push", lambda: self.reloads()[-1:] == [(FILES, self.pushes)])
 
+    def follow_the_recipe(self) -> None:
+        """Runs the manual's lines for CI after each slip that they guard against, and undoes a prune."""
+        [script, _] = scripts("recipes.md", "Guard against mistakes")
+        directory = self.box.directory / "ci"
+        (directory / "settings").mkdir(parents=True)
+        (directory / "mokv").symlink_to(os.environ["MOKV"])
+        login = {"PATH": f"{directory}:{os.environ['PATH']}", "MOKV_USER": "ci:secret"}
+
+        def run(command: Sequence[str], **variables: str) -> subprocess.CompletedProcess[str]:
+            return subprocess.run(command, cwd=directory, env=login | variables, input="y", capture_output=True, text=True, check=False)
+
+        def push(features: str, env: str, expected: str) -> str:
+            (directory / "settings/features.json").write_text(features)
+            before = self.run("ci", "list --prefix app/")
+            ran = run(script, MOKV_ENDPOINTS=",".join(self.cluster.addresses), ENV=env)
+            has_written = self.run("ci", "list --prefix app/") != before
+            if expected not in ran.stderr or has_written != (ran.returncode == 0):
+                raise Failed(f"expected {expected!r}, but got {ran}")
+            return ran.stderr
+
+        for number in range(FILES):
+            (directory / f"settings/{number}").write_text("")
+        push("{}", "staging", "")
+        push("{", "staging", "Expecting")
+        push("[]", "", "ENV")
+        for number in range(FILES):
+            (directory / f"settings/{number}").unlink()
+        push("[]", "staging", f"would delete {FILES} keys")
+
+        before = self.run("ci", "list --prefix app/")
+        pruned = run(self.command("ci", "push settings app --prune --split"))
+        undone = run(["sh", "-c", pruned.stderr.partition(", run: ")[2]])
+        if not pruned.stdout or self.run("ci", "list --prefix app/") != before:
+            raise Failed(f"the printed command has not reverted {pruned.stderr}: {undone.stderr}")
+
 
 def main() -> None:
     for name, etcd in [("mokv", []), ("etcd", [os.environ["ETCD"]])]:
@@ -97,3 +133,4 @@ def main() -> None:
             if changes := pipeline.run("app", "push settings app --prune"):
                 raise Failed(f"a repeated push has changed {changes}")
             print(f"on {name}, {pipeline.pushes} pushes gave {len(reloads)} whole reloads")
+            pipeline.follow_the_recipe()
