@@ -13,7 +13,7 @@
 //!
 //! To a proxy, a pipeline is one request: it has a size limit, and stays with one member. So a pipeline is
 //! retired by size, age, silence or a failure. It then takes no new call, ends its requests, and still
-//! delivers its results.
+//! delivers its results. For the same reason, each retry is a unary call.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

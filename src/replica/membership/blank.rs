@@ -2,6 +2,7 @@
 //!
 //! Only data binds a server. A blank one has no entry, snapshot or vote, and keeps asking its seeds. The cluster id
 //! that it has stored keeps it from bootstrapping, until their answers show that the cluster is lost.
+//! It then needs a new node id, because gossip and quarantined files tie an id to one cluster.
 
 use std::collections::BTreeSet;
 

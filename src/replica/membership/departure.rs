@@ -9,7 +9,11 @@
 //!
 //! The leader notifies the removed servers that gossip finds. One that was removed for its silence starts again as a
 //! new server, unless another member has its name before it is admitted. It deletes its old files once it has caught up
-//! with the same cluster. Any other removed server stops, and keeps them.
+//! with the same cluster. Any other removed server stops, and keeps them. No file records a rejoin, so after a crash
+//! the old files stay.
+//!
+//! The log marks the removals for silence. Marking the deliberate ones instead would bring back servers that an earlier
+//! release has removed, and that release would refuse to heal the marked ones.
 //!
 //! A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:

@@ -12,6 +12,9 @@
 //! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
 //! restarts or crashes stays a member. The leader notifies a removed server, which quarantines its data, and can
 //! return only as a new one.
+//!
+//! A new server takes the vote of a dead voter in one joint change. The dead member stays a learner, so it keeps its
+//! data if it only reboots.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,8 @@
 //! After a change of a password, programs retry the old one. A thread hashes only about ten passwords
 //! a second, so a hundred such programs would block all other logins. Unknown names are remembered
 //! like known ones, or the time of a second answer would tell them apart.
+//!
+//! A remembered password is not hashed again, but it still waits its turn. A quick answer would confirm guesses.
 
 use std::collections::{BTreeSet, VecDeque};
 

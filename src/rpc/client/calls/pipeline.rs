@@ -11,6 +11,10 @@
 //!
 //! A drain, a faulty message and the client's end all stop the stream in one way: open calls finish, and
 //! the last message says that no other has begun.
+//!
+//! A pipeline of small messages has a narrow window, so its client opens further pipelines instead of waiting. One with
+//! large messages may send a connection window ahead. A range of many megabytes is refused, because it would block the
+//! other results.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

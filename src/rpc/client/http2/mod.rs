@@ -5,6 +5,14 @@
 //!  silence in and after a handshake   10 s, 50 s by default  closed, logged
 //!  frames that belong to no call      some 8,000 in 5 s      ENHANCE_YOUR_CALM
 //! ```
+//!
+//! Three filters sit between the socket and `h2`:
+//! 
+//! | direction | file | does |
+//! |---|---|---|
+//! | in | `fields.rs`, `resets.rs` | removes `:authority`, and drops DATA that follows its stream's reset |
+//! | out | `messages.rs` | gives each message of etcd's API its own frame |
+//! | out | `grants.rs` | gives each stream its own window |
 
 mod fields;
 mod frames;
