@@ -17,24 +17,33 @@ from load import connect, members
 from sandbox import until
 
 SET = "kv-etcd"
-DOMAIN = f"{SET}-headless.bitnami.svc.cluster.local"
 PODS = [f"{SET}-{ordinal}" for ordinal in range(3)]
 KEYS = 200
 IMAGE = {"REPOSITORY": "mokv", "TAG": "one"}
+MANUAL = ("migrate.md", "Bitnami's chart")
 
 
 def etcd_image() -> cluster.Image:
-    return cluster.image(["etcd:etcd"], {"/etcd": Path(os.environ["ETCD"])}, {"Entrypoint": ["/etcd"]})
+    programs = {"/etcd": Path(os.environ["ETCD"]), "/etcdctl": Path(os.environ["ETCDCTL"])}
+    return cluster.image(["etcd:etcd"], programs, {"Entrypoint": ["/etcd"]})
 
 
 def bitnami() -> None:
     with charts.namespace("bitnami"):
         kubectl("label", "namespace", "bitnami", "pod-security.kubernetes.io/enforce=restricted")
-        install_bitnami()
+        install("kv", *bitnami_objects())
         keys = fill_etcd()
         swap_without_the_manual()
 
-        charts.follow("migrate.md", "Bitnami's chart", **IMAGE)
+        charts.follow(*MANUAL, slice(3), **IMAGE)
+        pause_while_frozen()
+
+        before = addresses()
+        with open(cluster.CONTROL / "mokv-values.yaml", "a") as values:
+            values.write("service: {type: NodePort}\n")
+        charts.follow(*MANUAL, slice(3, None))
+        if (after := addresses()) != before:
+            raise Failed(f"the Service's address, node port or selector has changed from {before} to {after}")
         check_members(PODS, keys)
         helm("test", "kv", "--hide-notes")
 
@@ -46,6 +55,52 @@ def bitnami() -> None:
         check_members([*PODS, f"{SET}-3"], keys)
         helm("uninstall", "kv", "--cascade=foreground", "--wait")
     print(f"{len(keys)} keys have moved from Bitnami's volumes, with their revisions and root's password", flush=True)
+
+
+def bitnami_in_parent() -> None:
+    """The parent reads a value of its own below `etcd`, as the charts of APISIX and Milvus do."""
+    parent = write_chart("parent", resource("ConfigMap", "parent", data={"prefix": "{{ .Values.etcd.prefix }}"}))
+    write_chart("parent/charts/etcd", *bitnami_objects())
+    dependency = {"name": "etcd", "version": "*", "condition": "etcd.enabled"}
+    chart = json.loads((parent / "Chart.yaml").read_text()) | {"dependencies": [dependency]}
+    (parent / "Chart.yaml").write_text(json.dumps(chart))
+    (parent / "values.yaml").write_text("etcd: {enabled: true, prefix: /routes}")
+    (cluster.CONTROL / "parent-values.yaml").write_text("etcd: {enabled: false}")
+
+    with charts.namespace("parent"):
+        helm("install", "kv", str(parent))
+        keys = fill_etcd()
+        charts.follow(*MANUAL, slice(3), **IMAGE)
+        charts.follow("migrate.md", "Under a parent chart", PARENT=str(parent))
+        check_members(PODS, keys)
+
+        if kubectl("get", "configmap", "parent", "--output=jsonpath={.data.prefix}") != "/routes":
+            raise Failed("the parent has lost its value")
+        selector = f"--selector=app.kubernetes.io/instance={SET},app.kubernetes.io/component=member"
+        if len(kubectl("get", "pvc", selector, "--output=name").split()) != len(PODS):
+            raise Failed("the claims lack the labels of the new release")
+        helm("uninstall", SET, "--cascade=foreground", "--wait")
+    print(f"{len(keys)} keys have moved out of a parent chart", flush=True)
+
+
+def pause_while_frozen() -> None:
+    """Waits for the readiness probes to fail, which takes longer than for the liveness probes with the same command."""
+    pods = ["get", "pods", *PODS]
+    ready = "--output=jsonpath={.items[*].status.containerStatuses[0].ready}"
+    until("no frozen pod is ready", lambda: "true" not in kubectl(*pods, ready), START_LIMIT_S)
+
+    for pod in json.loads(kubectl(*pods, "--output=json"))["items"]:
+        name, status = pod["metadata"]["name"], pod["status"]["containerStatuses"][0]
+        if status["restartCount"] or not status["started"]:
+            raise Failed(f"the kubelet restarts the frozen {name}")
+        if {"name": "ETCD_DISASTER_RECOVERY", "value": "yes"} in pod["spec"]["containers"][0]["env"]:
+            raise Failed(f"a restart of {name} would restore the last snapshot")
+
+
+def addresses() -> list[str]:
+    """Returns what clients and their network policies may know the Service and its pods by."""
+    fields = "{.spec.clusterIP} {.spec.ports[?(@.port==2379)].nodePort} {.spec.selector.app\\.kubernetes\\.io/name}"
+    return kubectl("get", "service", SET, f"--output=jsonpath={fields}").split()
 
 
 def swap_without_the_manual() -> None:
@@ -80,12 +135,14 @@ def fill_etcd() -> list[Any]:
 
 
 def check_members(pods: list[str], keys: list[Any]) -> None:
-    """Waits until exactly these pods vote. Each of them and the Service must then have the keys."""
+    """Waits until exactly these pods vote. Each of them and both Services must then have the keys."""
     voters = [(pod, True) for pod in pods]
     until("all pods vote", lambda: all(members(endpoint_of(pod)) == voters for pod in pods), START_LIMIT_S, (Failed,))
     kubectl("rollout", "status", "statefulset", SET)
 
-    for endpoint in [*map(endpoint_of, pods), f"{SET}.bitnami.svc.cluster.local:2379"]:
+    namespace = kubectl("get", "service", SET, "--output=jsonpath={.metadata.namespace}")
+    names = [SET, f"{SET}-headless", *(f"{pod}.{SET}-headless" for pod in pods)]
+    for endpoint in [f"{name}.{namespace}.svc.cluster.local:2379" for name in names]:
         if read_all(endpoint) != keys:
             raise Failed(f"{endpoint} has other keys than etcd had")
 
@@ -107,23 +164,34 @@ def endpoint_of(pod: str) -> str:
     return f"{host}:2379"
 
 
-def install_bitnami() -> None:
+def bitnami_objects() -> list[dict[str, Any]]:
+    """Returns the templates of a chart before 10.1, with `disasterRecovery` and a Service of the type NodePort."""
+    domain = "{{ .Release.Namespace }}.svc.cluster.local"
+    headless = f"{SET}-headless.{domain}"
+    health = ["/etcdctl", "endpoint", "health", f"--user={users.ROOT}:{users.PASSWORDS[users.ROOT]}"]
+    probe = {"exec": {"command": health}, "periodSeconds": 2, "timeoutSeconds": 10}
     labels = {"name": "etcd", "instance": "kv", "component": "etcd"}
     labels = {f"app.kubernetes.io/{name}": value for name, value in labels.items()}
     container = {
         "name": "etcd",
         "image": "etcd:etcd",
-        "env": [{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
+        "env": [
+            {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
+            {"name": "ETCD_DISASTER_RECOVERY", "value": "yes"},
+        ],
         "args": [
             "--name=$(POD)",
             "--data-dir=/bitnami/etcd/data",
             "--listen-client-urls=http://0.0.0.0:2379",
             "--listen-peer-urls=http://0.0.0.0:2380",
-            f"--advertise-client-urls=http://$(POD).{DOMAIN}:2379,http://{SET}.bitnami.svc.cluster.local:2379",
-            f"--initial-advertise-peer-urls=http://$(POD).{DOMAIN}:2380",
-            "--initial-cluster=" + ",".join(f"{pod}=http://{pod}.{DOMAIN}:2380" for pod in PODS),
+            f"--advertise-client-urls=http://$(POD).{headless}:2379,http://{SET}.{domain}:2379",
+            f"--initial-advertise-peer-urls=http://$(POD).{headless}:2380",
+            "--initial-cluster=" + ",".join(f"{pod}=http://{pod}.{headless}:2380" for pod in PODS),
         ],
-        "readinessProbe": {"httpGet": {"path": "/readyz", "port": 2379}, "periodSeconds": 1},
+        # This takes the place of the initial delay of the other probes.
+        "startupProbe": {"httpGet": {"path": "/readyz", "port": 2379}, "periodSeconds": 1, "failureThreshold": 600},
+        "livenessProbe": probe | {"failureThreshold": 5},
+        "readinessProbe": probe | {"failureThreshold": 15},
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
         "volumeMounts": [{"name": "data", "mountPath": "/bitnami/etcd"}],
     }
@@ -132,13 +200,12 @@ def install_bitnami() -> None:
     service = {"selector": labels, "ports": [{"name": "client", "port": 2379}, {"name": "peer", "port": 2380}]}
     password = base64.b64encode(users.PASSWORDS[users.ROOT].encode()).decode()
 
-    install(
-        "kv",
+    return [
         stateful_set(SET, f"{SET}-headless", labels, pod),
-        resource("Service", SET, spec=service),
+        resource("Service", SET, spec=service | {"type": "NodePort"}),
         resource("Service", f"{SET}-headless", spec=service | {"clusterIP": "None", "publishNotReadyAddresses": True}),
         resource("Secret", SET, data={"etcd-root-password": password}),
-    )
+    ]
 
 
 def go_program() -> None:
@@ -162,11 +229,15 @@ def go_program() -> None:
 
 def install(release: str, *objects: dict[str, Any]) -> None:
     """Installs a chart that consists of these objects."""
-    path = cluster.CONTROL / f"stand-in-{release}"
+    helm("install", release, str(write_chart(f"stand-in-{release}", *objects)))
+
+
+def write_chart(directory: str, *objects: dict[str, Any]) -> Path:
+    path = cluster.CONTROL / directory
     (path / "templates").mkdir(parents=True, exist_ok=True)
-    (path / "Chart.yaml").write_text(json.dumps({"apiVersion": "v2", "name": "stand-in", "version": "1.0.0"}))
+    (path / "Chart.yaml").write_text(json.dumps({"apiVersion": "v2", "name": path.name, "version": "1.0.0"}))
     (path / "templates/all.yaml").write_text("\n---\n".join(map(json.dumps, objects)))
-    helm("install", release, str(path))
+    return path
 
 
 def stateful_set(name: str, service: str, labels: dict[str, str], pod: dict[str, Any]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from cluster import Failed, helm, kubectl, run
 
 ROOT = cluster.HERE.parent.parent
 CHART = str(ROOT / "deploy/mokv")
+ALL_STEPS = slice(None)
 
 
 def released() -> list[str]:
@@ -94,13 +95,13 @@ def check_refusal(reason: str, *arguments: str) -> None:
         raise Failed(f"helm {' '.join(arguments)} was not refused")
 
 
-def follow(page: str, heading: str, **variables: str) -> str:
-    """Runs the commands below a heading of the manual in one shell, and returns their output."""
+def follow(page: str, heading: str, steps: slice = ALL_STEPS, **variables: str) -> str:
+    """Runs these blocks of commands below a heading of the manual in one shell, and returns their output."""
     # The commands name the chart as in a checkout, and may write files.
     if not (cluster.CONTROL / "deploy").exists():
         (cluster.CONTROL / "deploy").symlink_to(ROOT / "deploy")
 
-    blocks = manual.scripts(page, heading)
+    blocks = manual.scripts(page, heading)[steps]
     variables["PATH"] = f"{cluster.PROGRAMS}:{os.path.dirname(os.environ['HELM'])}:{os.environ['PATH']}"
     settings = [f"{name}={value}" for name, value in variables.items()]
     script = "\n".join(block[-1] for block in blocks)

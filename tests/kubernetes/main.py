@@ -605,6 +605,7 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "helm-4": lambda _: charts.upgrade_with_helm_4(),
     "go-program": lambda _: arrivals.go_program(),
     "bitnami": lambda _: arrivals.bitnami(),
+    "bitnami-in-parent": lambda _: arrivals.bitnami_in_parent(),
     "test": test,
     "upgrade": upgrade,
     "upgrade-twice": upgrade_twice,
@@ -634,7 +635,8 @@ STEPS: dict[str, Callable[[Release], None]] = {
 def main() -> int:
     began = time.monotonic()
     is_secure = "--secure" in sys.argv
-    steps = [name for name in STEPS if not (is_secure and name in {"released", "bitnami", "resize", "tls", "auth"})]
+    omitted = {"released", "bitnami", "bitnami-in-parent", "resize", "tls", "auth"} if is_secure else set()
+    steps = [name for name in STEPS if name not in omitted]
     names = [name for name in sys.argv[1:] if name != "--secure"] or steps
     if unknown := [name for name in names if name not in steps]:
         print(f"cannot run: {' '.join(unknown)}; choose from: {' '.join(steps)}", file=sys.stderr)
