@@ -138,7 +138,7 @@ release-check: override export PGO = on
 release-check: override export CHAOS_MINUTES = 15
 release-check: override export JEPSEN_ARGS = test-all --only-mixed
 release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
-	@packaging/release-check target/release-check $(FULL) chaos age power-loss kernels nodes kubeadm ghz jepsen
+	@packaging/release-check target/release-check $(FULL) chaos age power-loss kernels hosts nodes kubeadm ghz jepsen
 
 setup: ## Install the Debian packages without which `make test-all` skips tests
 	tests/setup $(TOOLS)
@@ -428,6 +428,10 @@ kernels: release-server ## Kill members under load on Debian's Linux 6.1 and 6.1
 kernels-arm64: release-server ## The same, and on arm64 with the directories that x86-64 wrote; cross-compiles first
 	tests/kernels/build-arm64 $(TOOLS) target/arm64
 	tests/kernels/run $(TOOLS) $(RELEASE_SERVER) target/arm64/aarch64-unknown-linux-gnu/debug/mokv
+
+HOSTS_ARGS ?=
+hosts: release-server ## Follow the production guide on three guests with systemd, in qemu, and fail them; HOSTS_ARGS selects parts; needs root
+	tests/hosts/run $(TOOLS) $(RELEASE_SERVER) $(HOSTS_ARGS)
 
 sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
 	tests/sanitizer/run target/sanitizer

@@ -8,6 +8,7 @@ import re
 import shlex
 import shutil
 import signal
+from collections.abc import Callable
 
 from manual import DOCS
 from sandbox import WAIT_LIMIT_S, Failed, Sandbox
@@ -20,6 +21,7 @@ ARCHIVE = "/var/lib/mokv-archive"
 # The prompt, the command with its continued lines, and its output.
 PROMPT = r"(?:\$|[\w-]+#)"
 STEP = re.compile(rf"^({PROMPT}) ((?:.*\\\n)*.*)\n((?:(?!{PROMPT} |```).*\n)*)", re.MULTILINE)
+FILE = re.compile(r"^```\w+\n# (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 # What differs between runs: ids, the leader, and numbers that are no part of a name or an address.
 VARYING = re.compile(
     r"\b[0-9a-f]{16}\b|(leader|follower) +node-\d|\b(leader|voter)\b|(?<![\w.:-])(?!10\.0\.0\.\d)\d[\d.:-]*"
@@ -40,6 +42,9 @@ echo booted
 exec sleep infinity
 """
 
+# Runs a page's command on the machine with that name, and returns its output.
+Shell = Callable[[Sandbox, str, str], str]
+
 
 def read(page: str) -> str:
     return (DOCS / page).read_text().replace("s3://backups/mokv", ARCHIVE)
@@ -49,6 +54,13 @@ def section(page: str, heading: str) -> str:
     """Returns the text between the heading that begins with these words and the next one."""
     _, rest = read(page).split(f"# {heading}")
     return rest.partition("\n##")[0]
+
+
+def prepare_operator(box: Sandbox) -> None:
+    """Gives the operator's computer `mokv`, and the files that docs/production.md shows."""
+    (box.directory / "mokv").symlink_to(os.environ["MOKV"])
+    for name, text in [("variables", ""), *FILE.findall(read("production.md"))]:
+        box.write(name, text)
 
 
 def succeed(box: Sandbox, command: str) -> str:
@@ -130,12 +142,16 @@ def is_alike(shown: str, printed: str) -> bool:
     return matches(VARYING.sub("*", shown), VARYING.sub("*", SLOWNESS.sub("", printed)))
 
 
-def execute(box: Sandbox, prompt: str, command: str, shown: str = "") -> None:
-    machine = prompt.removesuffix("#")
+def in_namespace(box: Sandbox, machine: str, command: str) -> str:
     if command.startswith("systemctl "):
         systemctl(box, machine, command.split()[1:])
-        return
+        return ""
 
+    succeed(box, f"shopt -s nullglob; cp -r tls/{machine} cluster.yaml archive* *.mokv {machine}/")
+    return on(box, machine, command)
+
+
+def execute(box: Sandbox, prompt: str, command: str, shown: str = "", shell: Shell = in_namespace) -> None:
     # A reader is slower than this test, and finds the members settled.
     if command in ("mokv status", "mokv servers"):
         box.until(
@@ -146,11 +162,7 @@ def execute(box: Sandbox, prompt: str, command: str, shown: str = "") -> None:
             succeed(box, command)
         return
 
-    if prompt == "$":
-        printed = succeed(box, command)
-    else:
-        succeed(box, f"shopt -s nullglob; cp -r tls/{machine} cluster.yaml archive* *.mokv {machine}/")
-        printed = on(box, machine, command)
+    printed = succeed(box, command) if prompt == "$" else shell(box, prompt.removesuffix("#"), command)
     if not is_alike(shown, printed):
         raise Failed(f"{prompt} {command}\nprinted:\n{printed}\nbut the page shows:\n{shown}")
 
@@ -159,10 +171,10 @@ def for_member(number: int, text: str) -> str:
     return re.sub(r"(node-|10\.0\.0\.)1", rf"\g<1>{number}", text)
 
 
-def follow(box: Sandbox, text: str, repeats: bool = False) -> None:
+def follow(box: Sandbox, text: str, repeats: bool = False, shell: Shell = in_namespace) -> None:
     """Runs the commands of a part of a page. With `repeats`, each one for node-1 also runs for the others."""
     steps = STEP.findall(text)
     assert steps, f"no command in: {text}"
     for step in steps:
         for number in NUMBERS if repeats and "node-1" in step[0] + step[1] else [1]:
-            execute(box, *(for_member(number, part) for part in step))
+            execute(box, *(for_member(number, part) for part in step), shell=shell)

@@ -9,17 +9,15 @@ import re
 import shutil
 import ssl
 import urllib.parse
-from pathlib import Path
 
 import procedures
 import user_commands
 from cluster import DIRECT, ETCDCTL_TIMEOUTS
-from machines import NUMBERS, ROOT, STEP, boot, execute, follow, on, read, succeed
+from machines import NUMBERS, ROOT, STEP, boot, execute, follow, on, prepare_operator, read, succeed
 from sandbox import Sandbox, sandbox
 from tutorial import run
 
 MAX_COMMANDS = 10
-FILE = re.compile(r"^```\w+\n# (\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def certificates() -> set[str]:
@@ -82,15 +80,12 @@ def check_unusable_files(box: Sandbox, renewal: str) -> None:
 
 
 def main() -> None:
-    page = read("production.md")
-    set_up, rest = page.split("\n## Checklist\n")
+    set_up, rest = read("production.md").split("\n## Checklist\n")
     commands = [command for _, command, _ in STEP.findall(set_up) if "install " not in command]
     assert len(commands) <= MAX_COMMANDS, commands
 
     with sandbox("production") as box:
-        (box.directory / "mokv").symlink_to(Path(os.environ["MOKV"]))
-        for name, text in [("variables", ""), *FILE.findall(page)]:
-            box.write(name, text)
+        prepare_operator(box)
         succeed(box, "ip link set lo up")
         user_commands.check(box)
 
