@@ -13,6 +13,7 @@ ON_ONE = {
     "no-data-dir": server.no_data_dir,
     "filter": server.system_call_filter,
     "other-volume": server.other_volume,
+    "fstab": server.fstab,
     "journal": server.journal,
     "memory-uring": functools.partial(server.memory, io="uring"),
     "memory-epoll": functools.partial(server.memory, io="epoll"),

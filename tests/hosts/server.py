@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from client import LIMIT_S, PREFIX, Client, Load, numbered_keys
 from guests import READY, Guest, boot, cut_power
-from machines import read
+from machines import section
 from manual import scripts
 from sandbox import Failed, Sandbox
 
@@ -33,9 +33,10 @@ class Server(Guest):
 
     def reset(self, settings: str = DATA_DIR, unit: str = "") -> None:
         """Stops and empties the server, and gives it settings and a drop-in for the packaged unit."""
+        self.run("systemctl stop mokv; rm -rf /var/lib/mokv/*")
         self.write("/etc/mokv/mokv.yaml", f"bootstrap: true\nbind-addr: {self.address}:8401\n{settings}\n".encode())
         self.write(DROP_IN, unit.encode())
-        self.run("systemctl stop mokv; systemctl daemon-reload; systemctl reset-failed; rm -rf /var/lib/mokv/*")
+        self.run("systemctl daemon-reload; systemctl reset-failed")
 
     def start(self, must_serve: bool = True) -> None:
         """Stops and starts the unit, and waits until the server is ready or has failed."""
@@ -70,7 +71,7 @@ class Server(Guest):
 
 
 def no_data_dir(server: Server) -> None:
-    """The default directory is in the unit's private /tmp, which systemd deletes at each stop."""
+    """The default directory is in /tmp, where the data would not last."""
     server.reset(settings="")
     server.start(must_serve=False)
     expect("data-dir", server.journal("warning"))
@@ -93,10 +94,18 @@ def other_volume(server: Server) -> None:
     server.start(must_serve=False)
     expect("ReadWritePaths", server.journal())
 
-    [remedy] = re.findall(r"^```ini\n(.*?)^```", read("production.md"), re.MULTILINE | re.DOTALL)
+    [remedy] = re.findall(r"```ini\n(.*?)```", section("production.md", "Mount the volume"), re.DOTALL)
     server.reset(settings, remedy)
     server.start()
     server.check_restart()
+
+
+def fstab(server: Server) -> None:
+    """The guide lists the volume in /etc/fstab. The unit must then not start without it, even with `nofail`."""
+    server.write("/etc/fstab", b"/dev/missing /var/lib/mokv ext4 nofail,x-systemd.device-timeout=1\n")
+    server.reset()
+    printed = server.run("systemctl start mokv || true; : >/etc/fstab")
+    expect("dependency job for mokv.service failed", printed)
 
 
 def journal(server: Server) -> None:
