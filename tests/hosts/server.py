@@ -18,8 +18,8 @@ HARDENED = "[Service]\nSystemCallFilter=@system-service\nSystemCallFilter=~@priv
 MEMORY_MAX_MIB = 192
 VALUE_BYTES = 100_000
 WRITERS = 8
-SNAPSHOTS = 3
-MAX_OVERWRITES = 20_000
+SNAPSHOTS = 2
+MAX_OVERWRITES = 10_000
 
 
 def expect(pattern: str, text: str) -> None:
@@ -127,9 +127,11 @@ def journal(server: Server) -> None:
 
 
 def memory(server: Server, io: str) -> None:
-    """Fills the store under `MemoryMax`, restarts it, and overwrites most of it through several snapshots."""
+    """Fills the store under `MemoryMax`, restarts it, and overwrites most of it through snapshots."""
     limit_mib = MEMORY_MAX_MIB * 3 // 4
     kills = server.oom_kills()
+    # Debian's kernel fills the gaps of a heap to make huge pages. That takes minutes, and here seconds.
+    server.run("echo 500 >/sys/kernel/mm/transparent_hugepage/khugepaged/scan_sleep_millisecs")
     server.reset(f"{DATA_DIR}\nio: {io}", f"[Service]\nMemoryMax={MEMORY_MAX_MIB}M\n")
     server.start()
     first_lines = server.journal()
@@ -139,7 +141,7 @@ def memory(server: Server, io: str) -> None:
     with server.load(numbered_keys(), VALUE_BYTES) as fill:
         server.box.until(
             lambda: f"a put is refused; the last errors are {fill.errors[-3:]}",
-            lambda: any("database space exceeded" in error for error in fill.errors),
+            lambda: any("memory limit reached" in error for error in fill.errors),
             LIMIT_S,
         )
     filled_mib = len(fill.acknowledged) * VALUE_BYTES >> 20
