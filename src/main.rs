@@ -15,11 +15,12 @@ use tikv_jemallocator::Jemalloc;
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// Unused memory goes back to the system after a second, whatever its size. Large allocations get no page
-/// of padding.
+/// of padding. Where transparent huge pages are always on, as in Debian, the kernel would fill the returned gaps
+/// again, and the server would pass its memory limit and refuse puts for good.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[allow(unsafe_code, reason = "jemalloc reads its options from this symbol")]
-static ALLOCATOR_OPTIONS: &[u8; 63] =
-    b"dirty_decay_ms:1000,oversize_threshold:0,cache_oblivious:false\0";
+static ALLOCATOR_OPTIONS: &[u8; 73] =
+    b"dirty_decay_ms:1000,oversize_threshold:0,cache_oblivious:false,thp:never\0";
 
 /// The longest time between a panic and the end of the process.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
