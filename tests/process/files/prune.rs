@@ -1,0 +1,187 @@
+//! Tests the bound of `mokv push --prune`, and the undo command that it prints.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mokv_client::Client;
+use mokv_test_support::auth;
+use mokv_test_support::cli::{self, FAILED, Ran};
+use mokv_test_support::cluster::Cluster;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::{Desk, revision, set_leased};
+
+/// Returns all keys with their values.
+async fn contents(client: &Client) -> Vec<String> {
+    let pairs = client.get_prefix("").await.unwrap();
+    Vec::from_iter(pairs.iter().map(|pair| format!("{:?}={:?}", pair.key, pair.value)))
+}
+
+/// Returns the command that a prune has printed.
+fn undo_command(ran: &Ran) -> &str {
+    ran.stderr.lines().find_map(|line| Some(line.split_once(", run: ")?.1)).expect(&ran.stderr)
+}
+
+#[tokio::test]
+async fn a_large_push_is_one_revision_or_needs_split() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    (0..900).for_each(|number| desk.write(&format!("first/a{number}"), "1"));
+    (0..200).for_each(|number| desk.write(&format!("second/b{number}"), "2"));
+
+    let before = revision(&client).await;
+    assert_eq!(desk.run("push first app --dry-run").await.ok().lines().count(), 900);
+    assert_eq!(desk.run("push first app").await.ok().lines().count(), 900);
+    for line in ["push second app --prune", "push second app --prune --dry-run"] {
+        desk.run(line).await.says(FAILED, "give --split");
+    }
+    assert_eq!(revision(&client).await, before + 1);
+
+    let mut watch = client.watch_prefix("app/").await.unwrap();
+    let pushed = desk.run("push second app --prune --split").await;
+    let mut events = Vec::new();
+    while events.len() < 1100 {
+        events.extend(watch.next().await.unwrap());
+    }
+    assert_eq!(events.iter().position(|event| event.is_delete()), Some(200));
+
+    pushed.says(0, "and any other write below the prefix");
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    desk.run("push first app --prune").await.says(0, "nothing to change");
+}
+
+#[tokio::test]
+async fn the_printed_undo_keeps_to_low_limits_as_its_push_does() {
+    let mut cluster = Cluster::empty();
+    cluster.settings = "max-txn-ops: 8\nmax-request-bytes: 2000\n".to_owned();
+    let cluster = cluster.grow(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    (0..40).for_each(|number| desk.write(&format!("first/{number}"), "1".repeat(20 * number)));
+    desk.write("second/a", "2");
+    desk.run("push first app --split").await.ok();
+
+    let before = contents(&client).await;
+    let pushed = desk.run("push second app --prune --split").await;
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    assert_eq!(contents(&client).await, before);
+}
+
+#[tokio::test]
+async fn a_prune_beyond_its_bound_is_refused_before_any_write() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    for key in ["app/a", "app/b", "app/.kept"] {
+        client.set(key, "1").await.unwrap();
+    }
+    set_leased(&client, "app/lock").await;
+    desk.write("in/new", "1");
+
+    let before = revision(&client).await;
+    for options in ["0", "1", "1 --dry-run", "1 --split"] {
+        let ran = desk.run(&format!("push in app --prune --max-delete {options}")).await;
+        ran.says(FAILED, "would delete 2 keys, such as app/a");
+        assert_eq!(ran.stdout, "");
+    }
+    assert_eq!(revision(&client).await, before);
+
+    // Only a push that has deleted keys prints an undo.
+    for (options, lines, has_undo) in [
+        ("2 --prune --dry-run", 3, false),
+        ("0", 1, false),
+        ("2 --prune", 2, true),
+        ("0 --prune", 0, false),
+    ] {
+        let ran = desk.run(&format!("push in app --max-delete {options}")).await;
+        assert_eq!(ran.stderr.contains("mokv undo"), has_undo, "{ran:?}");
+        assert_eq!(ran.ok().lines().count(), lines);
+    }
+}
+
+#[tokio::test]
+async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() {
+    let (cluster, addr) = auth::start(1, "").await;
+    auth::enable(&addr).await;
+    let (desk, password) = (Desk::new(&cluster), auth::PASSWORD);
+    let root = cluster.client().with_credentials(mokv_client::Credentials::new("root", password));
+    desk.write("in/changed", "new");
+    desk.write("in/created", "new");
+    desk.write("the password", password);
+
+    let (variable, flag) =
+        (format!("MOKV_USER=alice:{password}"), format!("--user=alice:{password}"));
+    let typed = format!("MOKV_PASSWORD={password}");
+    for (prefix, [before_push, options, before_undo]) in [
+        ("app/it's $HOME `id` \\!*", ["", "--user alice --password-file 'the password'", ""]),
+        ("app/\n\x1b'ö", [&*variable, "", &*variable]),
+        ("app/plain", ["", &*flag, &*typed]),
+    ] {
+        for name in ["changed", "deleted"] {
+            root.set(format!("{prefix}/{name}"), "old").await.unwrap();
+        }
+        let before = contents(&root).await;
+
+        let mut push = desk.shell(&format!("{before_push} mokv push in \"$P\" --prune {options}"));
+        let pushed = cli::run(push.env("P", prefix), b"").await;
+        assert!(!pushed.stderr.contains(password) && !pushed.stderr.contains('\x1b'), "{pushed:?}");
+        assert_ne!(contents(&root).await, before);
+
+        let undo = undo_command(&pushed);
+        desk.run_shell(&format!("cd /; unset MOKV_ENDPOINTS; echo y | {before_undo} {undo}"))
+            .await
+            .ok();
+        assert_eq!(contents(&root).await, before);
+    }
+}
+
+/// Passes on the bytes of a connection. The first request with `lost` is applied, but gets no answer.
+async fn relay(mut near: TcpStream, addr: String, direct: Client, has_lost: Arc<AtomicBool>) {
+    let Ok(mut far) = TcpStream::connect(addr).await else { return };
+    let ((mut requests, mut to_near), (mut answers, mut to_far)) = (near.split(), far.split());
+    let mut bytes = vec![0; 1 << 16];
+
+    let forward = async {
+        loop {
+            let count = requests.read(&mut bytes).await.ok().filter(|count| *count > 0)?;
+            to_far.write_all(&bytes[..count]).await.ok()?;
+            let is_marked = bytes[..count].windows(4).any(|part| part == b"lost");
+            if is_marked && !has_lost.swap(true, Ordering::Relaxed) {
+                return Some(());
+            }
+        }
+    };
+    tokio::select! {
+        _ = tokio::io::copy(&mut answers, &mut to_near) => {}
+        Some(()) = forward => {
+            while direct.get("app/new").await.is_err() {}
+            direct.set("other", "1").await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_printed_undo_covers_a_prune_whose_answer_was_lost() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoints = listener.local_addr().unwrap().to_string();
+    let mut cluster = Cluster::empty();
+    cluster.settings = format!("advertise-rpc-addr: {endpoints}\n");
+    cluster.options.discover = false;
+    let cluster = cluster.grow(1).await;
+
+    let (desk, client) = (Desk { endpoints, ..Desk::new(&cluster) }, cluster.client());
+    client.set("app/old", "1").await.unwrap();
+    desk.write("in/new", "lost");
+
+    let (addr, direct, has_lost) =
+        (cluster.nodes[0].rpc_addr.clone(), client.clone(), Arc::default());
+    tokio::spawn(async move {
+        while let Ok((near, _)) = listener.accept().await {
+            tokio::spawn(relay(near, addr.clone(), direct.clone(), Arc::clone(&has_lost)));
+        }
+    });
+
+    let pushed = desk.run("push in app --prune --max-delete 1").await;
+    pushed.says(0, "and any other write below the prefix");
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    assert_eq!(contents(&client).await, [r#"b"app/old"=b"1""#, r#"b"other"=b"1""#]);
+}
