@@ -159,3 +159,34 @@ async fn a_running_member_follows_its_name_to_other_addresses() {
     network.until_listening(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "[fd00::2]"]).await;
     network.run("\"$0\" set key value --endpoints 10.0.0.3:8400 --timeout 30s");
 }
+
+#[tokio::test]
+async fn a_retired_machine_stays_down_while_its_replacement_runs_under_the_same_host_name() {
+    skip::unless!(own_network());
+    let machine = Machine::new();
+    let network = Network::new(&machine).await;
+    network.run("for last in 1 2 3 4; do ip address add 10.0.0.$last dev lo; done");
+    network.set_names("10.0.0.1 n1\n10.0.0.2 n2\n10.0.0.3 n3\n");
+    let serve = |name: &str, last: u8| {
+        network.serve(&format!(
+            "--node-name {name} --bind-addr {name}:8401 --listen-ip 10.0.0.{last} --data-dir data{last} \
+             --bootstrap-expect 3 --start-join-addrs n1:8401,n2:8401,n3:8401"
+        ))
+    };
+    let (_others, mut retired) = ([serve("n1", 1), serve("n2", 2)], serve("n3", 3));
+    until_ready(&retired).await;
+    retired.kill();
+
+    network.set_names("10.0.0.1 n1\n10.0.0.2 n2\n10.0.0.3 n3\n10.0.0.4 n3\n");
+    let replacement = serve("n3", 4);
+    until_ready(&replacement).await;
+    poll::until("the replacement has taken its place", 2 * READY_LIMIT, async || {
+        let servers = network.run("\"$0\" servers --endpoints 10.0.0.4:8400 || true");
+        ensure(servers.lines().count() == 4 && !servers.contains("learner"), servers)
+    })
+    .await;
+
+    let mut retired = serve("n3", 3);
+    let status = poll::until_exit(&mut retired, 2 * READY_LIMIT).await;
+    assert!(status.success(), "{}", retired.output());
+}

@@ -17,7 +17,8 @@
 //!
 //! A machine that boots without its volume starts an empty server, which replaces the member. When the volume is back, so
 //! is the removed server. It has the address of its replacement, which therefore cannot run. So this server exits with a
-//! failure, and its supervisor starts a third one, which takes that place.
+//! failure, and its supervisor starts a third one, which takes that place. But one host name may lead to two machines.
+//! If the replacement goes on answering beside the removed server, that one is a retired machine, and stops as usual.
 //!
 //! A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:
@@ -34,7 +35,7 @@ use std::collections::BTreeMap;
 
 use super::admission::{Cause, LeaveError, Request, admit};
 use super::scope::{Effect, Scope};
-use super::view::{LeaveRequest, follows};
+use super::view::{LeaveRequest, contact_ms, follows};
 use crate::gossip::{Gossip, State};
 use crate::raft::{Fitness, Raft, Rank, TransferError};
 use crate::replica::action::{Action, AfterRemoval, Ending, Event};
@@ -61,6 +62,8 @@ pub(crate) struct Departures {
     leaving: BTreeMap<NodeId, LeaveRequest>,
     /// As the leader: the next time to notify removed servers.
     notify_at_ms: u64,
+    /// As the leader: the removed servers that seem to run beside their heirs, each since this time.
+    beside_heir: BTreeMap<NodeId, u64>,
     /// As a displaced server: the next time to ask whether it was removed.
     ask_at_ms: u64,
     /// A member has answered that this displaced server was removed.
@@ -89,7 +92,7 @@ pub(super) enum Removal {
     Expelled,
     /// For its silence alone.
     TimedOut,
-    /// In any way, but a later server has had its name and its address, and was not removed on purpose.
+    /// In any way, but a later server has had its name and its address, does not run, and was not removed on purpose.
     Replaced,
 }
 
@@ -98,7 +101,8 @@ impl Removal {
         let knows_replacement = id == cx.id() || cx.peers.knows(id, Capability::Replacement);
         if cx.applied.roster.has_timed_out(id) && !has_namesake(id, cx) {
             Removal::TimedOut
-        } else if knows_replacement && has_heir_in_place(id, cx) {
+        } else if knows_replacement && heir_in_place(id, cx).is_some_and(|heir| !answers(heir, cx))
+        {
             Removal::Replaced
         } else if cx.applied.roster.expelled.contains(&id.0) {
             Removal::Expelled
@@ -317,7 +321,9 @@ impl Departures {
     /// Notifies living servers that they were removed, if this server leads. No other server
     /// contacts one that crashed before it learned of its removal.
     pub(super) fn notify_removed<R>(&mut self, cx: &mut Scope<'_, R>) {
-        if !cx.is_leader() || cx.now_ms < self.notify_at_ms {
+        if !cx.is_leader() {
+            return self.beside_heir.clear();
+        } else if cx.now_ms < self.notify_at_ms {
             return;
         }
         self.notify_at_ms = cx.now_ms + NOTIFY_REMOVED_INTERVAL_MS;
@@ -326,7 +332,18 @@ impl Departures {
         let removed = living
             .map(|server| server.id)
             .filter(|id| cx.applied.has_removed(*id) || is_replaced(*id, cx));
+        let earlier = std::mem::take(&mut self.beside_heir);
         for id in Vec::from_iter(removed) {
+            // After a quick restart, the heir seems alive for a moment. Only a later answer shows that it runs.
+            let seems_alive = |heir: &NodeId| is_alive(*heir, cx.gossip, cx.raft, cx.now_ms);
+            if let Some(heir) = heir_in_place(id, cx).filter(seems_alive) {
+                let since_ms = earlier.get(&id).copied().unwrap_or(cx.now_ms);
+                self.beside_heir.insert(id, since_ms);
+                let sure_ms = since_ms + contact_ms(cx.raft.timing()) + NOTIFY_REMOVED_INTERVAL_MS;
+                if cx.now_ms < sure_ms || !answers(heir, cx) {
+                    continue;
+                }
+            }
             send_removal_notice(id, cx);
         }
     }
@@ -449,22 +466,28 @@ fn has_namesake<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
     })
 }
 
-/// Returns whether the last server with the name of a removed one has had its address too, and is still a member or was
+/// Returns the last server with the name of a removed one, if it has had its address too, and is still a member or was
 /// removed for its silence. The log keeps no name of a removed member, so that is known only until gossip forgets it.
-fn has_heir_in_place<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
-    let Some(server) = cx.gossip.member(id) else { return false };
+fn heir_in_place<R>(id: NodeId, cx: &Scope<'_, R>) -> Option<NodeId> {
+    let server = cx.gossip.member(id)?;
     let configuration = cx.raft.configuration();
     if has_namesake(id, cx) {
-        return configuration.members.iter().any(|(other, member)| {
-            member.name == server.name && !configuration.has_elsewhere(*other, &server.peer_addr)
-        });
+        let namesakes = configuration.members.iter().filter(|(_, it)| it.name == server.name);
+        let mut ids = namesakes.map(|(other, _)| *other);
+        return ids.find(|other| !configuration.has_elsewhere(*other, &server.peer_addr));
     }
 
     let removed = configuration.removed.iter().rev().filter_map(|id| cx.gossip.member(*id));
     let mut later = removed.take_while(|other| other.id != id);
-    later.find(|other| other.name == server.name).is_some_and(|heir| {
-        heir.peer_addr == server.peer_addr && configuration.roster.has_timed_out(heir.id)
-    })
+    let heir = later.find(|other| other.name == server.name)?;
+    (heir.peer_addr == server.peer_addr && configuration.roster.has_timed_out(heir.id))
+        .then_some(heir.id)
+}
+
+/// Returns whether a member is this server, or has lately answered it as its leader.
+fn answers<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
+    let has_answered = |peer| follows(peer, cx.raft.timing(), cx.now_ms);
+    id == cx.id() || cx.raft.status().progress.get(&id).is_some_and(has_answered)
 }
 
 /// Returns whether a server has started again by itself, and another has taken its name meanwhile.
@@ -478,7 +501,7 @@ fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
 fn send_removal_notice<R>(to: NodeId, cx: &mut Scope<'_, R>) {
     // A plain notice would stop a server for good that is to return. The notice is repeated.
     let removal = Removal::of(to, cx);
-    if (removal == Removal::TimedOut || has_heir_in_place(to, cx))
+    if (removal == Removal::TimedOut || heir_in_place(to, cx).is_some())
         && !cx.peers.has_named_release(to)
     {
         return;

@@ -287,6 +287,6 @@ pub(crate) fn follows(follower: &PeerStatus, timing: &Timing, now_ms: u64) -> bo
     follower.match_index > Index(0) && now_ms < follower.last_contact_ms + contact_ms(timing)
 }
 
-fn contact_ms(timing: &Timing) -> u64 {
+pub(super) fn contact_ms(timing: &Timing) -> u64 {
     CONTACT_TIMEOUTS * timing.election_ms()
 }
