@@ -153,6 +153,15 @@ async fn a_start_refuses_only_what_would_end_the_server_later() {
 
     set_mode(&dir.join("log-end"), 0o000);
     until_ready(&start_without_privileges(node)).await;
+
+    fs::remove_file(dir.join("log-end")).unwrap();
+    symlink("missing/file", dir.join("log-end")).unwrap();
+    let server = start_without_privileges(node);
+    until_ready(&server).await;
+    poll::until("the link is replaced", READY_LIMIT, async || {
+        ensure(dir.join("log-end").is_file(), server.output())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
 use super::std_disk::{
-    StdDisk, classify_read, consume_range, is_durable, is_refusal, open_to_write,
+    StdDisk, classify_read, consume_range, is_durable, is_refusal, is_unusable, open_to_write,
 };
 use crate::replica::DiskUse;
 use crate::runtime;
@@ -208,8 +208,8 @@ impl DataDir {
         self.forget(&[file]);
         let open = async || runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
         let made = match open().await {
-            // An earlier file of this name may be another user's.
-            Err(error) if is_refusal(&error) && self.remove(file).await.is_ok() => open().await,
+            // An earlier file of this name may be another user's, or a link that leads nowhere.
+            Err(error) if is_unusable(&error) && self.remove(file).await.is_ok() => open().await,
             made => made,
         };
         let made = made.map_err(failed("create", &path))?;

@@ -45,13 +45,8 @@ impl StdDisk {
         let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|it| FileName::parse(it)));
         for name in names {
             let file = match open_to_write(&self.path(name)) {
-                // The server replaces such a file, removes it, or only reads it. A link may lead nowhere.
-                Err(error)
-                    if (is_refusal(&error) || error.kind() == io::ErrorKind::NotFound)
-                        && !is_durable(&name) =>
-                {
-                    continue;
-                }
+                // The server replaces such a file, removes it, or only reads it.
+                Err(error) if is_unusable(&error) && !is_durable(&name) => continue,
                 Err(error) => return Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
                 Ok(file) => file,
             };
@@ -115,6 +110,11 @@ pub(crate) fn is_writable(path: &Path) -> bool {
 /// Returns whether an error follows from the owner, the mode or the type of a file, and so from no fault of the disk.
 pub(super) fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
+}
+
+/// Returns the same, or whether the file is a link that leads nowhere.
+pub(super) fn is_unusable(error: &io::Error) -> bool {
+    is_refusal(error) || error.kind() == io::ErrorKind::NotFound
 }
 
 /// Returns whether a [`runtime::File`](crate::runtime::File), or one of its writes, has its lock on `file`.
