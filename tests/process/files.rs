@@ -256,6 +256,7 @@ async fn the_files_get_the_group_of_the_directory_that_they_replace() {
         ("mokv set app/a/second 1", 1234),
         ("rm etc/out; install -d etc/out", 0),
         ("rm etc/out; install -d -g 1235 etc/out", 1235),
+        ("chgrp -R 0 etc/out/; mokv set app/a/second 2", 0),
         ("install -d -g 1236 etc/out", 1236),
     ] {
         let ran = desk.run_shell(&format!("{preparation}; mokv pull app etc/out --mode 640")).await;
@@ -271,11 +272,19 @@ async fn the_files_get_the_group_of_the_directory_that_they_replace() {
     assert_group(1236);
     pull.kill();
 
+    // If nobody has chosen a group, the files have that of the process.
+    let pull = "mokv pull app own --mode 640";
+    let script =
+        format!("{pull}; mokv set app/a/first 3; setpriv --regid 1237 --clear-groups {pull}");
+    desk.run_shell(&script).await.ok();
+    assert_eq!(desk.path("own/a/first").metadata().unwrap().gid(), 1237);
+
     // Without the first capability, `chown` fails. Without the second, `chmod` drops a bit in silence.
     for capability in ["chown", "fsetid"] {
         fs::create_dir(desk.path(capability)).unwrap();
         chown(desk.path(capability), None, Some(1234)).unwrap();
-        let pull = format!("setpriv --bounding-set=-{capability} mokv pull app {capability}");
+        let pull =
+            format!("setpriv --bounding-set=-{capability} mokv pull app {capability} --mode 640");
         desk.run_shell(&pull).await.says(0, "cannot get the directory's group 1234");
         desk.run_shell(&pull).await.says(0, "up to date");
     }

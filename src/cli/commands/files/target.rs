@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::SYS_fchownat;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
-use rustix::process::{getegid, geteuid};
+use rustix::process::geteuid;
 
 use super::paths::{Files, about, check_path, folders, is_folder, shown};
 use crate::cli::exit::{CliError, tell};
@@ -106,7 +106,7 @@ impl Target {
 
         // After a failure, this frees the space of the incomplete state.
         switched.inspect_err(|_| self.clean())?;
-        if let Some(group) = group {
+        if let Some(group) = group.filter(|_| self.file_mode & 0o070 != 0) {
             self.check_group(group, files);
         }
         Ok(true)
@@ -137,11 +137,13 @@ impl Target {
         number
     }
 
-    /// Returns the group of the directory that the next state replaces: a prepared one, or the present state.
-    /// A service in that group could otherwise read nothing. A state of the user's own group needs no care.
+    /// Returns the group that someone has given to the directory that the next state replaces: a prepared one, or the
+    /// present state. A service in that group could otherwise read nothing.
     fn wanted_group(&self) -> Option<u32> {
-        let group = self.link.metadata().ok()?.gid();
-        (group != getegid().as_raw() || !self.link.is_symlink()).then_some(group)
+        let (link, group) = (self.link.symlink_metadata().ok()?, self.link.metadata().ok()?.gid());
+
+        // A state and its link are both made in the home, so they begin with the same group.
+        (link.is_dir() || link.gid() != group).then_some(group)
     }
 
     /// Makes the home pass a group on to all new files. This fails for a user outside the group, often
