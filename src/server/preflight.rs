@@ -96,7 +96,10 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<OwnHost, String>>) 
 /// The `warnings` about the settings precede that report.
 pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     let mut checks = run(settings);
-    checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
+    // Its advice would be to make the default directory writable, which is in `/tmp`.
+    if !checks.iter().any(data_dir::is_unwritable_default) {
+        checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
+    }
     checks.extend(warnings);
     check_certificates(settings).for_each(|check| refine(&mut checks, check));
     // The log of a running server changes while it is read.

@@ -195,8 +195,7 @@ impl ClientArgs {
             ("key", self.key_file.as_deref().map(absolute)),
             ("tls-server-name", self.tls_server_name.clone().map(OsString::from)),
             ("user", user.map(OsString::from)),
-            // This process has emptied a pipe.
-            ("password-file", password_file.map(absolute).filter(|path| Path::new(path).is_file())),
+            ("password-file", password_file.map(absolute).filter(|path| is_lasting(path.as_ref()))),
         ];
         let quote = |(name, value): (&str, Option<OsString>)| {
             Some(format!("--{name}={}", shell_word(value?.as_encoded_bytes())))
@@ -327,6 +326,11 @@ impl ClientArgs {
             false => error.into(),
         })
     }
+}
+
+/// Returns whether another process can read a file too. This one has emptied a pipe, and its descriptors are its own.
+fn is_lasting(path: &Path) -> bool {
+    path.is_file() && !["/dev/stdin", "/dev/fd", "/proc"].iter().any(|own| path.starts_with(own))
 }
 
 /// Returns a path that names the same file in any working directory.

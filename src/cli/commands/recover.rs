@@ -92,6 +92,7 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
         confirm_blocking("Are the silent members lost for good?")?;
     }
     tell("mokv: restarting the member in a new cluster");
+    tell("mokv: once it has restarted, ending this command no longer cancels the recovery");
     let outcome = session
         .execute(RecoveryOrder { log: plan.log, bump: args.bump_revision })
         .map_err(failed)?;
@@ -102,7 +103,7 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
 fn data_dir(args: &RecoverArgs) -> Result<Option<PathBuf>, CliError> {
     given_data_dir(&args.serve).map_err(|error| match error {
         ConfigError::UnknownKey { .. } => CliError::Usage(format!(
-            "{error}. A config file of etcd follows the word `etcd`: mokv recover [OPTIONS] etcd --config-file=FILE"
+            "{error}\nIf this is a config file of etcd, run: mokv recover [OPTIONS] etcd --config-file=FILE"
         )),
         _ => error.into(),
     })

@@ -16,6 +16,7 @@ pub const KEEP_DATA: &str = "before this server stops, pause all writes and run 
     then set --data-dir to a lasting directory, and restore FILE there (docs/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
+const SET_DATA_DIR: &str = "set data-dir to a lasting directory, such as /var/lib/mokv";
 pub(super) const DISK_SPACE: &str = "disk space";
 /// The free space below which the check warns: some log segments and a small snapshot.
 const COMFORTABLE_BYTES: u64 = 256 << 20;
@@ -36,6 +37,11 @@ pub(super) fn check_inodes(dir: &Path) -> Option<Check> {
     Some(Check::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES))
 }
 
+/// Returns whether a check has found that the default directory cannot be written.
+pub(super) fn is_unwritable_default(check: &Check) -> bool {
+    check.fix.as_deref() == Some(SET_DATA_DIR)
+}
+
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
 fn check_usable(dir: &Path, existing: &Path) -> Check {
     // The packaged unit leaves `/tmp` read-only for this case. The usual advice would put the data there.
@@ -43,11 +49,7 @@ fn check_usable(dir: &Path, existing: &Path) -> Check {
         && let Err(error) = access(existing, Access::WRITE_OK | Access::EXEC_OK)
     {
         let cause = format!("the default, {}, cannot be written: {error}", dir.display());
-        return Check::fail(
-            NAME,
-            cause,
-            "set data-dir to a lasting directory, such as /var/lib/mokv",
-        );
+        return Check::fail(NAME, cause, SET_DATA_DIR);
     }
 
     let home = home_of(dir);

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Three filters sit between the socket and `h2`:
-//! 
+//!
 //! | direction | file | does |
 //! |---|---|---|
 //! | in | `fields.rs`, `resets.rs` | removes `:authority`, and drops DATA that follows its stream's reset |
