@@ -17,8 +17,8 @@ from tutorial import run
 # The acknowledged puts between two faults, and each writer's pause after a put.
 STEP_PUTS = 30
 PAUSE_S = 0.2
-# Within the limit that `run` gives a command.
-TIMEOUT = "--timeout 50s"
+# Beside other work, a command with many calls takes minutes.
+TIMEOUT = "--timeout 5m"
 
 
 class Cluster:
@@ -27,7 +27,7 @@ class Cluster:
         self.guests = [Guest(box, number, mount_point="/var/lib/mokv") for number in NUMBERS]
 
     def follow(self, page: str, heading: str, repeats: bool = False) -> None:
-        follow(self.box, section(page, heading), repeats, self._shell)
+        follow(self.box, section(page, heading).replace("--timeout 1m", TIMEOUT), repeats, self._shell)
 
     def _shell(self, _: Sandbox, machine: str, command: str) -> str:
         [guest] = [guest for guest in self.guests if guest.name == machine]

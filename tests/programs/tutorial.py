@@ -10,7 +10,7 @@ from sandbox import HOST, Failed, Sandbox, flags, sandbox
 
 # The distances of the client ports of `mokv dev` from the first. Peers use the next port, and metrics here the third.
 OFFSETS = [0, 10, 20]
-COMMAND_LIMIT_S = 60
+COMMAND_LIMIT_S = int(os.environ.get("COMMAND_LIMIT_S", "60"))
 # A command, with its here-document, and the lines up to the next command.
 STEP = re.compile(r"^\$ ([^\n]*<<'EOF'\n.*?\nEOF|[^\n]*)\n(.*?)(?=^\$ |^```)", re.DOTALL | re.MULTILINE)
 # What differs between runs: ids, the leader with its term and log positions, and the version.
