@@ -40,7 +40,7 @@ pub struct Recovered<E = Vec<Entry>> {
     pub identity: Identity,
     /// The term and vote.
     pub hard_state: HardState,
-    /// The newest snapshot. [`read_snapshot`](super::read_snapshot) reads its items.
+    /// The newest snapshot. [`read_snapshot`] reads its items.
     pub snapshot: Option<SnapshotMeta>,
     /// The consecutive entries after the snapshot, from its index + 1 on.
     pub entries: E,
