@@ -139,7 +139,13 @@ async fn without_a_data_directory_and_with_a_read_only_tmp_the_start_asks_for_th
     let log = ends_with(1, start(serve.env("TMPDIR", &tmp), &node.log)).await;
 
     let error = log.lines().last().expect("it says why");
-    assert!(error.ends_with("set data-dir to a lasting directory, such as /var/lib/mokv"), "{log}");
+    let advice = "set data-dir to a lasting directory, such as /var/lib/mokv";
+    assert!(error.ends_with(advice), "{log}");
+
+    // Any other advice about that directory would be to make it writable.
+    let mut doctor = command_after(READ_ONLY, &tmp, "doctor", node);
+    let report = ends_with(1, start(doctor.env("TMPDIR", &tmp), &node.log)).await;
+    assert!(report.contains(advice) && !report.contains("disk io"), "{report}");
 }
 
 #[tokio::test]

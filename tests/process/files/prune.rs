@@ -115,6 +115,7 @@ async fn the_printed_undo_works_for_any_prefix_and_user_and_shows_no_password() 
         ("app/it's $HOME `id` \\!*", ["", "--user alice --password-file 'the password'", ""]),
         ("app/\n\x1b'ö", [&*variable, "", &*variable]),
         ("app/plain", ["", &*flag, &*typed]),
+        ("app/stdin", ["", "--user alice --password-file /dev/stdin <'the password'", &*typed]),
     ] {
         for name in ["changed", "deleted"] {
             root.set(format!("{prefix}/{name}"), "old").await.unwrap();
