@@ -90,9 +90,14 @@ def begin_burst(kv: rpc_pb2_grpc.KVStub, limit_s: float | None) -> list[grpc.Fut
 
 def freeze_in_burst(proxy: str) -> None:
     """Runs in a process of its own. It stops without closing its connection, as in a debugger."""
-    puts = begin_burst(rpc_pb2_grpc.KVStub(grpc.insecure_channel(proxy, CHANNEL_OPTIONS)), None)
-    puts[ANSWERED_PUTS].result()
-    print(f"open puts: {sum(not put.done() for put in puts)}", flush=True)
+    kv = rpc_pb2_grpc.KVStub(grpc.insecure_channel(proxy, CHANNEL_OPTIONS))
+    open_puts = 0
+    # On a busy machine, most of a burst can be answered before this process runs again.
+    while open_puts < PUTS / 2:
+        puts = begin_burst(kv, None)
+        puts[ANSWERED_PUTS].result()
+        open_puts = sum(not put.done() for put in puts)
+    print(f"freezes with {open_puts} open puts", flush=True)
     os.kill(os.getpid(), signal.SIGSTOP)
 
 
@@ -101,9 +106,7 @@ def put_beside_frozen_client(box: Sandbox, proxy: str) -> None:
         kv = rpc_pb2_grpc.KVStub(channel)
         until("HAProxy serves", lambda: kv.Put(rpc_pb2.PutRequest(key=b"k"), CALL_LIMIT_S), retried=(grpc.RpcError,))
         box.start("frozen", [sys.executable, "-B", __file__, proxy], PYTHONPATH=os.environ["PYTHONPATH"])
-        open_puts = int(box.until("the client freezes", lambda: box.tail("frozen").partition("open puts:")[2]))
-        if open_puts < PUTS / 2:
-            raise Failed(f"the client froze with only {open_puts} open puts")
+        box.until("the client freezes amid a burst", lambda: "freezes with" in box.tail("frozen"))
 
         for value_bytes in [4_000, VALUE_BYTES] * 10:
             put = kv.Put.future(rpc_pb2.PutRequest(key=b"other", value=bytes(value_bytes)), CALL_LIMIT_S)
