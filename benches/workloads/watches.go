@@ -65,6 +65,15 @@ func ofPrefix(i int) *pb.WatchCreateRequest {
 	return &pb.WatchCreateRequest{Key: []byte(name(i)), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(name(i)))}
 }
 
+// ofPrefixFrom returns requests for the events from a revision on.
+func ofPrefixFrom(revision int64) func(i int) *pb.WatchCreateRequest {
+	return func(i int) *pb.WatchCreateRequest {
+		request := ofPrefix(i)
+		request.StartRevision = revision
+		return request
+	}
+}
+
 func watchOneKey(c *cluster) job {
 	const count = 1_000
 	w := c.openWatches(ctx).create(count, func(int) *pb.WatchCreateRequest { return ofKey(0) })
@@ -91,8 +100,9 @@ func watchPrefixes(c *cluster) job {
 }
 
 func watchDelete(c *cluster) job {
-	c.fill(watchers, watchers, smallValue)
-	w := c.openWatches(ctx).create(watchers, ofPrefix)
+	// Without a revision, a watch at a follower that is behind would also get the last of these puts.
+	start := c.fill(watchers, watchers, smallValue) + 1
+	w := c.openWatches(ctx).create(watchers, ofPrefixFrom(start))
 	return func() int {
 		must(c.all.Delete(ctx, "k/", clientv3.WithPrefix()))
 		return await(&w.events, watchers)
@@ -105,11 +115,7 @@ func resumeWatches(c *cluster) job {
 	c.fill(2*watchers, watchers, smallValue)
 	w := c.openWatches(ctx)
 	return func() int {
-		w.create(watchers, func(i int) *pb.WatchCreateRequest {
-			request := ofPrefix(i)
-			request.StartRevision = start
-			return request
-		})
+		w.create(watchers, ofPrefixFrom(start))
 		await(&w.events, 2*watchers)
 		return watchers
 	}
