@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use mokv_client::Error as ClientError;
 use tracing::Level;
 
+use super::quoting::{printable, quote};
 use crate::server::journal;
 
 /// The exit codes of commands. `--help` documents them, so the numbers must not change.
@@ -56,7 +57,7 @@ pub(crate) enum CliError {
     #[error("{0}; give a --user with the role root, which `mokv user grant-role NAME root` grants")]
     NeedsRoot(ClientError),
     /// The cluster has no member with this name.
-    #[error("the cluster has no member named {0:?}; `mokv servers` lists the members")]
+    #[error("the cluster has no member named {}; `mokv servers` lists the members", quote(.0))]
     NoMember(String),
     /// The cluster has no lease with this id.
     #[error("there is no lease {0:016x}; it may have expired")]
@@ -116,7 +117,7 @@ impl Exit {
             Ok(()) => Exit::Success,
             Err(error) if error.is_closed_pipe() => Exit::Success,
             Err(error) => {
-                tell_at(Level::ERROR, &format!("mokv: {error}"));
+                tell_at(Level::ERROR, &printable(&format!("mokv: {error}")));
                 Exit::from(&error)
             }
         }

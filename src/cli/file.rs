@@ -10,6 +10,7 @@ use rustix::fs::{PROC_SUPER_MAGIC, statfs};
 use tempfile::NamedTempFile;
 
 use super::exit::CliError;
+use super::quoting::shown;
 
 /// The bytes between two flushes of a [`Paced`] file.
 const FLUSH_BYTES: usize = 8 << 20;
@@ -81,10 +82,10 @@ pub(super) fn directory_of(path: &Path) -> &Path {
 
 pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {
     let dir = std::env::temp_dir();
-    io::Error::other(format!("cannot write in {} (TMPDIR): {error}", dir.display()))
+    io::Error::other(format!("cannot write in {} (TMPDIR): {error}", shown(dir)))
 }
 
 /// Returns an error that names a file.
 pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
-    CliError::Failed(format!("{}: {problem}", path.display()))
+    CliError::Failed(format!("{}: {problem}", shown(path)))
 }

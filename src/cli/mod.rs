@@ -29,8 +29,8 @@
 //! ```
 //!
 //! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
-//! the options of a client, `input/` for what people type, `archive/` for archives, `https.rs` for HTTP clients, and `process/` for
-//! signals and children.
+//! the options of a client, `input/` for what people type, `quoting.rs` for that input in messages, `archive/` for
+//! archives, `https.rs` for HTTP clients, and `process/` for signals and children.
 //!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
@@ -48,6 +48,7 @@ mod input;
 mod manual;
 mod output;
 mod process;
+mod quoting;
 
 use std::ffi::OsString;
 

@@ -177,33 +177,9 @@ pub(crate) fn json_value(bytes: &[u8]) -> (Cow<'_, str>, &'static str) {
     }
 }
 
-/// Quotes a word for a command that the user copies to a shell. Characters that are unsafe on a
-/// terminal need `$'...'`, which has the same escapes as [`escape`].
-pub(crate) fn shell_word(word: &[u8]) -> String {
-    let is_printable = |text: &&str| escape_except(word, "\\") == *text;
-    match str::from_utf8(word).ok().filter(is_printable).map(shlex::try_quote) {
-        Some(Ok(quoted)) => quoted.into_owned(),
-        _ => format!("$'{}'", escape(word).replace('\'', "\\'")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_shell_reads_a_quoted_word_back() {
-        let words: [&[u8]; 7] =
-            [b"a/b", b"", b"~ $a `b` !c *", b"'\"\\", "ö".as_bytes(), b"'\\n\n\x1b1", b"\xff"];
-        for word in words {
-            let quoted = shell_word(word);
-            assert!(!quoted.contains(char::is_control), "{quoted:?}");
-
-            let mut shell = std::process::Command::new("bash");
-            let printed = shell.args(["-c", &format!("printf %s {quoted}")]).output().unwrap();
-            assert_eq!(printed.stdout, word, "{quoted}");
-        }
-    }
 
     fn item(value: &'static [u8]) -> Item {
         Item { key: "a\tkey".to_owned(), value: value.into(), revision: 7 }

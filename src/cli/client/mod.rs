@@ -23,7 +23,8 @@ use crate::cli::input::environment::{
     self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Unknown, Value,
 };
 use crate::cli::input::values;
-use crate::cli::output::{Format, escape, shell_word};
+use crate::cli::output::{Format, escape};
+use crate::cli::quoting::Advice;
 use crate::server::LOST_MAJORITY_REMEDY;
 pub(crate) use files::TlsFiles;
 use user::UserArgs;
@@ -180,10 +181,18 @@ impl ClientArgs {
         variables
     }
 
-    /// Returns the flags with which a printed command calls this cluster as this user, quoted for a shell.
-    /// They include the cluster of the variables: the reader's shell may have those of another one.
-    pub(crate) fn flags_for_advice(&self) -> Vec<String> {
-        let endpoints = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
+    /// Begins a printed command that calls this cluster as this user. It has no password. It names the
+    /// cluster of the variables too: the reader's shell may have those of another one.
+    pub(crate) fn advice(&self, verb: &'static str) -> Advice {
+        self.advice_with(verb, (!self.endpoints.is_empty()).then(|| self.endpoints_text()))
+    }
+
+    /// Does the same for a command that must call one member.
+    pub(crate) fn advice_at(&self, verb: &'static str, endpoint: &str) -> Advice {
+        self.advice_with(verb, Some(endpoint.to_owned()))
+    }
+
+    fn advice_with(&self, verb: &'static str, endpoints: Option<String>) -> Advice {
         let timeout = Some(format!("{:?}", self.timeout)).filter(|text| text != DEFAULT_TIMEOUT);
         let (user, password_file) = self.user.for_advice();
 
@@ -197,10 +206,10 @@ impl ClientArgs {
             ("user", user.map(OsString::from)),
             ("password-file", password_file.map(absolute).filter(|path| is_lasting(path.as_ref()))),
         ];
-        let quote = |(name, value): (&str, Option<OsString>)| {
-            Some(format!("--{name}={}", shell_word(value?.as_encoded_bytes())))
-        };
-        flags.into_iter().filter_map(quote).collect()
+        let given = flags.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        given
+            .fold(Advice::local(verb), |advice, (name, value)| advice.option(name, value))
+            .selecting_cluster()
     }
 
     /// Returns whether an endless output is JSON. Refuses a table, which needs all rows first.

@@ -149,7 +149,8 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
             signals.next().await;
             "interrupted again".to_owned()
         };
-        let left = |why| format!("{why}; remove the keys with `mokv delete --prefix {prefix:?}`");
+        let removal = args.client.advice("delete").flag("prefix").operand(&prefix);
+        let left = |why| format!("{why}; remove the keys with `{removal}`");
         let (measured, removed) = tokio::select! {
             results = async { (run.measure().await, remove(&run.client, &prefix).await) } => results,
             why = interrupted => return Err(CliError::Failed(left(why))),

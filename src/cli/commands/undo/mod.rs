@@ -25,7 +25,7 @@ use crate::backup::undo::{Action, Before, Mistake, Policy, Step};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::confirm;
-use crate::cli::output::{Format, Printer, escape, shell_word};
+use crate::cli::output::{Format, Printer, escape};
 pub(crate) use args::UndoArgs;
 
 /// The most keys with one action that a terminal shows before the question.
@@ -175,8 +175,16 @@ async fn ended(client: &Client, leases: BTreeSet<i64>) -> Result<BTreeSet<i64>, 
 
 /// Returns the command that undoes a mistake. Without the prefix, it would need the permission to read all keys.
 pub(super) fn command(mistake: Mistake, prefix: &str, client: &ClientArgs) -> String {
-    let start = format!("mokv undo {} --prefix={}", flags(mistake), shell_word(prefix.as_bytes()));
-    [vec![start], client.flags_for_advice()].concat().join(" ")
+    let Mistake { base, until, timeline } = mistake;
+    let mut undo = match until {
+        Some(until) if until == base + 1 => client.advice("undo").number("revision", until),
+        Some(until) => client.advice("undo").number("to", base).number("until", until),
+        None => client.advice("undo").number("to", base),
+    };
+    if let Some(timeline) = timeline {
+        undo = undo.number("timeline", timeline);
+    }
+    undo.option("prefix", prefix).to_string()
 }
 
 /// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.

@@ -1,0 +1,242 @@
+//! Puts the user's input into messages, and into the commands that messages advise.
+//!
+//! ```text
+//!   quote(key)                    "a\x1b[2J"             a value within a sentence
+//!   shown(path)                   dir/a\x1b[2J           a path, or the error of a library
+//!   client.advice("delete")...    mokv delete 'a b' --endpoints=b:8400
+//! ```
+//!
+//! An input may be megabytes long and have any bytes, so the first two escape it and cut it. A
+//! command is never cut: a shorter prefix would select other keys.
+
+use std::borrow::Cow;
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use crate::escape::{escape, escape_except};
+
+/// The most bytes of an input that a message shows.
+const MAX_INPUT_BYTES: usize = 256;
+/// The most bytes of a line of an error, if it has no command.
+const MAX_LINE_BYTES: usize = 1500;
+
+/// Text, bytes or a path.
+pub(crate) trait Input {
+    fn as_input(&self) -> &[u8];
+}
+
+macro_rules! inputs {
+    ($($kind:ty),+ => |$it:ident| $bytes:expr) => {
+        $(impl Input for $kind {
+            fn as_input(&self) -> &[u8] {
+                let $it = self;
+                $bytes
+            }
+        })+
+    };
+}
+
+inputs!([u8], Vec<u8>, Bytes => |bytes| bytes);
+inputs!(str, String, Cow<'_, str> => |text| text.as_bytes());
+inputs!(OsStr, OsString, Path, PathBuf => |name| OsStr::new(name).as_encoded_bytes());
+
+impl<T: Input + ?Sized> Input for &T {
+    fn as_input(&self) -> &[u8] {
+        (**self).as_input()
+    }
+}
+
+/// Returns an input for a message: [escaped](escape), and without its middle if it is long.
+pub(crate) fn shown(input: impl Input) -> String {
+    shortened(input.as_input(), MAX_INPUT_BYTES, "")
+}
+
+/// Does the same, and adds double quotes.
+pub(crate) fn quote(input: impl Input) -> String {
+    format!("\"{}\"", shown(input).replace('"', "\\\""))
+}
+
+/// Returns an error with short lines and without controls. It may have text of a server or a library, which
+/// quote their input in ways of their own.
+pub(crate) fn printable(error: &str) -> String {
+    let lines = error.split('\n').map(|line| {
+        let limit = if line.contains("`mokv ") { usize::MAX } else { MAX_LINE_BYTES };
+        shortened(line.as_bytes(), limit, "\t\\")
+    });
+    Vec::from_iter(lines).join("\n")
+}
+
+/// Keeps the start and the end: a path ends with its file, and an error with its remedy.
+fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
+    if bytes.len() <= limit {
+        return escape_except(bytes, kept).into_owned();
+    }
+    // A character of UTF-8 has at most three bytes after its first.
+    let boundary = |at: usize| (at - 3..=at).rfind(|at| bytes[*at] & 0xc0 != 0x80).unwrap_or(at);
+    let (cut, resumed) = (boundary(limit / 2), boundary(bytes.len() - limit / 4));
+
+    let [start, end] = [&bytes[..cut], &bytes[resumed..]].map(|part| escape_except(part, kept));
+    format!("{start}[... {} bytes ...]{end}", resumed - cut)
+}
+
+/// A command of mökv that the user can paste into a shell. Messages print it between backticks.
+///
+/// A command that calls a cluster begins with `ClientArgs::advice`. Otherwise it would act on the cluster
+/// of the reader's variables.
+#[derive(Clone, Debug)]
+#[must_use]
+pub(crate) struct Advice {
+    verb: &'static str,
+    words: Vec<Word>,
+    /// The options that select the cluster and the user.
+    cluster: Vec<Word>,
+}
+
+/// A quoted argument.
+#[derive(Clone, Debug)]
+enum Word {
+    Flag(String),
+    Operand { text: String, resembles_flag: bool },
+}
+
+impl Advice {
+    /// Begins a command that calls no cluster. `verb` may have several words, as in `archive prune`.
+    pub(crate) fn local(verb: &'static str) -> Advice {
+        Advice { verb, words: Vec::new(), cluster: Vec::new() }
+    }
+
+    /// Adds a key, a path or a name.
+    pub(crate) fn operand(mut self, operand: impl Input) -> Advice {
+        let bytes = operand.as_input();
+        // A typographic dash before the name of a flag is refused, except after `--`.
+        let resembles_flag = matches!(bytes, [b'-', _, ..] | [0x80..=0xff, ..]);
+        self.words.push(Word::Operand { text: shell_word(bytes), resembles_flag });
+        self
+    }
+
+    /// Adds `--name`.
+    pub(crate) fn flag(mut self, name: &'static str) -> Advice {
+        self.words.push(Word::Flag(format!("--{name}")));
+        self
+    }
+
+    /// Adds `--name` if `is_set`.
+    pub(crate) fn flag_if(self, is_set: bool, name: &'static str) -> Advice {
+        if is_set { self.flag(name) } else { self }
+    }
+
+    /// Adds `--name=VALUE`.
+    pub(crate) fn option(mut self, name: &'static str, value: impl Input) -> Advice {
+        self.words.push(Word::Flag(format!("--{name}={}", shell_word(value.as_input()))));
+        self
+    }
+
+    /// Adds `--name NUMBER`.
+    pub(crate) fn number(mut self, name: &'static str, number: impl Into<u64>) -> Advice {
+        self.words.push(Word::Flag(format!("--{name} {}", number.into())));
+        self
+    }
+
+    /// Moves the options so far to the end of the command, where they disturb the reader least.
+    pub(super) fn selecting_cluster(mut self) -> Advice {
+        self.cluster.append(&mut self.words);
+        self
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let needs_dashes = self
+            .words
+            .iter()
+            .any(|word| matches!(word, Word::Operand { resembles_flag: true, .. }));
+
+        write!(f, "mokv {}", self.verb)?;
+        let mut after_dashes = Vec::new();
+        for word in self.words.iter().chain(&self.cluster) {
+            match word {
+                Word::Operand { text, .. } if needs_dashes => after_dashes.push(text.as_str()),
+                Word::Operand { text, .. } | Word::Flag(text) => write!(f, " {text}")?,
+            }
+        }
+        if needs_dashes { write!(f, " -- {}", after_dashes.join(" ")) } else { Ok(()) }
+    }
+}
+
+/// Quotes a word for a shell. Characters that are unsafe on a terminal need `$'...'`, which has the same
+/// escapes as [`escape`].
+pub(crate) fn shell_word(word: &[u8]) -> String {
+    let is_printable = |text: &&str| escape_except(word, "\\") == *text;
+    match str::from_utf8(word).ok().filter(is_printable).map(shlex::try_quote) {
+        Some(Ok(quoted)) => quoted.into_owned(),
+        // A shell without `$'...'` would end the word at `\'`, and run the rest.
+        _ => format!("$'{}'", escape(word).replace('\'', "\\x27")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_back() {
+        let words: [&[u8]; 8] = [
+            b"a/b",
+            b"",
+            b"~ $a `b` !c *",
+            b"'\"\\",
+            "ö".as_bytes(),
+            b"'\\n\n\x1b1",
+            b"\n'a",
+            b"\xff",
+        ];
+        for word in words {
+            let quoted = shell_word(word);
+            assert!(!quoted.contains(char::is_control), "{quoted:?}");
+
+            let mut shell = std::process::Command::new("bash");
+            let printed = shell.args(["-c", &format!("printf %s {quoted}")]).output().unwrap();
+            assert_eq!(printed.stdout, word, "{quoted}");
+        }
+    }
+
+    #[test]
+    fn a_command_ends_with_its_cluster_and_takes_no_key_for_a_flag() {
+        let start = || Advice::local("delete").option("endpoints", "b:1").selecting_cluster();
+        assert_eq!(
+            start().flag("prefix").operand("$(a)/").number("limit", 7u32).to_string(),
+            "mokv delete --prefix '$(a)/' --limit 7 --endpoints=b:1"
+        );
+        assert_eq!(
+            start().operand("a").operand("--all").flag_if(true, "yes").to_string(),
+            "mokv delete --yes --endpoints=b:1 -- a --all"
+        );
+        assert_eq!(Advice::local("import").operand("-").to_string(), "mokv import -");
+    }
+
+    #[test]
+    fn an_input_is_escaped_and_bounded() {
+        assert_eq!(quote("a \"b\"\x1b[2J"), r#""a \"b\"\x1b[2J""#);
+        assert_eq!(shown(Path::new("dir/a\nb")), r"dir/a\nb");
+
+        let long = shown(format!("a{}z", "ö".repeat(1 << 20)));
+        assert!(long.len() < MAX_INPUT_BYTES && !long.contains('\\'), "{long}");
+        assert!(long.starts_with("aö") && long.ends_with("öz"), "{long}");
+        assert!(shown(vec![0x80; 1 << 20]).len() < 4 * MAX_INPUT_BYTES);
+    }
+
+    #[test]
+    fn an_error_is_escaped_and_bounded_but_its_command_is_whole() {
+        assert_eq!(printable("a\\x1b\x1b\n\tb"), "a\\x1b\\x1b\n\tb");
+
+        let long = "x ".repeat(1 << 20);
+        let error = printable(&format!("{long}; the remedy"));
+        assert!(error.len() < MAX_LINE_BYTES && error.ends_with("; the remedy"));
+
+        let advice = format!("run `{}`", Advice::local("delete").operand(&long));
+        assert_eq!(printable(&advice), advice);
+    }
+}
