@@ -1,5 +1,4 @@
 # One server, for clients on this machine. `mokv serve --help` lists all settings.
-# Keep `data-dir`: the default is in /tmp, where mokv.service cannot write.
 data-dir: /var/lib/mokv
 bootstrap: true
 # A copy of the directory at another address leaves the members alone.

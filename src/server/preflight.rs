@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-pub use data_dir::KEEP_DATA;
+pub use data_dir::check_data_dir_is_set;
 pub use data_format::known_formats;
 pub use file_access::{OtherFiles, check_file_access};
 pub(super) use restart::check_restart;
@@ -81,10 +81,14 @@ pub fn run(settings: &Settings) -> Vec<Check> {
 pub(super) fn run_at(settings: &Settings, own: Option<Result<OwnHost, String>>) -> Vec<Check> {
     let mut checks = check_io(settings);
     checks.push(network::check_address(settings, own.as_ref()));
-    checks.extend(data_dir::check(&settings.data_dir));
-    checks.extend(data_dir::check_inodes(&settings.data_dir));
-    checks.extend(life_cycle::check_for_etcd(settings));
-    checks.extend(life_cycle::check_for_other_data(settings));
+    if let Some(unset) = check_data_dir_is_set(settings) {
+        checks.push(unset);
+    } else {
+        checks.extend(data_dir::check(&settings.data_dir));
+        checks.extend(data_dir::check_inodes(&settings.data_dir));
+        checks.extend(life_cycle::check_for_etcd(settings));
+        checks.extend(life_cycle::check_for_other_data(settings));
+    }
     checks.extend(check_keys(settings));
     if let Ok(own) = own.transpose() {
         checks.extend(network::check_all_ports(&settings.network, own.as_ref()));
@@ -96,12 +100,15 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<OwnHost, String>>) 
 /// The `warnings` about the settings precede that report.
 pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
     let mut checks = run(settings);
-    // Its advice would be to make the default directory writable, which is in `/tmp`.
-    if !checks.iter().any(data_dir::is_unwritable_default) {
+    if settings.has_data_dir() {
         checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
     }
     checks.extend(warnings);
     check_certificates(settings).for_each(|check| refine(&mut checks, check));
+    if !settings.has_data_dir() {
+        return checks;
+    }
+
     // The log of a running server changes while it is read.
     let start =
         lock_to_read(&settings.data_dir).ok().and_then(|_lock| Start::decide(settings, None).ok());

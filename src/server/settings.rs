@@ -45,6 +45,7 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The directory of the log, the snapshots and the identity. Only one server may use it.
+    /// It is empty until it is set, and a server does not start without it.
     pub data_dir: PathBuf,
     /// The directory in which `etcdutl` may have restored a log. Only etcd's flags change it.
     pub etcd_wal_dir: Option<PathBuf>,
@@ -120,7 +121,7 @@ pub struct SettingsError {
 impl Default for Settings {
     fn default() -> Self {
         Settings {
-            data_dir: std::env::temp_dir().join("mokv"),
+            data_dir: PathBuf::new(),
             etcd_wal_dir: None,
             bind_addr: "127.0.0.1:8401".to_owned(),
             host_whitelist: Vec::new(),
@@ -180,12 +181,17 @@ impl Settings {
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
     }
 
+    /// Returns whether a data directory is set. An empty path would name the working directory.
+    pub(super) fn has_data_dir(&self) -> bool {
+        !self.data_dir.as_os_str().is_empty()
+    }
+
     /// Returns whether the server has an audit log.
     pub(super) fn audits(&self) -> bool {
         !self.audit_log.as_os_str().is_empty()
     }
 
-    /// Checks everything that can be checked without system calls.
+    /// Checks the values, as far as that needs no system calls. [`preflight`](super::preflight) checks the rest.
     ///
     /// # Errors
     /// Returns the first invalid setting.
@@ -194,9 +200,7 @@ impl Settings {
         let expected = member.bootstrap_expect;
         // The server fills in port 0 once it has chosen one.
         let has_free_port = self.network.client_urls.first().is_some_and(|url| url.ends_with(":0"));
-        let (key, problem) = if self.data_dir.as_os_str().is_empty() {
-            ("data-dir", "it is empty; give a directory".to_owned())
-        } else if !is_name(&member.node_name) {
+        let (key, problem) = if !is_name(&member.node_name) {
             ("node-name", no_name(&member.node_name))
         } else if !member.cluster_name.is_empty() && !is_name(&member.cluster_name) {
             ("cluster-name", no_name(&member.cluster_name))
@@ -353,8 +357,7 @@ mod tests {
 
     #[test]
     fn each_invalid_value_is_reported_with_a_fix() {
-        let cases: [(Settings, &str); 6] = [
-            (with(|s| s.data_dir = PathBuf::new()), "data-dir: it is empty; give a directory"),
+        let cases: [(Settings, &str); 5] = [
             (
                 with(|s| s.member.node_name = "a b".to_owned()),
                 "node-name: \"a b\" is not a name: give 1 to 64 bytes without spaces",

@@ -71,7 +71,7 @@ class Server(Guest):
 
 
 def no_data_dir(server: Server) -> None:
-    """The default directory is in /tmp, where the data would not last."""
+    """The setting has no default, and the journal must say so."""
     server.reset(settings="")
     server.start(must_serve=False)
     expect("data-dir", server.journal("warning"))

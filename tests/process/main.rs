@@ -56,6 +56,7 @@
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
 //! | `http2`        | the windows suit clients and proxies, and ignoring them gains no memory |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
+//! | `data_dir`     | no command guesses a data directory, or passes over a member in `/tmp`  |
 //! | `systemd`      | read-only and private directories, call filters and the journal         |
 //! | `foreign_data` | directories of the Go program and of Bitnami's etcd are named           |
 //! | `bad_input`    | a server survives invalid input on every port                           |
@@ -78,6 +79,7 @@ mod config_files;
 mod coordination;
 mod crash;
 mod credentials;
+mod data_dir;
 mod endpoints;
 mod etcd_flags;
 mod etcd_settings;

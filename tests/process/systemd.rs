@@ -107,14 +107,6 @@ async fn put(node: &Node) {
     poll::until("it takes a write", READY_LIMIT, async || client.set("key", "value").await).await;
 }
 
-/// Makes the config file of `node` one without `data-dir`, and returns its former text.
-fn remove_data_dir(node: &Node) -> String {
-    let config = fs::read_to_string(&node.config).expect("it was written");
-    let (_, rest) = config.split_once('\n').expect("the first line has the directory");
-    fs::write(&node.config, rest).expect("it can be written");
-    config
-}
-
 #[test]
 fn the_packaged_units_have_a_read_only_tmp_and_turn_forbidden_calls_into_errors() {
     for name in ["mokv.service", "mokv-archive.service"] {
@@ -129,46 +121,22 @@ fn the_packaged_units_have_a_read_only_tmp_and_turn_forbidden_calls_into_errors(
 }
 
 #[tokio::test]
-async fn without_a_data_directory_and_with_a_read_only_tmp_the_start_asks_for_the_setting() {
-    skip::unless!(skip::mounts());
-    let cluster = one_node("");
-    let (node, tmp) = (&cluster.nodes[0], cluster.directory().join("tmp"));
-    remove_data_dir(node);
-
-    let mut serve = command_after(READ_ONLY, &tmp, "serve", node);
-    let log = ends_with(1, start(serve.env("TMPDIR", &tmp), &node.log)).await;
-
-    let error = log.lines().last().expect("it says why");
-    let advice = "set data-dir to a lasting directory, such as /var/lib/mokv";
-    assert!(error.ends_with(advice), "{log}");
-
-    // Any other advice about that directory would be to make it writable.
-    let mut doctor = command_after(READ_ONLY, &tmp, "doctor", node);
-    let report = ends_with(1, start(doctor.env("TMPDIR", &tmp), &node.log)).await;
-    assert!(report.contains(advice) && !report.contains("disk io"), "{report}");
-}
-
-#[tokio::test]
 async fn the_advice_for_a_private_tmp_keeps_the_data() {
     skip::unless!(skip::mounts());
     let mut cluster = one_node("");
     let (node, top) = (&cluster.nodes[0], cluster.directory().to_owned());
     let (tmp, private) = (top.join("tmp"), top.join("tmp/systemd-private-1-kv.service-a"));
     fs::create_dir_all(&private).expect("the test's directory is writable");
-    let config = remove_data_dir(node);
     let mounts = r#"mount --bind "$DIR"/systemd-private-* "$DIR""#;
     let mut serve = command_after(mounts, &tmp, "serve", node);
-    let server = start(serve.env("TMPDIR", &tmp), &node.log);
+    let server = start(serve.arg("--data-dir").arg(tmp.join("kv")), &node.log);
     put(node).await;
 
     let advice = "before this server stops, pause all writes and run `mokv snapshot save FILE`";
-    for finding in ["the system may delete it", "at each stop, because of PrivateTmp="] {
-        until_logged(&server, &format!("{finding}; {advice}")).await;
-    }
+    until_logged(&server, &format!("at each stop, because of PrivateTmp=; {advice}")).await;
     cli::within(&top, &format!("snapshot save backup --endpoints {}", node.rpc_addr)).await.ok();
     stop(server).await;
     fs::remove_dir_all(private).expect("systemd does this");
-    fs::write(&node.config, config).expect("it can be written");
     cli::within(&top, "snapshot restore backup --config-file node-0.yaml").await.ok();
 
     cluster.start_node(0);

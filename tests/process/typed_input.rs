@@ -104,13 +104,12 @@ async fn a_flag_that_an_editor_has_changed_is_refused_and_a_key_with_marks_gets_
 }
 
 #[tokio::test]
-async fn a_server_warns_about_a_mistyped_variable_and_the_temporary_directory() {
+async fn a_server_warns_about_a_mistyped_variable() {
     let dir = tempfile::tempdir().expect("a directory");
     // The server ends at once, because the address is not one of this machine.
-    let mut serve = command("serve --bind-addr 192.0.2.1:8401");
-    let ran = run(serve.env("TMPDIR", dir.path()).env("MOKV_DATADIR", "/d"), b"").await;
+    let mut serve = command("serve --bind-addr 192.0.2.1:8401 --data-dir");
+    let ran = run(serve.arg(dir.path()).env("MOKV_DATADIR", "/d"), b"").await;
     ran.says(1, "MOKV_DATADIR is ignored; did you mean MOKV_DATA_DIR?");
-    ran.says(1, "is temporary");
 }
 
 #[tokio::test]

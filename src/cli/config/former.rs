@@ -6,13 +6,11 @@
 
 use super::layer::{ConfigError, Given, Layer};
 use crate::cli::input::values::is_in_use;
-use crate::server::Settings;
 
 /// Replaces the data directory by its former reading, if only that holds data. Returns the problems
 /// to warn of, each with its remedy.
 pub(super) fn keep_data(layer: &mut Layer) -> Result<Vec<(String, String)>, ConfigError> {
     let mut warnings = Vec::new();
-    let default_dir = Settings::default().data_dir.display().to_string();
     if let Some(Given { text, origin, former: Some(old) }) = layer.get_mut("data-dir") {
         match (is_in_use(old), is_in_use(text)) {
             (true, true) => {
@@ -32,9 +30,8 @@ pub(super) fn keep_data(layer: &mut Layer) -> Result<Vec<(String, String)>, Conf
             (false, _) => {}
         }
     }
-    let dir = layer.get("data-dir").map_or(&default_dir, |given| &given.text);
     if let Some(Given { text, origin, former: Some(old) }) = layer.get("node-name")
-        && is_in_use(dir)
+        && layer.get("data-dir").is_some_and(|dir| is_in_use(&dir.text))
     {
         warnings.push((
             format!(

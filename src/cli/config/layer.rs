@@ -50,6 +50,9 @@ pub(crate) enum ConfigError {
         /// The closest known key, or where to find all.
         hint: String,
     },
+    /// No source gives the data directory. The text has the remedy.
+    #[error("{0}")]
+    NoDataDir(String),
     /// A value is invalid.
     #[error("{origin}: {problem}")]
     BadValue {

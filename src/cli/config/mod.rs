@@ -22,7 +22,7 @@ pub(super) mod yaml;
 pub(super) use layer::ConfigError;
 pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
-pub(super) use resolve::{Resolved, given_data_dir, resolve, resolve_with};
+pub(super) use resolve::{Resolved, given_data_dir, require_data_dir, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
 #[cfg(test)]
 pub(super) use {sources::HEADING, table::SETTINGS};
@@ -357,6 +357,7 @@ mod tests {
             ),
             ("rpc-port: [1, 2]", "", "x.yaml: rpc-port: expected one value, found a list"),
             ("data-dir: {a: b}", "", "x.yaml: data-dir: expected one value, found keys of its own"),
+            ("", "--data-dir=", "--data-dir: it is empty; give a directory"),
             ("bootstrap: maybe", "", "x.yaml: bootstrap: \"maybe\" is neither true nor false"),
             ("start-join-addrs: [[a]]", "", "x.yaml: start-join-addrs: expected a list of texts"),
             (

@@ -10,6 +10,7 @@ use super::table::SETTINGS;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{Format, Printer, escape};
 use crate::server::Settings;
+use crate::server::preflight::check_data_dir_is_set;
 
 const HELP: &str = "\
 Takes the same flags, variables and file as a server, and starts nothing.
@@ -39,8 +40,9 @@ struct Line<'a> {
 
 pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let given = merge(&args.serve, &|name| std::env::var_os(name))?;
-    let Resolved { settings: server, ports, warnings } =
+    let Resolved { settings: server, ports, mut warnings } =
         apply(Settings::default(), given.clone(), Options::derive_network)?;
+    warnings.extend(check_data_dir_is_set(&server));
     let options = Options { server, ports };
     for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables()) {
         tell(&format!("mokv: {warning}"));

@@ -11,7 +11,7 @@ use super::table::SETTINGS;
 use crate::cli::input::environment::{self, Unknown};
 use crate::cli::input::marks;
 use crate::server::data_dir::has_data;
-use crate::server::preflight::{Check, KEEP_DATA, Outcome};
+use crate::server::preflight::{Check, Outcome, check_data_dir_is_set};
 use crate::server::{Settings, SettingsError};
 
 /// Valid settings, and what is probably not meant in them.
@@ -24,10 +24,22 @@ pub(crate) struct Resolved {
 }
 
 /// Returns the settings from the flags, the environment, and the config file if one is given.
+/// Fails unless they have a data directory.
 pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
-    resolve_with(args, &|name| std::env::var_os(name))
+    let resolved = resolve_with(args, &|name| std::env::var_os(name))?;
+    require_data_dir(&resolved.settings)?;
+    Ok(resolved)
 }
 
+/// Fails unless a data directory is set.
+pub(crate) fn require_data_dir(settings: &Settings) -> Result<(), ConfigError> {
+    match check_data_dir_is_set(settings) {
+        Some(unset) => Err(ConfigError::NoDataDir(unset.to_string())),
+        None => Ok(()),
+    }
+}
+
+/// Returns the settings from the flags, the variables of `env`, and the config file. They may lack a data directory.
 pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
@@ -88,7 +100,7 @@ pub(super) fn apply(
     Ok(Resolved { warnings: warnings(&settings, of_former), settings, ports })
 }
 
-/// Returns warnings about unknown variables, and about a data directory that is easily lost.
+/// Returns warnings about unknown variables, and about a data directory with an odd name.
 /// `others` are further problems, each with its remedy.
 fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
     let mut found = Vec::new();
@@ -109,12 +121,7 @@ fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
         );
     }
     let dir = settings.data_dir.display().to_string();
-    if settings.data_dir == Settings::default().data_dir {
-        warn(
-            format!("the data directory {dir} is temporary, and the system may delete it"),
-            KEEP_DATA,
-        );
-    } else if dir.starts_with(['~', '$']) {
+    if dir.starts_with(['~', '$']) {
         warn(
             format!("the data directory is ./{dir}, below the working directory"),
             "if that is not meant, stop the server, move the directory and give its full path",

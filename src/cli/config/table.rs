@@ -58,7 +58,7 @@ macro_rules! settings {
 
 pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "data-dir" => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
-        default "\"mokv\" in the temporary directory";
+        default "none; a server needs one";
     "node-name" => server.member.node_name: text("NAME"), "Name this node", default "the host name";
     "bind-addr" => server.bind_addr: text("HOST:PORT"),
         "Gossip (UDP) and peers (TCP); the host is what other members dial";
@@ -278,8 +278,13 @@ const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static st
     })
 }
 
-const DATA_DIR: Kind<PathBuf> =
-    Kind { parse: |text| values::expand_data_dir(text.into()), ..path("DIR") };
+const DATA_DIR: Kind<PathBuf> = Kind {
+    parse: |text| match text {
+        "" => Err("it is empty; give a directory".to_owned()),
+        _ => values::expand_data_dir(text.into()),
+    },
+    ..path("DIR")
+};
 
 const fn path(value_name: &'static str) -> Kind<PathBuf> {
     Kind {

@@ -1,4 +1,4 @@
-//! Checks that the data directory is writable, has free space, and is not used by another server.
+//! Checks that the data directory is set and writable, has free space, and is not used by another server.
 
 use std::fs;
 use std::path::Path;
@@ -6,17 +6,16 @@ use std::path::Path;
 use rustix::fs::{Access, access, statfs};
 
 use super::Check;
-use crate::server::data_dir::{LOCK_FILE, LockError, home_of, lock};
+use crate::server::data_dir::{LOCK_FILE, LockError, has_data, home_of, lock, was_member};
 use crate::server::disk::{self, FREE_INODES, closest_existing};
 use crate::server::settings::Settings;
 
 /// The advice for a data directory that does not last. Under systemd's `PrivateTmp=`, even a stop deletes it, so the
 /// data must leave through the running server.
-pub const KEEP_DATA: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
+const KEEP_DATA: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
     then set --data-dir to a lasting directory, and restore FILE there (docs/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
-const SET_DATA_DIR: &str = "set data-dir to a lasting directory, such as /var/lib/mokv";
 pub(super) const DISK_SPACE: &str = "disk space";
 /// The free space below which the check warns: some log segments and a small snapshot.
 const COMFORTABLE_BYTES: u64 = 256 << 20;
@@ -24,6 +23,32 @@ const COMFORTABLE_BYTES: u64 = 256 << 20;
 const COMFORTABLE_INODES: u64 = 32;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
 const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
+
+/// Fails if no data directory is set.
+///
+/// Up to 0.10.0, such a server kept its data in the temporary directory. If that data is there, the advice is
+/// to move it, because the member would start empty in any other directory.
+#[must_use]
+pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
+    if settings.has_data_dir() {
+        return None;
+    }
+
+    let temporary = std::env::temp_dir().join("mokv");
+    if has_data(&temporary) || was_member(&temporary) {
+        return Some(Check::fail(
+            NAME,
+            format!("data-dir is not set, and {} holds a member", temporary.display()),
+            "stop that member, move its directory to a lasting place, and set data-dir to the new path \
+             (docs/configuration.md#the-data-directory)",
+        ));
+    }
+    Some(Check::fail(
+        NAME,
+        "data-dir is not set",
+        "give --data-dir a lasting directory, such as /var/lib/mokv; for a trial, run `mokv dev`",
+    ))
+}
 
 /// Checks `dir` without creating it: the right user could not use a directory of the wrong user.
 pub(super) fn check(dir: &Path) -> [Check; 2] {
@@ -37,21 +62,8 @@ pub(super) fn check_inodes(dir: &Path) -> Option<Check> {
     Some(Check::warn("inodes", format!("{free} inodes are free at {}", dir.display()), FREE_INODES))
 }
 
-/// Returns whether a check has found that the default directory cannot be written.
-pub(super) fn is_unwritable_default(check: &Check) -> bool {
-    check.fix.as_deref() == Some(SET_DATA_DIR)
-}
-
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
 fn check_usable(dir: &Path, existing: &Path) -> Check {
-    // The packaged unit leaves `/tmp` read-only for this case. The usual advice would put the data there.
-    if dir == Settings::default().data_dir
-        && let Err(error) = access(existing, Access::WRITE_OK | Access::EXEC_OK)
-    {
-        let cause = format!("the default, {}, cannot be written: {error}", dir.display());
-        return Check::fail(NAME, cause, SET_DATA_DIR);
-    }
-
     let home = home_of(dir);
     let may_create_in = |folder: &Path| {
         let allowed = access(folder, Access::WRITE_OK | Access::EXEC_OK);

@@ -47,7 +47,7 @@ struct User {
 /// root and that owner is not.
 #[must_use]
 pub fn check_file_access(settings: &Settings, others: &OtherFiles) -> Option<Check> {
-    let dir = closest_existing(&settings.data_dir);
+    let dir = settings.has_data_dir().then(|| closest_existing(&settings.data_dir))?;
     let owner = dir.metadata().ok().filter(|it| it.uid() != 0 && geteuid().is_root())?;
     // A static program cannot load the NSS modules that may know further users.
     let read = |path| fs::read_to_string(path).unwrap_or_default();
