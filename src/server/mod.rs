@@ -256,6 +256,7 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
         slow_call_ms: or_never(settings.slow_call_ms),
         slow_store_ms: or_never(settings.slow_store_ms),
         audits: settings.audits(),
+        await_auth: settings.await_auth,
         ..limits
     }
 }

@@ -67,6 +67,8 @@ pub struct Settings {
     pub max_request_bytes: usize,
     /// The keys with which logins get a JWT.
     pub jwt: Option<JwtConfig>,
+    /// Refuses calls for keys until access control is on, unless the store has ever had a key.
+    pub await_auth: bool,
     /// Adds etcd's series to the metrics, and its fields to a log in JSON.
     pub etcd_monitoring: bool,
     /// The interval of progress notifications for idle watches, in milliseconds.
@@ -131,6 +133,7 @@ impl Default for Settings {
             max_txn_ops: TxnLimits::DEFAULT.operations,
             max_request_bytes: TxnLimits::DEFAULT.bytes,
             jwt: None,
+            await_auth: false,
             etcd_monitoring: false,
             watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
             keepalive_interval_ms: crate::service::Limits::default().keepalive_interval_ms,

@@ -133,6 +133,12 @@ pub enum Error {
     NotAdmin,
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
+    #[error(
+        "this cluster has never had a key, and takes none until access control is on; nothing was \
+         done. If the cluster has lost its volumes, restore a backup. Otherwise run `mokv auth \
+         apply`, as the Helm chart's Job does in each installation and upgrade"
+    )]
+    AwaitingAuth,
 
     #[error("the call's deadline passed; {}", deadline_hint(*.0))]
     DeadlineExceeded(Outcome),
@@ -314,6 +320,7 @@ impl Error {
             Error::TransferUnfinished      => (DeadlineExceeded,   Unknown, None,  None),
             Error::NotAdmin                => (PermissionDenied,   NotDone, None,  Some("etcdserver: permission denied")),
             Error::AuthNotEnabled          => (FailedPrecondition, NotDone, None,  None),
+            Error::AwaitingAuth            => (Unavailable,        NotDone, LATER, None),
             Error::DeadlineExceeded(it)    => (DeadlineExceeded,   *it,     None,  Some("context deadline exceeded")),
             Error::Unread                  => (DeadlineExceeded,   NotDone, None,  None),
             Error::Unsent                  => (ResourceExhausted,  Unknown, None,  None),

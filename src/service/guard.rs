@@ -5,10 +5,13 @@
 //! permission. Each member checks a write again when it applies it (`store/auth`).
 //!
 //! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
+//!
+//! With `await-auth`, the same check keeps a new store closed while access control is still off.
 
 use super::auth::token::Credential;
 use super::call::Head;
 use super::context::{Caller, Context, Halt, Handled};
+use super::error::Error;
 use super::handlers::queue::Queue;
 use super::handlers::{self, browse, kv};
 use super::methods::{Method, Request, Right};
@@ -16,7 +19,7 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use crate::proto::v3lockpb::LockRequest;
 use crate::store::{Applied, AuthError, Rights, StoreError, Use, is_read_only};
-use crate::types::UserId;
+use crate::types::{Revision, UserId};
 
 /// Waits until the caller is known to have the right for a request. `has_begun` is true once the
 /// call has a stream.
@@ -41,6 +44,13 @@ pub(super) fn admit(
     let may_catch_up = !has_begun && !cx.progress.has_read_index;
     if may_catch_up && credential.is_newer_than(auth) {
         return Err(Halt::ReadIndex);
+    }
+    if awaits_auth(cx) && reaches_keys(request) && !matches!(credential, Credential::Server) {
+        // This member may lag behind the one that has turned access control on, or that has keys.
+        if !has_begun {
+            cx.read(is_stale(request))?;
+        }
+        return Err(Error::AwaitingAuth.into());
     }
     let is_unsure = !cx.replica.has_caught_up();
     if is_unsure {
@@ -72,6 +82,22 @@ pub(super) fn admit(
     let was_valid = cx.progress.caller.was_valid || auth.is_enabled() && user.is_ok();
     cx.progress.caller = Caller { user, was_valid, checked: (!is_unsure).then(|| auth.version()) };
     Ok(())
+}
+
+/// Returns whether `await-auth` keeps the store closed.
+///
+/// The first key raises the revision for good. So the setting stops no cluster that already serves without access
+/// control, even while all its keys are deleted.
+fn awaits_auth(cx: &Context<'_>) -> bool {
+    let store = cx.replica.store();
+    cx.shared.limits.await_auth && store.revision() <= Revision(1) && !store.auth().is_enabled()
+}
+
+/// Returns whether a request reads, writes or follows keys. A backup counts: after the loss of all volumes, those of
+/// the empty store would displace the good ones.
+fn reaches_keys(request: &Request) -> bool {
+    matches!(request, Request::Watch(_) | Request::Snapshot(_))
+        || request.method().row().right == Right::Keys
 }
 
 /// Passes the few requests that a member may handle before it has caught up, and thus knows whether

@@ -2,6 +2,7 @@
 
 mod allocations;
 mod auth;
+mod await_auth;
 mod browse;
 mod cost;
 mod forwarded;

@@ -14,6 +14,7 @@ use mokv_test_support::auth::{
     BAD_TOKEN, DENIED, NO_USER, PASSWORD, SETTINGS, add_users, assert_guarded, call, enable, login,
     put, send, start,
 };
+use mokv_test_support::cli;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::files::count_snapshots;
 use mokv_test_support::poll::{self, ensure};
@@ -135,6 +136,65 @@ async fn each_method_refuses_a_caller_without_its_right_or_is_public() {
     })
     .await;
     assert!([PASSWORD, &nobody, "$2a$"].iter().all(|secret| !log.contains(secret)));
+}
+
+#[tokio::test]
+async fn with_await_auth_a_new_cluster_is_ready_and_takes_no_keys_until_access_control_is_on() {
+    const AWAITING: &str = "takes none until access control is on";
+    let (cluster, addr) = &start(2, "await-auth: true\nshards: 2\n").await;
+    let has_keys = |method: &Method| {
+        method.row().right == Right::Keys || [Method::Watch, Method::Snapshot].contains(method)
+    };
+    let has_grpc_path = |method: &Method| Method::by_path(method.path()).is_some();
+
+    for member in cluster.nodes.iter().map(|node| &node.rpc_addr) {
+        for method in Method::VARIANTS.iter().copied().filter(has_keys).filter(has_grpc_path) {
+            let (message, json) = request_of(method);
+            let refusal = call(member, method, "", &message).await.expect_err(method.as_ref());
+            assert!(refusal.contains(AWAITING), "{method:?}: {refusal}");
+            for path in method.http_paths() {
+                let answer = post(member, path, "", json).await;
+                assert!(answer.contains(AWAITING), "{path}: {answer}");
+            }
+        }
+        for path in ["/kv/a", "/kv/a?stale"] {
+            let answer = http_get(member, path).await;
+            assert!(answer.starts_with("HTTP/1.1 503") && answer.contains(AWAITING), "{answer}");
+        }
+        for page in ["/health", "/livez", "/readyz"] {
+            assert!(http_get(member, page).await.starts_with("HTTP/1.1 200"), "{page}");
+        }
+    }
+    cli::at(addr, "status").await.ok();
+    cli::at(addr, "set a 1 --timeout 3s").await.says(4, AWAITING);
+
+    // The other member must not refuse a call because it has yet to apply this.
+    enable(addr).await;
+    let other = &cluster.nodes[1].rpc_addr;
+    assert!(put(other, "", "app/1").await.is_some_and(|refusal| refusal.contains(NO_USER)));
+    assert_eq!(put(other, &login(other, "alice").await, "app/1").await, None);
+}
+
+#[tokio::test]
+async fn await_auth_stops_no_cluster_that_has_had_a_key_and_no_new_member_of_it() {
+    let (mut cluster, addr) = start(1, "").await;
+    cluster.client().set("a", "1").await.expect("it is open");
+    cluster.client().delete("a").await.expect("it is open");
+
+    cluster.stop(0, Signal::TERM).await;
+    let config = &cluster.nodes[0].config;
+    let settings = fs::read_to_string(config).expect("it was written");
+    fs::write(config, settings + "await-auth: true\n").expect("it can be written");
+    cluster.settings += "await-auth: true\n";
+    let newcomer = cluster.add_node();
+    cluster.start_node(0);
+    cluster.start_node(newcomer);
+    cluster.wait_until_ready().await;
+
+    for member in [&addr, &cluster.nodes[newcomer].rpc_addr] {
+        send(member, Method::Put, "", pb::PutRequest { key: "a".into(), ..Default::default() })
+            .await;
+    }
 }
 
 #[tokio::test]

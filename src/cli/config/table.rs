@@ -114,6 +114,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Ping a client of gRPC that is silent for this long; 0 never pings";
     "grpc-keepalive-timeout" => server.keepalive_timeout_ms: MILLISECONDS,
         "Close its connection if the ping has no answer for this long; 0 never closes";
+    "await-auth" => server.await_auth: SWITCH,
+        "Refuse calls for keys until access control is on, unless the store has ever had a key";
     "auth-token" => server.jwt: TOKEN,
         "simple, or jwt,sign-method=RS256,priv-key=FILE with the further options pub-key=FILE and ttl=5m";
     "auth-token-ttl" => server.auth_token_ttl_s: SECONDS,

@@ -136,6 +136,8 @@ pub struct Limits {
     pub slow_store_ms: u64,
     /// Each write, administrative call and refusal is logged.
     pub audits: bool,
+    /// A store that has never had a key refuses calls for keys until access control is on.
+    pub await_auth: bool,
 }
 
 impl Limits {
@@ -233,6 +235,7 @@ impl Limits {
             slow_call_ms: 300,
             slow_store_ms: 100,
             audits: false,
+            await_auth: false,
         }
     }
 }

@@ -15,14 +15,14 @@ type Answers = BTreeMap<usize, Result<BytesMut, Error>>;
 
 impl Server {
     /// Opens a put of each of these keys, in the slot with the key's number.
-    fn put(&mut self, head: &Head, keys: std::ops::Range<usize>, value_bytes: usize) {
+    pub(super) fn put(&mut self, head: &Head, keys: std::ops::Range<usize>, value_bytes: usize) {
         for key in keys {
             self.input(key, Input::open(head.clone(), Request::Put(put(key, value_bytes))));
         }
     }
 
     /// Lets time pass, and takes the encoded responses by slot.
-    fn answers_within(&mut self, elapsed_ms: u64) -> Answers {
+    pub(super) fn answers_within(&mut self, elapsed_ms: u64) -> Answers {
         self.run(0);
         (0..elapsed_ms).for_each(|_| self.run(1));
 

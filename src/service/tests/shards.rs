@@ -39,7 +39,7 @@ impl Server {
     }
 
     /// Opens a get of each of the first keys.
-    fn get(&mut self, head: &Head, keys: usize, serializable: bool) {
+    pub(super) fn get(&mut self, head: &Head, keys: usize, serializable: bool) {
         for key in 0..keys {
             let range = RangeRequest { key: put(key, 0).key, serializable, ..Default::default() };
             self.input(key, Input::open(head.clone(), Request::Range(range)));
