@@ -285,7 +285,7 @@ auth:
   # The user with that password. The hook and backups need the role root.
   user: root
   # Whether a Job creates that user, the users and the roles below, and turns access control on. It runs in
-  # each installation and upgrade.
+  # each installation and upgrade. A new cluster takes no keys until then.
   apply: false
   # More users by name, each with its password in that secret: {shop: {passwordKey: shop, roles: [app]}}.
   users: {}

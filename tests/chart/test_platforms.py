@@ -12,6 +12,7 @@ from test_released import member
 from values import CHART, settings
 
 TLS = {"enabled": True, "certManager": {"enabled": True, "issuerRef": {"name": "ca"}}, "adminNames": ["a"]}
+AUTH = {"apply": True, "existingSecret": "passwords"}
 
 
 def pods(objects):
@@ -41,7 +42,7 @@ class Settings(unittest.TestCase):
         self.assertIn("--listen-ip=::", flags)
 
     def test_a_setting_is_either_the_charts_or_free(self):
-        container = member(render({"tls": TLS, "io": "epoll", "finishUpgradeAfter": "1h"}))
+        container = member(render({"tls": TLS, "io": "epoll", "finishUpgradeAfter": "1h", "auth": AUTH}))
         used = {flag[2:].split("=")[0] for flag in container["args"]}
         used |= {it["name"].removeprefix("MOKV_").lower().replace("_", "-") for it in container["env"]}
         table = (CHART / "templates/_checks.tpl").read_text().split('"mokv.ownSettings" -}}')[1].split("{{")[0]
@@ -51,7 +52,6 @@ class Settings(unittest.TestCase):
         self.assertLessEqual({f"--{name}=1" for name in free}, set(flags))
 
     def test_conflicts_are_refused_with_advice(self):
-        auth = {"apply": True, "existingSecret": "passwords"}
         for values, text in [
             ({"config": {"rpc-port": 2379}}, "config.rpc-port: .* Use the value rpcPort"),
             ({"config": {"data-dir": "/data"}}, "config.data-dir: the chart sets this"),
@@ -59,16 +59,45 @@ class Settings(unittest.TestCase):
             ({"config": {"non-voter": True}}, "needs voters"),
             ({"config": {"confirm-joins": True}}, "could not join"),
             ({"extraEnv": [{"name": "MOKV_FORCE_NEW_CLUSTER", "value": "1"}]}, "lost-majority.md"),
+            ({"config": {"await-auth": True}}, "Use the value auth.apply"),
             ({"auth": {"apply": True}}, "auth.existingSecret"),
             ({"auth": {"users": {"shop": {}}}}, "Set auth.apply"),
-            ({"auth": auth | {"user": "chart"}}, "needs the user root"),
-            ({"auth": auth | {"users": {"root": {}}}}, "this is auth.user"),
+            ({"auth": AUTH | {"user": "chart"}}, "needs the user root"),
+            ({"auth": AUTH | {"users": {"root": {}}}}, "this is auth.user"),
         ]:
             with self.subTest(values), self.assertRaisesRegex(Refused, text):
                 render(values)
 
     def test_the_server_chooses_its_executors_under_a_cpu_limit(self):
         self.assertNotIn("--shards", str(member(render({"resources": {"limits": {"cpu": 16}}}))["args"]))
+
+
+class Users(unittest.TestCase):
+    def ordinary_job(self, values):
+        jobs = [item for (kind, _), item in render({"auth": AUTH} | values).items() if kind == "Job"]
+        [job] = [job for job in jobs if "helm.sh/hook" not in job["metadata"].get("annotations", {})]
+        return job
+
+    def test_only_members_whose_job_turns_access_control_on_wait_for_it(self):
+        variable = {"name": "MOKV_AWAIT_AUTH", "value": "true"}
+        self.assertIn(variable, member(render({"auth": AUTH}))["env"])
+        self.assertNotIn(variable, member(render({"auth": AUTH | {"apply": False}}))["env"])
+
+    def test_the_first_job_is_no_hook_and_stays(self):
+        job, hook = self.ordinary_job({}), render({"auth": AUTH})["Job", "kv-mokv-auth"]
+        self.assertEqual(job["spec"]["template"], hook["spec"]["template"])
+        self.assertNotIn("ttlSecondsAfterFinished", job["spec"])
+
+    def test_the_first_job_gets_another_name_exactly_if_it_must_run_again(self):
+        changes = [{}, {"replicas": 5}, {"image": {"tag": "two"}}, {"tls": TLS}, {"jobs": {"podLabels": {"a": "b"}}}]
+        changes.append({"auth": AUTH | {"roles": {"app": [{"access": "read", "prefix": "app/"}]}}})
+        names = {self.ordinary_job(values)["metadata"]["name"] for values in changes}
+        self.assertEqual(len(names), len(changes))
+        self.assertEqual(self.ordinary_job({"logLevel": "debug"}), self.ordinary_job({}))
+
+    def test_scaling_restarts_no_member(self):
+        before, after = (render({"auth": AUTH, "replicas": count})["StatefulSet", "kv-mokv"] for count in [3, 5])
+        self.assertEqual(before["spec"]["template"], after["spec"]["template"])
 
 
 class Platforms(unittest.TestCase):

@@ -1,5 +1,6 @@
 """Checks that the values of released charts still install."""
 
+import itertools
 import shutil
 import tempfile
 import unittest
@@ -21,6 +22,7 @@ COMMITS = (
     "7f0ce54f",
     "90579c84",
     "ef673f15",
+    "24fbe96c",
 )
 RELEASED = [CHART / "tests" / "released" / f"{commit}.yaml" for commit in COMMITS]
 
@@ -54,9 +56,9 @@ class Released(unittest.TestCase):
                 self.assertEqual(member(render_reusing(file, tls)), member(render(old | tls)))
 
     def test_reused_values_need_only_the_secret_for_a_user(self):
-        auth = {"auth": {"existingSecret": "root"}}
-        for file in RELEASED:
-            with self.subTest(file.stem):
+        for file, applies in itertools.product(RELEASED, [{}, {"apply": True}]):
+            with self.subTest(file.stem, **applies):
+                auth = {"auth": {"existingSecret": "root"} | applies}
                 self.assertEqual(render_reusing(file, auth), render(yaml.safe_load(file.read_text()) | auth))
 
     def test_leave_on_scale_down_switches_the_hook_off(self):

@@ -42,9 +42,9 @@ def upgrade_each_release() -> None:
     print(f"the charts of {number + 1} releases are upgraded", flush=True)
 
 
-def parent() -> str:
+def parent(directory: str = "shop") -> str:
     """Returns the path of a new chart that depends on today's."""
-    path = cluster.CONTROL / "shop"
+    path = cluster.CONTROL / directory
     shutil.copytree(CHART, path / "charts/mokv")
     dependency = {"name": "mokv", "version": "*", "condition": "mokv.enabled"}
     chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": [dependency]}

@@ -15,6 +15,7 @@ import arrivals
 import certificates
 import charts
 import cluster
+import first_users
 import kv_pb2
 import users
 from cluster import NAMESPACE, Failed, helm, kubectl
@@ -606,6 +607,7 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "go-program": lambda _: arrivals.go_program(),
     "bitnami": lambda _: arrivals.bitnami(),
     "bitnami-in-parent": lambda _: arrivals.bitnami_in_parent(),
+    "new-with-users": lambda _: first_users.install_and_lose_all_volumes(),
     "test": test,
     "upgrade": upgrade,
     "upgrade-twice": upgrade_twice,

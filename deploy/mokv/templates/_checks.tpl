@@ -68,6 +68,7 @@ confirm-moves: ""
 dead-server-timeout-ms: deadServerTimeoutMs
 min-voters: minVoters
 finish-upgrade-after: finishUpgradeAfter
+await-auth: auth.apply
 metrics-port: metricsPort
 shards: shards
 io: io

@@ -13,6 +13,9 @@
 {{- end }}
 {{- $_ := set $users $user $entry }}
 {{- end }}
+{{- $file := dict "enabled" true "roles" ($auth.roles | default dict) "users" $users | toPrettyJson }}
+{{- $pod := include "mokv.authPod" . }}
+{{- $needsFirstJob := include "mokv.needsFirstAuthJob" . }}
 # The file for `mokv auth apply`. It has no passwords.
 apiVersion: v1
 kind: ConfigMap
@@ -23,9 +26,31 @@ metadata:
     {{- include "mokv.labels" . | nindent 4 }}
 data:
   auth.yaml: |
-    {{- dict "enabled" true "roles" ($auth.roles | default dict) "users" $users | toPrettyJson | nindent 4 }}
+    {{- $file | nindent 4 }}
+{{- if $needsFirstJob }}
 ---
-# Applies that file. As a hook it runs in each upgrade, and Helm fails if the cluster stays open.
+# Applies that file to a new cluster, which takes no keys until then. With --wait, Flux or Argo CD, the hook below
+# starts only once a parent chart's pods are ready, and those may wait for their keys.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- /* A Job cannot change, so each change gets a new one. It has no TTL, since Argo CD would create it again. */}}
+  name: {{ $name }}-{{ list $file $pod .Chart.Version .Release.Revision | toJson | sha256sum | trunc 5 }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "mokv.labels" . | nindent 4 }}
+spec:
+  # The members may wait for hours for their nodes or volumes.
+  backoffLimit: 30
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {containerName: auth, operator: In, values: [2]}
+  template:
+    {{- $pod | nindent 4 }}
+{{- end }}
+---
+# Applies that file in each installation, upgrade and rollback. Helm waits for this hook, and fails with it.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -40,47 +65,12 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   ttlSecondsAfterFinished: 86400
-  # Another attempt repairs neither a mistake in the file nor a refused login.
+  # Another attempt repairs no mistake in the file (2). It repairs a refused login (5, 6) only if the other Job has
+  # just turned access control on.
   podFailurePolicy:
     rules:
       - action: FailJob
-        onExitCodes: {containerName: auth, operator: In, values: [2, 5, 6]}
+        onExitCodes: {containerName: auth, operator: In, values: {{ if $needsFirstJob }}[2]{{ else }}[2, 5, 6]{{ end }}}
   template:
-    metadata:
-      {{- include "mokv.podMetadata" (list (include "mokv.authLabels" .) .Values.jobs) | nindent 6 }}
-    spec:
-      restartPolicy: Never
-      {{- include "mokv.clientPod" . | nindent 6 }}
-      containers:
-        - name: auth
-          image: {{ include "mokv.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command:
-            - /mokv
-            - auth
-            - apply
-            - /etc/mokv/users/auth.yaml
-            - --timeout=2m
-            - --endpoints
-            - {{ include "mokv.podEndpoints" . }}
-          env:
-            {{- include "mokv.clientVariables" . | trim | nindent 12 }}
-          resources:
-            {{- include "mokv.jobResources" . | nindent 12 }}
-          securityContext:
-            {{- toYaml .Values.securityContext | nindent 12 }}
-          volumeMounts:
-            - {name: users, mountPath: /etc/mokv/users, readOnly: true}
-            - {name: passwords, mountPath: /etc/mokv/passwords, readOnly: true}
-            {{- include "mokv.secretMounts" . | trim | nindent 12 }}
-      volumes:
-        - name: users
-          configMap:
-            name: {{ $name }}
-        # The other pods get only their own password.
-        - name: passwords
-          secret:
-            secretName: {{ $auth.existingSecret | quote }}
-            defaultMode: 0440
-        {{- include "mokv.secretVolumes" . | trim | nindent 8 }}
+    {{- $pod | nindent 4 }}
 {{- end }}

@@ -103,6 +103,10 @@ spec:
             {{- /* Older images ignore these variables, and would refuse the flags. */}}
             - name: MOKV_CONFIRM_MOVES
               value: "true"
+            {{- if (.Values.auth).apply }}
+            - name: MOKV_AWAIT_AUTH
+              value: "true"
+            {{- end }}
             {{- if or .Values.finishUpgradeAfter (eq (toString .Values.finishUpgradeAfter) "0") }}
             - name: MOKV_FINISH_UPGRADE_AFTER
               value: {{ toString .Values.finishUpgradeAfter | quote }}
