@@ -222,6 +222,10 @@ impl Service {
             if is_failed_login && let Credential::Password(login) = &call.envelope.head.credential {
                 record.subject.facts.push(("user", login.name.clone()));
             }
+            // A change may have added or deleted the user that it names.
+            if !(is_change(method) && matches!(verdict, Verdict::Ok | Verdict::Unknown(_))) {
+                record.subject.cut_unknown_users(auth);
+            }
             record
         };
         if is_slow {

@@ -14,7 +14,7 @@ use crate::proto::v3lockpb::LockRequest;
 use crate::service::handlers::browse;
 use crate::service::handlers::key_ttl::PutTtlRequest;
 use crate::service::methods::{Method, Mode, Request, Right};
-use crate::store::{Applied, Cursor, Effect, Expiry, Store, is_read_only};
+use crate::store::{Applied, Auth, Cursor, Effect, Expiry, Store, is_read_only};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The most keys and ranges of a record.
@@ -91,6 +91,17 @@ impl Subject {
             Subject { facts, revision: (deleted > 0).then_some(revision), ..Subject::default() };
         subject.add_deletes(revision, deleted, store);
         subject
+    }
+
+    /// Cuts each name that is no user's at its first colon. A client may have sent `NAME:PASSWORD` as the name.
+    pub(in crate::service) fn cut_unknown_users(&mut self, auth: &Auth) {
+        for (_, name) in self.facts.iter_mut().filter(|(kind, _)| *kind == "user") {
+            if let Some(colon) = name.find(':')
+                && auth.user(name).is_none()
+            {
+                name.truncate(colon);
+            }
+        }
     }
 
     /// Adds the `count` keys that the end of a lease has deleted at `revision`.

@@ -155,6 +155,35 @@ fn refusals_and_changes_name_their_user() {
 }
 
 #[test]
+fn a_name_that_is_no_user_is_logged_up_to_its_first_colon() {
+    let (mut solo, _) = guarded_with(audited());
+    let root = solo.login("root", "secret").unwrap();
+    solo.logged.clear();
+
+    let name = || "system:node".to_owned();
+    let add = pb::AuthUserAddRequest { name: name(), password: "p".into(), ..Default::default() };
+    solo.call_as(root.clone(), Request::UserAdd(add)).unwrap();
+    for name in ["system:node", "alice:secret:1"] {
+        let _ = solo.call::<()>(login(name, "guess"));
+    }
+    for name in [name(), "alice:secret".to_owned()] {
+        let _ = solo.call_as(root.clone(), Request::UserDelete(pb::AuthUserDeleteRequest { name }));
+    }
+
+    assert!(!format!("{:?}", solo.logged).contains("secret"));
+    assert_eq!(
+        solo.lines(Occasion::Audit),
+        [
+            "root UserAdd user=system:node: Ok",
+            "- Authenticate user=system:node: Refused(\"AUTH_FAILED\")",
+            "- Authenticate user=alice: Refused(\"AUTH_FAILED\")",
+            "root UserDelete user=system:node: Ok",
+            "root UserDelete user=alice: Failed(\"USER_NOT_FOUND\")",
+        ]
+    );
+}
+
+#[test]
 fn slow_calls_are_logged_at_a_bounded_rate_with_the_cause_of_their_wait() {
     let mut solo = ready(Limits { response_bytes: 30_000, part_bytes: 9000, ..Limits::default() });
     solo.fill(600, 100);
