@@ -33,7 +33,7 @@ impl RangeRequest {
     ///     .limit(10);
     /// ```
     pub fn new(keys: impl Into<Keys>) -> RangeRequest {
-        let Keys { key, range_end } = keys.into();
+        let Keys { key, range_end, .. } = keys.into();
         RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 
@@ -95,9 +95,11 @@ impl PutRequest {
 }
 
 impl DeleteRangeRequest {
-    /// Returns a delete of keys.
+    /// Returns a delete of keys. That of an empty [prefix](Keys::prefix) has no key, so clients and servers
+    /// refuse it.
     pub fn new(keys: impl Into<Keys>) -> DeleteRangeRequest {
-        let Keys { key, range_end } = keys.into();
+        let Keys { key, range_end, is_empty_prefix } = keys.into();
+        let key = if is_empty_prefix { Bytes::new() } else { key };
         DeleteRangeRequest { key, range_end, prev_kv: false }
     }
 
@@ -111,7 +113,7 @@ impl DeleteRangeRequest {
 impl WatchCreateRequest {
     /// Returns a watch of all changes of keys from now on.
     pub fn new(keys: impl Into<Keys>) -> WatchCreateRequest {
-        let Keys { key, range_end } = keys.into();
+        let Keys { key, range_end, .. } = keys.into();
         WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }
     }
 
@@ -177,6 +179,15 @@ impl TxnRequest {
     pub fn otherwise(mut self, operation: impl Into<RequestOp>) -> TxnRequest {
         self.failure.push(operation.into());
         self
+    }
+
+    /// Returns whether any branch deletes a range that has no first key.
+    pub(crate) fn deletes_empty_prefix(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|operation| match &operation.request {
+            Some(Request::RequestDeleteRange(it)) => it.key.is_empty() && !it.range_end.is_empty(),
+            Some(Request::RequestTxn(inner)) => inner.deletes_empty_prefix(),
+            _ => false,
+        })
     }
 }
 

@@ -70,13 +70,16 @@ impl Client {
     /// [`Options::tls`] must be set, and have no CA.
     ///
     /// # Errors
-    /// As for [`Client::new`].
+    /// As for [`Client::new`], and without [`Options::tls`].
     pub fn with_verifier(
         endpoints: Vec<String>,
         options: Options,
         verifier: Arc<dyn rustls::client::danger::ServerCertVerifier>,
     ) -> Result<Client, Error> {
-        let Some(tls) = options.tls.clone() else { return Client::new(endpoints, options) };
+        let Some(tls) = options.tls.clone() else {
+            let message = "a verifier needs the option tls; for plaintext, use Client::new";
+            return Err(Error::Invalid { message: message.to_owned() });
+        };
         Client::with_tls_source(endpoints, options, move || {
             (tls.clone(), Some(Arc::clone(&verifier)))
         })

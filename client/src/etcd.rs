@@ -52,6 +52,10 @@ impl Client {
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+        if request.deletes_empty_prefix() {
+            let message = "the prefix of a delete is empty; to delete all keys, use Client::delete_all or Keys::all";
+            return Err(Error::Invalid { message: message.to_owned() });
+        }
         self.txn_as(Intent::Write, request).await.map_err(self.naming(Missing::LeaseOfPut))
     }
 
@@ -83,14 +87,18 @@ impl Client {
     /// Writes one key that is removed when `lease` ends. Returns the write's revision.
     ///
     /// # Errors
-    /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when the write may
-    /// have happened.
+    /// [`Error::NotFound`] when there is no such lease; [`Error::Invalid`] when `lease` is 0;
+    /// [`Error::OutcomeUnknown`] when the write may have happened.
     pub async fn set_with_lease(
         &self,
         key: impl Into<String>,
         value: impl Into<Bytes>,
         lease: i64,
     ) -> Result<u64, Error> {
+        if lease == 0 {
+            let message = "the id of the lease is 0; for a key that never expires, use Client::set";
+            return Err(Error::Invalid { message: message.to_owned() });
+        }
         let put = PutRequest::new(key.into(), value).lease(lease);
         let response = self.txn(TxnRequest::new().then(put)).await;
         Ok(response.map_err(self.naming(Missing::Lease(lease)))?.revision())
@@ -99,7 +107,8 @@ impl Client {
     /// Writes one key as [`Client::set_if_revision`] does, and attaches it to `lease` unless that is 0.
     ///
     /// # Errors
-    /// Those of [`Client::set_with_lease`].
+    /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when the write may
+    /// have happened.
     pub async fn set_with_lease_if_revision(
         &self,
         key: impl Into<String>,
@@ -129,15 +138,22 @@ impl Client {
         self.write_if_revision(&key, revision, DeleteRangeRequest::new(&key)).await
     }
 
-    /// Removes all keys that begin with `prefix`, at one revision. Returns their number. An empty prefix
-    /// removes all keys.
+    /// Removes all keys that begin with `prefix`, at one revision. Returns their number.
     ///
     /// # Errors
-    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
-    /// not.
+    /// [`Error::Invalid`] when the prefix is empty; [`Error::OutcomeUnknown`] when the write may have
+    /// happened. Any other error means it did not.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
         let delete = DeleteRangeRequest::new(Keys::prefix(prefix));
         Ok(self.txn(TxnRequest::new().then(delete)).await?.deleted())
+    }
+
+    /// Removes all keys of the cluster, at one revision. Returns their number.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did not.
+    pub async fn delete_all(&self) -> Result<u64, Error> {
+        Ok(self.txn(TxnRequest::new().then(DeleteRangeRequest::new(Keys::all()))).await?.deleted())
     }
 
     /// Drops the history before `revision`. Reads and watches can no longer start there.

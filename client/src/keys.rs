@@ -19,6 +19,8 @@ pub struct Keys {
     pub(crate) key: Bytes,
     /// Empty for one key.
     pub(crate) range_end: Bytes,
+    /// An unset variable gives an empty prefix too, so no delete takes one for all keys.
+    pub(crate) is_empty_prefix: bool,
 }
 
 impl Keys {
@@ -28,15 +30,21 @@ impl Keys {
         Keys::starting_at("")
     }
 
-    /// Returns the range of the keys that begin with `prefix`. An empty one matches all keys.
+    /// Returns the range of the keys that begin with `prefix`. An empty one matches all keys, but a
+    /// delete refuses it, and needs [`Keys::all`].
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Keys {
-        Keys { range_end: prefix_end(prefix.as_ref()), ..Keys::starting_at(prefix) }
+        let (prefix, is_empty_prefix) = (prefix.as_ref(), prefix.as_ref().is_empty());
+        Keys { range_end: prefix_end(prefix), is_empty_prefix, ..Keys::starting_at(prefix) }
     }
 
     /// Returns the range of the keys from `start` on.
     pub fn starting_at(start: impl AsRef<[u8]>) -> Keys {
         let key = Bytes::copy_from_slice(start.as_ref());
-        Keys { key: if key.is_empty() { LEAST } else { key }, range_end: LEAST }
+        Keys {
+            key: if key.is_empty() { LEAST } else { key },
+            range_end: LEAST,
+            is_empty_prefix: false,
+        }
     }
 
     /// Returns the range from `start` to just before `end`. It is empty unless `end` is the greater one.
@@ -51,7 +59,11 @@ impl Keys {
 
 impl<K: AsRef<[u8]>> From<K> for Keys {
     fn from(key: K) -> Keys {
-        Keys { key: Bytes::copy_from_slice(key.as_ref()), range_end: Bytes::new() }
+        Keys {
+            key: Bytes::copy_from_slice(key.as_ref()),
+            range_end: Bytes::new(),
+            is_empty_prefix: false,
+        }
     }
 }
 
@@ -67,19 +79,20 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::RangeRequest;
 
     #[test]
     fn the_range_of_a_prefix_ends_before_the_next_one() {
         assert_eq!(prefix_end(b"ab"), "ac");
         assert_eq!(prefix_end(b"a\xff\xff"), "b");
         assert_eq!(prefix_end(b"\xff"), "\0");
-        assert_eq!(Keys::prefix(""), Keys::all());
+        assert_eq!(RangeRequest::new(Keys::prefix("")), RangeRequest::new(Keys::all()));
     }
 
     #[test]
     fn a_range_with_the_least_end_is_empty() {
         for end in ["", "\0"] {
-            let Keys { key, range_end } = Keys::between("a", end);
+            let Keys { key, range_end, .. } = Keys::between("a", end);
             assert!(range_end > LEAST && range_end <= key);
         }
     }

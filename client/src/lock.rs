@@ -142,6 +142,10 @@ impl Client {
         ttl: Duration,
         condition: Option<Compare>,
     ) -> Result<(Candidate, Withdrawal<'_>), Error> {
+        // Its queue would be all keys below `/`.
+        if name.is_empty() {
+            return Err(Error::Invalid { message: "the name of the lock is empty".to_owned() });
+        }
         let lease = self.grant(ttl).await?;
         let withdrawal = Withdrawal::new(self, lease);
         let mut candidate = Candidate {

@@ -1,11 +1,18 @@
 //! The time limits of the client, the choice of the members that it calls, and its certificates.
 
+use std::fmt;
 use std::time::Duration;
 
 use tonic::transport::ClientTlsConfig;
 
-/// The options of a [`Client`](crate::Client).
-#[derive(Clone, Debug)]
+use crate::failure::Error;
+
+/// The longest time limit, a century. The deadline of a much longer one would overflow the clock.
+const MAX_LIMIT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// The options of a [`Client`](crate::Client). No time may be zero; [`Duration::MAX`] means no limit.
+/// `Debug` omits the certificates and the key.
+#[derive(Clone)]
 pub struct Options {
     /// The time limit of a call, over all its tries; for a list, the time to the next item.
     pub timeout: Duration,
@@ -39,5 +46,74 @@ impl Default for Options {
             discover: true,
             tls: None,
         }
+    }
+}
+
+impl Options {
+    /// Refuses a time of zero, with which no call can succeed, and bounds the others.
+    pub(crate) fn checked(mut self) -> Result<Options, Error> {
+        for (name, time) in [
+            ("timeout", &mut self.timeout),
+            ("try_timeout", &mut self.try_timeout),
+            ("connect_timeout", &mut self.connect_timeout),
+            ("keepalive_interval", &mut self.keepalive_interval),
+            ("keepalive_timeout", &mut self.keepalive_timeout),
+        ] {
+            if time.is_zero() {
+                let message =
+                    format!("the option {name} is zero; for no limit, give Duration::MAX");
+                return Err(Error::Invalid { message });
+            }
+            *time = MAX_LIMIT.min(*time);
+        }
+        Ok(self)
+    }
+}
+
+// tonic's `Debug` prints the bytes of the private key.
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("timeout", &self.timeout)
+            .field("try_timeout", &self.try_timeout)
+            .field("connect_timeout", &self.connect_timeout)
+            .field("keepalive_interval", &self.keepalive_interval)
+            .field("keepalive_timeout", &self.keepalive_timeout)
+            .field("discover", &self.discover)
+            .field("tls", &self.tls.as_ref().map(|_| format_args!("..")))
+            .finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake::Fake;
+    use crate::{Client, Identity};
+
+    #[test]
+    fn debug_shows_no_private_key() {
+        let tls = ClientTlsConfig::new().identity(Identity::from_pem("certificate", [201, 202]));
+        let client = Client::new(["a:1"], Options { tls: Some(tls), ..Options::default() });
+        let text = format!("{client:?}");
+        assert!(text.contains("tls: Some(..)") && !text.contains("201"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn a_time_may_be_endless_and_not_zero() {
+        let members = Fake::cluster(1).await;
+        let connect = |time| {
+            let options = Options {
+                timeout: time,
+                try_timeout: time,
+                connect_timeout: time,
+                keepalive_interval: time,
+                keepalive_timeout: time,
+                ..Options::default()
+            };
+            Client::connect([members[0].addr.clone()], options)
+        };
+        connect(Duration::MAX).await.expect("it serves").set("k", "v").await.expect("it serves");
+        assert!(matches!(connect(Duration::ZERO).await, Err(Error::Invalid { .. })));
     }
 }

@@ -56,6 +56,8 @@ struct State {
 impl Pool {
     /// Creates a pool that knows only the given addresses, `host:port` each.
     pub(crate) fn new(endpoints: Vec<String>, options: Options) -> Result<Pool, Error> {
+        // A list may have been split at a comma within a password, so this check comes first.
+        endpoints.iter().try_for_each(|endpoint| refuse_user(endpoint))?;
         let seeds: Vec<String> =
             endpoints.iter().map(|text| normalize(text)).collect::<Result<_, _>>()?;
         if seeds.is_empty() {
@@ -66,7 +68,7 @@ impl Pool {
             let message = "an endpoint with https:// needs a CA certificate; give one (--cacert)";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        Ok(Pool { seeds, options, tls: None, state: Mutex::default() })
+        Ok(Pool { seeds, options: options.checked()?, tls: None, state: Mutex::default() })
     }
 
     /// Returns the options of the client.
@@ -307,8 +309,18 @@ impl State {
     }
 }
 
+/// Refuses `user:password@host`, and does not quote it. Most errors name their endpoint.
+fn refuse_user(endpoint: &str) -> Result<(), Error> {
+    if endpoint.contains('@') {
+        let message = "an endpoint has an @; write host:port, and give the user as credentials";
+        return Err(Error::Invalid { message: message.to_owned() });
+    }
+    Ok(())
+}
+
 /// Returns the `host:port` of an endpoint, which may have spaces, a scheme and a slash at the end.
 fn normalize(endpoint: &str) -> Result<String, Error> {
+    refuse_user(endpoint)?;
     let addr = endpoint.trim();
     let scheme = ["http://", "https://"].into_iter().find(|scheme| addr.starts_with(scheme));
     let addr = addr[scheme.map_or(0, str::len)..].trim_end_matches('/');
@@ -468,6 +480,18 @@ mod tests {
         assert_eq!(normalize("https://h:1"), Ok("h:1".to_owned()));
         for bad in ["localhost", "ftp://h:1", ":8400", "h:0", "h:99999", ""] {
             assert!(normalize(bad).is_err(), "{bad:?} must be refused");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_endpoint_with_a_password_is_refused_and_not_quoted() {
+        let client = crate::Client::new(["a:1"], Options::default()).expect("valid");
+        for endpoints in ["http://ann:hunter2@a:1", "ftp://ann:hunter2@a", "ann:hunter2,x@a:1"] {
+            let new = crate::Client::new(endpoints.split(','), Options::default()).map(drop);
+            for result in [new, client.status(endpoints).await.map(drop)] {
+                let error = format!("{:?}", result.expect_err(endpoints));
+                assert!(error.contains("has an @") && !error.contains("hunter2"), "{error}");
+            }
         }
     }
 }

@@ -106,6 +106,28 @@ async fn built_requests_mean_what_their_methods_say() -> Outcome {
 }
 
 #[tokio::test]
+async fn an_empty_argument_is_refused_where_it_would_do_harm() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let revision = client.set("/kept", "v").await?;
+
+    let nested = TxnRequest::new().otherwise(DeleteRangeRequest::new(Keys::prefix("")));
+    for (result, remedy) in [
+        (client.delete_prefix("").await.map(drop), "delete_all"),
+        (client.txn(TxnRequest::new().then(nested)).await.map(drop), "Keys::all"),
+        (client.set_with_lease("k", "v", 0).await.map(drop), "Client::set"),
+        (client.try_lock("", HOUR).await.map(drop), "name of the lock"),
+    ] {
+        let is_refused =
+            matches!(&result, Err(Error::Invalid { message }) if message.contains(remedy));
+        assert!(is_refused, "{result:?}");
+    }
+    assert_eq!(client.range(RangeRequest::new(Keys::prefix(""))).await?.revision(), revision);
+    assert_eq!(client.delete_all().await?, 1);
+    Ok(())
+}
+
+#[tokio::test]
 async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> Outcome {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();

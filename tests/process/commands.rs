@@ -91,7 +91,7 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
     let (client, before) = (cluster.client(), on_first_member(&cluster, "list").await.1);
     assert!(before.ends_with("299\t598\n"), "the first line of a key counts");
     let revision = client.get("299").await.expect("it was written").revision;
-    client.delete_prefix("").await.expect("the server serves");
+    client.delete_all().await.expect("the server serves");
     let last = client.set("299", "later").await.expect("the server serves");
     let export = format!("export --revision {revision}");
     let second = import("--if-absent -o json", &at(addr, &export).await.ok()).await.ok();
@@ -124,7 +124,7 @@ async fn an_import_takes_the_values_that_the_server_takes() {
     }
     let exported = at(addr, "export").await.ok();
     for line in ["import", "import --if-absent"] {
-        client.delete_prefix("").await.expect("the server serves");
+        client.delete_all().await.expect("the server serves");
         assert_eq!(import(line, &exported).await.ok(), "2\n");
         assert!(client.get("b").await.expect("it was imported").value == large);
     }
@@ -132,7 +132,7 @@ async fn an_import_takes_the_values_that_the_server_takes() {
     import("import", &beyond).await.says(FAILED, "too large");
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     let line = format!("import {}", file.path().display());
-    client.delete_prefix("").await.expect("the server serves");
+    client.delete_all().await.expect("the server serves");
     std::fs::write(&file, format!("{exported}{beyond}")).expect("it can be written");
     import(&line, "").await.says(FAILED, "the value of c has 1572864 bytes");
     assert_eq!(at(addr, "export").await.ok(), "");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mokv_client::Keys;
 
+use crate::cli::quoting::quote;
 use crate::duration;
 use crate::server::data_dir::has_data;
 use crate::server::data_dir::was_member;
@@ -16,26 +17,26 @@ pub(crate) fn size(text: &str) -> Result<usize, String> {
     let with_unit =
         || parse_size::parse_size(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
     let bytes = text.parse().ok().or_else(|| with_unit()?.try_into().ok());
-    bytes.ok_or_else(|| format!("{text:?} is not a size; give bytes, or write 512MB or 2Gi"))
+    bytes.ok_or_else(|| format!("{} is not a size; give bytes, or write 512MB or 2Gi", quote(text)))
 }
 
 /// Parses a time limit, which needs a unit and is not zero.
 pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
     let limit = duration::parse(text).filter(|limit| !limit.is_zero());
-    limit.ok_or_else(|| format!("{text:?} is not a time; write 500ms, 1.5s or 1m30s"))
+    limit.ok_or_else(|| format!("{} is not a time; write 500ms, 1.5s or 1m30s", quote(text)))
 }
 
 /// Parses a time to wait: a number of seconds, or a duration with units. It may be zero.
 pub(crate) fn wait(text: &str) -> Result<Duration, String> {
     duration::parse_or_seconds(text)
-        .ok_or_else(|| format!("{text:?} is not a time; write 0, 500ms or 1m30s"))
+        .ok_or_else(|| format!("{} is not a time; write 0, 500ms or 1m30s", quote(text)))
 }
 
 /// Parses a time to live: a number of seconds, or a duration of whole seconds with units.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = text.parse().ok().map(Duration::from_secs).or_else(|| duration::parse(text));
     ttl.filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0).ok_or_else(|| {
-        format!("{text:?} is not a time to live; give whole seconds, or write 90s or 1h")
+        format!("{} is not a time to live; give whole seconds, or write 90s or 1h", quote(text))
     })
 }
 
@@ -43,8 +44,9 @@ pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
 pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
     let id =
         u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok().filter(|id| *id != 0);
-    id.map(u64::cast_signed)
-        .ok_or_else(|| format!("{text:?} is not the id of a lease; `mokv lease list` has them"))
+    id.map(u64::cast_signed).ok_or_else(|| {
+        format!("{} is not the id of a lease; `mokv lease list` has them", quote(text))
+    })
 }
 
 /// Parses a number of milliseconds, or a duration with units.
@@ -54,7 +56,7 @@ pub(crate) fn milliseconds(text: &str) -> Result<u64, String> {
         || duration::parse(text).filter(|time| time.subsec_nanos().is_multiple_of(1_000_000));
     let ms = text.parse().ok().or_else(|| whole()?.as_millis().try_into().ok());
     ms.ok_or_else(|| {
-        format!("{text:?} is not a time; give whole milliseconds, or write 1.5s or 10m")
+        format!("{} is not a time; give whole milliseconds, or write 1.5s or 10m", quote(text))
     })
 }
 
@@ -63,9 +65,13 @@ pub(crate) fn list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// Returns one key, or all that begin with it.
+/// Returns one key, or all that begin with it. The caller decides whether an empty prefix is meant.
 pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
-    if is_prefix { Keys::prefix(key) } else { key.into() }
+    match is_prefix {
+        true if key.is_empty() => Keys::all(),
+        true => Keys::prefix(key),
+        false => key.into(),
+    }
 }
 
 /// Returns whether `text` names the data of a server: as its directory, as its name under etcd's
