@@ -71,6 +71,14 @@ pub(crate) enum CliError {
     /// The work failed; the text says what to do.
     #[error("{0}")]
     Failed(String),
+    /// Another error, with advice for the user's cluster.
+    #[error("{message}")]
+    Advised {
+        /// The exit code of that error.
+        exit: Exit,
+        /// The whole text.
+        message: String,
+    },
     /// Standard input or output failed.
     #[error("{stream}: {source}")]
     Stream {
@@ -105,6 +113,7 @@ impl CliError {
             | CliError::NoLease(_)
             | CliError::Unreachable(_)
             | CliError::Usage(_)
+            | CliError::Advised { .. }
             | CliError::Failed(_) => false,
         }
     }
@@ -117,7 +126,7 @@ impl Exit {
             Ok(()) => Exit::Success,
             Err(error) if error.is_closed_pipe() => Exit::Success,
             Err(error) => {
-                tell_at(Level::ERROR, &printable(&format!("mokv: {error}")));
+                tell_at(Level::ERROR, &format!("mokv: {error}"));
                 Exit::from(&error)
             }
         }
@@ -129,9 +138,9 @@ pub(crate) fn tell(text: &str) {
     tell_at(if text.starts_with("mokv: warning: ") { Level::WARN } else { Level::INFO }, text);
 }
 
-/// Writes lines to stderr, with their level in the journal. Ignores a failed write, on which `eprintln!` panics.
+/// Writes [printable] lines to stderr, with their level in the journal. Ignores a failed write, on which `eprintln!` panics.
 pub(crate) fn tell_at(level: Level, text: &str) {
-    let lines = journal::with_level(level, format!("{text}\n").into_bytes());
+    let lines = journal::with_level(level, (printable(text) + "\n").into_bytes());
     let _unread = io::stderr().write_all(&lines);
 }
 
@@ -174,6 +183,7 @@ impl From<&CliError> for Exit {
             CliError::Unreachable(_) => Exit::Unavailable,
             CliError::NoMember(_) | CliError::NoLease(_) => Exit::NotFound,
             CliError::Usage(_) => Exit::Usage,
+            CliError::Advised { exit, .. } => *exit,
             CliError::Failed(_) | CliError::Stream { .. } => Exit::Failure,
         }
     }

@@ -26,6 +26,7 @@ use ureq::unversioned::transport::{
     TcpConnector, Transport, TransportAdapter,
 };
 
+use crate::cli::quoting::shown;
 use crate::server::{pem, server_verifier};
 
 /// The lists of CAs of Debian and of Red Hat.
@@ -43,8 +44,8 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
         let tls = tls.unversioned_rustls_crypto_provider(default_provider().into());
         return Ok(config.tls_config(tls.build()).build().new_agent());
     };
-    let bundle = pem::read(&path).map_err(|it| format!("{}: {it}", path.display()))?;
-    trusting(config, &bundle).ok_or_else(|| format!("{} has no certificate in PEM", path.display()))
+    let bundle = pem::read(&path).map_err(|it| format!("{}: {it}", shown(&path)))?;
+    trusting(config, &bundle).ok_or_else(|| format!("{} has no certificate in PEM", shown(&path)))
 }
 
 /// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.

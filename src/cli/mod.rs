@@ -246,6 +246,9 @@ pub fn main() -> Exit {
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags));
     }
+    if let Err(problem) = arguments::check_passwords(&syntax, &words) {
+        return Exit::report(Err(exit::CliError::Usage(problem)));
+    }
     match parse(syntax, words) {
         Ok(cli) if cli.command.as_ref().is_some_and(Command::needs_root) => {
             Exit::report(run(cli).map_err(exit::CliError::needing_root))
@@ -272,7 +275,8 @@ fn parse(mut syntax: Syntax, words: Vec<OsString>) -> Result<Cli, clap::Error> {
     });
     let verb = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
     let matches = matches.map_err(|error| help::with_synonym(error, verb));
-    Cli::from_arg_matches(&matches.map_err(|error| help::with_tip_for_etcdctl(error, &words))?)
+    let matches = matches.map_err(|error| help::with_tip_for_etcdctl(error, &words));
+    Cli::from_arg_matches(&matches.map_err(|error| arguments::with_safe_words(error, &words))?)
 }
 
 fn syntax() -> Syntax {

@@ -20,8 +20,10 @@ use crate::escape::{escape, escape_except};
 
 /// The most bytes of an input that a message shows.
 const MAX_INPUT_BYTES: usize = 256;
-/// The most bytes of a line of an error, if it has no command.
-const MAX_LINE_BYTES: usize = 1500;
+/// The longest line of a message that is printed whole, if it has no command.
+const MAX_LINE_BYTES: usize = 4096;
+/// The most bytes that remain of the start of a longer text. Half as many remain of its end.
+const MAX_START_BYTES: usize = 512;
 
 /// Text, bytes or a path.
 pub(crate) trait Input {
@@ -59,10 +61,10 @@ pub(crate) fn quote(input: impl Input) -> String {
     format!("\"{}\"", shown(input).replace('"', "\\\""))
 }
 
-/// Returns an error with short lines and without controls. It may have text of a server or a library, which
+/// Returns a message with short lines and without controls. It may have text of a server or a library, which
 /// quote their input in ways of their own.
-pub(crate) fn printable(error: &str) -> String {
-    let lines = error.split('\n').map(|line| {
+pub(crate) fn printable(message: &str) -> String {
+    let lines = message.split('\n').map(|line| {
         let limit = if line.contains("`mokv ") { usize::MAX } else { MAX_LINE_BYTES };
         shortened(line.as_bytes(), limit, "\t\\")
     });
@@ -76,20 +78,22 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
     }
     // A character of UTF-8 has at most three bytes after its first.
     let boundary = |at: usize| (at - 3..=at).rfind(|at| bytes[*at] & 0xc0 != 0x80).unwrap_or(at);
-    let (cut, resumed) = (boundary(limit / 2), boundary(bytes.len() - limit / 4));
+    let start_bytes = MAX_START_BYTES.min(limit / 2);
+    let (cut, resumed) = (boundary(start_bytes), boundary(bytes.len() - start_bytes / 2));
 
     let [start, end] = [&bytes[..cut], &bytes[resumed..]].map(|part| escape_except(part, kept));
     format!("{start}[... {} bytes ...]{end}", resumed - cut)
 }
 
-/// A command of mökv that the user can paste into a shell. Messages print it between backticks.
+/// A command that the user can paste into a shell. Messages print it between backticks.
 ///
 /// A command that calls a cluster begins with `ClientArgs::advice`. Otherwise it would act on the cluster
 /// of the reader's variables.
 #[derive(Clone, Debug)]
 #[must_use]
 pub(crate) struct Advice {
-    verb: &'static str,
+    /// The program and its verb.
+    start: String,
     words: Vec<Word>,
     /// The options that select the cluster and the user.
     cluster: Vec<Word>,
@@ -105,7 +109,24 @@ enum Word {
 impl Advice {
     /// Begins a command that calls no cluster. `verb` may have several words, as in `archive prune`.
     pub(crate) fn local(verb: &'static str) -> Advice {
-        Advice { verb, words: Vec::new(), cluster: Vec::new() }
+        Advice { start: format!("mokv {verb}"), words: Vec::new(), cluster: Vec::new() }
+    }
+
+    /// Begins a command of etcdctl with these options of its cluster. etcdctl refuses a flag whose variable
+    /// is set, so the command replaces such a variable instead.
+    pub(super) fn of_etcdctl(verb: &'static str, options: &[(&'static str, OsString)]) -> Advice {
+        let mut advice = Advice { start: format!("etcdctl {verb}"), ..Advice::local(verb) };
+        for (name, value) in options {
+            let variable = format!("ETCDCTL_{}", name.to_uppercase());
+            if std::env::var_os(&variable).is_some() {
+                advice
+                    .start
+                    .insert_str(0, &format!("{variable}={} ", shell_word(value.as_input())));
+            } else {
+                advice = advice.option(name, value);
+            }
+        }
+        advice.selecting_cluster()
     }
 
     /// Adds a key, a path or a name.
@@ -154,7 +175,7 @@ impl fmt::Display for Advice {
             .iter()
             .any(|word| matches!(word, Word::Operand { resembles_flag: true, .. }));
 
-        write!(f, "mokv {}", self.verb)?;
+        f.write_str(&self.start)?;
         let mut after_dashes = Vec::new();
         for word in self.words.iter().chain(&self.cluster) {
             match word {

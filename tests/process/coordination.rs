@@ -5,11 +5,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use mokv_client::{PutRequest, TxnRequest};
+use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::coordination::{Running, create, until_queued};
 use rustix::process::Signal;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 const LOST: Option<i32> = Some(75);
@@ -78,6 +79,84 @@ async fn no_process_of_a_command_outlives_its_lock() {
     let notice = timeout(Duration::from_secs(3), cut_off.line()).await;
     assert_eq!(notice.expect("it comes within the TTL"), "term");
     assert_eq!(cut_off.code().await, LOST);
+}
+
+#[tokio::test]
+async fn a_job_that_is_ended_leaves_no_descendant_in_any_group_or_session() {
+    let cluster = Cluster::start(1).await;
+    // All keep the output open. The second is an orphan, and survives SIGTERM.
+    let job = r#"(setsid sh -c 'trap "" TERM; echo $MOKV_LOCK_KEY; exec sleep 600' &)
+        timeout 600 env -i /bin/sh -c 'echo $0; exec sleep 600' $MOKV_LOCK_KEY; exit 1"#;
+    for (name, signal, code) in [
+        ("stopped", Some(Signal::TERM), Some(128 + 15)),
+        ("hung-up", Some(Signal::HUP), Some(128 + 1)),
+        ("killed", Some(Signal::KILL), None),
+        ("removed", None, LOST),
+    ] {
+        let mut lock = Running::start(&cluster, 0, &format!("lock {name}"), job);
+        let key = lock.line().await;
+        assert_eq!(lock.line().await, key);
+        match signal {
+            Some(signal) => lock.signal(signal),
+            None => drop(cluster.client().delete(key).await.expect("the server serves")),
+        }
+        assert_eq!(lock.code().await, code, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_descendant_can_clean_up_before_the_lock_is_released() {
+    let cluster = Cluster::start(1).await;
+    let job = r#"trap 'exit 0' TERM; exec 3<&0
+        setsid sh -c 'trap "echo term; read line <&3; exit" TERM; echo ready; while :; do sleep 0.1; done' & wait"#;
+    let mut lock = Running::start(&cluster, 0, "lock l --ttl 1h", job);
+    assert_eq!(lock.line().await, "ready");
+    lock.signal(Signal::TERM);
+    assert_eq!(lock.line().await, "term");
+    at(&cluster.nodes[0].rpc_addr, "lock l --wait 0").await.says(73, "holds");
+
+    drop(lock.child.stdin.take());
+    assert_eq!(lock.code().await, Some(0));
+}
+
+#[tokio::test]
+async fn a_lock_spares_the_daemon_of_a_finished_job_and_the_children_of_its_caller() {
+    let cluster = Cluster::start(1).await;
+    let lock = format!("exec \"$MOKV\" lock l --endpoints {} -- sh -c", cluster.nodes[0].rpc_addr);
+    // `cat` gets its input only after the end of the lock's process.
+    for (script, code) in [
+        (format!("{lock} 'mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up'"), 0),
+        (format!("cat <&3 & {lock} 'kill $$'"), 128 + 15),
+    ] {
+        let mut shell =
+            cli::command_of("/bin/sh".as_ref(), ["-c", &format!("exec 3<&0; {script}")].iter());
+        shell.env("MOKV", mokv()).current_dir(cluster.directory());
+        let shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().expect("a shell can be started");
+        let mut input = child.stdin.take().expect("it is a pipe");
+        assert_eq!(child.wait().await.expect("it is a child").code(), Some(code));
+
+        input.write_all(b"alive").await.expect("cat runs");
+        drop(input);
+        assert_eq!(child.wait_with_output().await.expect("it is a child").stdout, b"alive");
+    }
+}
+
+#[tokio::test]
+async fn the_key_of_a_lock_names_its_holder_and_an_empty_command_takes_no_lock() {
+    let cluster = Cluster::start(1).await;
+    let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
+    for start in ["lock l", "elect l v"] {
+        let refused = cli::run(&mut command(&format!("{start} --endpoints {addr} --")), b"").await;
+        refused.says(2, &format!("`mokv {start} --endpoints={addr}`"));
+    }
+
+    let mut lock =
+        Running::start(&cluster, 0, "lock l", "echo $MOKV_LOCK_KEY $(uname -n); read line");
+    let line = lock.line().await;
+    let (key, host) = line.split_once(' ').expect("it has both");
+    let holder = format!("{host}, process {}", lock.child.id().expect("it runs"));
+    assert_eq!(client.get(key).await.expect("it is held").value, holder);
 }
 
 #[tokio::test]

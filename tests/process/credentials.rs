@@ -12,6 +12,7 @@ use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::grpc::{self, Call};
+use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::{skip, wire};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -289,6 +290,36 @@ async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
     assert!(!cli::run(&mut help, b"").await.ok().contains(ANN_PASSWORD));
     let missing = at(&cluster.nodes[0].rpc_addr, "get k --user ann --password-file /missing").await;
     missing.says(2, "/missing: No such file");
+}
+
+#[tokio::test]
+async fn a_password_in_a_name_or_an_endpoint_reaches_no_log_and_no_message() {
+    let cluster = start(1).await;
+    enable(&cluster).await;
+    let (addr, both) = (&cluster.nodes[0].rpc_addr, format!("ann:{ANN_PASSWORD}"));
+    let url = format!("http://{both}@{addr}");
+    fs::write(cluster.directory().join("password"), ROOT_PASSWORD).expect("it is writable");
+    let inherited =
+        [("MOKV_ENDPOINTS", &**addr), ("MOKV_USER", &both), ("MOKV_PASSWORD_FILE", "password")];
+
+    for (line, variables, code, text) in [
+        ("get k --timeout=30s", &inherited[..], UNAUTHENTICATED, "counts as the name"),
+        ("lock l --", &inherited, 2, "--password-file="),
+        ("status", &[("MOKV_ENDPOINTS", &*url)], 2, "has an @"),
+        ("status", &[("ETCDCTL_ENDPOINTS", &*url)], 2, "has an @"),
+        ("get --help", &[("MOKV_ENDPOINTS", &*url)], 0, ""),
+    ] {
+        let mut command = command(line);
+        command.envs(variables.iter().copied()).current_dir(cluster.directory());
+        let ran = cli::run(&mut command, b"").await;
+        ran.says(code, text);
+        assert!(!format!("{ran:?}").contains(ANN_PASSWORD), "{ran:?}");
+    }
+    poll::until("the login is logged", READY_LIMIT, async || {
+        ensure(cluster.nodes[0].output().contains("a login has failed"), ())
+    })
+    .await;
+    assert!(!cluster.nodes[0].output().contains(ANN_PASSWORD));
 }
 
 #[tokio::test]

@@ -174,6 +174,6 @@ async fn a_bench_stays_within_half_of_a_small_disk_and_says_what_it_leaves() {
     let ran =
         at(addr, "bench put --value-size 256KiB --concurrency 4 --duration 1h --timeout 30s").await;
     let revision = cluster.status(0).await.expect("it serves").revision;
-    ran.says(0, &format!("`etcdctl compact {revision}`"));
+    ran.says(0, &format!("`etcdctl compact {revision} --endpoints={addr}`"));
     assert!(free_bytes().await > before / 2 && (revision << 18) < before / 2, "{revision} puts");
 }

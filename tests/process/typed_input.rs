@@ -125,6 +125,54 @@ async fn flags_may_come_first_lists_may_end_in_a_comma_and_variables_may_be_empt
 }
 
 #[tokio::test]
+async fn empty_endpoints_do_not_mean_this_machine() {
+    let cluster = Cluster::start(1).await;
+    let mut delete = command("delete k");
+    run(delete.env("MOKV_ENDPOINTS", ""), b"").await.says(2, "MOKV_ENDPOINTS is empty");
+
+    // A flag wins, and a command without a cluster needs none.
+    run(delete.args(["--endpoints", &cluster.nodes[0].rpc_addr]), b"").await.ok();
+    run(command("version").env("MOKV_ENDPOINTS", ""), b"").await.ok();
+
+    let mut hook = command(&format!("pre-stop --endpoints {}", cluster.nodes[0].rpc_addr));
+    hook.envs([("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("KUBERNETES_SERVICE_PORT", "1")]);
+    run(hook.env("POD_NAMESPACE", ""), b"").await.says(2, "POD_NAMESPACE is not set");
+}
+
+#[tokio::test]
+async fn advice_names_the_cluster_and_an_error_is_short_and_without_controls() {
+    let cluster = Cluster::start(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    at(addr, "remove nobody").await.says(3, &format!("`mokv servers --endpoints={addr}`"));
+
+    let odd = format!("\x1b[2J{}", "x".repeat(100_000));
+    for line in ["import ", "get k --cacert=", "remove ", "resume --data-dir=", "tls ca --dir="] {
+        let mut odd = command(&format!("{line}{odd}"));
+        let ran = run(odd.env("MOKV_ENDPOINTS", addr).current_dir(cluster.directory()), b"").await;
+        assert!(ran.code != Some(0) && ran.stderr.len() < 2000, "{line}: {ran:?}");
+        assert!(!ran.stderr.contains('\x1b'), "{line}: {ran:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_closed_pipe_hides_no_failure() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.add_node();
+    let [addr, unstarted] = [0, 1].map(|node| &cluster.nodes[node].rpc_addr);
+    for (line, code) in [
+        (format!("status --endpoints {addr}"), 0),
+        (format!("status --endpoints {addr},{unstarted}"), 1),
+        (format!("lock l --endpoints {addr}"), 1),
+        (format!("bench put --duration 1ns --yes --endpoints {addr}"), 1),
+    ] {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let status = command(&line).stdout(writer).status().await.expect("mokv can be started");
+        assert_eq!(status.code(), Some(code), "{line}");
+    }
+}
+
+#[tokio::test]
 async fn tls_files_may_have_marks_and_comments_and_a_failed_handshake_names_its_cause() {
     let mut cluster = Cluster::empty();
     let [ours, other] = ["ours", "other"].map(|name| Authority::new(name).expect("an authority"));

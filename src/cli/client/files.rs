@@ -10,6 +10,7 @@ use rustls::client::danger::ServerCertVerifier;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::values;
+use crate::cli::quoting::shown;
 use crate::server::{crypto_provider, pem, server_verifier};
 
 /// A file and its contents.
@@ -31,7 +32,7 @@ impl<T: Clone> Renewable<T> {
         let mut files = Vec::new();
         for path in paths {
             let path = values::expand_home(path.into()).map_err(CliError::Usage)?;
-            let unreadable = |error| CliError::Usage(format!("{}: {error}", path.display()));
+            let unreadable = |error| CliError::Usage(format!("{}: {error}", shown(&path)));
             let contents = read(&path).map_err(unreadable)?;
             files.push((path, contents));
         }
@@ -123,8 +124,8 @@ mod tests {
         let [old, new] = ["old", "new"].map(|name| authority.sign(name, &[]).unwrap());
         fs::write(&cert, &old.0).unwrap();
         fs::write(&key, &old.1).unwrap();
-        let shown = |files: &[Loaded]| identity(files).map(|_| files[0].1.clone());
-        let pair = Renewable::load(&[&cert, &key], pem::read, shown).unwrap();
+        let certificate = |files: &[Loaded]| identity(files).map(|_| files[0].1.clone());
+        let pair = Renewable::load(&[&cert, &key], pem::read, certificate).unwrap();
 
         fs::write(&cert, &new.0).unwrap();
         assert_eq!(pair.current(), old.0.as_bytes());

@@ -24,7 +24,7 @@ use crate::cli::input::environment::{
 };
 use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
-use crate::cli::quoting::Advice;
+use crate::cli::quoting::{Advice, quote, shown};
 use crate::server::LOST_MAJORITY_REMEDY;
 pub(crate) use files::TlsFiles;
 use user::UserArgs;
@@ -35,13 +35,16 @@ const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALH
 const DEFAULT_TIMEOUT: &str = "5s";
 /// The time limit of the requests that explain a failure.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The commands to which the errors of servers and of the client refer for a look at the cluster.
+const DIAGNOSES: [&str; 3] = ["status", "servers", "lease list"];
 
 /// The address of the cluster, the caller's identity, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
     /// Members, comma separated; the others are discovered [default: 127.0.0.1:8400]
-    #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV)]
+    #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV, hide_env_values = true)]
+    #[arg(value_parser = without_password)]
     endpoints: Vec<String>,
     /// Give up after this time: 500ms, 1.5s, 1m30s
     #[arg(long, value_name = "TIME", default_value = DEFAULT_TIMEOUT)]
@@ -58,6 +61,7 @@ pub(crate) struct ClientArgs {
     key_file: Option<PathBuf>,
     /// Expect this name in the members' certificates instead of the host, as through a tunnel
     #[arg(long, value_name = "NAME", env = SERVER_NAME_ENV, requires = "cacert")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     tls_server_name: Option<String>,
     #[command(flatten)]
     user: UserArgs,
@@ -135,21 +139,23 @@ impl ClientArgs {
         };
         let mut used = Vec::new();
         if given.is_none() {
-            used.push(format!("{} from {}", found.endpoints, found.source));
-            self.endpoints = vec![found.endpoints];
+            self.endpoints = vec![found.endpoints.clone()];
+            // The connector refuses them.
+            let Ok(endpoints) = without_password(&found.endpoints) else { return };
+            used.push(format!("{} from {}", shown(endpoints), found.source));
         }
         if let Some(cacert) = found.cacert.filter(|_| self.cacert.is_none()) {
-            used.push(format!("the CA {}", cacert.display()));
+            used.push(format!("the CA {}", shown(&cacert)));
             self.cacert = Some(cacert);
         }
         if let Some([cert, key]) = found.identity.filter(|_| self.key_file.is_none()) {
-            used.push(format!("the certificate {}", cert.display()));
+            used.push(format!("the certificate {}", shown(&cert)));
             (self.cert, self.key_file) = (Some(cert), Some(key));
         }
         if found.user.is_some_and(|user| self.user.set_if_missing(user, found.password)) {
             used.push("ETCDCTL_USER".to_owned());
         }
-        tell(&format!("mokv: using {}", escape(used.join(", ").as_bytes())));
+        tell(&format!("mokv: using {}", used.join(", ")));
     }
 
     /// Does the same for a command that prints keys, unless a server listens at the default endpoint.
@@ -192,8 +198,23 @@ impl ClientArgs {
         self.advice_with(verb, Some(endpoint.to_owned()))
     }
 
+    /// Begins a printed command of etcdctl that calls this cluster as this user.
+    pub(crate) fn etcdctl(&self, verb: &'static str) -> Advice {
+        let options = [
+            ("endpoints", Some(self.endpoints().join(",").into())),
+            ("cacert", self.cacert.as_deref().map(absolute)),
+            ("cert", self.cert.as_deref().map(absolute)),
+            ("key", self.key_file.as_deref().map(absolute)),
+            ("user", self.user.plain_name().map(OsString::from)),
+        ];
+        let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        Advice::of_etcdctl(verb, &Vec::from_iter(given))
+    }
+
     fn advice_with(&self, verb: &'static str, endpoints: Option<String>) -> Advice {
-        let timeout = Some(format!("{:?}", self.timeout)).filter(|text| text != DEFAULT_TIMEOUT);
+        let endpoints = endpoints.filter(|text| without_password(text).is_ok());
+        let timeout = Some(humantime::format_duration(self.timeout).to_string().replace(' ', ""))
+            .filter(|text| text != DEFAULT_TIMEOUT);
         let (user, password_file) = self.user.for_advice();
 
         let flags = [
@@ -262,6 +283,14 @@ impl ClientArgs {
         if self.endpoints().is_empty() {
             return Err(CliError::Usage("--endpoints is empty; give HOST:PORT".to_owned()));
         }
+        // `MOKV_ENDPOINTS=$UNSET` was meant for another cluster than that of this machine.
+        if self.endpoints.is_empty() && std::env::var_os(ENDPOINTS_ENV).is_some() {
+            return Err(CliError::Usage(format!(
+                "{ENDPOINTS_ENV} is empty; set it to HOST:PORT, or give --endpoints={DEFAULT_ENDPOINT} for this machine"
+            )));
+        }
+        without_password(&self.endpoints_text())
+            .map_err(|problem| CliError::Usage(format!("ETCDCTL_ENDPOINTS: {problem}")))?;
 
         let lone = || CliError::Usage("--key needs its certificate; give --cert".to_owned());
         let pair = match self.key_file.as_deref() {
@@ -302,24 +331,45 @@ impl ClientArgs {
         })
     }
 
-    /// Adds the remedy to the error of a call that no member has served.
+    /// Adds the remedy to an error.
     async fn explained(
         &self,
         result: Result<(), CliError>,
         client: &Client,
     ) -> Result<(), CliError> {
-        let Err(CliError::Client(error)) = result else { return result };
-        if Exit::from(&error) != Exit::Unavailable {
-            return Err(error.into());
+        Err(self.advised(match result {
+            Ok(()) => return Ok(()),
+            Err(CliError::Client(error)) if Exit::from(&error) == Exit::Unavailable => {
+                self.diagnosed(error, client).await
+            }
+            Err(error) => error,
+        }))
+    }
+
+    /// Completes the advice of an error with what only these options know.
+    fn advised(&self, error: CliError) -> CliError {
+        let (exit, original) = (Exit::from(&error), error.to_string());
+        let mut message = DIAGNOSES.into_iter().fold(original.clone(), |message, verb| {
+            message
+                .replace(&format!("`{}`", Advice::local(verb)), &format!("`{}`", self.advice(verb)))
+        });
+        if exit == Exit::Unauthenticated {
+            message.extend(self.user.doubt());
         }
+        if message == original { error } else { CliError::Advised { exit, message } }
+    }
+
+    /// Asks the members why none has served a call.
+    async fn diagnosed(&self, error: mokv_client::Error, client: &Client) -> CliError {
         let mut statuses = statuses(client, self.endpoints()).await;
         if statuses.is_empty()
             && let Some(etcd::Found { endpoints, source, .. }) = self.unused_cluster()
         {
+            let endpoints = without_password(&endpoints).map_or("HOST:PORT".to_owned(), shown);
             let advice = format!(
                 "this command ignores {source}; for that cluster, give --endpoints {endpoints}"
             );
-            return Err(CliError::Unreachable(format!("{error}; {advice}")));
+            return CliError::Unreachable(format!("{error}; {advice}"));
         }
         // The endpoints may be cut off from a majority that serves.
         if has_lost_majority(&statuses)
@@ -330,11 +380,19 @@ impl ClientArgs {
                 self::statuses(client, members.into_iter().map(|it| it.rpc_addr).collect()).await;
             statuses.extend(others.into_iter().filter(|it| it.cluster_id == cluster));
         }
-        Err(match has_lost_majority(&statuses) {
+        match has_lost_majority(&statuses) {
             true => CliError::Unreachable(format!("{error}; {}", lost_majority(&statuses))),
             false => error.into(),
-        })
+        }
     }
+}
+
+/// Refuses endpoints that have a user, and perhaps a password. Messages and printed commands show endpoints.
+fn without_password(endpoints: &str) -> Result<String, &'static str> {
+    if endpoints.contains('@') {
+        return Err("an endpoint has an @; write HOST:PORT, and give the user with --user");
+    }
+    Ok(endpoints.to_owned())
 }
 
 /// Returns whether another process can read a file too. This one has emptied a pipe, and its descriptors are its own.
@@ -379,7 +437,10 @@ pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a DetailedS
         .into_iter()
         .filter(|it| !it.unready_caveat.is_empty())
         .flat_map(|it| {
-            [format!("; on {:?}: ", it.name), escape(it.unready_caveat.as_bytes()).into_owned()]
+            [
+                format!("; on {}: ", quote(&it.name)),
+                escape(it.unready_caveat.as_bytes()).into_owned(),
+            ]
         })
         .collect();
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")

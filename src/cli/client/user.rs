@@ -9,6 +9,7 @@ use super::files::Renewable;
 use crate::cli::exit::CliError;
 use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, Value};
 use crate::cli::input::password::{self, Secret, line_of};
+use crate::cli::quoting::{quote, shown};
 
 // The user as which a command makes its calls.
 #[derive(Clone, Debug, clap::Args)]
@@ -71,14 +72,38 @@ impl UserArgs {
 
     /// Returns the name and the password file for a printed command, which never shows a password.
     pub(super) fn for_advice(&self) -> (Option<&str>, Option<&Path>) {
-        let is_of_variable =
-            self.user.as_ref().is_some_and(|Secret(user)| is_variable(USER_ENV, user.as_ref()));
+        let is_of_variable = self.is_of_variable();
         match self.choose(is_variable) {
+            // The variable may be meant as NAME:PASSWORD.
+            Ok(Some((name, Password::File(path)))) if is_of_variable && name.contains(':') => {
+                (None, Some(path))
+            }
             Ok(Some((name, Password::File(path)))) => (Some(name), Some(path)),
             // The flag would hide a password in the user's variable.
             Ok(Some((name, _))) if !is_of_variable => (Some(name), None),
             _ => (None, None),
         }
+    }
+
+    /// Returns the name, unless it has a colon.
+    pub(super) fn plain_name(&self) -> Option<&str> {
+        let (name, _) = self.choose(is_variable).ok()??;
+        (!name.contains(':')).then_some(name)
+    }
+
+    /// Returns a likely cause of a failed login: a job has set NAME:PASSWORD, and inherited another password.
+    pub(super) fn doubt(&self) -> Option<String> {
+        let (name, _) = self.choose(is_variable).ok()??;
+        (name.contains(':') && self.is_of_variable()).then(|| {
+            format!(
+                "; all of {USER_ENV} counts as the name, because a password is given too. For \
+                 NAME:PASSWORD, unset {PASSWORD_ENV} and {PASSWORD_FILE_ENV}"
+            )
+        })
+    }
+
+    fn is_of_variable(&self) -> bool {
+        self.user.as_ref().is_some_and(|Secret(user)| is_variable(USER_ENV, user.as_ref()))
     }
 
     /// Returns the name, and the origin of the password. Any flag wins over all variables.
@@ -134,17 +159,18 @@ fn is_variable(name: &str, value: &OsStr) -> bool {
 fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
     let password = Renewable::load(&[path], crate::text::read, |files| {
         let (path, text) = &files[0];
-        line_of(text).map_err(|problem| CliError::Usage(format!("{}: {problem}", path.display())))
+        line_of(text).map_err(|problem| CliError::Usage(format!("{}: {problem}", shown(path))))
     })?;
     Ok(Credentials::with_password_source(name, move || password.current()))
 }
 
 fn ask(name: &str, endpoints: &str) -> Result<String, String> {
-    let prompt = format!("Password of {} at {}: ", name.escape_debug(), endpoints.escape_debug());
+    let prompt = format!("Password of {} at {}: ", shown(name), shown(endpoints));
     password::ask(&prompt)?.ok_or_else(|| {
         format!(
-            "the user {name:?} needs a password, and there is no terminal to ask at; give \
-             --password-file or {PASSWORD_ENV}"
+            "the user {} needs a password, and there is no terminal to ask at; give \
+             --password-file or {PASSWORD_ENV}",
+            quote(name)
         )
     })
 }

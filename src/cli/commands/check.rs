@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer};
+use crate::cli::quoting::quote;
 
 const CHECK_HELP: &str = "\
 Writes the key through each endpoint, reads it through all, and finally removes it. \
@@ -77,7 +78,8 @@ async fn refuse_used_key(client: &Client, key: &str) -> Result<(), CliError> {
     };
     match client.get(key).await {
         Ok(found) if port_in(&found.value).is_none() => Err(CliError::Failed(format!(
-            "{key:?} has a value that `mokv check` did not write; name an unused key"
+            "{} has a value that `mokv check` did not write; name an unused key",
+            quote(key)
         ))),
         Ok(_) | Err(mokv_client::Error::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
@@ -108,13 +110,14 @@ async fn check_one<'a>(
 async fn read(endpoint: &str, client: &Client, key: &str, written: &str) -> Result<(), CliError> {
     let found = match client.get(key).await {
         Ok(found) if found.value == written => return Ok(()),
-        Ok(found) => format!("{:?}", String::from_utf8_lossy(&found.value)),
+        Ok(found) => quote(&found.value),
         Err(mokv_client::Error::NotFound) => "nothing".to_owned(),
         Err(error) => return Err(error.into()),
     };
     Err(CliError::Failed(format!(
-        "{endpoint} reads {found} where {written:?} was written: does another client write this \
-         key, or do the endpoints belong to different clusters?"
+        "{endpoint} reads {found} where {} was written: does another client write this \
+         key, or do the endpoints belong to different clusters?",
+        quote(written)
     )))
 }
 

@@ -10,6 +10,7 @@ use serde::Deserialize;
 
 use crate::cli::exit::CliError;
 use crate::cli::https;
+use crate::cli::quoting::quote;
 
 /// The directory where Kubernetes mounts the credentials of a service account.
 const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -96,8 +97,9 @@ impl Pod {
     /// # Errors
     /// When a variable is missing: the process is not in a pod, or the manifest does not set it.
     pub(crate) fn from_env() -> Result<Pod, CliError> {
+        // With an empty name in its URL, the API would answer as for a deleted StatefulSet.
         let variable = |name: &str| {
-            std::env::var(name).map_err(|_| {
+            std::env::var(name).ok().filter(|value| !value.is_empty()).ok_or_else(|| {
                 CliError::Usage(format!(
                     "{name} is not set: this command works in a pod whose manifest sets POD_NAME, \
                      POD_NAMESPACE and STATEFULSET_NAME"
@@ -115,7 +117,10 @@ impl Pod {
         let name = variable("POD_NAME")?;
         let ordinal = name.rsplit_once('-').and_then(|(_, ordinal)| ordinal.parse().ok());
         let ordinal = ordinal.ok_or_else(|| {
-            CliError::Usage(format!("POD_NAME is {name:?}, which does not end in an ordinal"))
+            CliError::Usage(format!(
+                "POD_NAME is {}, which does not end in an ordinal",
+                quote(&name)
+            ))
         })?;
         Ok(Pod { name, ordinal, url, credentials: CREDENTIALS.into() })
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use mokv_client::mvccpb::KeyValue;
 use mokv_client::{Candidate, Client, Error, Keys, RangeRequest};
-use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::watch;
@@ -22,6 +21,7 @@ use crate::cli::input::values;
 use crate::cli::output::{Printer, escape};
 use crate::cli::process::job::{Group, Job, cannot_run};
 use crate::cli::process::signals::{Signals, killed_by};
+use crate::cli::quoting::{Advice, quote, shown};
 
 /// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
 pub(crate) const EXIT_LOST: i32 = 75;
@@ -35,13 +35,13 @@ const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(60);
 
 const LOCK_HELP: &str = "\
 COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its \
-exit code is returned. If the lock may be lost, COMMAND gets SIGTERM, then SIGKILL, and the exit \
-code is 75.
+exit code is returned. If the lock may be lost, COMMAND and all its descendants get SIGTERM, then \
+SIGKILL, and the exit code is 75. They also end before the release if a signal has ended COMMAND.
 
 COMMAND inherits endpoints, TLS files and user as MOKV_* variables, unless the environment names \
 others; never a password from the prompt.
 
-Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
+The key's value names this host and process. Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
 
 const ELECT_HELP: &str = "\
 An election is a lock whose holder publishes a value. COMMAND and exit codes follow `mokv lock`.
@@ -93,13 +93,36 @@ struct Holder {
     client: ClientArgs,
 }
 
+impl Holder {
+    /// Refuses `-- $UNSET`, which would hold the lock until a signal and then report success. clap does not
+    /// tell whether it has seen the dashes.
+    fn refuse_empty_command(&self, alone: impl Fn() -> Advice) -> Result<(), CliError> {
+        if !self.command.is_empty() || std::env::args_os().all(|word| word != "--") {
+            return Ok(());
+        }
+        Err(CliError::Usage(format!(
+            "no command follows --; to hold the lock without one, run `{}`",
+            alone()
+        )))
+    }
+}
+
 pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
-    campaign(&args.name, "", &args.holder)
+    args.holder.refuse_empty_command(|| args.holder.client.advice("lock").operand(&args.name))?;
+
+    // No client of etcd reads the value of a lock. It tells operators where the holder runs.
+    let system = rustix::system::uname();
+    let value = format!("{}, process {}", system.nodename().to_string_lossy(), std::process::id());
+    campaign(&args.name, &value, &args.holder)
 }
 
 pub(crate) fn elect(args: &ElectArgs) -> Result<(), CliError> {
     match &args.value {
-        Some(value) => campaign(&args.name, value, &args.holder),
+        Some(value) => {
+            let alone = || args.holder.client.advice("elect").operand(&args.name).operand(value);
+            args.holder.refuse_empty_command(alone)?;
+            campaign(&args.name, value, &args.holder)
+        }
         None => args.holder.client.run(|client| listen(client, args)),
     }
 }
@@ -132,7 +155,10 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
         // Without a command, the end of this process is the only notice of the loss.
         let must_hurry = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
         if !must_hurry && let Err(error) = candidate.release().await {
-            tell(&format!("mokv: cannot release {name:?}, so others wait for its TTL: {error}"));
+            tell(&format!(
+                "mokv: cannot release {}, so others wait for its TTL: {error}",
+                quote(name)
+            ));
         }
         std::process::exit(code?)
     })
@@ -169,7 +195,8 @@ async fn give_up(
     }
     // The candidate is first, so its election ends this call unless the cluster fails.
     sleep(holder.client.timeout).await;
-    Err(Error::DeadlineExceeded { message: format!("cannot confirm the lock {name:?}") }.into())
+    Err(Error::DeadlineExceeded { message: format!("cannot confirm the lock {}", quote(name)) }
+        .into())
 }
 
 /// Returns a key ahead of the candidate's: one without a lease, or else the holder's.
@@ -190,13 +217,13 @@ async fn blocker(
 }
 
 fn blocked_by(name: &str, blocker: &KeyValue) -> String {
-    let key = escape(&blocker.key);
+    let (key, name) = (shown(&blocker.key), quote(name));
     match blocker.lease {
         0 => format!(
-            "the key {key} blocks {name:?}, and has no lease, so it never expires; use another \
+            "the key {key} blocks {name}, and has no lease, so it never expires; use another \
              name, or delete the key"
         ),
-        _ => format!("the key {key} holds {name:?}"),
+        _ => format!("the key {key} holds {name}"),
     }
 }
 
@@ -209,7 +236,9 @@ async fn hold(
 ) -> Result<i32, CliError> {
     let (key, value) = (candidate.key().to_owned().into(), value.to_owned().into());
     let create_revision = candidate.revision().cast_signed();
-    print(Some(KeyValue { key, value, create_revision, ..KeyValue::default() }), is_json)?;
+    // A closed pipe would count as success, although the lock is released.
+    print(Some(KeyValue { key, value, create_revision, ..KeyValue::default() }), is_json)
+        .map_err(|error| CliError::Failed(error.to_string()))?;
     tokio::select! {
         _ = signals.next() => Ok(0),
         () = candidate.lost(candidate.lease().ttl / 4) => Ok(lost(candidate)),
@@ -239,18 +268,19 @@ async fn supervise(
     };
 
     let ttl = candidate.lease().ttl;
-    tokio::select! {
+    let code = tokio::select! {
         // After a pause of this process, the command may have ended without the lock.
         biased;
-        () = candidate.lost(ttl / 4) => {}
-        code = job.wait(signals) => return code,
+        () = candidate.lost(ttl / 4) => None,
+        code = job.wait(signals) => Some(code),
+    };
+
+    // Only a command that has ended by itself may leave daemons.
+    if code.is_none() || job.was_interrupted() {
+        let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
+        job.end(kill_at, signals).await;
     }
-    job.signal(Signal::TERM);
-    let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
-    let _ = timeout_at(kill_at, job.wait(signals)).await;
-    job.signal(Signal::KILL);
-    job.wait(signals).await;
-    lost(candidate)
+    code.unwrap_or_else(|| lost(candidate))
 }
 
 /// Reports the loss of the lock. Returns the exit code.
@@ -260,7 +290,7 @@ fn lost(candidate: &Candidate) -> i32 {
         true => "may be lost: no member renewed its lease in time",
         false => "is lost: it was removed, or its lease has ended",
     };
-    tell(&format!("mokv: the key {:?} {cause}", candidate.key()));
+    tell(&format!("mokv: the key {} {cause}", quote(candidate.key())));
     EXIT_LOST
 }
 

@@ -6,6 +6,7 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::values;
 use crate::cli::output::Printer;
+use crate::cli::quoting::shown;
 use crate::server::data_dir;
 
 const HELP: &str = "\
@@ -40,6 +41,6 @@ pub(crate) fn run(ResumeArgs { data_dir: dir }: &ResumeArgs) -> Result<(), CliEr
         false => "no forced cluster has stopped this member; nothing was changed",
     };
     let mut printer = Printer::stdout();
-    printer.line(format_args!("{}: {outcome}", dir.display()))?;
+    printer.line(format_args!("{}: {outcome}", shown(dir)))?;
     printer.finish()
 }

@@ -9,6 +9,7 @@ use signal_hook::iterator::Signals;
 
 use crate::cli::exit::CliError;
 use crate::cli::output::Printer;
+use crate::cli::quoting::shown;
 
 /// Docker's default profile, extended by io_uring.
 const PROFILE: &str = include_str!("../../../deploy/docker/seccomp.json");
@@ -27,7 +28,7 @@ pub(crate) fn run(args: SeccompArgs) -> Result<(), CliError> {
         printer.line(format_args!("{}", PROFILE.trim_end()))?;
         return printer.finish();
     };
-    let problem = |error| CliError::Failed(format!("cannot install {}: {error}", file.display()));
+    let problem = |error| CliError::Failed(format!("cannot install {}: {error}", shown(&file)));
     let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(problem)?;
     // The rename is atomic, so a kubelet never reads an incomplete profile.
     let partial = file.with_extension("partial");

@@ -119,8 +119,8 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         let mut shown = [&answers[..], &beyond_tunnel].concat();
         shown.sort_by(|a, b| a.0.cmp(&b.0));
         let mut printer = Printer::stdout();
-        print_status(&mut printer, args.client.output.unwrap_or(Format::Table), &shown)?;
-        printer.finish()?;
+        let format = args.client.output.unwrap_or(Format::Table);
+        let printed = print_status(&mut printer, format, &shown).and_then(|()| printer.finish());
         if !beyond_tunnel.is_empty() {
             let (count, total) = (beyond_tunnel.len(), members.len());
             tell(&format!(
@@ -132,7 +132,9 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         tell_lags(&answers);
         members.retain(|it| beyond_tunnel.iter().all(|(addr, _)| *addr != it.rpc_addr));
         judge(&answers, &Vec::from_iter(members.iter().map(|it| &*it.node_id)), faults)?;
-        check_credentials(client).await
+        check_credentials(client).await?;
+        // A closed pipe counts as success, so it must not hide a fault.
+        printed
     })
 }
 

@@ -10,7 +10,8 @@ use crate::cli::config::Ports;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::values;
-use crate::cli::output::{escape, print};
+use crate::cli::output::print;
+use crate::cli::quoting::{Advice, shown};
 use crate::server::certificates::{
     CA_DAYS, CERTIFICATE_DAYS, CaFolder, Holder, MEMBER_FILES, PEER_NAME, certifies_host, holder_in,
 };
@@ -91,7 +92,7 @@ pub(crate) fn run(command: &TlsCommand) -> Result<(), CliError> {
             let (ca, days) = (CaFolder(&issuing.dir), issuing.days.unwrap_or(CA_DAYS));
             let written = if issuing.renew { ca.renew(days) } else { ca.create(days) };
             written.map_err(CliError::Failed)?;
-            issuing.report(&format!("the CA in {}", issuing.dir.display()), days)
+            issuing.report(&format!("the CA in {}", shown(&issuing.dir)), days)
         }
         TlsCommand::Member(args) => member(args),
         TlsCommand::Client { name, issuing } => {
@@ -122,7 +123,7 @@ fn member(args: &MemberArgs) -> Result<(), CliError> {
         tell(&format!(
             "mokv: warning: the certificate lacks {}, the address of {}, so clients that dial it will \
              fail; renew it again with all hosts of this one member, or change its bind-addr if it moves",
-            escape(host.as_bytes()),
+            shown(&host),
             args.name
         ));
     }
@@ -160,8 +161,10 @@ impl Issuing {
 
         let (holder, _) = holder_in(&folder).map_err(CliError::Failed)?;
         if holder.is_member != is_member {
-            let kind = if holder.is_member { "member" } else { "client" };
-            return Err(about(&folder, format!("it belongs to a {kind}; use `mokv tls {kind}`")));
+            let (kind, verb) =
+                if holder.is_member { ("member", "tls member") } else { ("client", "tls client") };
+            let renewal = Advice::local(verb).operand(name).flag("renew").option("dir", &self.dir);
+            return Err(about(&folder, format!("it belongs to a {kind}; use `{renewal}`")));
         }
         Ok(holder)
     }
@@ -176,7 +179,7 @@ impl Issuing {
         }
 
         let names = if holder.is_member { &holder.hosts.join(", ") } else { &holder.common_name };
-        self.report(&format!("the certificate in {} for {names}", folder.display()), days)
+        self.report(&format!("the certificate in {} for {names}", shown(&folder)), days)
     }
 
     fn report(&self, subject: &str, days: u32) -> Result<(), CliError> {

@@ -1,15 +1,19 @@
 //! Accepts what clap does not: client flags before the command, and empty variables. Refuses
-//! a flag whose dashes an editor has changed, which clap would take for a key or a value.
+//! a flag that clap would take for a key or a value, and keeps passwords out of clap's errors.
 
 use std::ffi::OsString;
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::marks::{self, VERBATIM_ENV};
 use super::values::holds_data;
+use crate::cli::quoting::{quote, shown};
 
 /// The flags with a password. It may have any character, and no message shows it.
 const SECRET_FLAGS: [&str; 3] = ["--password", "--new-user-password", "--user"];
+/// The text that replaces an argument in a message, if that may have a password.
+const HIDDEN: &str = "(hidden, as it may have a password)";
 
 /// The definition of the command line.
 pub(crate) struct Syntax {
@@ -46,20 +50,79 @@ pub(crate) fn check_marks(
         if word.contains(':') && all.windows(2).any(|pair| pair == ["user", "add"]) {
             continue;
         }
+        if resembles_login(&word) {
+            continue;
+        }
         // Only real quotes keep these in an argument, so no editor has changed it.
         let was_quoted = word.contains([' ', '\t', '\n', '"', '\'']);
         let Some(mark) = marks::in_word(&word).filter(|_| !holds_data(value)) else { continue };
         if let Some((dash, name)) = marks::dashed_name(&word)
             && is_flag_of_command(syntax, &name, all)
         {
-            return Err(format!("the argument {word:?} has {dash}; {}", if_meant()));
+            let is_secret = SECRET_FLAGS.iter().any(|flag| flag[2..].eq_ignore_ascii_case(&name));
+            let word = if is_secret { word.split('=').next().unwrap_or_default() } else { &word };
+            return Err(format!("the argument {} has {dash}; {}", quote(word), if_meant()));
         }
         if !was_quoted && value_of_set(syntax, all).is_none_or(|value| value != word) {
-            let problem = format!("the argument {word:?} is used as it is, but has {mark}");
+            let problem = format!("the argument {} is used as it is, but has {mark}", quote(&word));
             warnings.push(format!("{problem}; {}", if_meant()));
         }
     }
     Ok(warnings)
+}
+
+/// Refuses `--password $UNSET --endpoints=...`. A password may begin with dashes, so clap would take the next
+/// flag for it, and the command would run without that flag.
+pub(crate) fn check_passwords(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
+    let flags = words.split(|word| word == "--").next().unwrap_or_default();
+    for pair in flags.windows(2) {
+        let [flag, value] = [&pair[0], &pair[1]].map(|word| word.to_string_lossy());
+        if SECRET_FLAGS.contains(&&*flag)
+            && let Some(name) = value.strip_prefix("--").and_then(|it| it.split('=').next())
+            && is_flag_of_command(syntax, name, words)
+        {
+            return Err(format!(
+                "{flag} has no value; if that begins with dashes, write {flag}=VALUE"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Escapes and cuts the arguments that an error of clap quotes, and hides those that may have a password.
+pub(crate) fn with_safe_words(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let is_surplus =
+        matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
+    {
+        let Some(ContextValue::String(word)) = error.get(kind) else { continue };
+        let is_secret = resembles_login(word) || is_surplus && may_be_password(word, words);
+        let safe = if is_secret { HIDDEN.to_owned() } else { shown(word) };
+        if safe != *word {
+            error.insert(kind, ContextValue::String(safe));
+            // The tip repeats the word.
+            error.remove(ContextKind::Suggested);
+        }
+    }
+    error
+}
+
+/// Returns whether a word may be `USER:PASSWORD@HOST`.
+fn resembles_login(word: &str) -> bool {
+    word.contains('@') && word.contains(':')
+}
+
+/// Returns whether a surplus word stands where people put a password: `user add NAME PASSWORD`,
+/// `--user NAME PASSWORD`, or `--password TWO WORDS`.
+fn may_be_password(surplus: &str, words: &[OsString]) -> bool {
+    let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy()));
+    let is_secret_flag =
+        |word: &str| SECRET_FLAGS.contains(&word.split('=').next().unwrap_or(word));
+    let follows_secret = |at: usize| words[..at].iter().rev().take(2).any(|it| is_secret_flag(it));
+    let is_of_user = |at: usize| at > 2 && words[1] == "user";
+
+    !surplus.starts_with('-')
+        && (0..words.len()).any(|at| words[at] == surplus && (is_of_user(at) || follows_secret(at)))
 }
 
 /// Returns whether the command that `words` run has a flag with this name.
@@ -114,7 +177,7 @@ fn flag_words(command: &Command, word: &str) -> Option<usize> {
     })
 }
 
-/// Makes all commands treat an empty variable as one that is not set.
+/// Makes clap treat an empty variable as one that is not set.
 pub(crate) fn without_empty_variables(command: Command) -> Command {
     command.mut_subcommands(without_empty_variables).mut_args(|flag| {
         let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|it| it.is_empty());
@@ -183,5 +246,53 @@ mod tests {
         ] {
             assert_eq!(command_first(&syntax(), words(typed)), words(moved));
         }
+    }
+
+    #[test]
+    fn a_flag_in_the_place_of_a_password_is_refused() {
+        let check = |line: &str| {
+            check_passwords(&syntax(), &Vec::from_iter(line.split(' ').map(OsString::from)))
+        };
+        assert!(check("mokv set k v --password --endpoints=a:1").is_err());
+        assert!(check("mokv --password --timeout 1s get k").is_err());
+        for line in [
+            "mokv get k --password --odd",
+            "mokv get k --password=--timeout",
+            "mokv lock l -- job --password --timeout",
+        ] {
+            assert_eq!(check(line), Ok(()), "{line}");
+        }
+    }
+
+    #[test]
+    fn an_error_of_the_command_line_shows_no_password_no_control_and_no_long_word() {
+        let error = |line: &str| {
+            let words = line.split(' ').map(OsString::from).collect();
+            crate::cli::parse(syntax(), words).expect_err(line).render().ansi().to_string()
+        };
+        for line in [
+            "mokv user add ann hunter2",
+            "mokv --endpoints a:1 user passwd ann hunter2",
+            "mokv get k --user ann hunter2",
+            "mokv get k --password=two hunter2",
+            "mokv get k --endpoints http://ann:hunter2@a:1",
+            "mokv get k --endpoints=a:1,ann:hunter2,x@b:1",
+            "mokv get k --endpoints a:1 ann:hunter2@b:1",
+            "mokv get k --pasword=hunter2",
+        ] {
+            assert!(!error(line).contains("hunter2"), "{}", error(line));
+        }
+        let odd = format!("\x1b[2J{}", "x".repeat(100_000));
+        for start in
+            ["mokv ", "mokv get k ", "mokv get k --", "mokv get k --timeout=", "mokv get k -o"]
+        {
+            let error = error(&format!("{start}{odd}"));
+            assert!(error.len() < 2000 && !error.contains("\x1b[2J"), "{start}: {error}");
+        }
+        assert!(error("mokv get k surplus").contains("surplus"));
+
+        let changed = ["mokv", "get", "k", "—password=hunter2"].map(OsString::from);
+        let refusal = check_marks(&syntax(), &changed, &|_| None).expect_err("it has a long dash");
+        assert!(!refusal.contains("hunter2"), "{refusal}");
     }
 }

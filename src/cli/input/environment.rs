@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::marks::VERBATIM_ENV;
 use super::values;
+use crate::cli::quoting::shown;
 
 pub(crate) const ENDPOINTS_ENV: &str = "MOKV_ENDPOINTS";
 pub(crate) const CACERT_ENV: &str = "MOKV_CACERT";
@@ -19,6 +20,8 @@ pub(crate) const PASSWORD_FILE_ENV: &str = "MOKV_PASSWORD_FILE";
 pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
 /// The variable with the fencing revision.
 pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
+/// The variable by which the guard of a lock knows the processes of its command.
+pub(crate) const LOCK_JOB_ENV: &str = "MOKV_LOCK_JOB";
 /// The variables that describe a change to the command of a watch.
 pub(crate) const WATCH_ENVS: [&str; 5] = [
     "MOKV_WATCH_EVENT_TYPE",
@@ -31,7 +34,7 @@ pub(crate) const WATCH_ENVS: [&str; 5] = [
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
 
 /// The variables that are no settings of a server.
-const OTHER_NAMES: [&str; 12] = [
+const OTHER_NAMES: [&str; 13] = [
     ENDPOINTS_ENV,
     CACERT_ENV,
     CERT_ENV,
@@ -42,6 +45,7 @@ const OTHER_NAMES: [&str; 12] = [
     PASSWORD_FILE_ENV,
     LOCK_KEY_ENV,
     LOCK_REVISION_ENV,
+    LOCK_JOB_ENV,
     PARENT_PID_ENV,
     VERBATIM_ENV,
 ];
@@ -104,7 +108,7 @@ fn unknown_among(
         .map(|(name, _)| Unknown {
             similar: similar(&name.to_ascii_uppercase(), known.iter().map(String::as_str), 2)
                 .map(str::to_owned),
-            name: name.escape_debug().to_string(),
+            name: shown(&name),
         })
         .collect()
 }

@@ -5,6 +5,7 @@ use chrono::{
 };
 
 pub(crate) use crate::backup::archive::Moment;
+use crate::cli::quoting::quote;
 use crate::duration;
 
 const EXAMPLES: &str = "write a revision, `20m ago`, `14:05`, `2026-12-27 14:05` or RFC 3339";
@@ -41,7 +42,7 @@ fn utc(unix_ms: u64) -> DateTime<Utc> {
 
 fn parse_at<Z: TimeZone>(typed: &str, now: &DateTime<Z>) -> Result<Moment, String> {
     let text = typed.split_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase();
-    let invalid = || format!("{typed:?} is not a time or a revision; {EXAMPLES}");
+    let invalid = || format!("{} is not a time or a revision; {EXAMPLES}", quote(typed));
     if let Ok(revision) = text.parse() {
         return Ok(Moment::Revision(revision));
     }
@@ -58,7 +59,8 @@ fn parse_at<Z: TimeZone>(typed: &str, now: &DateTime<Z>) -> Result<Moment, Strin
             LocalResult::Single(unix_ms) => unix_ms,
             LocalResult::Ambiguous(..) | LocalResult::None => {
                 return Err(format!(
-                    "the clocks changed at {typed:?}; add the zone, such as +01:00 or UTC"
+                    "the clocks changed at {}; add the zone, such as +01:00 or UTC",
+                    quote(typed)
                 ));
             }
         }

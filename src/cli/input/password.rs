@@ -7,6 +7,8 @@ use std::path::Path;
 
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
+use crate::cli::quoting::shown;
+
 /// The longest password that bcrypt takes.
 const MAX_PASSWORD_BYTES: usize = 72;
 /// The longest line that a terminal of Linux delivers.
@@ -50,7 +52,7 @@ pub(crate) fn check_new(password: String) -> Result<Secret, String> {
 pub(crate) fn from_file(path: &Path) -> Result<Secret, String> {
     let text = crate::text::read(path).map_err(|error| error.to_string());
     let password = text.and_then(|text| check_new(line_of(&text)?));
-    password.map_err(|problem| format!("{}: {problem}", path.display()))
+    password.map_err(|problem| format!("{}: {problem}", shown(path)))
 }
 
 /// Reads a new password from the first line of standard input.

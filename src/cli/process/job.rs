@@ -5,36 +5,53 @@
 //! does not outlive this process:
 //!
 //! ```text
-//!   mokv lock ── signals ─────────────────────────────────────> the command and its children
+//!   mokv lock ── signals ─────────────────────────────────────> the command and its group
+//!       ├─────── SIGTERM and SIGKILL, when it ends the job ───> all descendants of the command
 //!       └─────── pipe ──> mokv guard ── SIGKILL at its end ───────┘
 //! ```
 //!
-//! The guard covers a SIGKILL of this process. PR_SET_PDEATHSIG would miss the command's children.
+//! This process is a subreaper: it becomes the parent of each descendant whose own parent ends. So no
+//! descendant can leave its [tree](super::tree).
+//!
+//! The guard covers a SIGKILL of this process. PR_SET_PDEATHSIG would miss the command's children. The
+//! orphans have passed to init by then, so the guard knows them by a variable that they have inherited.
 //!
 //! In a new PID namespace, the group of this process may have no id. The terminal could then be
 //! given to the command, but never taken back. So the command gets a session of its own, where job
 //! control does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
 
 use std::ffi::OsStr;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use nix::sys::signal::{SIGTTOU, SigSet};
 use nix::unistd::{getpgid, getpgrp};
 use rustix::process::{
-    Pid, Signal, WaitOptions, kill_process, kill_process_group, setpgid, setsid, wait,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
+    set_child_subreaper, setpgid, setsid, wait, waitid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::parent;
-use super::signals::{Keystrokes, Signals, killed_by};
+use super::signals::{ENDING, Keystrokes, Signals, killed_by};
+use super::tree::{self, Process};
 use crate::cli::exit::{CliError, tell};
+use crate::cli::input::environment::LOCK_JOB_ENV;
+use crate::cli::quoting::quote;
 
 /// The exit code if the command cannot be started, as in shells.
 pub(crate) const EXIT_CANNOT_RUN: i32 = 126;
 /// The exit code if the command does not exist, as in shells.
 pub(crate) const EXIT_NO_COMMAND: i32 = 127;
+
+/// The highest number of a signal.
+const LAST_SIGNAL: i32 = 64;
+/// The longest wait for the end of killed descendants.
+const KILL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The process group of a command.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +71,8 @@ pub(crate) struct Job {
     code: Option<i32>,
     /// The last signal that arrived while the command ran.
     interruption: Option<Signal>,
+    /// One of the [`ENDING`] signals has arrived.
+    was_told_to_end: bool,
     placement: Placement,
     events: Signals,
 }
@@ -71,6 +90,9 @@ struct OwnGroup {
     terminal_owner: Option<Pid>,
     /// The guard, until it has ended.
     guard: Option<Pid>,
+    /// The descendants of this process that are older than the command, such as the `tee` of
+    /// `mokv lock ... > >(tee log)`.
+    bystanders: Vec<Pid>,
     _pipe: PipeWriter,
 }
 
@@ -95,11 +117,11 @@ impl Job {
             }
         };
 
-        Ok(Job { id, code: None, interruption: None, placement, events })
+        Ok(Job { id, code: None, interruption: None, was_told_to_end: false, placement, events })
     }
 
     /// Sends a signal to the command, or to all of its own group, unless that has ended.
-    pub(crate) fn signal(&self, signal: Signal) {
+    fn signal(&self, signal: Signal) {
         match self.placement {
             Placement::Own(_) => _ = kill_process_group(self.id, signal),
             Placement::Shared(_) if self.code.is_none() => _ = kill_process(self.id, signal),
@@ -136,14 +158,71 @@ impl Job {
         self.interruption.map(|signal| killed_by(signal.as_raw()))
     }
 
+    /// Returns whether the command was told to end, or has died of a signal. A terminal sends Ctrl-C only to
+    /// the command's own group, so the exit code is the only sign of that.
+    pub(crate) fn was_interrupted(&self) -> bool {
+        let of_signals = killed_by(1)..=killed_by(LAST_SIGNAL);
+        self.was_told_to_end || self.code.is_some_and(|code| of_signals.contains(&code))
+    }
+
+    /// Ends a command in its own group, and all its descendants: with SIGTERM now, and with SIGKILL at
+    /// `kill_at`.
+    pub(crate) async fn end(&mut self, kill_at: Instant, forwarded: &mut Signals) {
+        let outside_group = self.descendants().into_iter().filter(|id| !self.is_in_group(*id));
+        let outside_group = Vec::from_iter(outside_group);
+        for signal in [Signal::TERM, Signal::CONT] {
+            self.signal(signal);
+            outside_group.iter().for_each(|id| _ = kill_process(*id, signal));
+        }
+        if timeout_at(kill_at, self.wait_for_all(forwarded)).await.is_ok() {
+            return;
+        }
+
+        if let Placement::Own(group) = &self.placement {
+            tree::kill(|process| group.is_root(process));
+        }
+        self.signal(Signal::KILL);
+        self.wait(forwarded).await;
+
+        if timeout(KILL_LIMIT, self.wait_for_all(forwarded)).await.is_err()
+            && let Some(id) = self.descendants().first()
+        {
+            tell(&format!(
+                "mokv: warning: cannot end process {} of the command; it may belong to another user",
+                id.as_raw_nonzero()
+            ));
+        }
+    }
+
+    /// Waits for the command and its descendants. The last of them is a child of this process.
+    async fn wait_for_all(&mut self, forwarded: &mut Signals) {
+        self.wait(forwarded).await;
+        while !self.descendants().is_empty() {
+            self.events.next().await;
+            self.collect();
+        }
+    }
+
+    /// Returns the command and its descendants, if it has its own group.
+    fn descendants(&self) -> Vec<Pid> {
+        match &self.placement {
+            Placement::Own(group) => tree::find(|process| group.is_root(process)),
+            Placement::Shared(_) => Vec::new(),
+        }
+    }
+
+    fn is_in_group(&self, id: Pid) -> bool {
+        group_of(id).is_some_and(|group| group.as_raw() == self.id.as_raw_nonzero().get())
+    }
+
     fn forward(&mut self, signal: Signal) {
         self.interruption = Some(signal);
+        self.was_told_to_end |= ENDING.contains(&signal);
 
         // A terminal signals its whole foreground group. Some commands leave that group, as `timeout` does.
-        let command = nix::unistd::Pid::from_raw(self.id.as_raw_nonzero().get());
         if let Placement::Shared(keystrokes) = &mut self.placement
             && keystrokes.take(signal)
-            && getpgid(Some(command)) == Ok(getpgrp())
+            && group_of(self.id) == Some(getpgrp())
         {
             return;
         }
@@ -161,6 +240,7 @@ impl Job {
             }
             if let Placement::Own(group) = &mut self.placement {
                 group.guard.take_if(|guard| *guard == child);
+                group.bystanders.retain(|bystander| *bystander != child);
             }
         }
     }
@@ -170,11 +250,17 @@ impl OwnGroup {
     /// Starts the guard, and then the command as the leader of a new group.
     fn start(mut command: Command) -> io::Result<OwnGroup> {
         let (reader, pipe) = io::pipe()?;
+        let bystanders = present_descendants();
+        // Without this, as under an emulator, only the orphans are missed.
+        let _ = set_child_subreaper(Some(getpid()));
+
+        let mark = format!("{:016x}", RandomState::new().hash_one(()));
+        command.env(LOCK_JOB_ENV, &mark);
 
         // This path also works if an upgrade has replaced the executable during the wait.
         let mut guard = Command::new(parent::own_program(Some("/proc/self/exe".into())));
         guard.arg0("mokv").arg("guard").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
-        let guard = Some(Pid::from_child(&guard.process_group(0).spawn()?));
+        let guard = Some(Pid::from_child(&guard.env(LOCK_JOB_ENV, mark).process_group(0).spawn()?));
 
         // rustix's `getpgrp` assumes that the group has an id.
         let own_group = Pid::from_raw(getpgrp().as_raw());
@@ -194,7 +280,7 @@ impl OwnGroup {
         let id = Pid::from_child(&unsafe { command.pre_exec(enter_group) }.spawn()?);
 
         let terminal_owner = own_group.filter(|own| tcgetpgrp(io::stdin()) == Ok(*own));
-        let group = OwnGroup { id, terminal_owner, guard, _pipe: pipe };
+        let group = OwnGroup { id, terminal_owner, guard, bystanders, _pipe: pipe };
 
         // Otherwise this process would stop when it uses the terminal from the background.
         SigSet::from_iter([SIGTTOU]).thread_block()?;
@@ -202,6 +288,13 @@ impl OwnGroup {
             tcsetpgrp(io::stdin(), id)?;
         }
         Ok(group)
+    }
+
+    /// Returns whether a process is the command, or an orphan of its descendants.
+    fn is_root(&self, process: &Process) -> bool {
+        process.parent == Some(getpid())
+            && Some(process.id) != self.guard
+            && !self.bystanders.contains(&process.id)
     }
 }
 
@@ -215,6 +308,20 @@ impl Drop for OwnGroup {
             let _ = tcsetpgrp(io::stdin(), owner);
         }
     }
+}
+
+/// Returns the descendants of this process. Reads `/proc` only if it has a child.
+fn present_descendants() -> Vec<Pid> {
+    let any_child = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    if waitid(WaitId::All, any_child).is_err() {
+        return Vec::new();
+    }
+    tree::find(|process| process.parent == Some(getpid()))
+}
+
+/// Returns the group of a process. rustix's `getpgid` assumes that the group has an id.
+fn group_of(id: Pid) -> Option<nix::unistd::Pid> {
+    getpgid(Some(nix::unistd::Pid::from_raw(id.as_raw_nonzero().get()))).ok()
 }
 
 /// Waits for a signal while no job runs, and returns its exit code. Collects the processes that
@@ -243,11 +350,12 @@ fn collect_child() -> Option<(Pid, i32)> {
 
 /// Reports that a program cannot be started. Returns the exit code.
 pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> i32 {
-    tell(&format!("mokv: cannot run {program:?}: {error}"));
+    tell(&format!("mokv: cannot run {}: {error}", quote(program)));
     if error.kind() == ErrorKind::NotFound { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN }
 }
 
-/// Reads the id of a process group from stdin, and kills that group at the end of the input.
+/// Reads the id of a process group from stdin. At the end of the input, kills that group, the processes
+/// that share [`LOCK_JOB_ENV`] with this one, and the descendants of both.
 pub(crate) fn guard() -> Result<(), CliError> {
     let mut input = Vec::new();
     let read = io::stdin().take(size_of::<i32>() as u64 + 1).read_to_end(&mut input);
@@ -255,6 +363,11 @@ pub(crate) fn guard() -> Result<(), CliError> {
     // To the kernel, group 1 means all processes.
     let id = input.try_into().ok().map(i32::from_ne_bytes).filter(|id| *id > 1);
     if let Some(group) = id.and_then(Pid::from_raw) {
+        let mark = std::env::var(LOCK_JOB_ENV).map(|value| format!("{LOCK_JOB_ENV}={value}"));
+        tree::kill(|process| {
+            process.group == Some(group)
+                || mark.as_ref().is_ok_and(|mark| process.has_variable(mark.as_bytes()))
+        });
         let _ = kill_process_group(group, Signal::KILL);
     }
     Ok(())

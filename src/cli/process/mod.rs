@@ -3,3 +3,4 @@
 pub(super) mod job;
 pub(super) mod parent;
 pub(super) mod signals;
+mod tree;

@@ -17,6 +17,9 @@ use crate::cli::exit::CliError;
 const FORWARDED: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
+/// The signals that tell a process to end.
+pub(super) const ENDING: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+
 /// The signals that a terminal sends for Ctrl-C and Ctrl-\.
 pub(crate) const KEYSTROKES: [Signal; 2] = [Signal::INT, Signal::QUIT];
 
@@ -28,8 +31,7 @@ pub(crate) fn end_as_init() -> Result<(), CliError> {
     if std::process::id() != 1 {
         return Ok(());
     }
-    let ending = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
-    for signal in ending.into_iter().filter(|it| !is_ignored(*it)).map(Signal::as_raw) {
+    for signal in ENDING.into_iter().filter(|it| !is_ignored(*it)).map(Signal::as_raw) {
         register_conditional_shutdown(signal, killed_by(signal), Arc::clone(&IS_UNHANDLED))
             .map_err(no_handler)?;
     }

@@ -34,7 +34,7 @@ Output:
   json   {\"workload\", \"calls\", \"errors\", \"seconds\", \"calls_per_second\", \"p50_ms\", \"p90_ms\", \
 \"p99_ms\", \"p999_ms\", \"max_ms\", \"stopped_by\"}
 
-`calls` includes the failed ones; the other figures do not. Exits with 1 if a call has failed.";
+`calls` includes the failed ones; the other figures do not. Exits with 1 if a call has failed, or none was made.";
 
 /// The interval of the progress, and of the check of the free space.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -245,11 +245,13 @@ impl Run<'_> {
             format!("; the room for data was {before}, and is {now}")
         });
         let revision = read.map_or("REVISION".to_owned(), |it| it.revision().to_string());
+        let compact = self.args.client.etcdctl("compact").operand(revision);
+        let defrag = self.args.client.etcdctl("defrag").flag("cluster");
         tell(&format!(
             "mokv: the keys are removed, but their history stays until a compaction{room}"
         ));
         tell(&format!(
-            "mokv: to drop the history of all keys now, run `etcdctl compact {revision}`, and on etcd also `etcdctl defrag --cluster`"
+            "mokv: to drop the history of all keys now, run `{compact}`, and on etcd also `{defrag}`"
         ));
     }
 
@@ -289,12 +291,18 @@ impl Run<'_> {
         let header = ["CALLS", "ERRORS", "CALLS/S", "P50", "P90", "P99", "P99.9", "MAX"];
         let (mut printer, format) = (Printer::stdout(), self.args.client.output);
         printer.rows(format.unwrap_or(Format::Table), &header, [row].into_iter(), &report)?;
-        printer.finish()?;
+        let printed = printer.finish();
+
+        // A closed pipe counts as success, so it must not hide a failure.
         match &tally.error {
             Some(error) => {
                 Err(CliError::Failed(format!("{errors} calls failed, such as: {error}")))
             }
-            None => Ok(()),
+            None if report.calls == 0 => Err(CliError::Failed(
+                "no call was measured; raise --duration, or lower --keys or --value-size"
+                    .to_owned(),
+            )),
+            None => printed,
         }
     }
 }

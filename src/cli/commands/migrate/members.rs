@@ -9,6 +9,7 @@ use mokv_client::{Client, Error, RangeRequest};
 use crate::cli::client::Connector;
 use crate::cli::exit::CliError;
 use crate::cli::output::escape;
+use crate::cli::quoting::quote;
 
 /// The program that answers for a member.
 #[derive(Clone)]
@@ -178,7 +179,7 @@ impl Member {
 pub(super) fn label(member: &pb::Member) -> String {
     match member.name.as_str() {
         "" => format!("member {:x}", member.id),
-        name => format!("member {name:?}"),
+        name => format!("member {}", quote(name)),
     }
 }
 
@@ -212,7 +213,7 @@ async fn dial(connector: &Connector, cluster: u64, member: &pb::Member) -> (Stri
     for url in &member.client_urls {
         last = match Answer::of(connector, url).await.map(|it| it.state_of(cluster, member)) {
             Ok(Some(state)) => return (url.clone(), state),
-            Ok(None) => (url.clone(), format!("another server answers at {url:?}")),
+            Ok(None) => (url.clone(), format!("another server answers at {}", quote(url))),
             Err(error) => (url.clone(), cause(&error)),
         };
     }

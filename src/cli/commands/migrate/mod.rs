@@ -36,12 +36,11 @@ A frozen etcd refuses puts, deletes, lease grants and compactions, expires no le
 Reads, watches and lease renewals continue. Pause all tools that change members, users or roles, or disarm alarms.";
 const AFTER_CHECK: &str = "\
 No obstacle found. This check sees neither etcd's flags nor the certificates of its clients.
-Next: run `mokv doctor etcd FLAGS` on each member; only the ports in use and the unfrozen directory may fail.
-Then run `mokv migrate freeze`.";
+Next: run `mokv doctor etcd FLAGS` on each member; only the ports in use and the unfrozen directory may fail.";
 const AFTER_FREEZE: &str = "\
 Next: replace etcd's image or binary with mokv's on all members at once. Keep their flags and data directories.
 For kubeadm or a StatefulSet, follow docs/migrate.md.
-Writes resume when a majority runs mokv. To abort, run `mokv migrate thaw`.";
+Writes resume when a majority runs mokv.";
 
 /// The commands for a migration from etcd.
 #[derive(Debug, Subcommand)]
@@ -87,9 +86,9 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
         let report = match command {
             Check(_) => check(&cluster, args).await?,
             Freeze { yes, .. } => freeze(&mut cluster, args, *yes).await?,
-            Thaw(_) => thaw(&mut cluster).await?,
+            Thaw(_) => thaw(&mut cluster, args).await?,
         };
-        print(&cluster, &report, args.output)
+        print(&cluster, &report, args)
     })
 }
 
@@ -106,7 +105,7 @@ async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError>
         .map_err(|error| CliError::Failed(format!("etcd's snapshot: {error}")))?;
     backup.warnings.drain(..).for_each(warn);
     let listed = Vec::from_iter(cluster.members.iter().map(|it| it.listed.clone()));
-    let mut found = obstacles::find(&listed, &stored);
+    let mut found = obstacles::find(&listed, &stored, args);
     found.extend(backup.plan(&Target::unlimited(Kind::Mokv)).err().map(|it| it.to_string()));
     if !found.is_empty() {
         found.iter().for_each(|obstacle| tell(&format!("mokv: {obstacle}")));
@@ -150,11 +149,11 @@ async fn freeze(cluster: &mut Cluster, args: &ClientArgs, yes: bool) -> Result<R
     if !yes && !checked.frozen && io::stdin().is_terminal() {
         confirm("Stop all writes to this cluster?").await?;
     }
-    let revision = set_frozen(cluster, true).await?;
+    let revision = set_frozen(cluster, args, true).await?;
     Ok(Report { frozen: true, revision, ..checked })
 }
 
-async fn thaw(cluster: &mut Cluster) -> Result<Report, CliError> {
+async fn thaw(cluster: &mut Cluster, args: &ClientArgs) -> Result<Report, CliError> {
     if let Some(moved) = cluster.moved().and_then(Member::problem) {
         return Err(CliError::Failed(format!(
             "{moved}; switch it back to etcd first. If a majority has run mokv, roll back as in \
@@ -162,15 +161,23 @@ async fn thaw(cluster: &mut Cluster) -> Result<Report, CliError> {
         )));
     }
     cluster.members.iter().filter_map(Member::problem).for_each(warn);
-    Ok(Report { frozen: false, revision: set_frozen(cluster, false).await?, data: None })
+    Ok(Report { frozen: false, revision: set_frozen(cluster, args, false).await?, data: None })
 }
 
 /// Raises or disarms the alarm. Returns the revision once the databases of a majority have the change.
-async fn set_frozen(cluster: &mut Cluster, frozen: bool) -> Result<u64, CliError> {
+async fn set_frozen(
+    cluster: &mut Cluster,
+    args: &ClientArgs,
+    frozen: bool,
+) -> Result<u64, CliError> {
     let action = if frozen { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let (member_id, alarm) = (FREEZE_MEMBER_ID, AlarmType::Corrupt.into());
     let unfinished = |error: CliError| {
-        let abort = if frozen { ", or `mokv migrate thaw` to abort" } else { "" };
+        let abort = if frozen {
+            format!(", or `{}` to abort", args.advice("migrate thaw"))
+        } else {
+            String::new()
+        };
         CliError::Unreachable(format!(
             "{}; etcd may be refusing writes: switch no member, and run this command again{abort}",
             members::cause(&error)
@@ -191,7 +198,7 @@ async fn set_frozen(cluster: &mut Cluster, frozen: bool) -> Result<u64, CliError
         let why = "another client has changed the alarm; stop it, and run this command again";
         return Err(CliError::Failed(why.to_owned()));
     }
-    alarms.into_iter().filter_map(obstacles::other_alarm).for_each(warn);
+    alarms.into_iter().filter_map(|alarm| obstacles::other_alarm(alarm, args)).for_each(warn);
     Ok(revision)
 }
 
@@ -200,7 +207,7 @@ fn warn(text: String) {
 }
 
 /// Prints the members to stdout, and the state of the cluster and the next step to stderr.
-fn print(cluster: &Cluster, report: &Report, format: Option<Format>) -> Result<(), CliError> {
+fn print(cluster: &Cluster, report: &Report, args: &ClientArgs) -> Result<(), CliError> {
     let rows = cluster.members.iter().map(|Member { listed, endpoint, state }| {
         let state = match state {
             State::Etcd(_) if report.frozen => "frozen",
@@ -216,7 +223,7 @@ fn print(cluster: &Cluster, report: &Report, format: Option<Format>) -> Result<(
     }));
     let rows = rows.map(|row| row.map(|cell| escape(cell.as_bytes()).into_owned()));
     let (mut printer, header) = (Printer::stdout(), ["NAME", "ID", "ENDPOINT", "STATE"]);
-    printer.rows(format.unwrap_or(Format::Table), &header, rows, &json)?;
+    printer.rows(args.output.unwrap_or(Format::Table), &header, rows, &json)?;
     printer.finish()?;
     let Report { frozen, revision, data } = report;
     if let Some(Data { contents, min_memory_bytes, recommended_memory_bytes }) = data {
@@ -229,8 +236,11 @@ fn print(cluster: &Cluster, report: &Report, format: Option<Format>) -> Result<(
         ));
     }
     tell(&match (frozen, data) {
-        (true, _) => format!("etcd is frozen at revision {revision}.\n{AFTER_FREEZE}"),
-        (false, Some(_)) => AFTER_CHECK.to_owned(),
+        (true, _) => format!(
+            "etcd is frozen at revision {revision}.\n{AFTER_FREEZE} To abort, run `{}`.",
+            args.advice("migrate thaw")
+        ),
+        (false, Some(_)) => format!("{AFTER_CHECK}\nThen run `{}`.", args.advice("migrate freeze")),
         (false, None) => "etcd is not frozen.".to_owned(),
     });
     Ok(())

@@ -6,23 +6,30 @@ use mokv_client::etcdserverpb::{AlarmType, Member};
 
 use super::members::label;
 use crate::backup::{FREEZE_MEMBER_ID, StoredCluster};
+use crate::cli::client::ClientArgs;
+use crate::cli::quoting::quote;
 
 /// Returns each obstacle with its remedy. `listed` is the response of `MemberList`.
-pub(super) fn find(listed: &[Member], stored: &StoredCluster) -> Vec<String> {
-    let mut found = Vec::from_iter(stored.alarms.iter().copied().filter_map(other_alarm));
+pub(super) fn find(listed: &[Member], stored: &StoredCluster, client: &ClientArgs) -> Vec<String> {
+    let mut found =
+        Vec::from_iter(stored.alarms.iter().filter_map(|alarm| other_alarm(*alarm, client)));
     for member in listed {
         let (name, id) = (label(member), member.id);
-        let remove = format!("or run `etcdctl member remove {id:x}`");
+        let remove = client.etcdctl("member remove").operand(format!("{id:x}"));
         if member.name.is_empty() {
-            found.push(format!("{name} was added and has not started; start it, {remove}"));
+            found
+                .push(format!("{name} was added and has not started; start it, or run `{remove}`"));
         } else if member.is_learner {
-            found.push(format!("{name} is a learner; promote it, {remove}"));
+            found.push(format!("{name} is a learner; promote it, or run `{remove}`"));
         }
     }
     let mut names = BTreeSet::new();
     let shared = listed.iter().map(|it| &it.name).filter(|it| !it.is_empty() && !names.insert(*it));
     found.extend(BTreeSet::from_iter(shared).iter().map(|name| {
-        format!("several members have the name {name:?}; restart each with a --name of its own")
+        format!(
+            "several members have the name {}; restart each with a --name of its own",
+            quote(name)
+        )
     }));
     // Up to 3.5, etcd lists the members of its v2 store, and the database may have others.
     let seat = |id, urls: &[String], learns| (id, BTreeSet::from_iter(urls.to_vec()), learns);
@@ -53,17 +60,20 @@ pub(super) fn v2_keys((status, body): (u16, String)) -> Option<String> {
 }
 
 /// Describes an alarm, unless it is that of a freeze.
-pub(super) fn other_alarm((member, kind): (u64, i32)) -> Option<String> {
+pub(super) fn other_alarm((member, kind): (u64, i32), client: &ClientArgs) -> Option<String> {
     let name = AlarmType::try_from(kind).map_or("of an unknown type", |it| it.as_str_name());
     ((member, kind) != (FREEZE_MEMBER_ID, AlarmType::Corrupt.into())).then(|| {
         format!(
-            "member {member:x} has the alarm {name}; fix its cause, then run `etcdctl alarm disarm`"
+            "member {member:x} has the alarm {name}; fix its cause, then run `{}`",
+            client.etcdctl("alarm disarm")
         )
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::{Args, FromArgMatches};
+
     use super::*;
     use crate::backup::StoredMember;
 
@@ -80,7 +90,10 @@ mod tests {
         }
         change(&mut listed, &mut stored);
         let cause = |text: &String| text.split_once("; ").expect("it has a remedy").0.to_owned();
-        find(&listed, &stored).iter().map(cause).collect()
+        let options =
+            ClientArgs::augment_args(clap::Command::new("mokv")).get_matches_from(["mokv"]);
+        let client = ClientArgs::from_arg_matches(&options).expect("they have defaults");
+        find(&listed, &stored, &client).iter().map(cause).collect()
     }
 
     #[test]

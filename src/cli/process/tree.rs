@@ -1,0 +1,100 @@
+//! Finds and ends the processes of a job, in whichever group or session they are.
+//!
+//! `timeout`, `setsid` and shells with job control start groups of their own, which a signal to the
+//! job's group misses. Linux has no signal for a tree of processes, so this module reads `/proc`.
+//! Without the `/proc` of this PID namespace it finds nothing.
+
+use std::collections::HashSet;
+use std::fs;
+
+use rustix::process::{Pid, Signal, getpid, kill_process};
+
+/// A line of the process table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Process {
+    pub(super) id: Pid,
+    /// `None` if it is outside of this PID namespace, as may the group be.
+    pub(super) parent: Option<Pid>,
+    pub(super) group: Option<Pid>,
+}
+
+impl Process {
+    /// Parses `ID (NAME) STATE PARENT GROUP ...`. The name may have any bytes.
+    fn parse(id: Pid, stat: &[u8]) -> Option<Process> {
+        let after_name = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
+        let mut numbers = after_name.split_whitespace().skip(1).map(str::parse::<u32>);
+        let mut next_id = || Some(Pid::from_raw(numbers.next()?.ok()?.cast_signed()));
+        Some(Process { id, parent: next_id()?, group: next_id()? })
+    }
+
+    /// Returns whether the process was started with this `NAME=VALUE`.
+    pub(super) fn has_variable(&self, variable: &[u8]) -> bool {
+        let variables = fs::read(format!("/proc/{}/environ", self.id.as_raw_nonzero()));
+        variables.is_ok_and(|all| all.split(|byte| *byte == 0).any(|entry| entry == variable))
+    }
+}
+
+/// Returns the processes that satisfy `is_root`, and all their descendants. Parents come first.
+pub(super) fn find(is_root: impl Fn(&Process) -> bool) -> Vec<Pid> {
+    let (mut found, mut others): (Vec<_>, Vec<_>) = table().into_iter().partition(is_root);
+
+    let mut generation = 0..found.len();
+    while !generation.is_empty() {
+        let parents: HashSet<Pid> = found[generation.clone()].iter().map(|it| it.id).collect();
+        found.extend(others.extract_if(.., |it| it.parent.is_some_and(|id| parents.contains(&id))));
+        generation = generation.end..found.len();
+    }
+    found.iter().map(|process| process.id).collect()
+}
+
+/// Kills the processes that [`find`] returns.
+///
+/// It stops them all first. A running process could start another one after the search, and the
+/// children of a killed one get another parent.
+pub(super) fn kill(is_root: impl Fn(&Process) -> bool) {
+    let mut stopped = HashSet::new();
+    loop {
+        let known = stopped.len();
+        for id in find(&is_root) {
+            if !stopped.contains(&id) && kill_process(id, Signal::STOP).is_ok() {
+                stopped.insert(id);
+            }
+        }
+        if stopped.len() == known {
+            break;
+        }
+    }
+    for id in stopped {
+        let _ = kill_process(id, Signal::KILL);
+    }
+}
+
+/// Returns all other processes.
+fn table() -> Vec<Process> {
+    let own = getpid();
+    let id_in = |name: &str| Pid::from_raw(name.parse::<u32>().ok()?.cast_signed());
+
+    // The ids in the `/proc` of another namespace would name other processes here.
+    let listed_as = fs::read_link("/proc/self").ok().and_then(|link| id_in(link.to_str()?));
+    if listed_as != Some(own) {
+        return Vec::new();
+    }
+
+    let read = |entry: fs::DirEntry| {
+        let id = id_in(entry.file_name().to_str()?).filter(|id| *id != own)?;
+        Process::parse(id, &fs::read(entry.path().join("stat")).ok()?)
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_process_cannot_pass_for_its_parent() {
+        let id = Pid::from_raw(9).unwrap();
+        let expected = Process { id, parent: Pid::from_raw(7), group: None };
+        assert_eq!(Process::parse(id, b"9 (a) S 1 1 \xff) R 7 0 0 -1\n"), Some(expected));
+    }
+}
