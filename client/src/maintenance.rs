@@ -6,7 +6,8 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, MemberListRequest, MemberListResponse,
+    AlarmMember, AlarmRequest, MemberAddRequest, MemberAddResponse, MemberListRequest,
+    MemberListResponse, MemberRemoveRequest,
 };
 
 impl Client {
@@ -18,6 +19,34 @@ impl Client {
         self.call(Intent::Read, |this| async move {
             let request = this.request(MemberListRequest::default());
             Ok(ClusterClient::new(this.channel).member_list(request).await?.into_inner())
+        })
+        .await
+    }
+
+    /// Reserves a member id for the server with these peer URLs, which may then join.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when a URL is invalid, or a member or a reservation has it;
+    /// [`Error::OutcomeUnknown`] when the id may have been reserved.
+    pub async fn member_add(&self, peer_urls: &[String]) -> Result<MemberAddResponse, Error> {
+        self.call(Intent::Write, |this| async move {
+            let request =
+                this.request(MemberAddRequest { peer_urls: peer_urls.to_vec(), is_learner: false });
+            Ok(ClusterClient::new(this.channel).member_add(request).await?.into_inner())
+        })
+        .await
+    }
+
+    /// Removes the member or the reservation with this member id. Unlike [`Client::remove`], it also removes a member
+    /// that runs, and ignores `min-voters`.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] when it may have been removed. Any other error means it was not.
+    pub async fn member_remove(&self, id: u64) -> Result<(), Error> {
+        self.call(Intent::Write, |this| async move {
+            let request = this.request(MemberRemoveRequest { id });
+            ClusterClient::new(this.channel).member_remove(request).await?;
+            Ok(())
         })
         .await
     }

@@ -24,7 +24,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Server", "dev serve etcd doctor config seccomp-profile"),
     ("Security", "tls user role auth"),
     ("Diagnostic", "status servers top du check bench"),
-    ("Cluster", "leave remove transfer-leadership upgrade migrate recover resume pre-stop"),
+    ("Cluster", "member leave remove transfer-leadership upgrade migrate recover resume pre-stop"),
     ("Other", "completion version"),
 ];
 
@@ -43,7 +43,9 @@ const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
 /// Words of etcdctl, the commands that they follow (empty for any), and the tip. The first match counts.
 #[rustfmt::skip]
 const ETCDCTL: &[(&str, &str, &str)] = &[
-    ("member", "", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one; a new one joins when it starts"),
+    ("list remove", "member", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one"),
+    ("promote update --learner", "member", USE_ETCDCTL),
+    ("--peer-urls", "member", "give only the address: `mokv member add HOST:PORT`"),
     ("endpoint alarm", "", "`mokv status` shows the health and the alarms of all members"),
     ("move-leader", "", "use `mokv transfer-leadership`"),
     ("compact compaction", "", "the leader compacts by itself; `etcdctl compaction` also works with mökv"),
@@ -120,9 +122,10 @@ pub(super) fn with_tip_for_etcdctl(mut error: clap::Error, words: &[OsString]) -
         ETCDCTL.iter().find(|(known, verbs, _)| has(known, word) && fits(verbs))
     };
 
-    // Before a word that is no command, a client's flag counts as an unknown flag of the server.
+    // Before a word that is no command, a client's flag counts as an unknown flag of the server, or of `member`.
+    let lacks_command = verb.starts_with('-') || verb == "member";
     let row = match &*unknown {
-        "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if verb.starts_with('-') => {
+        "--endpoints" | "--cacert" | "--cert" | "--key" | "--user" if lacks_command => {
             words.iter().find_map(|word| tip_for(word.split('=').next()?))
         }
         word => tip_for(word),

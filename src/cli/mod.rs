@@ -191,6 +191,9 @@ enum Command {
     Top(top::TopArgs),
     /// Show which keys take the memory, largest first
     Du(du::DuArgs),
+    /// Let a new server join a cluster that has access control
+    #[command(subcommand)]
+    Member(members::MemberCommand),
     /// Remove one member from its cluster for good
     Leave(members::LeaveArgs),
     /// Remove a dead member from its cluster for good
@@ -226,6 +229,7 @@ impl Command {
                 | Self::User(_)
                 | Self::Role(_)
                 | Self::Auth(_)
+                | Self::Member(_)
                 | Self::Leave(_)
                 | Self::Remove(_)
                 | Self::PreStop(_)
@@ -333,6 +337,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Status(args)) => status::run(args),
         Some(Command::Top(args)) => top::run(args),
         Some(Command::Du(args)) => du::run(args),
+        Some(Command::Member(command)) => members::member(command),
         Some(Command::Leave(args)) => members::leave(args),
         Some(Command::Remove(args)) => members::remove(args),
         Some(Command::PreStop(args)) => pre_stop::run(args),

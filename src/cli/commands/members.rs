@@ -1,7 +1,8 @@
-//! The commands `mokv servers`, `leave`, `remove` and `transfer-leadership`.
+//! The commands `mokv servers`, `member add`, `leave`, `remove` and `transfer-leadership`.
 
 use std::io::{self, IsTerminal, Write};
 
+use mokv_client::etcdserverpb::{Member, RangeRequest};
 use mokv_client::{Client, Server};
 use serde::Serialize;
 
@@ -9,6 +10,7 @@ use super::kubernetes::Pod;
 use crate::cli::client::{ClientArgs, check_credentials};
 use crate::cli::exit::CliError;
 use crate::cli::output::{self, Format, Printer, escape};
+use crate::server::{ChangeRefusal, are_urls, overlap};
 
 const SERVERS_HELP: &str = "\
 Output:
@@ -20,6 +22,31 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = SERVERS_HELP)]
 pub(crate) struct ServersArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+const ADD_HELP: &str = "\
+While access control is on and peers have no TLS, the leader admits only servers that it expects. \
+Run this before or after you start the new server. Other clusters need no such step. \
+It also succeeds if the cluster has that address already.";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum MemberCommand {
+    /// Let the server at an address join, and copy all keys
+    Add(AddArgs),
+}
+
+/// Reserves a place in the cluster for a new server.
+#[derive(Debug, clap::Args)]
+#[command(after_help = ADD_HELP)]
+pub(crate) struct AddArgs {
+    /// The new server's --bind-addr as HOST:PORT, or its peer URL
+    #[arg(value_name = "ADDRESS", value_parser = peer_url)]
+    url: String,
+    /// Withdraw an earlier `member add` whose server has not joined
+    #[arg(long)]
+    cancel: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -96,6 +123,50 @@ pub(crate) fn servers(mut args: ServersArgs) -> Result<(), CliError> {
         printer.finish()?;
         check_credentials(&client).await
     })
+}
+
+pub(crate) fn member(MemberCommand::Add(args): MemberCommand) -> Result<(), CliError> {
+    let urls = &[args.url];
+    args.client.run(|client| async move {
+        if args.cancel {
+            cancel_add(&client, urls).await?;
+        } else if let Err(error) = client.member_add(urls).await
+            && !error.to_string().contains(&ChangeRefusal::UrlExists.to_string())
+        {
+            return Err(error.into());
+        }
+        output::print(b"OK\n")
+    })
+}
+
+/// Removes the reservation with these URLs. A server that has taken it is a member, and stays one.
+async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError> {
+    // The list of a follower may lack the last change, until it has served a linearizable read.
+    client.range(RangeRequest::new("\0")).await?;
+
+    let members = client.member_list().await?.members;
+    match members.iter().find(|member| overlap(&member.peer_urls, urls)) {
+        Some(Member { id, client_urls, .. }) if client_urls.is_empty() => {
+            Ok(client.member_remove(*id).await?)
+        }
+        Some(Member { name, .. }) => Err(CliError::Failed(format!(
+            "{name:?} has joined at that address; remove it with `mokv leave` or `mokv remove`"
+        ))),
+        None => Err(CliError::Failed(format!(
+            "no `member add` has named {}; spell the address as it was added",
+            urls[0]
+        ))),
+    }
+}
+
+/// Returns the peer URL for an address. The scheme does not decide whether peers use TLS.
+fn peer_url(addr: &str) -> Result<String, String> {
+    let url = if addr.contains("://") { addr.to_owned() } else { format!("http://{addr}") };
+    if are_urls(std::slice::from_ref(&url)) {
+        Ok(url)
+    } else {
+        Err("give the server's address for peers, such as 10.0.0.4:8401".to_owned())
+    }
 }
 
 pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
