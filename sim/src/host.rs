@@ -372,6 +372,7 @@ impl Host {
             start_join_addrs: self.join_addrs.clone(),
             has_data_in_member: plan.is_managed() && self.latest_format >= Release::V0_4.format,
             bootstrap,
+            initial_state: None,
             bootstrap_expect,
             restore_expect: self.restore_expect,
             is_managed: plan.is_managed(),
@@ -395,6 +396,7 @@ impl Host {
                 min_voters: MIN_VOTERS,
                 confirm_moves: self.confirms_moves(plan),
                 confirm_joins: plan.is_managed(),
+                open_joins: false,
             },
         };
 

@@ -98,6 +98,8 @@ enum Event {
     Stranger,
     /// The tool that manages the members looks at them.
     Tool,
+    /// The operator looks for servers that the leader does not expect.
+    Admit,
     /// An answer reaches its client.
     Answer { request: RequestId, answer: Return },
 }
@@ -250,6 +252,9 @@ impl World {
         if world.plan.is_managed() && !world.plan.faults.is_empty() {
             world.queue.push(BEGIN_US, Event::Tool);
         }
+        if world.plan.users > 0 {
+            world.queue.push(BEGIN_US, Event::Admit);
+        }
         world
     }
 
@@ -315,6 +320,7 @@ impl World {
             Event::Reply { request, reply } => self.replied(request, reply),
             Event::Stranger => self.stranger_acts(),
             Event::Tool => self.tool_acts(),
+            Event::Admit => self.admit_refused(),
             Event::Answer { request, answer } => self.answered(request, answer),
         }
     }

@@ -56,7 +56,7 @@ pub enum Caveat {
     Removed,
     /// Its settings may be from before a move.
     ForeignAddress,
-    /// It would bootstrap alone after the loss of its disk, although its cluster has other members.
+    /// It has no seeds, so it would bootstrap alone after the loss of its disk, although its cluster has other members.
     LeftoverBootstrap,
     /// It has the setting `non-voter`, and too few voters would remain without it.
     KeepsVote,
@@ -67,7 +67,7 @@ pub enum Caveat {
 impl Caveat {
     /// Returns the circumstance and its remedy.
     #[must_use]
-    pub fn advice(self, FlagNames { seeds, address, to_join, .. }: &FlagNames) -> String {
+    pub fn advice(self, FlagNames { seeds, address, .. }: &FlagNames) -> String {
         match self {
             Caveat::SpentForce => SPENT_FORCE_REMEDY.to_owned(),
             Caveat::Displaced => format!(
@@ -92,8 +92,8 @@ impl Caveat {
                  non-voter; run `etcdctl member promote`",
             ),
             Caveat::LeftoverBootstrap => format!(
-                "bootstrap is still set, and the cluster has other members. If this server loses its disk while they \
-                 are out of reach, it serves an empty cluster. Remove bootstrap; instead, {to_join}"
+                "bootstrap is still set without seeds, and the cluster has other members. If this server loses its disk \
+                 while they are out of reach, it serves an empty cluster. List them in {seeds}"
             ),
         }
     }
@@ -133,6 +133,42 @@ impl Waiting {
                 "the cluster of {other:?} has this address as a seed, so this server creates no other. To join it, \
                  {to_join}. To create a separate cluster, restart this server with {confirm_joins}"
             ),
+            Waiting::FormerMember => format!(
+                "the data directory has belonged to a cluster, so this server creates no other. To join again, \
+                 {to_join}. To start afresh, give it an empty --data-dir"
+            ),
+            Waiting::BesideEtcd(finding) => format!(
+                "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
+                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/migrate.md). To start \
+                 afresh, rename that directory, and restart"
+            ),
+            Waiting::BesideGoProgram(finding) => format!(
+                "{finding}, so this server creates no empty cluster. To keep those keys, copy them to a cluster with \
+                 another --data-dir (docs/go-program.md). To start afresh, move that directory away, and restart"
+            ),
+            Waiting::ToldToJoin => format!(
+                "an earlier start told this server to join a cluster, so it creates no other. If it does not get in, \
+                 check that it reaches the members' peer ports, and {to_join}. To make a new cluster instead, {to_create}"
+            ),
+            Waiting::NonVoter => {
+                format!(
+                    "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
+                 start the restored non-voter with --force-new-cluster"
+                )
+            }
+            Waiting::EarlierVoters => String::from(
+                "a non-voter joins only once all voters run a release after 0.6.0, because earlier ones would give it \
+                 a vote; upgrade the voters, and start or remove those that are down",
+            ),
+            Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
+            _ => self.admission_advice(flags),
+        }
+    }
+
+    /// Returns the advice for a server that has found a cluster.
+    fn admission_advice(&self, flags: &FlagNames) -> String {
+        let seeds = flags.seeds;
+        match self {
             Waiting::Leaderless(other) => format!(
                 "the cluster of {other:?} has no leader that could admit this server; start its other members. If most \
                  of them are lost, run `mokv recover` on the survivor, or restart it with --force-new-cluster (docs/lost-majority.md)"
@@ -147,26 +183,10 @@ impl Waiting {
                 "this server has found a cluster, but none of {seeds} answers with its data now; start those servers. \
                  If all data is lost, restore a backup"
             ),
-            Waiting::FormerMember => format!(
-                "the data directory has belonged to a cluster, so this server creates no other. To join again, \
-                 {to_join}. To start afresh, give it an empty --data-dir"
+            Waiting::Unexpected(addr) => format!(
+                "the cluster has access control, and its leader expects no server at this address. To admit this \
+                 server, run `mokv member add {addr}` against the cluster, with the role root"
             ),
-            Waiting::BesideEtcd(finding) => format!(
-                "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
-                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/migrate.md). To start \
-                 afresh, rename that directory, and restart"
-            ),
-            Waiting::NonVoter => {
-                format!(
-                    "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
-                 start the restored non-voter with --force-new-cluster"
-                )
-            }
-            Waiting::EarlierVoters => String::from(
-                "a non-voter joins only once all voters run a release after 0.6.0, because earlier ones would give it \
-                 a vote; upgrade the voters, and start or remove those that are down",
-            ),
-            Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
             _ => self.founding_advice(flags),
         }
     }
@@ -181,6 +201,17 @@ impl Waiting {
             Waiting::SilentSeeds => format!(
                 "each of {seeds} must resolve and answer, and none may have left a cluster; start the missing \
                  servers with this release, or remove them from that list"
+            ),
+            Waiting::AbsentSeeds(silent) if silent.is_empty() => {
+                format!("this server looks up {seeds}, before it creates a cluster")
+            }
+            Waiting::AbsentSeeds(silent) => format!(
+                "no answer from {}; a silent seed may have the data, so this server creates no cluster yet. Start \
+                 those servers, or remove them from {seeds}",
+                silent.join(", ")
+            ),
+            Waiting::OtherFounder(other) => format!(
+                "{other:?} has bootstrap too, and creates the cluster; if this lasts, see `mokv status` at that server"
             ),
             Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
             Waiting::EarlierRelease(other) => {
@@ -207,7 +238,7 @@ impl Waiting {
             ),
             Waiting::RestoredMinority { found, needed } => format!(
                 "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
-                 {found} have met. Start the others, with the same backup or an empty --data-dir, and stop \
+                 {found} have met. Start the others, with the same backup or an empty --data-dir, list them in {seeds}, and stop \
                  the members of the old cluster. An empty server that may found no cluster counts only once all its \
                  seeds answer. To begin with fewer, start this server with --force-new-cluster"
             ),

@@ -34,6 +34,8 @@ pub struct MembershipPolicy {
     pub confirm_moves: bool,
     /// An empty server joins only a cluster that expects it, or whose voters it lists.
     pub confirm_joins: bool,
+    /// The leader admits servers that it does not expect, even while access control is on.
+    pub open_joins: bool,
 }
 
 /// The relation of a server's advertised address to its machine.

@@ -168,9 +168,10 @@ impl<R> Replica<R> {
         let is_electing = self.is_electing(now_ms);
         self.requests.expire(is_electing, self.is_stopping(), context!(self), now_ms);
 
-        self.membership.lifecycle.hash_copy(self.applier.reader());
+        self.membership.lifecycle.hash_copy(self.applier.reader(), &self.config);
         self.with_membership(now_ms, Membership::advance);
         self.announce_fitness();
+        self.announce_refusals();
 
         // The links are current now, and a peer without one may be a stranger.
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());

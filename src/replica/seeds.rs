@@ -7,11 +7,17 @@ use std::collections::BTreeSet;
 pub struct Seeds {
     /// The addresses of each name that has some. This server may be among them.
     pub resolved: Vec<Vec<String>>,
-    /// The number of names without an address at present.
-    pub unresolved: usize,
+    /// The names without an address at present.
+    pub unresolved: Vec<String>,
 }
 
 impl Seeds {
+    /// Returns the state before the first lookup. There may be seeds, so an empty name counts as unresolved.
+    #[must_use]
+    pub fn pending() -> Seeds {
+        Seeds { resolved: Vec::new(), unresolved: vec![String::new()] }
+    }
+
     /// Returns the addresses of all names.
     #[must_use]
     pub fn addrs(&self) -> BTreeSet<&String> {
@@ -21,10 +27,20 @@ impl Seeds {
     /// Returns whether each name is resolved, and all its addresses of one family pass `test`. A server
     /// need not listen on both families.
     pub fn are_all(&self, test: impl Fn(&str) -> bool) -> bool {
-        let passes = |addrs: &Vec<String>| {
-            let (v6, v4): (Vec<_>, Vec<_>) = addrs.iter().partition(|addr| addr.starts_with('['));
-            [v4, v6].iter().any(|family| !family.is_empty() && family.iter().all(|it| test(it)))
-        };
-        self.unresolved == 0 && self.resolved.iter().all(passes)
+        self.unresolved.is_empty() && self.resolved.iter().all(|addrs| passes(addrs, &test))
     }
+
+    /// Returns the names and addresses for which [`are_all`](Seeds::are_all) is false.
+    pub fn failing(&self, test: impl Fn(&str) -> bool) -> Vec<String> {
+        let addrs = self.resolved.iter().filter(|addrs| !passes(addrs, &test)).flatten();
+        let names = self.unresolved.iter().filter(|name| !name.is_empty());
+        let failing: BTreeSet<_> = addrs.filter(|addr| !test(addr)).chain(names).collect();
+        failing.into_iter().cloned().collect()
+    }
+}
+
+/// Returns whether all addresses of one family pass `test`.
+fn passes(addrs: &[String], test: impl Fn(&str) -> bool) -> bool {
+    let (v6, v4): (Vec<_>, Vec<_>) = addrs.iter().partition(|addr| addr.starts_with('['));
+    [v4, v6].iter().any(|family| !family.is_empty() && family.iter().all(|it| test(it)))
 }

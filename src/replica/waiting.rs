@@ -23,6 +23,8 @@ pub enum Waiting {
     ClusterFull(String),
     /// It has entered the cluster of the member with this name, and no leader has contacted it. See the leader's log.
     Unadmitted(String),
+    /// It has entered a cluster with access control, whose leader expects no server at this address. Add it there.
+    Unexpected(String),
     /// It has entered a cluster, and no seed answers with its data. Start the members, or restore a backup.
     DataAway,
     /// It is a non-voter, and none of its seeds has a cluster. Start the voters.
@@ -33,6 +35,10 @@ pub enum Waiting {
     FormerMember,
     /// Its data directory contains that of an etcd, as this text says. Use the inner directory, or rename it.
     BesideEtcd(String),
+    /// Its data directory has the files of the Go program, as this text says. Move them away.
+    BesideGoProgram(String),
+    /// It was started to join a cluster, and its flags have lost that since. Give them again, or state that it is new.
+    ToldToJoin,
     /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.
     NoBootstrap,
     /// Too few founders answer it. Start the others, with directories that have not belonged to a cluster.
@@ -44,6 +50,10 @@ pub enum Waiting {
     },
     /// A seed does not resolve, does not answer, or may not found a cluster. Start it, or remove it from the seeds.
     SilentSeeds,
+    /// It has `bootstrap`, and these seeds do not answer. Start them, or remove them from the seeds.
+    AbsentSeeds(Vec<String>),
+    /// It has `bootstrap`, and so has the seed with this name, which goes first. See the reason of that server.
+    OtherFounder(String),
     /// Several founders have this name. Give each its own.
     Namesakes(String),
     /// The server with this name runs an earlier release. Upgrade it.

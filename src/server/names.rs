@@ -147,7 +147,7 @@ pub(super) fn resolve_seeds(
             None => seeds.resolved.push(vec![name.clone()]),
             Some(Ok(addrs)) => seeds.resolved.push(addrs.map(|addr| addr.to_string()).collect()),
             Some(Err(error)) => {
-                seeds.unresolved += 1;
+                seeds.unresolved.push(name.clone());
                 if !reported.contains(name) {
                     tracing::warn!(seed = name, %error, "a seed's name cannot be resolved");
                 }

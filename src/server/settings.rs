@@ -165,9 +165,14 @@ impl Settings {
             peer_urls: listable(urls),
             ..Seat::default()
         };
+
+        // A peer that needs a certificate has shown its right to the keys.
+        let mut member = self.member.clone();
+        member.membership.open_joins |= !self.network.are_peers_open();
+
         EffectiveSettings {
             data_dir: self.data_dir.display().to_string(),
-            member: self.member.clone(),
+            member,
             listed: self.listed.iter().map(seat).collect(),
             peers: self.network.peer_settings(self.bind_addr.clone()),
             client_urls: listable(&self.network.client_urls),

@@ -69,6 +69,7 @@ impl Solo {
                 min_voters: 1,
                 confirm_moves: false,
                 confirm_joins: false,
+                open_joins: false,
             },
             max_memory_bytes,
             max_share_bytes: replica::MAX_WINDOW_BYTES,

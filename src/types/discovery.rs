@@ -87,6 +87,8 @@ pub struct SearchState {
     pub seeds: Vec<String>,
     /// It will not vote, so it counts for no ballot.
     pub is_non_voter: bool,
+    /// It has `bootstrap`, and may use it. Release 0.10.0 and earlier ones do not state this.
+    pub bootstraps_alone: bool,
 }
 
 /// The data of a restored server.

@@ -148,6 +148,10 @@ pub struct Profile {
     /// It has started again by itself after its removal for silence, so it must replace no member.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
+    /// The node ids of the servers that it refuses as the leader, because it does not expect them. Releases up to
+    /// 0.10.0 ignore this field.
+    #[prost(fixed64, repeated, tag = "13")]
+    pub unexpected: Vec<u64>,
 }
 
 /// A tool's request to change a member. It may be repeated.

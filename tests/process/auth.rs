@@ -244,6 +244,9 @@ async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_
     tokio::join!(assert_guarded(&behind, &alice), wake);
 
     let fresh = cluster.add_node();
+    let peer_urls = vec![format!("http://{}", cluster.nodes[fresh].gossip_addr)];
+    let add = pb::MemberAddRequest { peer_urls, is_learner: false };
+    send(&ahead, Method::MemberAdd, &login(&ahead, "root").await, add).await;
     cluster.start_node(fresh);
     cluster.wait_for_voters(&cluster.running()).await;
     assert!(cluster.status(fresh).await.expect("it answers").snapshot_index > 0);

@@ -37,21 +37,25 @@ async fn until_waiting(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn the_start_and_doctor_name_the_files_of_the_go_program() {
+async fn no_cluster_begins_beside_the_files_of_the_go_program_until_they_are_moved() {
     let mut cluster = Cluster::empty();
     let number = cluster.add_node();
     create(&cluster.nodes[number], "raft/stable");
 
     let report = doctor(&cluster.nodes[number]).await;
     cluster.start_node(number);
-    cluster.wait_until_ready().await;
+    let line = until_waiting(&cluster.nodes[number]).await;
 
-    let node = &cluster.nodes[number];
-    let finding = format!("{}/raft has the files of the Go program", node.data_dir.display());
-    for text in [report, node.output()] {
-        assert!(text.contains(&finding) && !text.contains("empty"), "{text}");
-    }
-    assert!(node.data_dir.join("raft/stable").exists());
+    let files = cluster.nodes[number].data_dir.join("raft");
+    let finding = format!("{} has the files of the Go program", files.display());
+    assert!(report.contains(&finding) && report.contains("founds none"), "{report}");
+    assert!(line.contains(&finding), "{line}");
+    assert!(files.join("stable").exists());
+
+    cluster.kill(number);
+    fs::rename(&files, files.with_extension("old")).expect("it can be renamed");
+    cluster.start_node(number);
+    cluster.wait_until_ready().await;
 }
 
 #[tokio::test]
@@ -131,7 +135,7 @@ async fn a_cluster_on_such_volumes_restarts_grows_and_gets_an_emptied_member_bac
     cli::at(&cluster.nodes[0].rpc_addr, "set route shop").await.ok();
     cluster.kill(0);
     for number in [0, cluster.add_node(), cluster.add_node()] {
-        create(&cluster.nodes[number], ETCD_FILE);
+        create(&cluster.nodes[number], if number < 2 { "raft/log" } else { ETCD_FILE });
         cluster.start_node(number);
     }
     cluster.wait_until_ready().await;

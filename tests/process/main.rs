@@ -58,6 +58,7 @@
 //! | `bad_start`    | a server that cannot start reports the reason                           |
 //! | `data_dir`     | no command guesses a data directory, or passes over a member in `/tmp`  |
 //! | `systemd`      | read-only and private directories, call filters and the journal         |
+//! | `joins`        | only expected servers get the keys; no server founds a second cluster   |
 //! | `foreign_data` | directories of the Go program and of Bitnami's etcd are named           |
 //! | `bad_input`    | a server survives invalid input on every port                           |
 #![allow(clippy::print_stdout, reason = "tests print what they measured")]
@@ -95,6 +96,7 @@ mod frozen;
 mod healing;
 mod http2;
 mod import;
+mod joins;
 mod logs;
 mod lost_majority;
 mod machine;

@@ -43,6 +43,18 @@ fn leave(cluster: &mut Cluster, at: usize) {
     cluster.world.return_after_removal(at);
 }
 
+/// Cuts the first machine off, together with an empty server that is its only seed. Silent seeds would stop it anyway.
+fn isolate_with_empty_seed(cluster: &mut Cluster) {
+    let seed = cluster.world.add_host().expect("there is room for a machine");
+    for (at, other) in [(0, seed), (seed, 0)] {
+        cluster.world.hosts[at].seeded = Some(vec![other]);
+        for member in 1..seed {
+            cluster.world.network.block((at, member));
+            cluster.world.network.block((member, at));
+        }
+    }
+}
+
 /// Restarts the first `count` servers several times, and checks that they stay without a cluster.
 /// The stranger keeps them from founding one at most once.
 fn restart_first(cluster: &mut Cluster, count: usize) -> Result<(), Violation> {
@@ -84,13 +96,45 @@ fn a_new_server_waits_for_seeds_that_answer_late() {
 }
 
 #[test]
+fn a_first_member_with_a_new_disk_waits_for_seeds_that_are_down() {
+    let mut cluster = Cluster::settled(3);
+    cluster.write(0, 0);
+    (0..3).for_each(|at| cluster.stop(at));
+    cluster.world.wipe(0);
+    cluster.world.hosts[0].may_bootstrap = true;
+    cluster.start(0);
+    cluster.run_for(30_000);
+    assert_eq!(cluster.replica(0).status().cluster, None);
+
+    (1..3).for_each(|at| cluster.start(at));
+    assert!(cluster.settle().read(0, 0).is_some());
+}
+
+#[test]
+fn with_access_control_a_new_server_is_refused_until_the_operator_adds_it() {
+    let mut cluster = Cluster::planned(3, |plan| plan.users = 1).settle();
+    cluster.run_until("access control is on", |it| {
+        it.replica(it.leader()).store().auth().is_enabled()
+    });
+
+    let added = cluster.add();
+    cluster.run_until("it learns of its refusal", |it| {
+        matches!(it.replica(added).waiting(), Some(Waiting::Unexpected(_)))
+    });
+    assert_eq!(cluster.replica(added).status().last_index, Index(0));
+    cluster.run_until("it is a voter", |cluster| cluster.voters().contains(&added));
+}
+
+#[test]
 fn a_first_member_that_left_founds_no_cluster_and_joins_again() {
     let mut cluster = Cluster::settled(3);
     cluster.write(0, 0);
     leave(&mut cluster, 0);
-    cluster.cut_off(0, true);
+    isolate_with_empty_seed(&mut cluster);
     assert_eq!(restart_first(&mut cluster, 1), Ok(()));
-    cluster.cut_off(0, false);
+
+    cluster.world.hosts.iter_mut().for_each(|host| host.seeded = None);
+    cluster.world.network.heal();
     assert!(cluster.settle().read(0, 0).is_some());
 }
 
@@ -107,7 +151,7 @@ fn a_first_member_that_was_removed_while_down_founds_no_cluster() {
     }
     cluster.start(0);
     cluster.run_until("it learns of its removal", |it| it.has_file(0, "former-member"));
-    cluster.cut_off(0, true);
+    isolate_with_empty_seed(&mut cluster);
     assert_eq!(restart_first(&mut cluster, 1), Ok(()));
     assert_founds_without_marks(cluster, 1);
 }

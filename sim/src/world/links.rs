@@ -383,8 +383,8 @@ impl World {
         let resolved = addrs.iter().map(|addr| vec![addr.to_string()]).collect();
         let input = Input::Replica(replica::Input::Seeds(
             match self.now_us < self.hosts[host].unresolved_until_us {
-                true => Seeds { resolved: Vec::new(), unresolved: 1 },
-                false => Seeds { resolved, unresolved: 0 },
+                true => Seeds::pending(),
+                false => Seeds { resolved, unresolved: Vec::new() },
             },
         ));
         let life = Some(self.hosts[host].life);

@@ -1,13 +1,19 @@
 //! Manages the members as etcd's tools do: it lists them through any server, and asks that one for a change.
 //!
 //! Its list may be outdated, and its requests get lost. The nemesis decides on removals.
+//!
+//! With access control, any operator also runs `mokv member add` for the servers that ask for it.
 
 use super::{Event, Phase, World};
+use crate::host::Host;
 use crate::server::Input;
+use mokv::replica::Waiting;
 use mokv::types::{ChangeKind, MemberChange, NodeId, Seat, addresses};
 
 /// The longest pause between two requests, in µs.
 const PAUSE_US: u64 = 300_000;
+/// The interval at which the operator looks for servers that the leader does not expect, in µs.
+const ADMIT_US: u64 = 1_000_000;
 
 impl World {
     pub(super) fn tool_acts(&mut self) {
@@ -30,6 +36,31 @@ impl World {
             let change =
                 MemberChange { kind: kind.into(), id, peer_urls, ..MemberChange::default() };
             self.tell(via, Input::Change(Box::new(change)));
+        }
+    }
+
+    /// Adds the servers that the leader refuses. One with damaged data has no status, and logs that at its start.
+    pub(super) fn admit_refused(&mut self) {
+        self.plan_event(ADMIT_US, Event::Admit);
+        let Some(leader) = self.leader() else { return };
+        let replica = self.hosts[leader].server().expect("it leads").service.replica();
+        let is_refused = |host: &&Host| match host.server() {
+            Some(server) => {
+                matches!(server.service.replica().waiting(), Some(Waiting::Unexpected(_)))
+            }
+            None => {
+                host.lied.is_some()
+                    && !replica.servers().iter().any(|member| member.name == host.name())
+            }
+        };
+
+        let is_guarded = replica.store().auth().is_enabled();
+        let refused =
+            self.hosts.iter().filter(|host| is_guarded && !host.is_retired).filter(is_refused);
+        for url in Vec::from_iter(refused.map(Host::peer_url)) {
+            let (kind, id) = (ChangeKind::AddVoter.into(), self.prng.next_u64());
+            let change = MemberChange { kind, id, peer_urls: vec![url], ..MemberChange::default() };
+            self.tell(leader, Input::Change(Box::new(change)));
         }
     }
 

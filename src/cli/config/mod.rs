@@ -104,6 +104,7 @@ mod tests {
         ("cluster-name", "shop"),
         ("confirm-moves", "true"),
         ("confirm-joins", "true"),
+        ("open-joins", "true"),
         ("dead-server-timeout-ms", "1m30s"),
         ("min-voters", "2"),
         ("non-voter", "true"),
@@ -208,6 +209,7 @@ mod tests {
                 start_join_addrs: vec!["a:1".to_owned(), "b:2".to_owned()],
                 has_data_in_member: false,
                 bootstrap: false,
+                initial_state: None,
                 bootstrap_expect: 5,
                 restore_expect: 3,
                 is_managed: false,
@@ -226,6 +228,7 @@ mod tests {
                     min_voters: 2,
                     confirm_moves: true,
                     confirm_joins: true,
+                    open_joins: true,
                 },
             },
         };

@@ -71,7 +71,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "listen-ip" => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
         default "the addresses of --bind-addr's host";
     "bootstrap" => server.member.bootstrap: SWITCH,
-        "Create a cluster, unless the data directory or a server in --start-join-addrs has one";
+        "Create a cluster if the data directory has none, once every server in --start-join-addrs has answered that it has none";
     "bootstrap-expect" => server.member.bootstrap_expect: COUNT,
         "Create a cluster once this many servers with this flag have met; 0 is never";
     "restore-expect" => server.member.restore_expect: COUNT,
@@ -84,6 +84,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "At a new address, contact only the seeds until a member dials this server; on by default under etcd's flags";
     "confirm-joins" => server.member.membership.confirm_joins: SWITCH,
         "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
+    "open-joins" => server.member.membership.open_joins: SWITCH,
+        "Admit any server although access control is on and peers have no TLS; for a peer port behind a firewall";
     "dead-server-timeout-ms" => server.member.membership.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
     "min-voters" => server.member.membership.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";

@@ -9,6 +9,7 @@
 //! - A removed server may still run, and a supervisor may restart it with an empty directory. The leader refuses a
 //!   removed id, and a URL that `MemberRemove` has barred.
 //! - Two servers may be given one name by mistake. The second does not join while the first may be alive.
+//! - A member gets all keys. With access control and without TLS, only an [expected](super::expectation) server joins.
 //! - If `MemberAdd` or the bootstrap has reserved a member id for a server, the server takes that id when it joins.
 //! - If a seed's name does not resolve, the leader keeps dead non-voters, because one may be that
 //!   [standby](super::standby). A full cluster removes one to admit a new server.
@@ -46,7 +47,7 @@
 
 use thiserror::Error;
 
-use super::view::{HEALING_SILENCE_MS, View};
+use super::view::{Gate, HEALING_SILENCE_MS, View};
 use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
 use crate::types::{
@@ -106,6 +107,10 @@ pub(crate) enum Refusal {
     Barred,
     #[error("no member has this server's address; if it has moved, run `etcdctl member update`")]
     Unlisted,
+    #[error(
+        "access control is on, and the leader expects no server at {0}; to admit it, run `mokv member add {0}`"
+    )]
+    Unexpected(String),
     #[error("{0} heals first")]
     OtherHeals(String),
     #[error("the cluster cannot admit this server")]
@@ -206,7 +211,7 @@ impl Refusal {
                 Some(Event::LearnerWaits { name, voter: voter.clone() })
             }
             Self::Barred => Some(Event::Barred(name)),
-            Self::TooManyMembers | Self::Unintroduced => {
+            Self::TooManyMembers | Self::Unintroduced | Self::Unexpected(_) => {
                 Some(Event::JoinRefused { name, reason: self.to_string() })
             }
             _ => None,
@@ -289,6 +294,8 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
     {
         return Err(Refusal::Unintroduced);
     }
+
+    check_expected(view, id, member)?;
     Ok(Change { target, reason: format!("{} joins as a learner", member.name) })
 }
 
@@ -304,6 +311,10 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
     } else if view.policy.confirm_moves && !view.lists(&request.peer_addr) && !is_original {
         return Err(Refusal::Unlisted);
     }
+    if !request.old_node.map(NodeId).is_some_and(|old| may_return(view.configuration, old)) {
+        check_expected(view, NodeId(request.node), &request.member())?;
+    }
+
     let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);
     let known = Format(request.format.try_into().unwrap_or(u8::MAX));
     let target = with_learner(view, NodeId(request.node), &request.member(), Some(known), &urls)?;
@@ -316,6 +327,25 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
         return Err(Refusal::OtherHeals(view.name(other).to_owned()));
     }
     Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })
+}
+
+/// Checks that a server may get the keys.
+fn check_expected(view: &View<'_>, id: NodeId, server: &Member) -> Result<(), Refusal> {
+    if view.gate == Gate::Open || view.expects(id, server) {
+        return Ok(());
+    }
+
+    let compared = view.addrs_to_expect(id, server);
+    if view.gate == Gate::Undecided || compared.iter().any(|addr| view.addresses.is_pending(addr)) {
+        Err(Refusal::Unintroduced)
+    } else {
+        Err(Refusal::Unexpected(server.peer_addr.clone()))
+    }
+}
+
+/// Returns whether a server is a member, or was removed only for its silence.
+fn may_return(configuration: &Configuration, id: NodeId) -> bool {
+    configuration.contains(id) || configuration.roster.has_timed_out(id)
 }
 
 /// Returns the configuration with a new learner in place of the learners with its name. The server

@@ -7,11 +7,12 @@
 use std::collections::BTreeSet;
 
 use super::discovery::Discovery;
+use super::scope::Scope;
 use crate::raft::Raft;
 use crate::replica::action::Ending;
 use crate::replica::config::MAX_MEMBERS;
 use crate::replica::waiting::Waiting;
-use crate::types::{ClusterId, Index, ServerInfo};
+use crate::types::{ClusterId, Index, NodeId, Profile, ServerInfo};
 
 /// The time for which the answers must show that a cluster is lost. Its members may be restarting.
 const CONFIRM_MS: u64 = 3_000;
@@ -41,9 +42,22 @@ impl LossTimer {
     }
 }
 
-/// Returns the reason why no leader admits a blank member of `cluster`, if its seeds show one.
-pub(super) fn waiting(cluster: ClusterId, raft: &Raft, discovery: &Discovery) -> Option<Waiting> {
-    if !is_blank_and_leaderless(raft) || !discovery.has_seeds() || !discovery.has_tried_all() {
+/// Returns the reason why no leader admits a blank member of `cluster`, if the leader or its seeds show one.
+pub(super) fn waiting<R>(
+    cluster: ClusterId,
+    discovery: &Discovery,
+    cx: &Scope<'_, R>,
+) -> Option<Waiting> {
+    if !is_blank_and_leaderless(cx.raft) {
+        return None;
+    }
+
+    let refuses = |(id, profile): (NodeId, &Profile)| {
+        profile.unexpected.contains(&cx.id().0) && cx.peers.is_connected(id)
+    };
+    if cx.peers.profiles().any(refuses) {
+        return Some(Waiting::Unexpected(cx.config.gossip.identity.peer_addr.clone()));
+    } else if !discovery.has_seeds() || !discovery.has_tried_all() {
         return None;
     }
 

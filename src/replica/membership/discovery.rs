@@ -13,7 +13,7 @@ pub(super) struct Discovery {
     local: NodeId,
     /// The address that this server advertises.
     local_addr: String,
-    /// The last result of resolving the seeds. Before the first, one counts as unresolved.
+    /// The last result of resolving the seeds.
     pub(super) seeds: Seeds,
     /// The last server that has answered at the address of each seed. Its silence does not change that.
     reported: BTreeMap<String, Report>,
@@ -31,7 +31,7 @@ struct Report {
 
 impl Discovery {
     pub(super) fn new(local: NodeId, local_addr: String) -> Discovery {
-        let seeds = Seeds { unresolved: 1, ..Seeds::default() };
+        let seeds = Seeds::pending();
         Discovery { local, local_addr, seeds, reported: BTreeMap::new(), poll: Poll::default() }
     }
 
@@ -87,13 +87,18 @@ impl Discovery {
         self.seeds.addrs().into_iter().filter(|addr| !self.is_local(addr))
     }
 
+    /// Returns the servers that answer now at those addresses.
+    pub(super) fn seed_servers(&self) -> impl Iterator<Item = &ServerInfo> {
+        self.others().filter_map(|addr| Some(&self.poll.at(addr)?.from))
+    }
+
     pub(super) fn is_local(&self, addr: &str) -> bool {
         self.node_at(addr) == Some(self.local)
     }
 
     /// Returns whether there is a seed other than this server, or may be one.
     pub(super) fn has_seeds(&self) -> bool {
-        self.others().next().is_some() || self.seeds.unresolved > 0
+        self.others().next().is_some() || !self.seeds.unresolved.is_empty()
     }
 
     /// Returns whether an exchange with each resolved seed has ended.
@@ -106,6 +111,11 @@ impl Discovery {
         self.seeds.are_all(|addr| {
             self.is_local(addr) || self.poll.at(addr).is_some_and(|answer| test(&answer.from))
         })
+    }
+
+    /// Returns the addresses of the seeds that do not answer now, and the names that do not resolve.
+    pub(super) fn silent(&self) -> Vec<String> {
+        self.seeds.failing(|addr| self.is_local(addr) || self.poll.at(addr).is_some())
     }
 
     /// Returns whether the server that last answered at the address of a seed is alive.

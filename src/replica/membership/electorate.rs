@@ -175,7 +175,7 @@ impl Census<'_> {
         let own = (self.is_seed || has_no_number).then_some(self.own.id);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();
         let silent = addrs.iter().filter(|addr| node_at(addr).is_none()).count();
-        let unresolved = if has_no_number { self.discovery.seeds.unresolved } else { 0 };
+        let unresolved = if has_no_number { self.discovery.seeds.unresolved.len() } else { 0 };
         known.into_iter().map(Some).chain(vec![None; silent + unresolved]).collect()
     }
 }

@@ -25,6 +25,9 @@
 //! The copy of a frozen etcd counts only copies of its origin. A majority of those proves that etcd has
 //! committed no thaw since. Other servers neither help nor block it, and take their reserved seats later.
 //!
+//! A founder gets all keys. So if a copy has access control and the peer port needs no certificate, an empty server
+//! counts only at the address of one of its seeds. Any other must pass the leader's [check](super::expectation) later.
+//!
 //! # Lost disks
 //! A server that lost its disk has a new id, and has forgotten its promises. It does not count for an entry that
 //! names its predecessor, unless the whole electorate is present. An entry that has lost too many voters for a
@@ -66,6 +69,8 @@ pub(super) struct Founder {
     pub(super) bootstrap_ban: Option<Waiting>,
     /// It founds no cluster, and helps no other server to.
     pub(super) is_non_voter: bool,
+    /// Its copy has access control, so the only empty servers that may get it are its seeds.
+    pub(super) guards_copy: bool,
     /// The electorate of a restored copy.
     pub(super) restores: Option<Electorate>,
     /// The other listed members. Those that are no founders keep these reservations.
@@ -75,6 +80,13 @@ pub(super) struct Founder {
     /// The time for which it waits for absent servers.
     pub(super) wait_ms: u64,
     pub(super) seed: u64,
+}
+
+impl Founder {
+    /// Returns whether it is empty, and may found a cluster without a ballot.
+    fn bootstraps_alone(&self) -> bool {
+        self.bootstrap == Bootstrap::Alone && self.copy.is_none() && self.bootstrap_ban.is_none()
+    }
 }
 
 /// The next step of a founder.
@@ -156,6 +168,7 @@ impl Founding {
             acceptor: Some(self.acceptor.clone()),
             is_candidate: self.is_candidate,
             is_non_voter: self.founder.is_non_voter,
+            bootstraps_alone: self.founder.bootstraps_alone(),
             hears_all_seeds: discovery.all_answer(|_| true),
             surviving: discovery.poll.servers().filter_map(ServerInfo::cluster_of_data).collect(),
             seeds: discovery.others().take(MAX_LEARNED).cloned().collect(),
@@ -370,9 +383,15 @@ impl Founding {
                 || self.founder.seats.iter().any(|seat| is_seat_of(seat, &answer.from))
         };
         let seeds = census.discovery.others().filter_map(|addr| poll.at(addr));
+        let is_expected = |answer: &&StateReply| {
+            let is_seed = census.discovery.seed_servers().any(|seed| seed.id == answer.from.id);
+            !self.founder.guards_copy || answer.from.copy().is_some() || is_seed
+        };
         let answers: Vec<_> = match census.electorate {
             Electorate::Listed(_) => seeds.filter(is_listed).collect(),
-            Electorate::Expected(_) | Electorate::Answering => poll.answers().collect(),
+            Electorate::Expected(_) | Electorate::Answering => {
+                poll.answers().filter(is_expected).collect()
+            }
         };
 
         let answers =
@@ -464,7 +483,7 @@ impl Founding {
         // If no other server takes part, a ballot would decide nothing.
         if present.len() == 1 && self.accepted().is_none() {
             let has_asked = has_waited
-                || census.discovery.has_tried_all() && census.discovery.seeds.unresolved == 0;
+                || census.discovery.has_tried_all() && census.discovery.seeds.unresolved.is_empty();
             return (has_asked && may_begin(present))
                 .then(|| Step::Chosen(self.new_entry(own, present)));
         }

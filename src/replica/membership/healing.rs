@@ -89,10 +89,15 @@ fn decide<R>(
     let pending = |why: &str| (HealAnswer::Pending, why.to_owned());
     let status = cx.raft.status();
     let view = cx.view(&status, departures.leaving()).expect("the caller has found a cluster");
-    match admit(&view, &Request::Heal(request, original.copy_bytes)) {
+    let admitted = admit(&view, &Request::Heal(request, original.copy_bytes));
+    let has_joined = status.configuration.contains(id);
+    let compared = view.addrs_to_expect(id, &request.member());
+    cx.peers.addresses.want(compared, cx.now_ms);
+
+    match admitted {
         Err(refusal @ Refusal::Expelled) => return refusal.to_heal_answer(),
         _ if cx.applied.learners.contains(&id) => return (HealAnswer::Granted, String::new()),
-        _ if !cx.is_current || status.configuration.contains(id) => {}
+        _ if !cx.is_current || has_joined => {}
         Err(refusal) => return refusal.to_heal_answer(),
         Ok(_) if !original.is_agreed => {
             cx.effects.push(Effect::CompareStores);

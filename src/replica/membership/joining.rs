@@ -13,9 +13,9 @@
 //! | 8 | has no seeds | a cluster has listed it or asked for it, or still may | waits |
 //! | 9 | lists most voters of a cluster | that does not expect it | waits |
 //! | 10 | has heard of a restored server | | waits |
-//! | 11 | is a former member, is beside the data of an etcd, or has no setting to bootstrap | | waits |
+//! | 11 | has no setting to bootstrap, or a directory that forbids it | | waits |
 //! | 12 | expects other founders | | founds one with them |
-//! | 13 | has `bootstrap` | its seeds have answered or timed out | founds one alone |
+//! | 13 | has `bootstrap` | all its seeds answer, and none of them goes first | founds one alone |
 //!
 //! A non-voter founds nothing, and joins only once a seed reports that all voters support it.
 //!
@@ -23,8 +23,11 @@
 //! Without seeds, any cluster that contacts it does. `newcomer` filters both, and `founding` runs the ballots.
 //!
 //! A restore replaces the cluster that it was taken from, even if that still runs. A former member founds no empty
-//! cluster, because its clients would take that for the old one. The same holds on a volume of Bitnami's etcd. Both
-//! servers still join, since a cluster of an earlier release may run on such volumes.
+//! cluster, because its clients would take that for the old one. The same holds beside the files of another program,
+//! and for a server that was told to join. These servers still join a cluster that exists.
+//!
+//! A silent seed may have the data, so `bootstrap` waits for it without a limit. Several servers with that setting
+//! would then found their clusters at the same moment, when the last one starts. So only the least id does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,8 +42,7 @@ use crate::types::{
     Acceptor, ClusterId, FirstEntry, MemberState, NodeId, RestoredCopy, ServerInfo, StateReply,
 };
 
-/// The time for which a server waits for seeds that do not resolve. One that bootstraps alone also waits this long
-/// for those that refuse it.
+/// The time for which a server waits for seeds that do not resolve, before it joins the cluster of the others.
 const SEED_TIMEOUT_MS: u64 = 3_000;
 
 /// The findings of gossip, of the links and of `newcomer`.
@@ -54,8 +56,6 @@ pub(super) struct Evidence {
     pub(super) named_by: Option<ClusterId>,
     /// The addresses of the living servers without a cluster, by id.
     pub(super) searching: BTreeMap<NodeId, String>,
-    /// Every seed is resolved and alive.
-    pub(super) seeds_answer: bool,
     pub(super) claim: Option<AddressClaim>,
     /// The reason why the seed with this name counts as silent.
     pub(super) mismatch: Option<(Mismatch, String)>,
@@ -117,6 +117,7 @@ pub(super) fn next_step(
             | Waiting::FormerMember
             | Waiting::TooFew { .. }
             | Waiting::SilentSeeds
+            | Waiting::AbsentSeeds(_)
     );
     SearchStep::Wait(match evidence.mismatch.clone() {
         Some((Mismatch::OtherName, seed)) if lacks_servers => Waiting::OtherName(seed),
@@ -213,11 +214,20 @@ impl Situation<'_> {
             Verdict::Wait(absent_founders(entry, &founders))
         } else if self.founding.is_storing() {
             Verdict::Wait(Waiting::Ballot)
-        } else if self.evidence.seeds_answer || self.is_late() && self.has_heard_seeds() {
-            Verdict::Join(chosen(self.own, &self.founding.new_entry(self.own, &founders)))
+        } else if !self.own.hears_all_seeds() {
+            Verdict::Wait(Waiting::AbsentSeeds(self.discovery.silent()))
+        } else if let Some(seed) = self.discovery.seed_servers().find(|seed| self.yields_to(seed)) {
+            Verdict::Wait(Waiting::OtherFounder(seed.name.clone()))
         } else {
-            Verdict::Wait(Waiting::SilentSeeds)
+            Verdict::Join(chosen(self.own, &self.founding.new_entry(self.own, &founders)))
         }
+    }
+
+    /// Returns whether a seed has `bootstrap` too, and goes first. One without seeds asks no other server.
+    fn yields_to(&self, seed: &ServerInfo) -> bool {
+        seed.as_searching().is_some_and(|search| {
+            search.bootstraps_alone && (seed.id < self.own.id || search.seeds.is_empty())
+        })
     }
 
     /// Returns the servers with a cluster that answer now.
@@ -270,7 +280,7 @@ impl Situation<'_> {
 
     /// Returns whether one stale seed cannot be all that speaks for a cluster.
     fn is_confirmed(&self, cluster: ClusterId) -> bool {
-        let seeds = self.discovery.others().count() + self.discovery.seeds.unresolved;
+        let seeds = self.discovery.others().count() + self.discovery.seeds.unresolved.len();
         let reports =
             self.discovery.clusters().filter(|(reported, _)| *reported == cluster).count();
         self.evidence.named_by == Some(cluster) || reports > seeds / 2
@@ -278,11 +288,8 @@ impl Situation<'_> {
 
     /// Returns whether each seed has answered or timed out.
     fn has_heard_seeds(&self) -> bool {
-        self.discovery.has_tried_all() && (self.discovery.seeds.unresolved == 0 || self.is_late())
-    }
-
-    fn is_late(&self) -> bool {
-        self.now_ms >= self.evidence.since_ms + SEED_TIMEOUT_MS
+        let is_late = self.now_ms >= self.evidence.since_ms + SEED_TIMEOUT_MS;
+        self.discovery.has_tried_all() && (self.discovery.seeds.unresolved.is_empty() || is_late)
     }
 }
 

@@ -273,9 +273,9 @@ impl Lifecycle {
     }
 
     /// Hashes the next part of a restored copy, which must be loaded.
-    pub(crate) fn hash_copy(&mut self, store: &mut Store) {
+    pub(crate) fn hash_copy(&mut self, store: &mut Store, config: &Config) {
         if let Phase::Searching(search) = &mut self.phase {
-            search.hash_copy(store);
+            search.hash_copy(store, config);
         }
     }
 
@@ -304,7 +304,7 @@ impl Lifecycle {
                     cx.output.push(Action::Healed);
                 }
 
-                match blank::waiting(*cluster, cx.raft, &self.discovery) {
+                match blank::waiting(*cluster, &self.discovery, cx) {
                     Some(reason) => cx.output.extend(
                         self.reminder.wait(reason, PATIENCE_MS, cx.now_ms).map(Action::Event),
                     ),

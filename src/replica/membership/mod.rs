@@ -19,6 +19,7 @@
 //! | `discovery`, `poll` | keep the seeds and their answers |
 //! | `founding`, `electorate`, `copy` | let several servers agree on a new cluster |
 //! | `policy`, `admission`, `view`, `standby` | choose the leader's next change of the members |
+//! | `expectation` | keeps unknown servers out while access control is on |
 //! | `seating`, `healing`, `departure` | take the requests of etcd's tools, of damaged servers and of operators |
 //! | `priority` | moves leadership to the preferred voter |
 //! | `reminder` | logs the reasons for a wait |
@@ -32,6 +33,7 @@ mod copy;
 pub(super) mod departure;
 mod discovery;
 mod electorate;
+mod expectation;
 mod founding;
 pub(super) mod healing;
 mod joining;
@@ -88,13 +90,15 @@ pub(crate) struct Membership {
     pub(super) departures: Departures,
     pub(super) succession: Succession,
     pub(super) neighbours: Neighbours,
+    /// The node ids of the servers that this leader refuses, because it does not expect them.
+    pub(super) unexpected: Vec<u64>,
     priorities: Priorities,
     /// The questions for `mokv recover`, while it waits for a plan.
     survey: Option<Survey>,
     obstacles: Obstacles,
     /// The obstacle to the role in this server's settings.
     own_obstacle: Obstacles,
-    /// The log has yet to say why `bootstrap` should go, once the cluster has grown.
+    /// The log has yet to say why `bootstrap` needs seeds, once the cluster has grown.
     owes_bootstrap_warning: bool,
 }
 
@@ -106,6 +110,8 @@ impl Membership {
         raft: &mut Raft,
         now_ms: u64,
     ) -> Membership {
+        let own_addr = &config.gossip.identity.peer_addr;
+        let has_seeds = config.start_join_addrs.iter().any(|seed| seed != own_addr);
         Membership {
             lifecycle: Lifecycle::new(config, acceptor, raft, now_ms),
             links: Links::new(config, raft),
@@ -113,12 +119,14 @@ impl Membership {
             departures: Departures::default(),
             succession: Succession::new(config.raft.id, raft),
             neighbours: Neighbours::default(),
+            unexpected: Vec::new(),
             priorities: Priorities::default(),
             survey: None,
             obstacles: Obstacles::default(),
             own_obstacle: Obstacles::default(),
             // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
             owes_bootstrap_warning: config.bootstrap == Bootstrap::Alone
+                && !has_seeds
                 && !config.membership.confirm_joins,
         }
     }
@@ -170,13 +178,18 @@ impl Membership {
 
     /// Proposes the next change of the members or of the leader, if this server leads and one is due.
     fn change_members<R>(&mut self, cx: &mut Scope<'_, R>) {
+        if !cx.is_leader() {
+            return self.unexpected.clear();
+        }
+
         let status = cx.raft.status();
-        let is_free = cx.is_leader() && !status.has_pending_change;
+        let is_free = !status.has_pending_change;
         let view = if is_free { cx.view(&status, self.departures.leaving()) } else { None };
         let Some(view) = view else { return };
         let mut obstacles = view.obstacles();
         obstacles.extend(cx.peers.small_non_voter(view.configuration, cx.config.max_memory_bytes));
         let compared = view.compared_addrs();
+        self.unexpected = view.unexpected().map(|id| id.0).collect();
 
         if let Some(change) = view.next_change() {
             cx.propose(change);

@@ -23,6 +23,7 @@ use super::standby::Standby;
 use super::view::{HEALING_SILENCE_MS, View, to_member};
 use crate::gossip;
 use crate::replica::action::Event;
+use crate::replica::config::MAX_MEMBERS;
 use crate::types::{Configuration, Format, NodeId, Profile};
 
 impl View<'_> {
@@ -76,16 +77,21 @@ impl View<'_> {
             && self.configuration.voters.iter().any(is_successor)
     }
 
-    /// Returns the addresses that must be resolved to tell which reservations the new servers take, and which dead
-    /// non-voters are seeds.
+    /// Returns the addresses that must be resolved to tell which reservations the new servers take, which of them
+    /// are expected, and which dead non-voters are seeds.
     pub(crate) fn compared_addrs(&self) -> BTreeSet<String> {
         let Configuration { members, roster, .. } = self.configuration;
         let dead = members.iter().filter(|(id, _)| roster.holds(**id) && self.is_long_dead(**id));
         let unmatched =
             dead.map(|(_, member)| &member.peer_addr).filter(|addr| !self.seeds.contains(addr));
 
+        let of_server = |server: &gossip::Member| {
+            let reserved = self.unmatched_addrs(server.id, &server.peer_addr);
+            [reserved, self.addrs_to_expect(server.id, &to_member(server))].concat()
+        };
+
         self.non_members()
-            .flat_map(|server| self.unmatched_addrs(server.id, &server.peer_addr))
+            .flat_map(of_server)
             .chain(unmatched.flat_map(|addr| self.seeds.iter().chain([addr]).cloned()))
             .collect()
     }
@@ -104,6 +110,14 @@ impl View<'_> {
             .chain(awaited.map(|id| Event::MoveAwaits(self.name(id).to_owned())))
             .chain(renamed.map(|it| Event::NameTaken { name: it.name.clone(), id: it.id }))
             .collect()
+    }
+
+    /// Returns the servers that cannot join, because this leader does not expect them.
+    pub(super) fn unexpected(&self) -> impl Iterator<Item = NodeId> {
+        let is_unexpected = |server: &&gossip::Member| {
+            matches!(admit(self, &join(server)), Err(Refusal::Unexpected(_)))
+        };
+        self.non_members().filter(is_unexpected).map(|server| server.id).take(MAX_MEMBERS)
     }
 
     /// Returns whether a learner never started, because the member that it was to replace has returned.
@@ -213,9 +227,9 @@ mod tests {
 
     use super::*;
     use crate::raft::{PeerStatus, ProgressState};
-    use crate::replica::config::{MAX_MEMBERS, MembershipPolicy};
+    use crate::replica::config::MembershipPolicy;
     use crate::replica::membership::view::LeaveRequest;
-    use crate::replica::membership::view::{VACANCY_MS, derived};
+    use crate::replica::membership::view::{Gate, VACANCY_MS, derived};
     use crate::replica::peers::AddressBook;
     use crate::types::{
         ChangeKind, ChangeRefusal, ClusterId, HealRequest, Index, Member, MemberChange, Seat,
@@ -251,6 +265,7 @@ mod tests {
                     min_voters: 3,
                     confirm_moves: false,
                     confirm_joins: false,
+                    open_joins: false,
                 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
@@ -313,6 +328,7 @@ mod tests {
                 local: NodeId(1),
                 cluster: CLUSTER,
                 policy: self.policy,
+                gate: Gate::Open,
                 configuration: &self.configuration,
                 timing: Timing::default(),
                 last_index: Index(100),
@@ -348,6 +364,97 @@ mod tests {
         scene.hear_of(4, "n4", gossip::State::Alive);
         let target = scene.change().expect("a change is due");
         assert_eq!((ids(&target.voters), ids(&target.learners)), (vec![1, 2, 3], vec![4]));
+    }
+
+    /// Returns three voters, of which the third is dead, and a new server with this name and address.
+    fn beside_newcomer(name: &str, addr: &str) -> Scene {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.hear_of(3, "n3", gossip::State::Dead);
+        scene.follower(3, 1, 0);
+        scene.policy.dead_server_timeout_ms = 0;
+
+        let member =
+            Member { peer_addr: addr.to_owned(), ..scene.hear_of(4, name, gossip::State::Alive) };
+        scene.gossip.last_mut().expect("just added").peer_addr = addr.to_owned();
+        scene.profiles.insert(NodeId(4), derived(&member, &Profile::default()));
+        scene
+    }
+
+    /// Returns whether server 4 joins, and whether it is told of a refusal. `seed` and `alias` are at 10.0.0.9.
+    fn passes(scene: &mut Scene, gate: Gate) -> (bool, bool) {
+        let seeds = ["seed:8401".to_owned()];
+        let wanted = View { gate, seeds: &seeds, ..scene.view() }.compared_addrs();
+        let found = wanted.into_iter().map(|name| {
+            let is_known = name.starts_with("seed") || name.starts_with("alias");
+            (name, Vec::from_iter(is_known.then(|| ([10, 0, 0, 9], 8401).into())))
+        });
+        scene.addresses.resolved(found.collect(), NOW_MS);
+
+        let view = View { gate, seeds: &seeds, ..scene.view() };
+        let joins = view.next_change().is_some_and(|change| change.target.contains(NodeId(4)));
+        (joins, view.unexpected().eq([NodeId(4)]))
+    }
+
+    #[test]
+    fn with_access_control_only_an_expected_server_joins() {
+        for (case, name, addr, joins) in [
+            ("a stranger", "new", "new:8401", false),
+            ("one at another port of a seed", "new", "10.0.0.9:9401", false),
+            ("a seed", "new", "seed:8401", true),
+            ("a seed by its IP address", "new", "10.0.0.9:8401", true),
+            ("a seed by another name", "new", "alias:8401", true),
+            ("one at a member's address", "new", "n3:8401", true),
+            ("one with a member's name", "n3", "new:8401", true),
+            ("one that a tool has added", "new", "added:8401", true),
+            ("a founder that has moved", "late", "new:8401", true),
+        ] {
+            let mut scene = beside_newcomer(name, addr);
+            for (id, name, url) in [(7, "", "http://added:8401"), (8, "late", "http://late:8401")] {
+                let (name, peer_urls) = (name.to_owned(), vec![url.to_owned()]);
+                scene.configuration.roster.seats.push(Seat {
+                    id,
+                    name,
+                    peer_urls,
+                    ..Seat::default()
+                });
+            }
+            assert_eq!(passes(&mut scene, Gate::Closed), (joins, !joins), "{case}");
+        }
+    }
+
+    #[test]
+    fn an_unexpected_server_joins_if_the_gate_is_open_or_it_was_removed_for_its_silence() {
+        let mut scene = beside_newcomer("new", "new:8401");
+        assert_eq!(passes(&mut scene, Gate::Open), (true, false));
+        assert_eq!(passes(&mut scene, Gate::Undecided), (false, false));
+
+        scene.profiles.get_mut(&NodeId(4)).expect("it has one").is_rejoining = true;
+        assert_eq!(passes(&mut scene, Gate::Closed), (true, false));
+    }
+
+    #[test]
+    fn an_unexpected_server_gets_no_copy_by_asking_to_heal() {
+        let mut scene = beside_newcomer("new", "new:8401");
+        scene.configuration.roster.time_out(NodeId(5));
+        passes(&mut scene, Gate::Closed);
+
+        let view = View { gate: Gate::Closed, ..scene.view() };
+        let refusal = |old_node| {
+            let (name, peer_addr) = ("new".to_owned(), "new:8401".to_owned());
+            let format = Format::LATEST.0.into();
+            let request = HealRequest {
+                node: 98,
+                old_node,
+                name,
+                peer_addr,
+                format,
+                ..HealRequest::default()
+            };
+            admit(&view, &Request::Heal(&request, 0)).err()
+        };
+        let unexpected = Some(Refusal::Unexpected("new:8401".to_owned()));
+        assert_eq!([None, Some(4)].map(refusal), [unexpected.clone(), unexpected]);
+        assert_eq!([Some(3), Some(5)].map(refusal), [None, None]);
     }
 
     #[test]

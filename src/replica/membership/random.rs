@@ -210,6 +210,7 @@ impl Run {
             bootstrap: self.bootstrap,
             bootstrap_ban: None,
             is_non_voter: false,
+            guards_copy: false,
             restores: match self.bootstrap {
                 Bootstrap::Majority(count) if server.copy.is_some() => {
                     Some(Electorate::Listed(count))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::admission::Change;
-use super::view::{LeaveRequest, View};
+use super::view::{Gate, LeaveRequest, View};
 use crate::gossip::Gossip;
 use crate::raft::{self, Raft};
 use crate::replica::action::Event;
@@ -29,6 +29,8 @@ pub(crate) struct Scope<'a, R> {
     pub(crate) applied: &'a Configuration,
     /// The format of the store.
     pub(crate) format: Format,
+    /// Access control is on in the store.
+    pub(crate) has_access_control: bool,
     /// The latest format to which the log may have an upgrade.
     pub(crate) reachable_format: Format,
     /// The server still applies the log that it has started with.
@@ -97,6 +99,7 @@ impl<R> Scope<'_, R> {
             local: self.id(),
             cluster: self.cluster?,
             policy: self.config.membership,
+            gate: self.gate(),
             configuration: status.configuration,
             last_index: status.last_index,
             earlier_commit: status.earlier_commit,
@@ -109,6 +112,19 @@ impl<R> Scope<'_, R> {
             formats: self.peers.formats().collect(),
             profiles: self.peers.profiles().chain([(self.id(), &self.config.profile)]).collect(),
         })
+    }
+
+    /// Returns the rule for unexpected servers. Earlier formats lack `MemberAdd`, which is the remedy for a refusal.
+    fn gate(&self) -> Gate {
+        if self.config.membership.open_joins {
+            Gate::Open
+        } else if !self.is_current {
+            Gate::Undecided
+        } else if self.has_access_control && self.format >= Format::SEATED {
+            Gate::Closed
+        } else {
+            Gate::Open
+        }
     }
 
     /// Proposes a change of the members. Raft refuses it during another one, and until the term's first

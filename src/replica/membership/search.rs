@@ -43,13 +43,17 @@ impl Search {
     }
 
     /// Hashes the next part of a restored copy.
-    pub(super) fn hash_copy(&mut self, store: &mut Store) {
+    pub(super) fn hash_copy(&mut self, store: &mut Store, config: &Config) {
         if let Some(copy) = &mut self.founding.founder.copy
             && copy.state.is_none()
             && let Some(state) = self.hash.get_or_insert_with(|| CopyHash::new(store)).step(store)
         {
             copy.state = Some(state);
             self.hash = None;
+
+            // No ballot begins before this.
+            self.founding.founder.guards_copy =
+                store.auth().is_enabled() && !config.membership.open_joins;
         }
     }
 
@@ -113,7 +117,11 @@ impl Search {
 
         let patience_ms = match reason {
             // No answer is outstanding.
-            Waiting::FormerMember | Waiting::BesideEtcd(_) if !discovery.has_seeds() => 0,
+            _ if self.founding.founder.bootstrap_ban.as_ref() == Some(&reason)
+                && !discovery.has_seeds() =>
+            {
+                0
+            }
             // A candidate may wait that long for absent servers.
             Waiting::Ballot => wait_ms + PATIENCE_MS,
             _ => PATIENCE_MS,
@@ -146,7 +154,6 @@ impl Search {
                 .collect(),
             named_by: self.named_by,
             searching: searching.map(|server| (server.id, server.peer_addr.clone())).collect(),
-            seeds_answer: discovery.seeds.are_all(|addr| discovery.is_alive(addr, cx.gossip)),
             claim: newcomer.claim(discovery, cx.now_ms),
             mismatch: newcomer.mismatch(),
         }
@@ -195,6 +202,7 @@ fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
         bootstrap: config.bootstrap,
         is_non_voter: config.profile.is_non_voter && !restored.is_forced,
         bootstrap_ban: config.bootstrap_ban.clone(),
+        guards_copy: false,
         restores: config.restored.is_some().then_some(restores),
         seats,
         // A restored copy has a cluster of its own on disk, which no other server knows.

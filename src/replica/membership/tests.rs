@@ -29,6 +29,7 @@ fn founder(bootstrap: Bootstrap) -> Founder {
         bootstrap,
         bootstrap_ban: None,
         is_non_voter: false,
+        guards_copy: false,
         restores: None,
         seats,
         cluster,
@@ -117,9 +118,37 @@ impl Search {
 #[test]
 fn a_lone_bootstrapper_asks_its_seeds_first() {
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
-    assert_eq!(search.voters(3_000, &[empty(2)]), Err(Waiting::SilentSeeds));
-    assert_eq!(search.voters(100, &[empty(2)]), Ok(vec![1]));
+    search.discovery.seeds.unresolved = vec!["gone:1".to_owned()];
+    let silent = vec![addr(3), "gone:1".to_owned()];
+    assert_eq!(search.voters(60_000, &[empty(2)]), Err(Waiting::AbsentSeeds(silent)));
+
+    search.discovery.seeds.unresolved.clear();
+    assert_eq!(search.voters(1_000, &[empty(2), empty(3)]), Ok(vec![1]));
     assert_eq!(Search::new(founder(Bootstrap::Alone), &[2, 3]).enters(&[member(2, 7)]), Ok(7));
+}
+
+#[test]
+fn a_lone_bootstrapper_waits_for_no_answer_from_itself() {
+    assert_eq!(Search::new(founder(Bootstrap::Alone), &[]).voters(100, &[]), Ok(vec![1]));
+    assert_eq!(Search::new(founder(Bootstrap::Alone), &[1]).voters(100, &[]), Ok(vec![1]));
+
+    let alias = empty(1).with_sender(|server| server.peer_addr = addr(9));
+    assert_eq!(Search::new(founder(Bootstrap::Alone), &[9]).voters(100, &[alias]), Ok(vec![1]));
+}
+
+#[test]
+fn of_several_lone_bootstrappers_only_one_founds_a_cluster() {
+    let founds_beside = |id: u64, seeds: Vec<String>| {
+        let other = empty(id).with_search(|search| {
+            search.bootstraps_alone = true;
+            search.seeds = seeds;
+        });
+        let own = Founder { own: empty(5).from, ..founder(Bootstrap::Alone) };
+        Search::new(own, &[id]).voters(10_000, &[other])
+    };
+    assert_eq!(founds_beside(6, vec![addr(5)]), Ok(vec![5]));
+    assert_eq!(founds_beside(4, vec![addr(5)]), Err(Waiting::OtherFounder("n4".to_owned())));
+    assert_eq!(founds_beside(6, Vec::new()), Err(Waiting::OtherFounder("n6".to_owned())));
 }
 
 #[test]
@@ -254,6 +283,25 @@ fn a_restore_needs_a_majority_of_the_expected_servers_and_of_the_seeds() {
 }
 
 #[test]
+fn a_copy_with_access_control_counts_only_its_seeds_and_other_copies() {
+    let voters = |guards_copy, seeds: &[u64], others: &[StateReply]| {
+        let mut search =
+            Search::new(Founder { guards_copy, ..copy(Electorate::Expected(3)) }, seeds);
+        for other in others {
+            search.founding.answer(&other.from.clone().into(), &mut search.discovery, 0);
+        }
+        search.voters(10_000, others)
+    };
+    assert_eq!(voters(false, &[2], &[empty(2), empty(3)]), Ok(vec![1, 2, 3]));
+    assert_eq!(voters(true, &[2], &[empty(2), empty(3)]), Ok(vec![1, 2]));
+    assert_eq!(voters(true, &[2], &[empty(2), restored(3, 7)]), Ok(vec![1, 2, 3]));
+    assert_eq!(
+        voters(true, &[], &[empty(2)]),
+        Err(Waiting::RestoredMinority { found: 1, needed: 2 })
+    );
+}
+
+#[test]
 fn a_restore_counts_only_the_members_that_it_has_listed() {
     let mut search = Search::new(listed_copy(), &[2, 3, 4]);
     assert_eq!(
@@ -278,9 +326,9 @@ fn a_copy_without_a_count_needs_a_majority_of_itself_and_its_seeds_resolved_or_n
     let mut search = Search::new(copy(Electorate::Expected(0)), &[2]);
     let minority = |found, needed| Err(Waiting::RestoredMinority { found, needed });
     assert_eq!(search.voters(20_000, &[]), minority(1, 2));
-    search.discovery.seeds.unresolved = 2;
+    search.discovery.seeds.unresolved = vec!["a:1".to_owned(), "b:1".to_owned()];
     assert_eq!(search.voters(20_000, &[empty(2)]), minority(2, 3));
-    search.discovery.seeds.unresolved = 1;
+    search.discovery.seeds.unresolved.pop();
     assert_eq!(search.voters(7_000, &[empty(2)]), Ok(vec![1, 2]));
 }
 

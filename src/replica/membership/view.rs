@@ -30,6 +30,17 @@ pub(crate) struct LeaveRequest {
     pub(crate) expires_ms: u64,
 }
 
+/// The leader's rule for servers that it does not [expect](super::expectation).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Gate {
+    /// They may join.
+    Open,
+    /// They wait, because an entry that is not applied yet may turn access control on.
+    Undecided,
+    /// They are refused.
+    Closed,
+}
+
 /// One server's view of the members. Only a leader knows the followers, so others find none healthy.
 #[derive(Debug)]
 pub(crate) struct View<'a> {
@@ -44,6 +55,7 @@ pub(crate) struct View<'a> {
     pub(crate) local: NodeId,
     pub(crate) cluster: ClusterId,
     pub(crate) policy: MembershipPolicy,
+    pub(crate) gate: Gate,
     /// The latest configuration.
     pub(crate) configuration: &'a Configuration,
     pub(crate) last_index: Index,

@@ -29,6 +29,7 @@ impl<R> Replica<R> {
         let mut scope = Scope {
             cluster: self.cluster(),
             format: self.store().format(),
+            has_access_control: self.store().auth().is_enabled(),
             reachable_format: self.reachable_format(),
             is_replaying: self.applier.is_replaying(),
             has_caught_up: self.has_caught_up(),
@@ -174,6 +175,14 @@ impl<R> Replica<R> {
             && self.is_serving()
             && self.slowness().disk_ms.is_none();
         if std::mem::replace(&mut self.config.profile.wants_leadership, wants) != wants {
+            self.announce_profile();
+        }
+    }
+
+    /// Tells the peers which servers this leader refuses.
+    pub(super) fn announce_refusals(&mut self) {
+        if self.config.profile.unexpected != self.membership.unexpected {
+            self.config.profile.unexpected.clone_from(&self.membership.unexpected);
             self.announce_profile();
         }
     }

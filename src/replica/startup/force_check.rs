@@ -129,7 +129,7 @@ impl ForceCheck {
     }
 
     pub(super) fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
-        let is_alone = found.unresolved == 0 && found.addrs().is_empty();
+        let is_alone = found.unresolved.is_empty() && found.addrs().is_empty();
         self.end_ms.get_or_insert(now_ms + if is_alone { 0 } else { WATCH_MS });
         if self.is_decided() {
             return Vec::new();

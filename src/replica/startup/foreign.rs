@@ -58,9 +58,13 @@ impl Foreign {
 
     /// Returns the reason why a server in `dir` founds no empty cluster.
     ///
-    /// Clients of etcd would take that cluster for theirs, although one setting would bring their keys back.
-    /// Nothing imports the Go program's files, so its users do need an empty cluster.
-    pub(super) fn bootstrap_ban(self, dir: &str) -> Option<Waiting> {
-        (self != Foreign::GoProgram).then(|| Waiting::BesideEtcd(self.describe(dir)))
+    /// The clients of the other program would take that cluster for theirs, and find their keys gone.
+    pub(super) fn bootstrap_ban(self, dir: &str) -> Waiting {
+        match self {
+            Foreign::GoProgram => Waiting::BesideGoProgram(self.describe(dir)),
+            Foreign::NestedEtcd | Foreign::NestedMember | Foreign::ClosedFolder => {
+                Waiting::BesideEtcd(self.describe(dir))
+            }
+        }
     }
 }

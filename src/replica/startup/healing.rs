@@ -103,7 +103,7 @@ impl HealRequester {
             .flatten()
             .chain(&self.heard)
             .filter(|it| !self.local.contains(it));
-        self.is_alone = seeds.unresolved == 0 && others.clone().next().is_none();
+        self.is_alone = seeds.unresolved.is_empty() && others.clone().next().is_none();
         let idle = others.filter(|addr| self.asked.insert((*addr).clone()));
         idle.map(|addr| (addr.clone(), self.request.to_bytes())).collect()
     }

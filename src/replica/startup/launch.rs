@@ -1,10 +1,10 @@
 //! Defines the results of a start: the state for its replica, and the events for the log.
 
 use super::address::Advertised;
-use super::foreign::Foreign;
 use super::layout::Home;
 use crate::raft;
 use crate::replica::config::{Rejoin, Restored};
+use crate::replica::waiting::Waiting;
 use crate::storage::{DiskOp, FileName, Storage};
 use crate::types::{ClusterId, Index, NodeId, Revision};
 
@@ -25,8 +25,8 @@ pub struct Launch {
     pub seeds: Vec<String>,
     /// It has no cluster, and founds none.
     pub is_former_member: bool,
-    /// The data of another program in its directory.
-    pub foreign: Option<Foreign>,
+    /// The reason why it founds no empty cluster, if its directory gives one.
+    pub bootstrap_ban: Option<Waiting>,
     /// The cluster that has just removed it for its silence.
     pub rejoins: Option<Rejoin>,
     /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.

@@ -26,6 +26,8 @@ use crate::types::{ClusterId, Configuration, NodeId};
 /// The home has belonged to a cluster, so its server founds no other. This is no quarantine, because
 /// operators delete those to free space.
 pub(super) const FORMER_MEMBER: &str = "former-member";
+/// The server was told to join a cluster, and has none of its data yet. The file has its seeds, one on each line.
+pub(super) const JOINING: &str = "joining";
 /// The data is restored, and belongs to no cluster yet: [`Restored`](crate::replica::config::Restored).
 pub(super) const RESTORED: &str = "restored";
 /// The restored server knows its cluster: [`Founded`].
@@ -130,7 +132,7 @@ pub fn is_own(name: &str) -> bool {
     is_of_storage(name)
         || Quarantine::parse(name).is_some()
         || marks.contains(&name)
-        || [FORCED_BACKUP, STAGED].contains(&name)
+        || [JOINING, FORCED_BACKUP, STAGED].contains(&name)
 }
 
 /// Returns whether a server would recover a file with this name.

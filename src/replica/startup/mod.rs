@@ -16,6 +16,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `layout`, `state`, `legacy` | name the files, and read their state, also as release 0.3.0 leaves it |
+//! | `marks` | updates the marks before the replica runs |
 //! | `foreign` | recognizes the data of other programs |
 //! | `settings` | derives the intent and the configuration of the replica |
 //! | `table`, `refusal` | choose the next step |
@@ -38,6 +39,7 @@ mod launch;
 mod layout;
 mod legacy;
 mod listening;
+mod marks;
 mod rebuilt;
 mod refusal;
 mod rejoin;
@@ -66,4 +68,4 @@ pub use sequence::Startup;
 pub use settings::{EffectiveSettings, MemberSettings, Retention};
 pub use stage::{guard, snapshot_bytes};
 pub use state::{Directory, awaited_quarantines, find_home, quarantined};
-pub use table::{Intent, Step, next};
+pub use table::{InitialState, Intent, Step, next};

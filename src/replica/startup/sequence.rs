@@ -16,6 +16,7 @@ use super::imported::{import_record, remember_etcd};
 use super::launch::{Launch, Note};
 use super::layout::{self, Home, Quarantine};
 use super::listening::Listening;
+use super::marks;
 use super::refusal::{Refusal, Remedy};
 use super::restore::{draw, draw_cluster};
 use super::stage::{Source, StageError, Successor, guard};
@@ -497,11 +498,15 @@ impl Startup {
             guard(files, state.home)?;
             files.make_dirs(state.home.dir())?;
         }
-        self.mark_state(files, &state)?;
+        marks::update_state(files, &state, &self.intent)?;
         // A full disk must not keep a member from running.
         let remembered = remember_etcd(files, &state, self.intent.home);
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
         let (storage, first_ops, recovered) = self.recover(found);
+        let has_data = recovered.snapshot.index > Index(0) || recovered.stored.count() > 0;
+        self.seeds.extend(marks::update_joining(files, &state, &self.intent, has_data)?);
+        let bootstrap_ban = state.bootstrap_ban(&self.intent);
+
         let has_belonged = state.is_former_member || storage.identity().cluster.is_some();
         let is_blank = has_belonged && recovered.snapshot.index == Index(0);
         if is_blank && state.home == Home::Member {
@@ -522,7 +527,7 @@ impl Startup {
             home: state.home,
             advertised,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
-            foreign: state.foreign,
+            bootstrap_ban,
             rejoins: self.intent.rejoin.clone(),
             is_healing: !state.awaited.is_empty(),
             was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
@@ -532,26 +537,6 @@ impl Startup {
             recovered,
             restored,
         })
-    }
-
-    /// Sets and removes the marks whose state is outdated.
-    fn mark_state(&self, files: &mut impl Files, state: &Directory) -> io::Result<()> {
-        let is_restored = state.restored.is_some();
-        for (name, is_due) in [
-            (layout::FORCED, self.intent.force_new_cluster && (state.is_forced || !is_restored)),
-            // Releases up to 0.2.0 left only a quarantine.
-            (layout::FORMER_MEMBER, state.is_former_member),
-            (layout::RESTORED, is_restored),
-            (layout::FOUNDED, false),
-        ] {
-            let path = state.home.path(name);
-            match (is_due, files.has(&path)?) {
-                (true, false) => files.set(&path)?,
-                (false, true) => files.clear(&path)?,
-                _ => {}
-            }
-        }
-        Ok(())
     }
 
     fn recover(

@@ -6,11 +6,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use super::address::PeerSettings;
 use super::launch::Launch;
 use super::layout::Home;
-use super::table::Intent;
+use super::table::{InitialState, Intent};
 use crate::replica::advice::FlagNames;
 use crate::replica::config::{Bootstrap, Config, MembershipPolicy, SnapshotPolicy};
 use crate::replica::flow::MAX_WINDOW_BYTES;
-use crate::replica::waiting::Waiting;
 use crate::storage::SEGMENT_BYTES;
 use crate::types::{ClusterId, Format, Profile, Seat, Timing};
 use crate::{gossip, raft};
@@ -47,8 +46,10 @@ pub struct MemberSettings {
     pub start_join_addrs: Vec<String>,
     /// A new member keeps its files in `member/mokv` below its data directory. Only etcd's flags change it.
     pub has_data_in_member: bool,
-    /// Bootstraps a cluster if no address to join has one, and the data directory never had one.
+    /// Bootstraps a cluster once every address to join has answered that it has none, if the data directory never had one.
     pub bootstrap: bool,
+    /// What the flags say about the cluster. Only etcd's flags change it.
+    pub initial_state: Option<InitialState>,
     /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
     /// never.
     pub bootstrap_expect: usize,
@@ -95,6 +96,7 @@ impl MemberSettings {
             start_join_addrs: Vec::new(),
             has_data_in_member: false,
             bootstrap: false,
+            initial_state: None,
             bootstrap_expect: 0,
             restore_expect: 0,
             is_managed: false,
@@ -119,6 +121,7 @@ impl MemberSettings {
                 min_voters: 3,
                 confirm_moves: false,
                 confirm_joins: false,
+                open_joins: false,
             },
         }
     }
@@ -152,7 +155,8 @@ impl EffectiveSettings {
     #[must_use]
     pub fn intent(&self) -> Intent {
         let member = &self.member;
-        let has_seeds = member.start_join_addrs.iter().any(|seed| *seed != self.peers.addr);
+        let mut seeds = member.start_join_addrs.clone();
+        seeds.retain(|seed| *seed != self.peers.addr);
         Intent {
             data_dir: self.data_dir.clone(),
             home: if member.has_data_in_member { Home::Member } else { Home::Top },
@@ -161,7 +165,10 @@ impl EffectiveSettings {
             advertise_rpc_addr: member.advertise_rpc_addr.clone(),
             peers: self.peers.clone(),
             addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            has_others: has_seeds || member.bootstrap_expect.max(member.restore_expect) > 1,
+            has_others: !seeds.is_empty() || member.bootstrap_expect.max(member.restore_expect) > 1,
+            seeds,
+            bootstrap: member.bootstrap,
+            initial_state: member.initial_state,
             force_new_cluster: member.force_new_cluster,
             confirm_moves: member.membership.confirm_moves,
             heal_timeout_ms: member.heal_timeout_ms,
@@ -211,7 +218,7 @@ impl EffectiveSettings {
             listed: self.listed.clone(),
             profile: self.profile(launch),
             presence: launch.advertised.presence,
-            bootstrap_ban: self.bootstrap_ban(launch),
+            bootstrap_ban: launch.bootstrap_ban.clone(),
             is_force_spent: member.force_new_cluster
                 && !launch.restored.as_ref().is_some_and(|copy| copy.is_forced),
             is_healing: launch.is_healing,
@@ -250,13 +257,6 @@ impl EffectiveSettings {
             expected if self.listed.is_empty() => Bootstrap::Together(expected),
             listed => Bootstrap::Majority(listed),
         }
-    }
-
-    fn bootstrap_ban(&self, launch: &Launch) -> Option<Waiting> {
-        if launch.is_former_member {
-            return Some(Waiting::FormerMember);
-        }
-        launch.foreign?.bootstrap_ban(&self.data_dir)
     }
 
     fn profile(&self, launch: &Launch) -> Profile {

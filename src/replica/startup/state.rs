@@ -83,6 +83,8 @@ pub struct Directory {
     pub(super) is_misplaced: bool,
     /// The data of another program, which no start reads.
     pub(super) foreign: Option<Foreign>,
+    /// The seeds of an earlier start that was told to join, unless a later one has found data.
+    pub(super) joining: Option<Vec<String>>,
     /// `force-new-cluster` is spent.
     pub(super) is_forced: bool,
     /// The description of a restored copy, or the reason why it cannot be read.
@@ -131,6 +133,7 @@ impl Directory {
             is_imported: false,
             is_misplaced: files.has(layout::MISPLACED)?,
             foreign: Foreign::find(files),
+            joining: read_joining(files, home)?,
             is_forced: names.iter().any(|name| name == layout::FORCED),
             restored,
             legacy,
@@ -268,6 +271,12 @@ impl fmt::Display for Directory {
             DirState::Empty => "empty",
         })
     }
+}
+
+/// Reads the seeds of a start that was told to join.
+fn read_joining(files: &impl Files, home: Home) -> io::Result<Option<Vec<String>>> {
+    let mark = files.read_mark(&home.path(layout::JOINING))?;
+    Ok(mark.map(|text| String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()))
 }
 
 /// Reads the description of a restored copy, unless it is left over from another server than `identity`.

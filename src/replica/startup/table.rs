@@ -12,7 +12,19 @@ use super::state::{DirState, Directory, Staged};
 use crate::replica::config::{Rejoin, Restored};
 use crate::replica::membership::newcomer::is_local;
 use crate::replica::membership::recovery::RecoveryOrder;
+use crate::replica::waiting::Waiting;
 use crate::types::{Member, NodeId, ServerInfo};
+
+/// The meaning of etcd's `--initial-cluster-state`, or of its absence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InitialState {
+    /// The operator has stated that the cluster is new.
+    New,
+    /// The operator has stated that it exists.
+    Existing,
+    /// The flags have neither a state nor a list of members. The server is new and alone, or a tool has dropped them.
+    Omitted,
+}
 
 /// The settings that a start depends on.
 #[derive(Clone, Debug)]
@@ -33,6 +45,12 @@ pub struct Intent {
     pub addr: SocketAddr,
     /// It has seeds other than itself, or expects other servers.
     pub has_others: bool,
+    /// Its seeds other than itself.
+    pub seeds: Vec<String>,
+    /// `bootstrap` is set.
+    pub bootstrap: bool,
+    /// What etcd's flags say about its cluster.
+    pub initial_state: Option<InitialState>,
     /// `force-new-cluster` is set.
     pub force_new_cluster: bool,
     /// At a new address, it asks only its seeds.
@@ -180,6 +198,19 @@ impl Step {
 }
 
 impl Directory {
+    /// Returns the reason why a server in this directory founds no empty cluster, whatever its settings allow.
+    pub(super) fn bootstrap_ban(&self, intent: &Intent) -> Option<Waiting> {
+        let has_cluster = self.identity.is_some_and(|identity| identity.cluster.is_some());
+        let has_lost_flags = intent.initial_state == Some(InitialState::Omitted);
+        if self.is_former_member && !has_cluster {
+            Some(Waiting::FormerMember)
+        } else if self.joining.is_some() && has_lost_flags && !has_cluster {
+            Some(Waiting::ToldToJoin)
+        } else {
+            self.foreign.map(|data| data.bootstrap_ban(&intent.data_dir))
+        }
+    }
+
     /// Says what a server does after [`Step::Open`], for an operator.
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
@@ -198,16 +229,19 @@ impl Directory {
                 "runs as that member; force-new-cluster is spent, and is ignored until the file `forced` is deleted"
             }
             DirState::Member(_) => "runs as that member",
-            _ if self.is_former_member => {
-                "joins the cluster of its seeds as a new member, and founds none"
-            }
-            _ if self
-                .foreign
-                .is_some_and(|data| data.bootstrap_ban(&intent.data_dir).is_some()) =>
-            {
-                "joins the cluster of its seeds, and founds none"
-            }
-            _ => "joins the cluster of its seeds, or founds one if its settings allow that",
+            _ => match self.bootstrap_ban(intent) {
+                Some(Waiting::FormerMember) => {
+                    "joins the cluster of its seeds as a new member, and founds none"
+                }
+                Some(Waiting::ToldToJoin) => {
+                    "joins the cluster that an earlier start was told to join, and founds none without --initial-cluster-state=new"
+                }
+                Some(_) => "joins the cluster of its seeds, and founds none",
+                None if intent.bootstrap && !intent.seeds.is_empty() => {
+                    "waits for its seeds: it joins their cluster, or founds one once every seed has answered that it has none"
+                }
+                None => "joins the cluster of its seeds, or founds one if its settings allow that",
+            },
         }
     }
 }

@@ -100,8 +100,7 @@ impl Starting {
         settings: &Settings,
         shared: &Shared,
     ) -> Result<Option<Launch>, NotStarted> {
-        let (mut found, mut unresolved) =
-            (Seeds { unresolved: 1, ..Seeds::default() }, BTreeSet::new());
+        let (mut found, mut unresolved) = (Seeds::pending(), BTreeSet::new());
         while !shared.has_reached(Phase::Draining) {
             // A liveness probe must not end the wait.
             shared.note_running();

@@ -496,7 +496,7 @@ impl Driver {
         runtime::spawn(async move {
             // Without a thread, all seeds count as unresolved. Otherwise there would seem to be
             // none.
-            let none = (Seeds { unresolved: seeds.len(), ..Seeds::default() }, BTreeSet::new());
+            let none = (Seeds { unresolved: seeds.clone(), ..Seeds::default() }, BTreeSet::new());
             let resolved =
                 lookup::on_a_thread(move || names::resolve_seeds(&seeds, &reported)).await;
             let (seeds, unresolved) = resolved.unwrap_or(none);

@@ -90,6 +90,8 @@ struct Wire {
     surviving: Vec<u64>,
     #[prost(message, optional, tag = "36")]
     log_end: Option<LogEnd>,
+    #[prost(bool, tag = "37")]
+    bootstraps_alone: bool,
 }
 
 impl PushPull<'_> {
@@ -198,6 +200,7 @@ impl Wire {
                     surviving: search.surviving.iter().map(|cluster| cluster.0).collect(),
                     seeds: search.seeds,
                     is_non_voter: search.is_non_voter,
+                    bootstraps_alone: search.bootstraps_alone,
                     origin: copy.origin,
                     state: copy.state,
                     list: copy.list,
@@ -256,6 +259,7 @@ impl Wire {
                 surviving: self.surviving.into_iter().map(ClusterId).collect(),
                 seeds: self.seeds,
                 is_non_voter: self.is_non_voter,
+                bootstraps_alone: self.bootstraps_alone,
             })
         };
 

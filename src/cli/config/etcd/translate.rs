@@ -12,7 +12,7 @@ use crate::cli::input::values;
 use crate::duration;
 use crate::server::preflight::Check;
 use crate::server::{
-    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, MemberSettings,
+    Address, FlagNames, InitialState, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, MemberSettings,
     MembershipPolicy, Network, Retention, Scheme, Services, Settings,
 };
 
@@ -22,6 +22,8 @@ const PEER_PORT: u16 = 2380;
 const QUOTA_BYTES: usize = 2 << 30;
 /// The value with which sample files say that the member is alone, whatever its name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
+
+const STATE: &str = "initial-cluster-state";
 
 /// The flags that mean the same as a setting with their name.
 const SAME: [&str; 17] = [
@@ -118,6 +120,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         network: std::mem::take(&mut it.network),
         member: MemberSettings {
             has_data_in_member: true,
+            initial_state: initial_state(flags)?,
             is_managed: true,
             flag_names: FLAG_NAMES,
             quota_bytes: given_quota(flags).unwrap_or(0),
@@ -128,6 +131,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
                 min_voters: 1,
                 confirm_moves: true,
                 confirm_joins: true,
+                open_joins: false,
             },
             ..Settings::default().member
         },
@@ -281,17 +285,10 @@ impl Translation<'_> {
     }
 
     fn bootstrap(&mut self, members: usize) -> Result<(), String> {
-        const STATE: &str = "initial-cluster-state";
         // The members of a discovered cluster have no list, and none may found a cluster alone.
         let is_discovered =
             self.flags.refused().any(|(flag, _)| DISCOVERY.split(' ').any(|it| it == flag.name));
-        let is_new = match self.flags.get(STATE).map(|given| &*given.text) {
-            None | Some("new") => !is_discovered,
-            Some("existing") => false,
-            Some(text) => {
-                return Err(self.flags.fault(STATE, format!("{text:?} is not new or existing")));
-            }
-        };
+        let is_new = initial_state(self.flags)? != Some(InitialState::Existing) && !is_discovered;
         self.set("bootstrap", STATE, is_new && members == 1);
         let expected = if is_new && members > 1 { members } else { 0 };
         self.set("bootstrap-expect", "initial-cluster", expected);
@@ -347,6 +344,16 @@ impl Translation<'_> {
         self.ignored.extend(outputs.map(|output| format!("{output:?} in {origin}")));
         // systemd passes stderr on to the journal.
         Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
+    }
+}
+
+/// Returns what the flags say about the cluster. A list of members without a state says nothing.
+fn initial_state(flags: &Flags) -> Result<Option<InitialState>, String> {
+    match flags.get(STATE).map(|given| &*given.text) {
+        None => Ok(members(flags)?.is_empty().then_some(InitialState::Omitted)),
+        Some("new") => Ok(Some(InitialState::New)),
+        Some("existing") => Ok(Some(InitialState::Existing)),
+        Some(text) => Err(flags.fault(STATE, format!("{text:?} is not new or existing"))),
     }
 }
 
