@@ -133,7 +133,9 @@ impl Advice {
     pub(crate) fn operand(mut self, operand: impl Input) -> Advice {
         let bytes = operand.as_input();
         // A typographic dash before the name of a flag is refused, except after `--`.
-        let resembles_flag = matches!(bytes, [b'-', _, ..] | [0x80..=0xff, ..]);
+        let is_mark = |first: char| !first.is_ascii() && !first.is_alphanumeric();
+        let resembles_flag = matches!(bytes, [b'-', _, ..])
+            || str::from_utf8(bytes).is_ok_and(|text| text.starts_with(is_mark));
         self.words.push(Word::Operand { text: shell_word(bytes), resembles_flag });
         self
     }
@@ -236,6 +238,8 @@ mod tests {
             "mokv delete --yes --endpoints=b:1 -- a --all"
         );
         assert_eq!(Advice::local("import").operand("-").to_string(), "mokv import -");
+        assert!(start().operand("—all").to_string().contains(" -- "));
+        assert!(!start().operand("über").to_string().contains(" -- "));
     }
 
     #[test]
