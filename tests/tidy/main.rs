@@ -210,6 +210,24 @@ const BANS: &[Ban] = &[
     },
 ];
 
+/// The files below `src/cli` that quote an input or build a command without `quoting.rs`. Add none.
+const QUOTED_BY_HAND: &[&str] = &[
+    "src/cli/archive",
+    "src/cli/commands/access",
+    "src/cli/commands/archive.rs",
+    "src/cli/commands/dev",
+    "src/cli/commands/edit.rs",
+    "src/cli/commands/export/format.rs",
+    "src/cli/commands/files/pull.rs",
+    "src/cli/commands/kv.rs",
+    "src/cli/commands/members.rs",
+    "src/cli/commands/recover.rs",
+    "src/cli/commands/snapshot.rs",
+    "src/cli/commands/txn.rs",
+    "src/cli/commands/watch.rs",
+    "src/cli/config",
+];
+
 #[test]
 fn imports_point_down() {
     let mut faults = Vec::new();
@@ -325,6 +343,40 @@ fn no_module_names_what_it_must_not_know() {
                 for name in ban.names.iter().filter(|name| names(line, name)) {
                     faults.push(source.fault(number, &format!("names `{name}`: {}", ban.why)));
                 }
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn messages_quote_inputs_and_build_commands_in_one_way() {
+    // The rest of a text that begins with `mokv `, as in "`mokv undo --to {revision}`".
+    let is_built = |rest: &str| {
+        let end = rest.find(['`', '"', ':', '{']).unwrap_or(0);
+        rest[end..].starts_with('{') && !rest[end..].starts_with("{{")
+    };
+    let is_held = |source: &&Source| {
+        source.is_within("src/cli")
+            && source.path != "src/cli/quoting.rs"
+            && !QUOTED_BY_HAND.iter().any(|path| source.is_within(path))
+    };
+
+    let mut faults = Vec::new();
+    for source in Source::all().iter().filter(is_held) {
+        for (number, line) in source.code_lines() {
+            if [":?}", ".display()", "escape_debug"].iter().any(|way| line.contains(way)) {
+                faults.push(source.fault(
+                    number,
+                    "an input may be long, or have controls; use `quote` or `shown`",
+                ));
+            }
+            let starts = ["`mokv ", "\"mokv ", "`etcdctl "];
+            let mut rests = starts.iter().flat_map(|start| line.split(start).skip(1));
+            if rests.any(is_built) || names(line, "try_quote") {
+                faults.push(
+                    source.fault(number, "a command needs its cluster and quotes; use `Advice`"),
+                );
             }
         }
     }
