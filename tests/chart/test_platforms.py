@@ -83,6 +83,15 @@ class Users(unittest.TestCase):
         self.assertIn(variable, member(render({"auth": AUTH}))["env"])
         self.assertNotIn(variable, member(render({"auth": AUTH | {"apply": False}}))["env"])
 
+    def test_any_server_may_join_only_behind_the_network_policy(self):
+        self.assertIn({"name": "MOKV_OPEN_JOINS", "value": "true"}, member(render({"auth": AUTH}))["env"])
+
+        # A new pod is then expected because a seed resolves to it, even before it is ready.
+        objects = render({"auth": AUTH, "networkPolicy": {"enabled": False}})
+        self.assertNotIn("OPEN_JOINS", str(member(objects)))
+        self.assertIn("--start-join-addrs=kv-mokv-headless.shop.svc.cluster.local:8401,", str(member(objects)["args"]))
+        self.assertTrue(objects["Service", "kv-mokv-headless"]["spec"]["publishNotReadyAddresses"])
+
     def test_the_first_job_is_no_hook_and_stays(self):
         job, hook = self.ordinary_job({}), render({"auth": AUTH})["Job", "kv-mokv-auth"]
         self.assertEqual(job["spec"]["template"], hook["spec"]["template"])

@@ -29,7 +29,8 @@ PORT = 8400
 SETTLE_LIMIT_S = 180
 WATCH_PERIOD_S = 0.2
 MIN_BACKED_UP_KEYS = 100
-REVISION_BUMP = 1_000_000_000
+# A recovery takes its revision from the clock, by which it grows this much in a second.
+REVISION_BUMP = 100_000
 SERVICE = f"{SET}.{NAMESPACE}.svc.cluster.local:{PORT}"
 # The nodes' default seccomp profile blocks io_uring, and the namespace demands a profile.
 VALUES = {"image.repository": "mokv", "image.tag": "one", "seccompInstaller.enabled": "true"}

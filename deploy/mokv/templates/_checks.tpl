@@ -65,6 +65,7 @@ listen-ip: listenIP
 bootstrap-expect: replicas
 restore-expect: replicas
 confirm-moves: ""
+open-joins: networkPolicy.enabled
 dead-server-timeout-ms: deadServerTimeoutMs
 min-voters: minVoters
 finish-upgrade-after: finishUpgradeAfter

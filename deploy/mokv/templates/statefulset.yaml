@@ -103,6 +103,11 @@ spec:
             {{- /* Older images ignore these variables, and would refuse the flags. */}}
             - name: MOKV_CONFIRM_MOVES
               value: "true"
+            {{- /* Without the policy, the leader expects a new pod because the seeds resolve to it. */}}
+            {{- if .Values.networkPolicy.enabled }}
+            - name: MOKV_OPEN_JOINS
+              value: "true"
+            {{- end }}
             {{- if (.Values.auth).apply }}
             - name: MOKV_AWAIT_AUTH
               value: "true"
