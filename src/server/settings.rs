@@ -190,7 +190,8 @@ impl Settings {
     }
 
     /// Returns whether a data directory is set. An empty path would name the working directory.
-    pub(super) fn has_data_dir(&self) -> bool {
+    #[must_use]
+    pub fn has_data_dir(&self) -> bool {
         !self.data_dir.as_os_str().is_empty()
     }
 

@@ -16,15 +16,11 @@ async fn run(dir: &Path, line: &str) -> Ran {
 
 /// Asserts that each command reports the missing setting with `advice`, and that only the reports go on.
 async fn assert_advice(dir: &Path, advice: &str) {
-    let refused = [
-        "--bootstrap",
-        "serve",
-        "snapshot restore backup",
-        "recover --dry-run",
-        "recover --rejoin",
-    ];
-    for line in refused {
+    for line in ["--bootstrap", "serve", "snapshot restore backup"] {
         run(dir, line).await.says(USAGE, advice);
+    }
+    for line in ["recover --dry-run", "recover --rejoin"] {
+        run(dir, line).await.says(USAGE, "give the member's --data-dir or --config-file");
     }
 
     let config = run(dir, "config -o plain").await;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::doctor::examined;
 use crate::backup::MAX_BUMPED_REVISION;
-use crate::cli::config::{ConfigError, ServeArgs, given_data_dir, require_data_dir};
+use crate::cli::config::{ConfigError, ServeArgs, given_data_dir};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::confirm_blocking;
@@ -55,8 +55,11 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     let env = Vec::from_iter(std::env::vars_os());
     let settings = || {
         let settings = examined(&args.serve, &args.etcd, &env)?.settings;
-        require_data_dir(&settings)?;
-        Ok::<_, CliError>(settings)
+        if !settings.has_data_dir() {
+            let advice = "data-dir is not set; give the member's --data-dir or --config-file";
+            return Err(CliError::Usage(advice.to_owned()));
+        }
+        Ok(settings)
     };
     let given = data_dir(args)?;
     if args.rejoin {

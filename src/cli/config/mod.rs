@@ -22,7 +22,7 @@ pub(super) mod yaml;
 pub(super) use layer::ConfigError;
 pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
-pub(super) use resolve::{Resolved, given_data_dir, require_data_dir, resolve, resolve_with};
+pub(super) use resolve::{Resolved, given_data_dir, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
 #[cfg(test)]
 pub(super) use {sources::HEADING, table::SETTINGS};

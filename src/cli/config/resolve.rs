@@ -27,15 +27,9 @@ pub(crate) struct Resolved {
 /// Fails unless they have a data directory.
 pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
     let resolved = resolve_with(args, &|name| std::env::var_os(name))?;
-    require_data_dir(&resolved.settings)?;
-    Ok(resolved)
-}
-
-/// Fails unless a data directory is set.
-pub(crate) fn require_data_dir(settings: &Settings) -> Result<(), ConfigError> {
-    match check_data_dir_is_set(settings) {
+    match check_data_dir_is_set(&resolved.settings) {
         Some(unset) => Err(ConfigError::NoDataDir(unset.to_string())),
-        None => Ok(()),
+        None => Ok(resolved),
     }
 }
 
