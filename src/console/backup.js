@@ -13,6 +13,7 @@ const DIGEST_BYTES = 32;
 const HEADERS = { "Mokv-Backup-Format": "mokv", "Mokv-Store-Format": "255" };
 
 const button = byId("backup", HTMLButtonElement);
+const cancelButton = byId("backup-cancel", HTMLButtonElement);
 
 /** @type {AbortController | undefined} */
 let running;
@@ -47,17 +48,25 @@ async function download(signal) {
   showState(isCurrent ? "good" : "bad", `${warning}The backup has revision ${count(revision)} and ${size(bytes)}. Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
 }
 
+function showButtons() {
+  if (document.activeElement === cancelButton) button.focus();
+  cancelButton.hidden = !running;
+  button.ariaDisabled = String(Boolean(running));
+}
+
 export function offerBackup() {
-  button.addEventListener("click", async () => {
-    if (running) return running.abort();
+  cancelButton.addEventListener("click", () => running?.abort());
+  button.addEventListener("click", async (event) => {
+    // A small backup is complete before the second click of a double click.
+    if (running || event.detail > 1) return;
     const { signal } = (running = new AbortController());
-    show(button, "Cancel backup");
+    showButtons();
     try {
       await download(signal);
     } catch (error) {
       showState(signal.aborted ? "accent" : "bad", `No backup was saved. ${signal.aborted ? "" : describe(error)}`);
     }
     running = undefined;
-    show(button, "Download backup");
+    showButtons();
   });
 }

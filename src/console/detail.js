@@ -1,7 +1,7 @@
 // Shows one key: its value and its past revisions, also after it was deleted.
 
 import { fileName, keyText, toArray } from "./bytes.js";
-import { button, closeLink, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
+import { button, byId, closeLink, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
 import { leaseTag } from "./expiry.js";
 import { count, int, leaseId, size } from "./format.js";
@@ -166,7 +166,7 @@ export async function showDetail(selection, signal) {
     signal.throwIfAborted();
     const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end, detail?.mayEdit]) === JSON.stringify([selection, next.history, next.end, mayEdit]);
     detail = next;
-    if (!isSame || renderedFor !== location.hash) render();
+    if (!isSame || renderedFor !== location.hash || !byId("key-detail", Element).hasChildNodes()) render();
     renderedFor = location.hash;
     return int(header.revision);
   } catch (error) {
@@ -186,7 +186,7 @@ onAction("key-detail", (action) => {
   const value = atob(shown?.value ?? "");
   if (action === "create" || action === "edit" || action === "restore" || action === "delete") {
     const base = isDelete(history[0]?.kv) ? undefined : history[0]?.kv;
-    edit({ action, keyText: keyText(selection.key), value, base, losesLease: !base && Boolean(shown?.lease) });
+    edit({ action, keyText: keyText(selection.key), value, base, hadLease: Boolean(shown?.lease) });
   } else if (action === "download") {
     saveFile(fileName(selection.key, value), [toArray(value)]);
   } else if (action.startsWith("versus")) {

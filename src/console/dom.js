@@ -147,7 +147,7 @@ export const sortHeader = (label, action, order, attributes) => h("th", { ...att
 export const emptyRow = (columns, text) => h("tr", {}, h("td", { class: "empty", colspan: columns }, text));
 
 /**
- * Creates the link of a row in a list. The row may cut a label of bytes, so its tooltip has all of that.
+ * Creates the link of a row in a list. Its tooltip has the label on one line.
  * @type {(id: string, href: string, isCurrent: boolean, label: Child, after?: Child) => Element}
  */
 export function rowLink(id, href, isCurrent, label, after) {

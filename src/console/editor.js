@@ -2,11 +2,11 @@
 // the user has seen, so it never overwrites a change unnoticed.
 
 import { isCrlf, isText, jsonFault, keyText, read, valuePieces, visible, withLf, write } from "./bytes.js";
-import { byId, describe, h, marked, show } from "./dom.js";
+import { byId, describe, h, keyLabel, marked, show } from "./dom.js";
 import { count, leaseId, size } from "./format.js";
 import { call, Code, hasCode } from "./gateway.js";
 import { here, place } from "./place.js";
-import { MAX_SHOWN_BYTES } from "./value.js";
+import { difference, MAX_SHOWN_BYTES } from "./value.js";
 
 /** @import { Bytes, Notation } from "./bytes.js" */
 /** @import { KeyValue } from "./gateway.js" */
@@ -20,6 +20,7 @@ const keyInput = byId("editor-key", HTMLInputElement);
 const valueInput = byId("editor-value", HTMLTextAreaElement);
 const notationInput = byId("editor-notation", HTMLSelectElement);
 const ttlInput = byId("editor-ttl", HTMLInputElement);
+const keepsLeaseInput = byId("editor-keeps-lease", HTMLInputElement);
 const saveButton = byId("editor-save", HTMLButtonElement);
 const cancelButton = byId("editor-cancel", HTMLButtonElement);
 const fillButton = byId("editor-fill", HTMLButtonElement);
@@ -31,6 +32,10 @@ const draft = {
   hasCrlf: false,
   /** The version that the write replaces. Without one, the key must not exist. */
   base: /** @type {KeyValue | undefined} */ (undefined),
+  /** The base is a version that a write has not expected, and the editor shows it. */
+  isInConflict: false,
+  /** The version with which the editor opened had a lease. */
+  hadLease: false,
   /** The label of the button that writes. */
   label: "",
   /** The value with which the editor opened. */
@@ -40,15 +45,25 @@ const draft = {
   /** The leases that earlier attempts have granted, with their times to live. */
   leases: /** @type {Map<string, string>} */ (new Map()),
   isChanged: false,
-  isSaving: false,
+  /** Cancels the write that is under way. */
+  saving: /** @type {AbortController | undefined} */ (undefined),
 };
+
+/** Says what the write does to the key's lease. */
+function leaseFate() {
+  const lease = draft.base?.lease;
+  if (draft.action === "delete") return "";
+  if (ttlInput.value.trim()) return " It gets a new lease.";
+  if (lease) return keepsLeaseInput.checked ? ` It keeps lease ${leaseId(lease)}.` : ` It leaves lease ${leaseId(lease)}, so it will not expire.`;
+  return draft.hadLease ? " It gets no lease, so it will not expire." : "";
+}
 
 /** @type {(base: KeyValue | undefined, label: string) => void} */
 function setGuard(base, label) {
   Object.assign(draft, { base, label });
-  const kept = base?.lease && draft.action !== "delete" ? ` It keeps lease ${leaseId(base.lease)}.` : "";
+  byId("editor-lease", HTMLElement).hidden = !base?.lease || ttlInput.value.trim() !== "";
   const condition = base ? `is still at revision ${count(base.mod_revision)}` : "does not exist";
-  show("editor-guard", `Only if the key ${condition}.${ttlInput.value.trim() ? " It gets a new lease." : kept}`);
+  show("editor-guard", `Only if the key ${condition}.${leaseFate()}`);
   show(saveButton, label);
 }
 
@@ -70,47 +85,79 @@ function fillWindow(fills) {
 }
 
 /**
- * Opens the editor.
- * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined, losesLease?: boolean }} start
+ * Locks the fields during a write. Text that is typed meanwhile would be lost when the editor closes.
+ * @param {AbortController | undefined} saving
  */
-export function edit({ action, keyText, value = "", base, losesLease }) {
-  Object.assign(draft, { action, former: value, isWarned: false, leases: new Map(), isChanged: false });
+function setSaving(saving) {
+  const isSaving = Boolean(saving);
+  draft.saving = saving;
+  keyInput.readOnly = isSaving || draft.action !== "create";
+  valueInput.readOnly = ttlInput.readOnly = isSaving;
+  notationInput.disabled = keepsLeaseInput.disabled = isSaving;
+  saveButton.ariaBusy = String(isSaving);
+}
+
+/**
+ * Opens the editor.
+ * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined, hadLease?: boolean }} start
+ */
+export function edit({ action, keyText, value = "", base, hadLease = false }) {
+  Object.assign(draft, { action, former: value, hadLease, isInConflict: false, isWarned: false, leases: new Map(), isChanged: false });
   ttlInput.value = "";
+  // A restored version that never expired must not expire with a later lease.
+  keepsLeaseInput.checked = action !== "restore" || hadLease;
+  setSaving(undefined);
   show("editor-title", TITLES[action]);
   show("editor-error");
-  show("editor-theirs");
+  show("keys-unsettled");
+  showTheirs();
   keyInput.value = visible(keyText);
-  keyInput.readOnly = action !== "create";
   byId("editor-fields", HTMLElement).hidden = action === "delete";
   saveButton.classList.toggle("bad", action === "delete");
   setValue(action === "delete" ? "" : value, isText(value) ? "text" : "escaped");
   setGuard(base, action === "delete" ? "Delete" : "Save");
-  if (losesLease) byId("editor-guard", Element).append(" It gets no lease, so it will not expire.");
   fillWindow(false);
   dialog.showModal();
   ({ create: keyInput, edit: valueInput, restore: valueInput, delete: cancelButton })[action].focus();
 }
 
+/** Shows the other version of a conflict: for a write, the lines in which the draft differs from it. */
+function showTheirs() {
+  const theirs = draft.isInConflict ? draft.base : undefined;
+  dialog.classList.toggle("conflict", Boolean(theirs) && draft.action !== "delete");
+  if (!theirs) return show("editor-theirs");
+
+  const [value, revision] = [atob(theirs.value ?? ""), count(theirs.mod_revision)];
+  if (draft.action === "delete") {
+    const part = value.length > MAX_SHOWN_BYTES ? `, the first ${size(MAX_SHOWN_BYTES)}` : "";
+    const pieces = valuePieces((isText(value) ? withLf(value) : value).slice(0, MAX_SHOWN_BYTES), isText(value) ? "text" : "escaped");
+    return show("editor-theirs", h("h3", {}, `Value at revision ${revision}${part}`), h("pre", { tabindex: 0 }, marked(pieces)));
+  }
+
+  let own;
+  try {
+    own = readValue();
+  } catch {
+    // The last difference stays while an escape is half typed.
+    return;
+  }
+  const { rows, isCut } = difference(value, own);
+  const title = `${isCut ? "The first changes" : "Changes"} from their revision ${revision} (−) to your text (+)`;
+  show("editor-theirs", h("h3", {}, title), h("pre", { id: "editor-changes", tabindex: 0, role: "region", "aria-label": title }, ...rows));
+}
+
 /**
- * Shows the version that the write did not expect. The next attempt replaces that one.
+ * Reports the version that the write did not expect. The next attempt replaces that one.
  * @param {KeyValue | undefined} theirs
  */
 function showConflict(theirs) {
-  if (!theirs) {
-    const lease = draft.base?.lease ? ", without its lease" : "";
-    show("editor-error", `Nothing was written: the key was deleted meanwhile. You can create it again${lease}.`);
-    return setGuard(undefined, "Create again");
-  }
-  const value = atob(theirs.value ?? "");
-  const what = draft.base ? "was changed meanwhile" : "already exists";
-  const part = value.length > MAX_SHOWN_BYTES ? `, the first ${size(MAX_SHOWN_BYTES)}` : "";
-  show("editor-error", `Nothing was ${draft.action === "delete" ? "deleted" : "written"}: the key ${what}.`);
-  show(
-    "editor-theirs",
-    h("h3", {}, `Value at revision ${count(theirs.mod_revision)}${part}`),
-    h("pre", { tabindex: 0 }, marked(valuePieces((isText(value) ? withLf(value) : value).slice(0, MAX_SHOWN_BYTES), isText(value) ? "text" : "escaped"))),
-  );
-  setGuard(theirs, draft.action === "delete" ? "Delete anyway" : "Overwrite");
+  const { action, base } = draft;
+  draft.isInConflict = true;
+  setGuard(theirs, !theirs ? "Create again" : action === "delete" ? "Delete anyway" : "Overwrite");
+  showTheirs();
+  if (!theirs) return show("editor-error", `Nothing was written: the key was deleted meanwhile. You can create it again${base?.lease ? ", without its lease" : ""}.`);
+
+  show("editor-error", `Nothing was ${action === "delete" ? "deleted" : "written"}: the key ${base ? "was changed meanwhile" : "already exists"}.`);
   // A repeated key press must not confirm this.
   if (document.activeElement !== valueInput) (draft.action === "delete" ? cancelButton : valueInput).focus();
 }
@@ -126,19 +173,21 @@ function warnOfJson(fault) {
 
 /**
  * Writes the draft, with a new lease if it has a time to live. Key and value are base64.
- * @type {(key: string, value: string, ttl: string) => Promise<{ isDone: boolean, theirs?: KeyValue }>}
+ * @type {(key: string, value: string, ttl: string, signal: AbortSignal) => Promise<{ isDone: boolean, theirs?: KeyValue }>}
  */
-async function commit(key, value, ttl) {
+async function commit(key, value, ttl, signal) {
   const { action, base, leases } = draft;
-  const lease = ttl ? (await call("lease/grant", { TTL: ttl })).ID : undefined;
+  const keepsLease = keepsLeaseInput.checked;
+  const lease = ttl ? (await call("lease/grant", { TTL: ttl }, signal)).ID : undefined;
   if (lease) leases.set(lease, ttl);
   // A revocation deletes the lease's keys, so it follows only a certain failure. If it fails, the lease expires.
   const revoke = () => lease && call("lease/revoke", { ID: lease }).catch(() => {});
-  const { succeeded, responses } = await call("kv/txn", {
+  const txn = {
     compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: base?.mod_revision ?? "0" }],
-    success: [action === "delete" ? { request_delete_range: { key } } : { request_put: { key, value, lease, ignore_lease: Boolean(base) && !lease } }],
+    success: [action === "delete" ? { request_delete_range: { key } } : { request_put: { key, value, lease, ignore_lease: Boolean(base) && keepsLease && !lease } }],
     failure: [{ request_range: { key } }],
-  }).catch(async (error) => {
+  };
+  const { succeeded, responses } = await call("kv/txn", txn, signal).catch(async (error) => {
     if (hasCode(error, Code.INVALID, Code.DENIED)) await revoke();
     throw error;
   });
@@ -146,17 +195,20 @@ async function commit(key, value, ttl) {
   const theirs = responses?.[0]?.response_range?.kvs?.[0];
   if (theirs?.lease !== lease) await revoke();
   // The key may be as wanted already, through an earlier attempt whose response was lost.
-  const isSame = theirs !== undefined && (theirs.value ?? "") === value && (!ttl || leases.get(theirs.lease ?? "") === ttl);
+  const hasWantedLease = ttl ? leases.get(theirs?.lease ?? "") === ttl : keepsLease || !theirs?.lease;
+  const isSame = theirs !== undefined && (theirs.value ?? "") === value && hasWantedLease;
   return { isDone: action === "delete" ? !theirs : isSame, theirs };
 }
 
-async function save() {
+/** @param {AbortSignal} signal */
+async function save(signal) {
   const [key, value, ttl] = [read(keyInput.value, "escaped"), readValue(), ttlInput.value.trim()];
   if (!key) throw new SyntaxError("the key is empty; type one");
   if (!/^([1-9]\d{0,9})?$/.test(ttl)) throw new SyntaxError("the time to live is invalid; type whole seconds, such as 60, or nothing");
   const fault = draft.action !== "delete" && !draft.isWarned && jsonFault(key, value, draft.former);
   if (fault) return warnOfJson(fault);
-  const { isDone, theirs } = await commit(btoa(key), btoa(value), ttl);
+  const { isDone, theirs } = await commit(btoa(key), btoa(value), ttl, signal);
+  signal.throwIfAborted();
   if (!isDone) return showConflict(theirs);
   dialog.close();
   if (place().view === "keys") location.hash = here({ key: keyText(key), at: "", versus: "", revision: "" });
@@ -164,32 +216,31 @@ async function save() {
 
 form.addEventListener("submit", async (event) => {
   event.preventDefault();
-  if (draft.isSaving) return;
-  draft.isSaving = true;
-  saveButton.ariaBusy = "true";
+  if (draft.saving) return;
+  const saving = new AbortController();
+  setSaving(saving);
   show("editor-error");
-  show("editor-theirs");
   try {
-    await save();
+    await save(saving.signal);
   } catch (error) {
+    // The editor may have another draft by now.
+    if (saving.signal.aborted) return;
     const isOpen = hasCode(error, Code.UNKNOWN, Code.DEADLINE, Code.UNAVAILABLE);
     show("editor-error", describe(error), isOpen && " The write may have been applied. It is safe to try again.");
   }
-  draft.isSaving = false;
-  saveButton.ariaBusy = "false";
+  setSaving(undefined);
 });
 
 form.addEventListener("input", () => {
   Object.assign(draft, { isChanged: true, isWarned: false });
-  show(saveButton, draft.label);
+  setGuard(draft.base, draft.label);
+  showTheirs();
 });
-
-ttlInput.addEventListener("input", () => setGuard(draft.base, draft.label));
 
 // A conflict with one key says nothing about another.
 keyInput.addEventListener("input", () => {
+  draft.isInConflict = false;
   show("editor-error");
-  show("editor-theirs");
   setGuard(undefined, "Save");
 });
 
@@ -212,7 +263,7 @@ dialog.addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && !event.repeat) {
     event.preventDefault();
     form.requestSubmit();
-  } else if (event.key === "Escape" && (draft.isChanged || draft.isSaving)) {
+  } else if (event.key === "Escape" && (draft.isChanged || draft.saving)) {
     event.preventDefault();
     cancelButton.focus();
   }
@@ -220,5 +271,11 @@ dialog.addEventListener("keydown", (event) => {
 
 // The second click of a double click must not confirm a conflict or a warning.
 saveButton.addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
-cancelButton.addEventListener("click", () => draft.isSaving || dialog.close());
+cancelButton.addEventListener("click", () => {
+  if (draft.saving) {
+    draft.saving.abort();
+    show("keys-unsettled", "The write to ", keyLabel(read(keyInput.value, "escaped")), " was cancelled before its answer. It may have been applied, or may still be.");
+  }
+  dialog.close();
+});
 addEventListener("beforeunload", (event) => dialog.open && draft.isChanged && event.preventDefault());

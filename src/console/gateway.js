@@ -173,6 +173,8 @@ export async function* stream(path, headers, signal, requests = []) {
  * @returns {Promise<string[]>}
  */
 export async function deletesOf(key, last, signal, first = 1n) {
+  // A watch of a future revision would report no progress.
+  if (first > last) return [];
   const end = new AbortController();
   const limit = AbortSignal.any([signal, end.signal, AbortSignal.timeout(TIMEOUT_MS)]);
   // The answer to the progress request follows all past events.

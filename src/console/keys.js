@@ -6,6 +6,7 @@ import { button, byId, describe, emptyRow, h, keyLabel, numberCell, onAction, ro
 import { edit } from "./editor.js";
 import { followExpiry, leaseTag } from "./expiry.js";
 import { count, counted, int, size } from "./format.js";
+import { deletesOf } from "./gateway.js";
 import { forgetLargest, readLargest } from "./largest.js";
 import { countKeys, folderNames, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
@@ -16,6 +17,7 @@ import { preview } from "./value.js";
 /** @import { Bytes } from "./bytes.js" */
 /** @import { Entry } from "./gateway.js" */
 /** @import { Listing, Query } from "./listing.js" */
+/** @import { KeyRange } from "./ranges.js" */
 
 /** The pause in typing after which the search begins. */
 const TYPING_MS = 150;
@@ -31,6 +33,8 @@ const pager = new Pager("key-pager");
 
 /** The query of the list on the screen. */
 let listed = "";
+/** The prefix that was last looked up in the history, and the revision up to which that was done. */
+let lookedUp = { key: "", last: 1n, hasDelete: false };
 /** @type {ReturnType<typeof setTimeout> | undefined} */
 let typing;
 
@@ -131,10 +135,8 @@ async function showList(query, selected, signal) {
   showPath(prefix);
   show("keys-progress");
   showStaleness("keys-stale", listing.readAt);
-  const mayBeDeleted = !entries.length && ranges.length > 0 && prefix !== "" && !search && !from && revision === "0" && selected !== prefix;
   show(
     "keys-note",
-    mayBeDeleted && h("span", {}, "If this is a deleted key, you can ", h("a", { href: here({ key: keyText(prefix), at: "", versus: "" }) }, "show its history"), "."),
     listing.isCut && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
     largest?.isKept && revision === "0" && h("span", {}, "This list is too long to follow changes while it is sorted. ", button("Read again", "read")),
     revision !== "0" && h("span", {}, `These are the keys at revision ${count(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
@@ -147,6 +149,23 @@ async function showList(query, selected, signal) {
   rows.classList.remove("busy");
   setTabStops(document);
   return largest?.isKept ? { ranges: [], readAt: undefined } : listing;
+}
+
+/**
+ * Offers the history of the key that the prefix names, if that key is deleted.
+ * @type {(key: Bytes, ranges: KeyRange[], last: bigint, signal: AbortSignal) => Promise<void>}
+ */
+async function offerHistory(key, ranges, last, signal) {
+  if (ranges[0]?.start !== key || (await countKeys([only(key)], "0", signal))) return show("keys-deleted");
+
+  // The list refreshes after each change, and the whole history is long.
+  const known = lookedUp.key === key && lookedUp.last <= last ? lookedUp : { last: 1n, hasDelete: false };
+  const hasDelete = known.hasDelete || (await deletesOf(key, last, signal, known.last)).length > 0;
+  signal.throwIfAborted();
+  lookedUp = { key, last, hasDelete };
+
+  const link = h("a", { href: here({ key: keyText(key), at: "", versus: "" }) }, "show its history");
+  show("keys-deleted", hasDelete && h("span", {}, "A key with this name was deleted. You can ", link, "."));
 }
 
 /** @param {unknown} error */
@@ -166,6 +185,7 @@ export function showKeys(signal) {
   if (isStale()) newKey.hidden = true;
   showStaleness("keys-stale");
   show("keys-progress");
+  show("keys-deleted");
   if (!listed) showHead();
   signal.addEventListener("abort", () => (place().view === "keys" && sortField()) || forgetLargest());
   const step = async () => {
@@ -178,6 +198,7 @@ export function showKeys(signal) {
     ]);
     show("keys-error");
     rows.classList.remove("stale");
+    if (prefix && prefix !== key && !search && revision === "0" && !isStale() && readAt) await offerHistory(prefix, ranges, readAt, signal);
     // The past does not change.
     const watched = revision === "0" ? [...ranges, ...(detailAt ? [only(key)] : [])] : [];
     const since = readAt && detailAt && detailAt < readAt ? detailAt : (readAt ?? detailAt ?? 0n);

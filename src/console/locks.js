@@ -1,16 +1,17 @@
-// Lists locks and elections, and the queue of one. Each candidate has a key `NAME/LEASE`, and the oldest one holds the lock.
+// Lists locks and elections, and the queue of one. Each candidate has a key `NAME/LEASE`. The oldest key below `NAME/` holds
+// the lock, even if it is a plain key, or belongs to a lock with a longer name.
 
 import { keyText, read } from "./bytes.js";
 import { byId, closeLink, describe, emptyRow, fact, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
 import { count, counted, int, leaseId } from "./format.js";
-import { call } from "./gateway.js";
+import { call, Code, hasCode } from "./gateway.js";
 import { follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
 import { below, toFields } from "./ranges.js";
 import { preview } from "./value.js";
 
 /** @import { Bytes } from "./bytes.js" */
-/** @import { Entry, KeyValue } from "./gateway.js" */
+/** @import { KeyValue, RangeResponse } from "./gateway.js" */
 
 /** The most candidates of a queue on the screen. */
 const MAX_CANDIDATES = 50;
@@ -22,37 +23,59 @@ const pager = new Pager("lock-pager");
 
 /** @type {(folder: Bytes) => Element} */
 const queueLabel = (folder) => keyLabel(folder.slice(0, -1) || folder);
-/** @type {(value: string | undefined) => Element} */
-const valueCell = (value = "") => h("td", {}, preview(atob(value).slice(0, MAX_VALUE_BYTES), atob(value).length >= MAX_VALUE_BYTES));
 
-/** @type {(entry: Entry, selected: string | undefined) => Element} */
-function queueRow({ name, keys, lease, value }, selected) {
-  const queue = keyText(atob(name));
-  return h(
-    "tr",
-    {},
-    rowLink(name, here({ queue }), queue === selected, queueLabel(atob(name))),
-    h("td", { class: "mono wide" }, leaseId(lease)),
-    valueCell(value),
-    numberCell(count(int(keys) - 1n)),
-  );
+/**
+ * Shows the value of a key in a queue. Names the key if it is no candidate of this lock, since revoking its lease would end something else.
+ * @type {(folder: Bytes, kv: KeyValue) => Element}
+ */
+function valueCell(folder, { key, lease, value = "" }) {
+  const isCandidate = lease && /^-?[\da-f]+$/.test(atob(key).slice(folder.length));
+  const blocker = !isCandidate && h("div", { class: "blocker muted" }, "of the key ", keyLabel(atob(key)));
+  return h("td", {}, preview(atob(value).slice(0, MAX_VALUE_BYTES), atob(value).length > MAX_VALUE_BYTES), blocker);
 }
 
-/** @type {(kv: KeyValue, position: number) => Element} */
-function candidateRow({ key, lease, value, create_revision }, position) {
+/**
+ * Reads the first keys of a queue, the holder first.
+ * @type {(folder: Bytes, limit: number, signal: AbortSignal) => Promise<RangeResponse>}
+ */
+const readQueue = (folder, limit, signal) =>
+  call("kv/range", { ...toFields(below(folder)), sort_target: "CREATE", sort_order: "ASCEND", limit, serializable: isStale() }, signal);
+
+/**
+ * Reads the holder of a queue. Returns no row if the queue has ended meanwhile.
+ * @type {(folder: Bytes, selected: string | undefined, signal: AbortSignal) => Promise<Element | undefined>}
+ */
+async function queueRow(folder, selected, signal) {
+  const queue = keyText(folder);
+  const link = rowLink(btoa(folder), here({ queue }), queue === selected, queueLabel(folder));
+  try {
+    const { kvs: [holder] = [], count: all } = await readQueue(folder, 1, signal);
+    if (!holder) return undefined;
+    const lease = h("td", { class: "mono wide" }, holder.lease ? leaseId(holder.lease) : "no lease");
+    return h("tr", {}, link, lease, valueCell(folder, holder), numberCell(count(int(all) - 1n)));
+  } catch (error) {
+    // The user may read only a part of the queue.
+    if (!hasCode(error, Code.DENIED)) throw error;
+    return h("tr", {}, link, h("td", { class: "wide" }), h("td", { class: "muted" }, "not readable"), numberCell(false));
+  }
+}
+
+/** @type {(folder: Bytes, kv: KeyValue, position: number) => Element} */
+function candidateRow(folder, kv, position) {
+  const { key, lease, create_revision } = kv;
   const href = lease ? address("leases", { lease: leaseId(lease) }) : address("keys", { key: keyText(atob(key)) });
   return h(
     "tr",
     {},
     h("td", {}, position ? count(position) : h("span", { class: "tag good" }, "holder")),
     rowLink(key, href, false, h("span", { class: "mono" }, lease ? leaseId(lease) : "no lease")),
-    valueCell(value),
+    valueCell(folder, kv),
     numberCell(count(create_revision), "muted wide"),
   );
 }
 
 /**
- * Shows a queue until `signal` aborts. As for the server, each key below its name is a candidate.
+ * Shows a queue until `signal` aborts.
  * @param {string} name
  * @param {AbortSignal} signal
  */
@@ -60,14 +83,13 @@ function followQueue(name, signal) {
   const close = () => closeLink(here({ queue: "" }));
   const step = async () => {
     const folder = read(name, "escaped");
-    const order = { sort_target: "CREATE", sort_order: "ASCEND", limit: MAX_CANDIDATES, serializable: isStale() };
-    const { header, kvs = [], count: all } = await call("kv/range", { ...toFields(below(folder)), ...order }, signal);
+    const { header, kvs = [], count: all } = await readQueue(folder, MAX_CANDIDATES, signal);
     const title = h("div", { class: "bar" }, h("h2", { class: "title" }, queueLabel(folder)), isStale() && h("span", { class: "tag warn" }, "stale"), close());
     if (kvs[0]) {
       const facts = [fact("Fencing revision", count(kvs[0].create_revision)), fact("Waiting", count(int(all) - 1n))];
       const columns = Object.entries({ Position: "short", Lease: "id", Value: "", Created: "number medium wide" });
       const head = h("thead", {}, h("tr", {}, ...columns.map(([text, kind]) => h("th", { class: kind }, text))));
-      const list = h("table", { class: "list", "aria-label": "Queue" }, head, h("tbody", {}, ...kvs.map(candidateRow)));
+      const list = h("table", { class: "list", "aria-label": "Queue" }, head, h("tbody", {}, ...kvs.map((kv, at) => candidateRow(folder, kv, at))));
       const remark = int(all) > kvs.length && h("p", { class: "remark" }, `These are the first ${MAX_CANDIDATES} candidates.`);
       show("lock-detail", title, h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
     } else {
@@ -90,10 +112,11 @@ export function showLocks(signal) {
   showStaleness("locks-stale");
   const step = async () => {
     const { entries, next, ranges, readAt, isCut } = await readListing({ prefix: "", from: read(from, "escaped"), search: "", grouping: "QUEUES", revision: "0" }, signal);
-    show(rows, ...(entries.length ? entries.map((it) => queueRow(it, queue)) : [emptyRow(4, `There are no ${from ? "further " : ""}locks or elections.`)]));
+    const found = (await Promise.all(entries.map(({ name }) => queueRow(atob(name), queue, signal)))).filter(Boolean);
+    show(rows, ...(found.length ? found : [emptyRow(4, `There are no ${from ? "further " : ""}locks or elections.`)]));
     setTabStops(document);
     const cut = isCut ? `, in the first ${MAX_RANGES} ranges of your roles` : "";
-    pager.show(`${counted(entries.length, "queue")}${next || from ? " on this page" : ""}${cut}`, keyText(next));
+    pager.show(`${counted(found.length, "queue")}${next || from ? " on this page" : ""}${cut}`, keyText(next));
     showStaleness("locks-stale", readAt);
     show("locks-error");
     rows.classList.remove("stale");

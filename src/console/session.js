@@ -77,11 +77,14 @@ async function submit() {
   login?.resolve();
   login = undefined;
   dialog.close();
+  dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
 function ask() {
   if (!login) {
     login = Promise.withResolvers();
+    // The user may have lost the right to what the page has read.
+    for (const data of document.querySelectorAll("main :is(tbody, aside, #path)")) show(data);
     name.value = user;
     show("login-error", user && "The login has ended. Sign in again.");
     dialog.showModal();

@@ -96,20 +96,28 @@ function changeRows(lines, notation) {
   return { rows, isCut: leftBytes < 0 };
 }
 
+/**
+ * Draws the lines in which two values differ. `isCut` is true if there are more.
+ * @type {(old: Bytes, now: Bytes) => { rows: Element[], isCut: boolean }}
+ */
+export function difference(old, now) {
+  // A change of the line endings must stay visible.
+  const [before, after] = isCrlf(old) && isCrlf(now) ? [withLf(old), withLf(now)] : [old, now];
+  if (before === after) return { rows: [h("span", { class: "line gap" }, "The values are equal.")], isCut: false };
+
+  const [oldJson, newJson] = [asJson(before), asJson(after)];
+  const lines = oldJson && newJson && oldJson !== newJson ? diff(oldJson, newJson) : diff(before, after);
+  return changeRows(lines, isText(before) && isText(after) ? "text" : "escaped");
+}
+
 /** @type {(one: KeyValue, other: KeyValue) => (Element | false)[]} */
 export function changesPart(one, other) {
   const [old, now] = int(one.mod_revision) < int(other.mod_revision) ? [one, other] : [other, one];
-  const values = [atob(old.value ?? ""), atob(now.value ?? "")];
-
-  // A change of the line endings must stay visible.
-  const [before = "", after = ""] = values.every(isCrlf) ? values.map(withLf) : values;
-  const [oldJson, newJson] = [asJson(before), asJson(after)];
-  const lines = oldJson && newJson && oldJson !== newJson ? diff(oldJson, newJson) : diff(before, after);
-  const { rows, isCut } = changeRows(lines, isText(before) && isText(after) ? "text" : "escaped");
+  const { rows, isCut } = difference(atob(old.value ?? ""), atob(now.value ?? ""));
   const title = `Changes from revision ${count(old.mod_revision)} to ${count(now.mod_revision)}`;
   return [
     h("div", { class: "part" }, h("h3", {}, title), button("Show the value", "versus", { class: "quiet" })),
-    h("pre", { id: "changes", tabindex: 0, role: "region", "aria-label": title }, ...(before === after ? [h("span", { class: "line gap" }, "The values are equal.")] : rows)),
+    h("pre", { id: "changes", tabindex: 0, role: "region", "aria-label": title }, ...rows),
     isCut && h("p", { class: "remark" }, "These are only the first changes. Download both values to compare all."),
   ];
 }

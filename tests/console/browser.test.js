@@ -212,7 +212,7 @@ test("a conflicting edit writes nothing, and keeps the draft", async (t) => {
   // A live update must not move the guard.
   await shows(page, "#value", ["theirs"]);
   await press(page, "Save");
-  await shows(page, "#editor-theirs pre", ["theirs"]);
+  await shows(page, "#editor-theirs :is(del, ins)", ["theirs", "mine"]);
   assert.deepEqual([await valueOf("edit/a"), await page.locator("#editor-value").inputValue()], ["theirs", "mine"]);
   await shoot(page, "conflict");
   await press(page, "Overwrite");
@@ -449,10 +449,14 @@ test("an alarm is shown, and a flag turns the console off", async (t) => {
   const [member = first()] = await startCluster(["small"], "--max-memory-bytes=64Mi");
   const page = await open(t, "", { origin: member.url });
   t.after(() => member.remove());
-  for (let key = 0; !(await member.call("maintenance/alarm")).alarms; key++) {
-    await member.call("kv/put", { key: btoa(String(key)), value: "A".repeat(1 << 20) }).catch(() => {});
-  }
-  await shows(page, "#members .tag.bad", ["memory full"]);
+  // The first alarm can clear by itself, once the member has freed its buffers.
+  let key = 0;
+  await eventually(async () => {
+    while (!(await member.call("maintenance/alarm")).alarms) {
+      await member.call("kv/put", { key: btoa(String(key++)), value: "A".repeat(1 << 20) }).catch(() => {});
+    }
+    assert.deepEqual(await page.locator("#members .tag.bad").allTextContents(), ["memory full"]);
+  });
   await shows(page, "#banner", /^Alarm: memory full. New values are refused on small.*can lose no member/);
   await shoot(page, "alarm");
   await page.getByRole("link", { name: "What to do" }).first().click();
