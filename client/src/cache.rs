@@ -1,28 +1,15 @@
-//! Keeps a copy of the keys with a prefix in memory.
-//!
-//! ```text
-//!   list at revision R ──► watch from R + 1 ──► apply whole revisions
-//!         ▲                                           │
-//!         └──── compacted, restored, or no member ────┘
-//! ```
+//! Keeps a copy of the keys with a prefix in memory. A task applies the updates of a [`Mirror`] to it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch::{Receiver, Sender, channel};
-use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::failure::Error;
 use crate::keys::Keys;
-use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use crate::proto::mvccpb::{Event, KeyValue};
-use crate::tries::LONGEST_PAUSE;
-use crate::watch::{Lineage, Watch, WatchError};
-
-/// The pause before the next list after an error.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+use crate::proto::mvccpb::KeyValue;
+use crate::watch::mirror::{Mirror, MirrorUpdate};
 
 /// A copy of the keys with a prefix, which a task keeps current. Reads make no call. Each sees the keys as
 /// they were at one revision, which may be a little old.
@@ -42,18 +29,21 @@ struct State {
 
 impl Client {
     /// Reads the keys that begin with `prefix`, and follows their changes. After a compaction, an outage, or
-    /// the cluster's return to an earlier state, the cache reads them again. It keeps its old keys until then.
+    /// the cluster's return to an earlier state, the cache reads them again. It keeps its old keys until then,
+    /// and also while a cluster that [has gone back](Error::is_gone_back) lacks most of them.
     ///
     /// # Errors
     /// When the first read fails. [`Cache::error`] has later errors.
     pub async fn cache(&self, prefix: impl AsRef<[u8]>) -> Result<Cache, Error> {
-        let (client, keys) = (self.clone(), Keys::prefix(prefix));
-        let (first, watch) = list_and_watch(&client, &keys).await?;
+        let mut mirror = self.mirror(Keys::prefix(prefix));
+        let mut first = State::default();
+        first.apply(mirror.next().await?);
+
         let (sender, state) = channel(first);
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                () = follow(&client, &keys, watch, &sender) => {}
+                () = follow(mirror, &sender) => {}
             }
         });
         Ok(Cache { state })
@@ -106,9 +96,10 @@ impl Cache {
 }
 
 impl State {
-    fn apply(&mut self, events: Vec<Event>) {
-        for event in events {
-            self.revision = event.revision();
+    fn apply(&mut self, update: MirrorUpdate) {
+        self.revision = update.revision;
+        self.error = None;
+        for event in update.events {
             if event.is_delete() {
                 self.pairs.remove(event.key());
             } else if let Some(pair) = event.kv {
@@ -124,47 +115,20 @@ impl State {
     }
 }
 
-async fn list_and_watch(client: &Client, keys: &Keys) -> Result<(State, Watch), Error> {
-    let (mut state, mut pages) = (State::default(), client.pages(RangeRequest::new(keys.clone())));
-    while let Some(page) = pages.next().await? {
-        page.iter().for_each(|pair| state.insert(pair));
-    }
-    state.revision = pages.revision();
-    let request = WatchCreateRequest::new(keys.clone()).start_revision(state.revision + 1);
-    let newest = state.pairs.values().max_by_key(|pair| pair.mod_revision);
-    let watch = client.watch_after(Lineage::of_list(state.revision, newest), request).await?;
-    Ok((state, watch))
-}
-
-async fn follow(client: &Client, keys: &Keys, mut watch: Watch, sender: &Sender<State>) {
-    let report = |error: Error| {
-        sender.send_if_modified(|state| {
-            let is_new = !state.error.as_ref().is_some_and(|last| last.is_same_kind(&error));
-            state.error = Some(error);
-            is_new
-        });
-        sleep(RETRY_PAUSE)
-    };
+async fn follow(mut mirror: Mirror, sender: &Sender<State>) {
     loop {
-        let end = loop {
-            match watch.next().await {
-                Ok(events) => sender.send_modify(|state| state.apply(events)),
-                Err(end) => break end,
+        match mirror.next().await {
+            Ok(update) => sender.send_modify(|state| state.apply(update)),
+            Err(error) => {
+                // The error must end with its cause, even if no key changes then.
+                mirror.relist();
+                sender.send_if_modified(|state| {
+                    let is_new =
+                        !state.error.as_ref().is_some_and(|last| last.is_same_kind(&error));
+                    state.error = Some(error);
+                    is_new
+                });
             }
-        };
-        drop(watch);
-        match end {
-            WatchError::Compacted { .. } => sleep(LONGEST_PAUSE).await,
-            WatchError::Interrupted(error) | WatchError::Refused(error) => report(error).await,
         }
-        watch = loop {
-            match list_and_watch(client, keys).await {
-                Ok((state, watch)) => {
-                    sender.send_replace(state);
-                    break watch;
-                }
-                Err(error) => report(error).await,
-            }
-        };
     }
 }

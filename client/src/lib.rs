@@ -114,6 +114,7 @@ pub use proto::v1::{
 pub use space::Space;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 pub use watch::feed::{Feed, FeedSource};
+pub use watch::mirror::{Mirror, MirrorUpdate};
 pub use watch::{History, Watch, WatchError};
 
 /// Compiles the code in the README.

@@ -12,6 +12,7 @@
 
 pub(crate) mod feed;
 mod lineage;
+pub(crate) mod mirror;
 mod old_etcd;
 #[cfg(test)]
 mod tests;
@@ -38,7 +39,7 @@ use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
 use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
 use crate::tries::LONGEST_PAUSE;
-pub(crate) use lineage::Lineage;
+use lineage::Lineage;
 
 /// The time without a response after which a member is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -95,7 +96,7 @@ impl Client {
     }
 
     /// Does the same for a caller that has already read from the cluster.
-    pub(crate) async fn watch_after(
+    async fn watch_after(
         &self,
         lineage: Lineage,
         request: WatchCreateRequest,

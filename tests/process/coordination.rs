@@ -250,6 +250,10 @@ async fn a_watch_runs_its_command_for_each_change_until_that_fails() {
     watch("large -- /missing").await.says(127, "cannot run");
     watch("large -- /").await.says(126, "cannot run");
     watch("-- /bin/echo a").await.says(2, "the key is missing");
+    watch("-- /bin/echo").await.says(2, "the key is missing before the command");
+    for unset in ["large --", "large -- ", "-- large --"] {
+        watch(unset).await.says(2, "the command after the two dashes is empty");
+    }
     watch("large /bin/echo").await.says(2, "unexpected argument");
     for script in ["echo ready", "echo ready; exec sleep 60"] {
         let mut running = Running::start(&cluster, 0, "watch large --revision 1", script);

@@ -1,5 +1,6 @@
 //! Tests `mokv push` and `mokv pull`. `make recipes` also runs them against etcd.
 
+mod gone_back;
 mod prune;
 
 use std::fs;
@@ -131,7 +132,7 @@ async fn a_push_writes_only_differences_and_prunes_only_what_a_push_can_write() 
     desk.run("push in app --prune").await.says(0, "nothing to change");
     assert_eq!(revision(&client).await, before + 1);
 
-    desk.run("pull app out/").await.ok();
+    desk.run("pull app out/ --allow-skipped").await.ok();
     assert_eq!(fs::read(desk.path("out/alias/host")).unwrap(), content);
     desk.run("push out app --prune").await.says(0, "nothing to change");
 }
@@ -176,6 +177,8 @@ async fn a_bad_file_or_argument_is_named_before_any_write() {
         ("push in app//", 2, "two slashes"),
         ("pull / out", 2, "the prefix has no name"),
         ("pull app out --mode 4755", 2, "octal mode"),
+        ("pull app out --", 2, "the command after the two dashes is empty"),
+        ("pull app out -- ", 2, "the command after the two dashes is empty"),
         ("pull app in", FAILED, "pull into in/current"),
         ("pull app .", FAILED, "pull into ./current"),
         ("pull app secret", FAILED, "secret: it is a file"),
@@ -214,10 +217,11 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
 
     fs::create_dir(desk.path("out")).unwrap();
     let ran = desk.run("pull app out").await;
+    ran.says(FAILED, "out lacks the skipped keys (10)");
     assert_eq!(ran.stderr.matches("skipping the key").count(), skipped.len(), "{ran:?}");
     assert_eq!(
         ["", ".out.mokv", "out", "out/a"].map(|name| desk.list(name)),
-        [".out.mokv out", "1", "a a.b", "b"]
+        [".out.mokv out", "1 last", "a a.b", "b"]
     );
 
     let modes = || {
@@ -225,17 +229,17 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
             .map(|name| desk.path(name).metadata().unwrap().mode() & 0o777)
     };
     assert_eq!(modes(), [0o700, 0o700, 0o600]);
-    desk.run("pull app out --mode 0640").await.ok();
+    desk.run("pull app out --mode 0640 --allow-skipped").await.ok();
     assert_eq!(modes(), [0o750, 0o750, 0o640]);
 
     // A local edit, and what a kill leaves at each step of a switch.
     for name in ["out/a/b", ".out.mokv/3/half", ".out.mokv/old/half", ".out.mokv/link"] {
         desk.write(name, "2");
     }
-    desk.run("pull app out --mode 640").await.says(0, "switched");
+    desk.run("pull app out --mode 640 --allow-skipped").await.says(0, "switched");
     assert_eq!(
         [desk.list(".out.mokv"), desk.list("out"), desk.read("out/a/b")],
-        ["2 3", "a a.b", "1"]
+        ["2 3 last", "a a.b", "1"]
     );
 }
 
@@ -319,7 +323,7 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
         poll::until(names, READY_LIMIT, async || ensure(list() == names, list())).await;
     };
 
-    for (value, names) in [("1", "1 2 3 3.done old"), ("2", "2 3 4 4.done old")] {
+    for (value, names) in [("1", "1 2 3 3.done last old"), ("2", "2 3 4 4.done last old")] {
         client.set("app/a", value).await.unwrap();
         desk.until_has("loaded", value).await;
         until_home_has(names).await;
@@ -329,7 +333,7 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
 
     set_modes(0o700);
     client.set("app/a", "3").await.unwrap();
-    until_home_has("4 5 5.done").await;
+    until_home_has("4 5 5.done last").await;
 }
 
 #[tokio::test]
@@ -348,7 +352,7 @@ async fn a_pull_removes_the_state_that_an_image_has_brought() {
 
     let pulls = "for value in 1 2 3; do mokv set app/a $value >&2; mokv pull app root/out -- cat root/out/a; done";
     let ran = desk.run_shell(&in_container(&format!("{pulls}; echo; ls root/.out.mokv"))).await;
-    assert_eq!(ran.ok(), "123\n3\n4\n4.done\n");
+    assert_eq!(ran.ok(), "123\n3\n4\n4.done\nlast\n");
 }
 
 #[tokio::test]

@@ -5,6 +5,9 @@
 //! revision, its history lacks the last changes that the watch has delivered. The return then goes
 //! unnoticed only if it has undone none of these, or their revisions are compacted.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+
 use bytes::Bytes;
 use tonic::{Code, Status};
 
@@ -17,20 +20,26 @@ const MAX_VALUE_BYTES: usize = 4 << 10;
 
 /// What a watch knows of its cluster's history.
 #[derive(Default)]
-pub(crate) struct Lineage {
+pub(super) struct Lineage {
     /// The highest revision that is known to exist.
-    revision: i64,
+    revision: Arc<AtomicI64>,
     put: Option<KeyValue>,
     delete: Option<KeyValue>,
 }
 
 impl Lineage {
-    pub(crate) fn of_list(revision: u64, newest: Option<&KeyValue>) -> Lineage {
-        Lineage { revision: revision.cast_signed(), put: newest.map(excerpt), delete: None }
+    pub(super) fn of_list(revision: u64, newest: Option<&KeyValue>) -> Lineage {
+        let revision = Arc::new(revision.cast_signed().into());
+        Lineage { revision, put: newest.map(excerpt), delete: None }
+    }
+
+    /// Returns the highest known revision, which goes on rising in the task of the watch.
+    pub(super) fn reached(&self) -> Arc<AtomicI64> {
+        Arc::clone(&self.revision)
     }
 
     pub(super) fn reach(&mut self, revision: i64) {
-        self.revision = self.revision.max(revision);
+        self.revision.fetch_max(revision, Relaxed);
     }
 
     /// Notes the last event of a revision.
@@ -45,7 +54,7 @@ impl Lineage {
         member: &Try,
         revision: i64,
     ) -> Result<bool, Status> {
-        Ok(revision >= self.revision
+        Ok(revision >= self.revision.load(Relaxed)
             && may_have(member, self.put.as_ref(), true).await?
             && may_have(member, self.delete.as_ref(), false).await?)
     }

@@ -5,7 +5,7 @@ mod changes;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::process::Command;
 
 use base64::Engine;
@@ -21,6 +21,7 @@ use crate::cli::input::values;
 use crate::cli::output::{Printer, escape, json_value};
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
+use crate::cli::quoting::quote;
 use changes::{Change, Changes};
 
 const HELP: &str = "\
@@ -28,7 +29,8 @@ Reports each change once and in order, through any outage after its start. Exits
 changes were compacted, or the cluster was rolled back.
 
 With --initial, first reports a PUT for each present value, or one DELETE of KEY if there is none. \
-After a compaction or a rollback, it then reports the keys that differ, and goes on.
+After a compaction or a rollback, it then reports the keys that differ, and goes on. It reports nothing \
+while a cluster that has gone back lacks most of the keys.
 
 COMMAND runs for one change at a time, without a shell. It gets the value on stdin, \
 MOKV_WATCH_EVENT_TYPE (PUT or DELETE), MOKV_WATCH_REVISION, MOKV_WATCH_KEY, MOKV_WATCH_KEY_ENCODING \
@@ -83,7 +85,18 @@ impl WatchArgs {
             }
             None => {
                 let key = self.command.drain(..self.command.len().min(2)).next();
-                key.unwrap_or_default().into_string().map_err(|_| usage("the key is not UTF-8"))?
+                let key = key.unwrap_or_default().into_string();
+                let key = key.map_err(|_| usage("the key is not UTF-8"))?;
+
+                // An unset variable leaves this of `watch $KEY -- ./reload`.
+                if self.command.is_empty() && is_program(&key) {
+                    return Err(CliError::Usage(format!(
+                        "the key is missing before the command {}; if that is the key, write it \
+                         without the two dashes",
+                        quote(&key)
+                    )));
+                }
+                key
             }
         };
         if key.is_empty() && !self.prefix && self.range_end.is_none() {
@@ -92,19 +105,16 @@ impl WatchArgs {
         Ok(key)
     }
 
-    fn request(&self, key: &str) -> Result<WatchCreateRequest, CliError> {
-        let keys = match &self.range_end {
+    fn keys(&self, key: &str) -> Result<Keys, CliError> {
+        match &self.range_end {
             Some(end) if end.as_str() <= key => {
-                let problem = format!("the range is empty; give a --range-end after {key:?}");
-                return Err(CliError::Usage(problem));
+                let problem =
+                    format!("the range is empty; give a --range-end after {}", quote(key));
+                Err(CliError::Usage(problem))
             }
-            Some(end) => Keys::between(key, end),
-            None => values::keys(key, self.prefix),
-        };
-
-        let start = self.revision.unwrap_or(0).cast_unsigned();
-        let request = WatchCreateRequest::new(keys).start_revision(start);
-        Ok(if self.prev_kv { request.with_previous() } else { request })
+            Some(end) => Ok(Keys::between(key, end)),
+            None => Ok(values::keys(key, self.prefix)),
+        }
     }
 
     /// Returns the number of changes after which the watch ends.
@@ -113,9 +123,34 @@ impl WatchArgs {
     }
 }
 
+/// Returns whether a word is the path of an executable file.
+fn is_program(word: &str) -> bool {
+    let is_executable =
+        |file: std::fs::Metadata| file.is_file() && file.permissions().mode() & 0o111 != 0;
+    word.contains('/') && std::fs::metadata(word).is_ok_and(is_executable)
+}
+
+/// Refuses what an unset variable leaves of `-- $COMMAND` or `-- "$COMMAND"`. The first would run nothing,
+/// and succeed.
+pub(super) fn check_command(command: &[OsString]) -> Result<(), CliError> {
+    let is_missing = match command.first() {
+        Some(program) => program.is_empty(),
+        // The parser drops two dashes that nothing follows.
+        None => std::env::args_os().next_back().is_some_and(|word| word == "--"),
+    };
+    if is_missing {
+        let problem = "the command after the two dashes is empty; name one, or remove the dashes";
+        return Err(CliError::Usage(problem.to_owned()));
+    }
+    Ok(())
+}
+
 pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     let key = args.take_key()?;
-    let request = args.request(&key)?;
+    let keys = args.keys(&key)?;
+    if key != "--" {
+        check_command(&args.command)?;
+    }
 
     // A command inherits the cluster, and may write to it.
     if args.command.is_empty() {
@@ -126,9 +161,17 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
     args.client.run(|client| async move {
         let changes = if args.initial {
-            Changes::list_and_watch(client, request, &key).await?
+            let mirror = client.mirror(keys);
+            Changes::of_mirror(if args.prev_kv { mirror.with_previous() } else { mirror }, &key)
+                .await?
         } else {
-            Changes::watch(client, request).await?
+            let start_revision = args.revision.unwrap_or(0);
+            let request = WatchCreateRequest {
+                start_revision,
+                prev_kv: args.prev_kv,
+                ..WatchCreateRequest::new(keys)
+            };
+            Changes::of_watch(client.watch(request).await?)
         };
 
         if args.command.is_empty() {
@@ -168,22 +211,34 @@ async fn run_for_each(
 
         if args.client.output.is_some() || args.prev_kv {
             let mut printer = Printer::stdout();
-            print(&mut printer, &change, is_json, args.prev_kv)?;
-            printer.finish()?;
+            let printed = print(&mut printer, &change, is_json, args.prev_kv);
+
+            // A reader that is gone ends a plain watch with 0, but here a change has had no command.
+            printed.and_then(|()| printer.finish()).map_err(|error| {
+                CliError::Failed(format!(
+                    "{error}; the command has not run; {}",
+                    resume(&change, args)
+                ))
+            })?;
         }
 
         let code = run_command(&change, args, &mut signals).await;
         if code != 0 {
-            let resume = if args.initial {
-                "start the watch again to begin with the present values".to_owned()
-            } else {
-                format!("resume with --revision {}", change.event.revision())
-            };
-            tell(&format!("mokv: {:?} ended with code {code}; {resume}", args.command[0]));
+            let program = quote(&args.command[0]);
+            tell(&format!("mokv: {program} ended with code {code}; {}", resume(&change, args)));
             return Ok(code);
         }
     }
     Ok(0)
+}
+
+/// Says how to go on after a change whose command has not succeeded.
+fn resume(change: &Change, args: &WatchArgs) -> String {
+    if args.initial {
+        "start the watch again to begin with the present values".to_owned()
+    } else {
+        format!("resume with --revision {}", change.event.revision())
+    }
 }
 
 /// Runs the command for one change. Returns its exit code, or that of a signal which ends the watch.

@@ -11,5 +11,6 @@
 mod paths;
 pub(in crate::cli) mod pull;
 pub(in crate::cli) mod push;
+mod record;
 mod source;
 mod target;

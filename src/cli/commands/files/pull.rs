@@ -11,17 +11,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_client::{Cache, Client, Error, KeyValue};
+use mokv_client::{Cache, Client, Error, KeyValue, Keys};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::paths::{Files, Prefix, about, check_path, is_folder, shown};
+use super::paths::{Files, MAX_ATTEMPTS, Prefix, check_path, is_folder};
+use super::record::Record;
 use super::target::{self, Target};
 use crate::cli::client::ClientArgs;
+use crate::cli::commands::watch::check_command;
 use crate::cli::exit::{CliError, Exit, tell};
-use crate::cli::output::{Format, Printer, escape};
+use crate::cli::file::about;
+use crate::cli::output::{Format, Printer};
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
+use crate::cli::quoting::{quote, shell_word, shown};
 
 /// The pause after a failure. It doubles while the same state keeps failing.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -29,13 +33,19 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// The time after which a running command gets a warning.
 const SLOW_COMMAND: Duration = Duration::from_secs(30);
 
+/// The permissions of the files without `--mode`.
+const DEFAULT_MODE: u32 = 0o600;
+/// The fault of a key that has lost its file to a lease. Such keys are no part of a pull's job.
+const LEASED: &str = "it now has a lease";
+
 const HELP: &str = "\
 Writes the keys of one revision as files. DIR must be missing, empty, or from an earlier pull. It becomes \
 a link that is switched atomically, and only if something differs. The files stay while the cluster is \
-away or the prefix is empty; without --watch, these are failures.
+away, the prefix is empty, or the cluster has gone back and lacks most of their keys; without --watch, \
+these are failures.
 
 Leaves out keys with a lease, and keys that end in a slash. Skips a key with a warning if it is no safe \
-relative path, or also a folder.
+relative path, or also a folder; without --watch, the pull then writes the other files, and exits with 1.
 
 COMMAND runs after each switch, without a shell, and gets the client options as under `mokv lock`. If it \
 fails, the pull exits with its code, and the next pull runs it again. --watch repeats it instead, after 1 to 30 s. \
@@ -63,8 +73,51 @@ pub(crate) struct PullArgs {
     /// The permissions of the files; their readers may also enter the folders
     #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = mode)]
     mode: u32,
+    /// Replace the files even if the cluster has gone back, or PREFIX is a parent of the last pull's
+    #[arg(long)]
+    force: bool,
+    /// Exit with 0 even if a key cannot become a file
+    #[arg(long)]
+    allow_skipped: bool,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+impl PullArgs {
+    /// Returns this pull with a further flag, for a message. It omits the command, whose arguments may have a secret.
+    fn with_flag(&self, flag: &'static str) -> String {
+        let flags =
+            [("watch", self.watch), ("force", self.force), ("allow-skipped", self.allow_skipped)];
+        let mut advice = self.client.advice("pull");
+        for (name, is_set) in flags {
+            advice = advice.flag_if(is_set || name == flag, name);
+        }
+        if self.mode != DEFAULT_MODE {
+            advice = advice.option("mode", format!("{:o}", self.mode));
+        }
+
+        // Here two dashes begin the command, so they cannot stand before the operands.
+        let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        let [prefix, dir] = [self.prefix.0.as_bytes(), dir.as_os_str().as_bytes()].map(shell_word);
+        let rest = if self.command.is_empty() { "" } else { ", followed by -- and your command" };
+        format!("`{advice} {prefix} {dir}`{rest}")
+    }
+
+    /// Refuses what an unset variable leaves of `app/$ENV`: each file would move into a folder, beside the
+    /// files of all other environments.
+    fn check_prefix(&self, last: &Record) -> Result<(), CliError> {
+        let (last, own) = (&last.prefix.0, &self.prefix.0);
+        if last == own || !last.starts_with(own) {
+            return Ok(());
+        }
+        Err(CliError::Usage(format!(
+            "{} has the keys below {}, and {} is a parent of that; if no variable is unset, run {}",
+            shown(&self.dir),
+            quote(last),
+            quote(own),
+            self.with_flag("force")
+        )))
+    }
 }
 
 fn mode(text: &str) -> Result<u32, &'static str> {
@@ -80,6 +133,8 @@ struct Pull<'a> {
     skipped: BTreeMap<Bytes, String>,
     /// The reported errors since the cluster last answered, one of each kind. The latest is the last.
     told: Vec<Error>,
+    /// The line of a switch could not be printed.
+    has_lost_output: bool,
 }
 
 /// The reason why a round has not ended well.
@@ -99,12 +154,17 @@ impl<E: Into<CliError>> From<E> for Failure {
 
 pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
     args.client.streams_json()?;
+    check_command(&args.command)?;
     args.client.run(|client| async move {
         let target = Target::open(&args.dir, args.mode)?;
-        let signals = Signals::forwarded()?;
-        let pull = Pull { args, target, signals, skipped: BTreeMap::new(), told: Vec::new() };
+        let last = target.record().filter(|_| !args.force);
+        last.iter().try_for_each(|last| args.check_prefix(last))?;
 
-        let result = if args.watch { pull.follow(&client).await } else { pull.once(&client).await };
+        let signals = Signals::forwarded()?;
+        let (skipped, told) = Default::default();
+        let pull = Pull { args, target, signals, skipped, told, has_lost_output: false };
+        let result =
+            if args.watch { pull.follow(&client).await } else { pull.once(&client, last).await };
         match result {
             Ok(()) => Ok(()),
             Err(Failure::Error(error)) => Err(error),
@@ -114,13 +174,24 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 }
 
 impl Pull<'_> {
-    async fn once(mut self, client: &Client) -> Result<(), Failure> {
-        let (revision, pairs) = self.wait(self.args.prefix.read(client)).await??;
+    async fn once(mut self, client: &Client, last: Option<Record>) -> Result<(), Failure> {
+        let (revision, pairs) = self.wait(read(self.args, client, last)).await??;
         let files = self.select(pairs);
         if files.is_empty() {
             return Err(CliError::Failed(self.no_files()).into());
         }
-        self.deliver(revision, &files).await
+        self.deliver(revision, &files).await?;
+
+        let skipped = self.skipped.values().filter(|fault| *fault != LEASED).count();
+        if skipped > 0 && !self.args.allow_skipped {
+            return Err(CliError::Failed(format!(
+                "{} lacks the skipped keys ({skipped}); rename or delete them, or run {}",
+                shown(&self.args.dir),
+                self.args.with_flag("allow-skipped")
+            ))
+            .into());
+        }
+        if self.has_lost_output { Err(Failure::Fatal(Exit::Failure as i32)) } else { Ok(()) }
     }
 
     async fn follow(mut self, client: &Client) -> Result<(), Failure> {
@@ -196,7 +267,7 @@ impl Pull<'_> {
                 if check_path(&path).is_ok()
                     && self.args.dir.join(OsStr::from_bytes(&path)).is_file()
                 {
-                    skipped.insert(pair.key, "it now has a lease".to_owned());
+                    skipped.insert(pair.key, LEASED.to_owned());
                 }
             } else if let Err(fault) = check_path(&path) {
                 skipped.insert(pair.key, fault);
@@ -208,7 +279,7 @@ impl Pull<'_> {
         }
 
         for (key, fault) in skipped.iter().filter(|(key, _)| !self.skipped.contains_key(*key)) {
-            tell(&format!("mokv: warning: skipping the key {}: {fault}", escape(key)));
+            tell(&format!("mokv: warning: skipping the key {}: {fault}", shown(key)));
         }
         self.skipped = skipped;
         files
@@ -223,13 +294,16 @@ impl Pull<'_> {
             return self.run_command().await;
         }
 
-        if !self.target.update(files)? {
+        let has_switched = self.target.update(files)?;
+        self.target.set_record(revision, &self.args.prefix, files);
+        if !has_switched {
             tell(&format!("mokv: {dir} is up to date"));
         } else if self.args.client.output == Some(Format::Json) {
             // The command must run also if the reader of this line is gone.
             let mut printer = Printer::stdout();
             let line = json!({"revision": revision, "files": files.len()});
-            Exit::report(printer.json(&line).and_then(|()| printer.finish()));
+            let printed = Exit::report(printer.json(&line).and_then(|()| printer.finish()));
+            self.has_lost_output = printed != Exit::Success;
         } else {
             tell(&format!("mokv: switched {dir} to revision {revision}"));
         }
@@ -251,8 +325,9 @@ impl Pull<'_> {
             .map_err(|error| Failure::Fatal(job::cannot_run(program, &error)))?;
         if timeout(SLOW_COMMAND, job.wait(&mut self.signals)).await.is_err() {
             tell(&format!(
-                "mokv: warning: {program:?} has run for {} s, and {} gets no change until it ends; \
+                "mokv: warning: {} has run for {} s, and {} gets no change until it ends; \
                  to limit it, put `timeout 60` before it",
+                quote(program),
                 SLOW_COMMAND.as_secs(),
                 shown(&self.args.dir)
             ));
@@ -266,7 +341,7 @@ impl Pull<'_> {
         if code != 0 {
             let next =
                 if self.args.watch { "trying again soon" } else { "the next pull runs it again" };
-            tell(&format!("mokv: {program:?} ended with code {code}; {next}"));
+            tell(&format!("mokv: {} ended with code {code}; {next}", quote(program)));
             return Err(Failure::Command(code));
         }
 
@@ -278,14 +353,46 @@ impl Pull<'_> {
     }
 
     fn no_files(&self) -> String {
-        let prefix = escape(self.args.prefix.0.as_bytes());
+        let prefix = shown(&self.args.prefix.0);
         format!("no key below {prefix} makes a file; {} stays as it is", shown(&self.args.dir))
     }
 
     fn tell_error(&mut self, error: &Error) {
         if note_error(&mut self.told, error) {
             let dir = shown(&self.args.dir);
-            tell(&format!("mokv: warning: {error}; {dir} stays as it is meanwhile"));
+            let remedy = if error.is_gone_back() {
+                "; restore the keys, or restart this pull to take them as they are"
+            } else {
+                ""
+            };
+            tell(&format!("mokv: warning: {error}; {dir} stays as it is meanwhile{remedy}"));
+        }
+    }
+}
+
+/// Returns the present revision and the keys at it, unless the cluster has gone back behind the `last` pull.
+async fn read(
+    args: &PullArgs,
+    client: &Client,
+    last: Option<Record>,
+) -> Result<(u64, Vec<KeyValue>), CliError> {
+    let mut mirror = client.mirror(Keys::prefix(&args.prefix.0));
+    if let Some(last) = last.filter(|last| last.prefix.0 == args.prefix.0) {
+        mirror = mirror.after(last.revision, last.keys);
+    }
+
+    let mut attempts = 1;
+    loop {
+        match mirror.list().await {
+            Err(error) if error.is_compacted() && attempts < MAX_ATTEMPTS => attempts += 1,
+            Err(error) if error.is_gone_back() => {
+                return Err(CliError::Failed(format!(
+                    "{error}; {} stays as it is; restore the keys, or take them as they are with {}",
+                    shown(&args.dir),
+                    args.with_flag("force")
+                )));
+            }
+            listed => return Ok(listed?),
         }
     }
 }

@@ -6,6 +6,7 @@
 //!       7/               the previous state, for programs that are still reading it
 //!       8/               the present state
 //!       8.done           the command has succeeded for it
+//!       last             the revision and the keys of the last pull
 //!       9/, link, old/   a switch in progress, or the remains of a kill
 //! ```
 //!
@@ -27,9 +28,11 @@ use nix::libc::SYS_fchownat;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
 use rustix::process::geteuid;
 
-use super::paths::{Files, about, check_path, folders, is_folder, shown};
+use super::paths::{Files, Prefix, check_path, folders, is_folder};
+use super::record::Record;
 use crate::cli::exit::{CliError, tell};
-use crate::cli::file::directory_of;
+use crate::cli::file::{about, directory_of};
+use crate::cli::quoting::shown;
 use crate::server::filter;
 
 /// The most files that are flushed one by one. Beyond that, one flush of the file system is faster,
@@ -40,6 +43,7 @@ const SET_GROUP_ID: u32 = 0o2000;
 const HOME_SUFFIX: &str = ".mokv";
 const NEXT_LINK: &str = "link";
 const OLD_STATE: &str = "old";
+const RECORD: &str = "last";
 
 pub(super) struct Target {
     link: PathBuf,
@@ -117,6 +121,23 @@ impl Target {
         let present = present_state(&self.link, &self.home)?;
         let mark = self.mark(present);
         Ok((self.state(present).exists() && !mark.exists()).then_some(mark))
+    }
+
+    /// Returns what the last pull has read, unless its files are gone.
+    pub(super) fn record(&self) -> Option<Record> {
+        let has_files = self.link.is_symlink() && self.link.exists();
+        has_files.then(|| Record::read(&self.home.join(RECORD)))?
+    }
+
+    /// Notes the origin of the present state. A failure only gets a warning, since the files are right.
+    pub(super) fn set_record(&self, revision: u64, prefix: &Prefix, files: &Files) {
+        let path = self.home.join(RECORD);
+        if let Err(error) = Record::write(&path, revision, prefix, files) {
+            let problem = about(&path, error);
+            tell(&format!(
+                "mokv: warning: {problem}; the next pull may not notice an emptied cluster"
+            ));
+        }
     }
 
     fn state(&self, number: u64) -> PathBuf {
@@ -370,7 +391,7 @@ fn present_state(link: &Path, home: &Path) -> Result<u64, CliError> {
 }
 
 fn unusable(dir: &Path, problem: &str) -> CliError {
-    about(dir, format!("{problem}; pull into {} instead", shown(&dir.join("current"))))
+    about(dir, format!("{problem}; pull into {} instead", shown(dir.join("current"))))
 }
 
 /// Creates a file with exactly this mode, whatever the umask.

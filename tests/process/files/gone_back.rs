@@ -1,0 +1,199 @@
+//! Tests the followers of keys when their cluster goes back, and the slips that would replace all files.
+
+use mokv_client::{Cache, Error};
+use mokv_test_support::coordination::Running;
+
+use super::*;
+
+/// Replaces the only member by an empty one.
+async fn wipe(cluster: &mut Cluster) -> Client {
+    cluster.kill_all();
+    fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    cluster.client()
+}
+
+/// Replaces the only member by a restore of the file `backup`, at a higher revision.
+async fn restore(cluster: &mut Cluster, desk: &Desk, bump: u64) {
+    cluster.kill_all();
+    fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
+    let config = cluster.nodes[0].config.display();
+    let flags = format!("--config-file={config} --bump-revision={bump} --mark-compacted");
+    cli::within(desk.dir.path(), &format!("snapshot restore backup {flags}")).await.ok();
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+}
+
+async fn set_all(client: &Client, names: &str, value: &'static str) {
+    for name in names.split(' ') {
+        client.set(format!("app/{name}"), value).await.unwrap();
+    }
+}
+
+async fn until_cached(cache: &Cache, keys: usize, has_gone_back: bool) {
+    poll::until("the cache has its state", 2 * READY_LIMIT, async || {
+        let state = (cache.pairs().len(), cache.error().map(|error| error.is_gone_back()));
+        ensure(state == (keys, has_gone_back.then_some(true)), state)
+    })
+    .await;
+}
+
+/// Returns the command at the end of an error.
+fn advice(ran: &Ran) -> &str {
+    ran.stderr.rsplit('`').nth(1).unwrap()
+}
+
+#[tokio::test]
+async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
+    let mut cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_all(&client, "a b c d", "old").await;
+    let cache = client.cache("app/").await.unwrap();
+    let _pull = desk.spawn("pull app out --watch");
+    let mut watch = desk.command("watch app/ --prefix --initial");
+    let _watch = Process::spawn(watch.as_std_mut(), &desk.path("watched")).unwrap();
+    desk.until_has("out/d", "old").await;
+    desk.until_has("watched", "app/d").await;
+
+    let client = wipe(&mut cluster).await;
+    set_all(&client, "a", "early").await;
+    until_cached(&cache, 4, true).await;
+    for log in ["log", "watched"] {
+        desk.until_has(log, "the cluster has gone back").await;
+    }
+
+    // Neither a higher revision nor the loss of the history ends that.
+    set_all(&client, "x x x x x x", "").await;
+    client.delete("app/x").await.unwrap();
+    let revision = revision(&client).await;
+    client.compact(revision).await.unwrap();
+    poll::until("the cache has listed again", READY_LIMIT, async || {
+        let error = cache.error().as_ref().map(Error::to_string).unwrap_or_default();
+        ensure(error.contains(&format!("at revision {revision}, and lacks 3 of the 4")), error)
+    })
+    .await;
+    assert_eq!([desk.list("out"), desk.read("out/a")], ["a b c d", "old"]);
+    assert!(!desk.read("watched").contains("DELETE"));
+    assert_eq!(client.cache("app/").await.unwrap().pairs().len(), 1);
+
+    set_all(&client, "b", "new").await;
+    until_cached(&cache, 2, false).await;
+    desk.until_has("out/b", "new").await;
+    desk.until_has("watched", "DELETE\tapp/d").await;
+    assert_eq!(desk.list("out"), "a b");
+    assert_eq!(desk.read("watched").matches("gone back").count(), 1);
+}
+
+#[tokio::test]
+async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
+    let mut cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_all(&client, "a", "old").await;
+    desk.run("snapshot save backup").await.ok();
+    set_all(&client, "b c d", "old").await;
+    desk.run("pull app out").await.ok();
+    let mut watch = Running::start(&cluster, 0, "watch app/ --prefix --initial", "");
+    for _ in 0..4 {
+        watch.line().await;
+    }
+
+    // The watch misses the deletes, because they are compacted.
+    watch.signal(Signal::STOP);
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    let client = cluster.client();
+    for key in ["app/b", "app/c", "app/d"] {
+        client.delete(key).await.unwrap();
+    }
+    desk.run("pull app out").await.ok();
+    assert_eq!(desk.list("out"), "a");
+    client.compact(client.set("other", "").await.unwrap()).await.unwrap();
+    watch.signal(Signal::CONT);
+    assert!(watch.line().await.contains("DELETE\tapp/b"));
+
+    set_all(&client, "b c d", "old").await;
+    desk.run("pull app out").await.ok();
+    let cache = client.cache("app/").await.unwrap();
+    restore(&mut cluster, &desk, 1000).await;
+    until_cached(&cache, 1, false).await;
+    desk.run("pull app out").await.ok();
+    assert_eq!(desk.list("out"), "a");
+
+    // A restore also ends the wait, even if it lacks most keys.
+    let client = cluster.client();
+    set_all(&client, "b c d", "old").await;
+    set_leased(&client, "instances/1").await;
+    let instances = client.cache("instances/").await.unwrap();
+    until_cached(&cache, 4, false).await;
+    wipe(&mut cluster).await;
+    until_cached(&instances, 0, false).await;
+    until_cached(&cache, 4, true).await;
+    restore(&mut cluster, &desk, 2000).await;
+    until_cached(&cache, 1, false).await;
+}
+
+#[tokio::test]
+async fn a_single_pull_keeps_its_files_until_it_is_forced() {
+    let mut cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    set_all(&cluster.client(), "a b c", "old").await;
+    for dir in ["out", "watched"] {
+        desk.run(&format!("pull app {dir} --mode 640")).await.ok();
+    }
+
+    // The second round overtakes the revision of the files.
+    let client = wipe(&mut cluster).await;
+    let mut refused = None;
+    for names in ["a", "a a a a"] {
+        set_all(&client, names, "new").await;
+        let ran = refused.insert(desk.run("pull app out --mode 640 -- /bin/cp out/a loaded").await);
+        ran.says(FAILED, "lacks 2 of the 3 keys that it had at revision 4");
+        assert_eq!(
+            [desk.list("out"), desk.read("out/a"), desk.read("loaded")],
+            ["a b c", "old", ""]
+        );
+    }
+
+    let refused = refused.unwrap();
+    assert!(!refused.stderr.contains("loaded"), "{refused:?}");
+    desk.run_shell(&format!("{} -- cp out/a loaded", advice(&refused))).await.ok();
+    assert_eq!([desk.list("out"), desk.read("loaded")], ["a", "new"]);
+    desk.run("pull app out --mode 640").await.says(0, "up to date");
+
+    let _restarted = desk.spawn("pull app watched --watch");
+    desk.until_has("watched/a", "new").await;
+}
+
+#[tokio::test]
+async fn a_pull_takes_another_prefix_but_not_the_parent_of_its_last_one() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_all(&client, "v1/a", "1").await;
+    desk.run("pull app/v1 out").await.ok();
+    set_all(&client, "v2/b", "2").await;
+    desk.run("pull app/v2 out").await.ok();
+
+    desk.run("pull app/ out --watch").await.says(2, "is a parent of that");
+    let refused = desk.run("pull app/ out").await;
+    assert_eq!((refused.code, desk.list("out").as_str()), (Some(2), "b"));
+    desk.run_shell(advice(&refused)).await.ok();
+    assert_eq!(desk.list("out"), "v1 v2");
+}
+
+#[tokio::test]
+async fn lost_output_fails_a_pull_and_a_watch_with_a_command() {
+    let cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    set_all(&cluster.client(), "a", "1").await;
+
+    let pull = desk.run_shell("mokv pull app out -o json -- cp out/a loaded >/dev/full").await;
+    pull.says(FAILED, "stdout");
+    assert_eq!(desk.read("loaded"), "1");
+
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut watch = desk.command("watch app/a --initial -o json -- /bin/true");
+    assert_eq!(watch.stdout(writer).status().await.unwrap().code(), Some(FAILED));
+}
