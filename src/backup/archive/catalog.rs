@@ -298,6 +298,12 @@ impl Catalog {
         (first.unwrap_or(1), lost.chain(self.tip.map(|it| it.extent.last())).max().unwrap_or(0))
     }
 
+    /// Returns the last revision that can be restored.
+    #[must_use]
+    pub fn end(&self) -> Option<Mark> {
+        self.spans.last().map(|span| span.last)
+    }
+
     /// Returns the newest base, if an unbroken log leads from it to the tip.
     pub(super) fn current_base(&self) -> Option<Base> {
         let is_current = self.spans.last()?.run? + 1 == self.runs.len() && self.blocked.is_none();

@@ -88,6 +88,18 @@ impl Reader {
         self.catalogs.iter().rfind(|it| chosen.outlasts(it))
     }
 
+    /// Returns the last written of the earlier timelines that end at a higher revision than `chosen`.
+    ///
+    /// The source has then gone back, as after the loss of all its disks, and `chosen` may have none of its
+    /// data. All earlier timelines count, since a cluster can come back empty twice.
+    #[must_use]
+    pub fn higher(&self, chosen: &Catalog) -> Option<&Catalog> {
+        let revision = chosen.end()?.revision;
+        let earlier = self.catalogs.iter().filter(|it| it.timeline.number < chosen.timeline.number);
+        let higher = earlier.filter(|it| it.end().is_some_and(|end| end.revision > revision));
+        higher.max_by_key(|it| it.spans.last().map(|span| span.current_ms))
+    }
+
     /// Returns a timeline, the time of its newest restorable moment, and the age of that unless it lies in
     /// the future. Among timelines that overlap, the oldest counts: a drill must not hide a dead archiver.
     #[must_use]

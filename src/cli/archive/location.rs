@@ -1,10 +1,11 @@
-//! Refuses a new directory whose name is a mistyped URL or an unexpanded variable.
-//!
-//! An archive there would look healthy, and be lost with the archiver's machine.
+//! Names an archive in commands, and refuses a new directory whose name is a mistyped URL or an unexpanded
+//! variable. An archive there would look healthy, and be lost with the archiver's machine.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::backup::archive::MARKER;
 use crate::cli::exit::CliError;
+use crate::cli::quoting::Advice;
 
 /// The forms of a location, for messages.
 pub(super) const FORMS: &str = "s3://BUCKET/PATH, az://CONTAINER/PATH or a directory";
@@ -12,6 +13,16 @@ pub(super) const FORMS: &str = "s3://BUCKET/PATH, az://CONTAINER/PATH or a direc
 const SCHEMES: [&str; 13] = [
     "s3", "s3a", "s3n", "gs", "gcs", "az", "azure", "abfs", "abfss", "arn", "http", "https", "file",
 ];
+
+/// A URL without credentials, or an absolute path. It names the same archive in any working directory.
+pub(crate) struct Location(pub(super) PathBuf);
+
+impl Location {
+    /// Begins a command for this archive, such as `archive status`.
+    pub(crate) fn advice(&self, verb: &'static str) -> Advice {
+        Advice::local(verb).operand(&self.0)
+    }
+}
 
 /// Checks the path of an archive before it is created. An existing directory may have any name.
 pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
@@ -21,6 +32,9 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
         "has an unexpanded variable, a placeholder or quotes"
     } else if !missing.is_empty() && is_like_url(path.to_string_lossy().to_lowercase().trim()) {
         "looks like a mistyped URL"
+    } else if path == Path::new("/") && !path.join(MARKER).exists() {
+        let problem = "the location is the root directory; set the variable before the slash";
+        return Err(CliError::Usage(problem.to_owned()));
     } else {
         return Ok(());
     };
@@ -28,6 +42,15 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     Err(CliError::Usage(format!(
         "the location {mistake}; write {FORMS}, or create the directory first if this is its name"
     )))
+}
+
+/// Returns whether a path begins with `USER:PASSWORD@`, and not with an existing directory. A secret key may
+/// have slashes.
+pub(super) fn has_password(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let first = text.split('/').next().unwrap_or_default();
+    let has_both = first.split_once(':').is_some_and(|(user, _)| text[user.len()..].contains('@'));
+    has_both && !Path::new(first).exists()
 }
 
 pub(super) fn is_unexpanded(name: &str) -> bool {
@@ -74,6 +97,11 @@ mod tests {
         for location in plain.split(' ') {
             assert!(check_new(Path::new(location)).is_ok(), "{location}");
         }
+    }
+
+    #[test]
+    fn an_unset_variable_before_a_slash_makes_no_archive() {
+        assert!(check_new(Path::new("/")).is_err() && check_new(Path::new("//")).is_err());
     }
 
     #[test]

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 
+use super::location::Location;
 use crate::backup::archive::{
     Catalog, Doubt, Moment, Notice, Outlived, Point, Pruned, Reader, Reason, Refusal, TOLERANCE_MS,
 };
 use crate::cli::input::moment::show_time;
+use crate::cli::quoting::Advice;
 
 const UNCONFIRMED: &str = "after a seam that no base confirms; unless the source was restored or \
                            rebuilt there, add --cross-seams";
@@ -44,8 +46,26 @@ pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
     ))
 }
 
+/// Returns the reason why a restore of `chosen` needs `--timeline`, if its source has gone back.
+pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
+    let higher = reader.higher(chosen)?;
+    let (earlier, later) = (higher.timeline.number, chosen.timeline.number);
+    Some(format!(
+        "timeline {later} ends at revision {}, below revision {} of timeline {earlier}, so the cluster \
+         may have come back empty; a restore needs --timeline {earlier} for the data from before that, \
+         or --timeline {later}",
+        chosen.end()?.revision,
+        higher.end()?.revision
+    ))
+}
+
 /// Returns the lines that say which state a moment has selected.
-pub(super) fn point(at: Option<Moment>, point: &Point, timelines: usize) -> Vec<String> {
+pub(super) fn point(
+    archive: &Location,
+    at: Option<Moment>,
+    point: &Point,
+    timelines: usize,
+) -> Vec<String> {
     let Point { timeline, revision, time_ms, doubt, .. } = *point;
     let asked = match at {
         Some(Moment::Time(time_ms)) => format!("{} is ", show_time(time_ms)),
@@ -56,15 +76,16 @@ pub(super) fn point(at: Option<Moment>, point: &Point, timelines: usize) -> Vec<
     let mut lines =
         vec![format!("{asked}revision {revision}{of}, archived at {}", show_time(time_ms))];
     if timelines > 1 && at.is_none() {
-        lines.push(
-            "the source was replaced earlier; `mokv archive status` lists all timelines".into(),
-        );
+        let status = archive.advice("archive status");
+        lines.push(format!("the source was replaced earlier; `{status}` lists all timelines"));
     }
     let any_up_to = |last| {
+        let log = archive
+            .advice("archive log")
+            .number("timeline", timeline)
+            .number("since", revision + 1);
         format!(
-            "so the source had one of the revisions {revision} to {last} at that time; `mokv archive log \
-             --since {}` lists them",
-            revision + 1
+            "so the source had one of the revisions {revision} to {last} at that time; `{log}` lists them"
         )
     };
     let warning = doubt.map(|doubt| match doubt {
@@ -94,7 +115,12 @@ pub(super) fn point(at: Option<Moment>, point: &Point, timelines: usize) -> Vec<
 }
 
 /// Says why a moment cannot be restored, and names the nearest ones that can.
-pub(super) fn refusal(reader: &Reader, at: Option<Moment>, refusal: Refusal) -> String {
+pub(super) fn refusal(
+    archive: &Location,
+    reader: &Reader,
+    at: Option<Moment>,
+    refusal: Refusal,
+) -> String {
     let Refusal { timeline, reason, nearest } = refusal;
     let moment = match at {
         Some(Moment::Revision(revision)) => format!("revision {revision}"),
@@ -111,7 +137,8 @@ pub(super) fn refusal(reader: &Reader, at: Option<Moment>, refusal: Refusal) -> 
         Reason::Overlap(other) => {
             return format!(
                 "two clusters were archived at the same time, in the timelines {other} and {timeline}; \
-                 choose one with --timeline, after a look at `mokv archive status`"
+                 choose one with --timeline, after a look at `{}`",
+                archive.advice("archive status")
             );
         }
         Reason::Unreadable(cause) => format!("cannot read {moment}: {cause}"),
@@ -168,14 +195,12 @@ pub(crate) fn pruned(pruned: &Pruned, is_dry: bool) -> String {
 }
 
 /// Returns the command that deletes an ended timeline.
-pub(crate) fn removal(location: &str, timeline: u32) -> String {
-    let url = shlex::try_quote(location).unwrap_or(location.into());
-
-    format!("mokv archive prune {url} --timeline {timeline}")
+pub(crate) fn removal(archive: &Location, timeline: u32) -> Advice {
+    archive.advice("archive prune").number("timeline", timeline)
 }
 
 /// Returns the warning for a timeline that awaits the operator.
-pub(crate) fn outlived(location: &str, outlived: &Outlived) -> String {
+pub(crate) fn outlived(archive: &Location, outlived: &Outlived) -> String {
     let Outlived { timeline, retention_ms, ended_ms, bytes, has_base } = *outlived;
     let advice = match has_base {
         true => "it may be the only backup of its cluster; if it is not needed, delete it",
@@ -188,7 +213,7 @@ pub(crate) fn outlived(location: &str, outlived: &Outlived) -> String {
         HumanBytes(bytes),
         show_time(ended_ms),
         duration(retention_ms),
-        removal(location, timeline)
+        removal(archive, timeline)
     )
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mokv_client::mvccpb;
 
 use super::directory::Directory;
-use super::location::FORMS;
+use super::location::{FORMS, Location};
 use super::remote::{Provider, Remote};
 use super::spool::temporary_file;
 use super::{azure, messages, s3};
@@ -20,7 +20,8 @@ use crate::backup::archive::{
 use crate::backup::{Backup, Progress};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::{moment, values};
-use crate::cli::output::{escape, progress};
+use crate::cli::output::progress;
+use crate::cli::quoting::shown;
 use crate::server::memory_limit_bytes;
 
 static PROVIDERS: [Provider; 2] = [s3::S3, azure::AZURE];
@@ -29,6 +30,7 @@ static PROVIDERS: [Provider; 2] = [s3::S3, azure::AZURE];
 pub(crate) struct Archive {
     /// The location, for messages. It has no credentials.
     pub(crate) name: String,
+    pub(crate) location: Location,
     pub(crate) bucket: Arc<dyn Bucket>,
 }
 
@@ -75,9 +77,11 @@ impl Archive {
         let provider = |scheme: &str| PROVIDERS.iter().find(|provider| provider.scheme == scheme);
         let text = location.to_string_lossy();
         let root = match split_scheme(location) {
-            None if location.as_os_str().is_empty() => return Err(usage("the location is empty")),
             None if text.split_once(':').and_then(|(scheme, _)| provider(scheme)).is_some() => {
                 return Err(usage("the URL lacks a slash"));
+            }
+            None if super::location::has_password(location) => {
+                return Err(usage("the location has a user and a password, and no scheme"));
             }
             None => location.to_owned(),
             Some((scheme, path)) if scheme == "file" => PathBuf::from(path),
@@ -92,10 +96,11 @@ impl Archive {
                 } else if bucket.is_empty() || !bucket.chars().all(is_valid) {
                     return Err(usage(&format!("the name of the {} is invalid", provider.noun)));
                 }
-                let name = format!("{scheme}://{}", escape(rest.as_bytes()));
+                let location = Location(format!("{scheme}://{rest}").into());
+                let name = shown(&location.0);
                 let bucket = Remote::new(provider, bucket, prefix, creates);
                 let bucket = bucket.map_err(|why| CliError::Usage(format!("{name}: {why}")))?;
-                let archive = Archive { name, bucket: Arc::new(bucket) };
+                let archive = Archive { name, location, bucket: Arc::new(bucket) };
                 let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);
                 if is_mistake && !archive.has_marker()? {
                     return Err(usage("the path has an unexpanded variable or a placeholder"));
@@ -105,18 +110,22 @@ impl Archive {
             Some((scheme, _)) => {
                 let hint =
                     "a server's address belongs in AWS_ENDPOINT_URL or AZURE_STORAGE_ENDPOINT";
-                return Err(usage(&format!("{scheme}:// is not supported, and {hint}")));
+                return Err(usage(&format!("{}:// is not supported, and {hint}", shown(scheme))));
             }
         };
+        if root.as_os_str().is_empty() {
+            return Err(usage("the location is empty"));
+        }
         let root = values::expand_home(root).map_err(CliError::Usage)?;
         if creates {
             super::location::check_new(&root)?;
         }
-        let root = if creates { std::path::absolute(&root).unwrap_or(root) } else { root };
-        let name = escape(root.as_os_str().as_encoded_bytes()).into_owned();
+        let location = Location(std::path::absolute(&root).unwrap_or_else(|_| root.clone()));
+        let root = if creates { location.0.clone() } else { root };
+        let name = shown(&root);
         let directory = Directory::new(root);
         let prepared = if creates { directory.prepare() } else { Ok(()) };
-        let archive = Archive { name, bucket: Arc::new(directory) };
+        let archive = Archive { name, location, bucket: Arc::new(directory) };
         prepared.map_err(|error| archive.failed(error))?;
         Ok(archive)
     }
@@ -143,7 +152,8 @@ impl Archive {
         timelines.retain(|timeline| number.is_none_or(|number| number == timeline.number));
         match number.filter(|_| timelines.is_empty()) {
             Some(number) => Err(self.failed(format!(
-                "there is no timeline {number}; `mokv archive status` lists them"
+                "there is no timeline {number}; `{}` lists them",
+                self.location.advice("archive status")
             ))),
             None => Ok(timelines),
         }
@@ -161,7 +171,7 @@ impl Archive {
         Ok(Listing { archive: self, reader: reader.map_err(|error| self.failed(error))? })
     }
 
-    /// Returns the state at a moment, or the latest one.
+    /// Returns the state at a moment, or the latest one. Refuses a timeline that has gone back, unless it is named.
     pub(crate) fn backup(
         &self,
         at: Option<Moment>,
@@ -169,7 +179,14 @@ impl Archive {
         trusts_seams: bool,
     ) -> Result<Backup, CliError> {
         let listing = self.list(timeline, at.or(Some(Moment::END)))?.trusting_seams(trusts_seams);
-        listing.backup(&listing.locate(at)?)
+        let point = listing.find(at)?;
+        if let Some(problem) = messages::gone_back(&listing.reader, listing.catalog(&point)) {
+            let status = self.location.advice("archive status");
+            return Err(self.failed(format!("{problem}; `{status}` lists the timelines")));
+        }
+
+        listing.tell_point(at, &point);
+        listing.backup(&point)
     }
 }
 
@@ -207,13 +224,19 @@ impl Listing<'_> {
 
     /// Finds a moment, or the latest one, and prints it to stderr.
     pub(crate) fn locate(&self, at: Option<Moment>) -> Result<Point, CliError> {
-        let point = self.reader.locate(at).map_err(|why| self.refused(at, why))?;
-        let lines = messages::point(at, &point, self.reader.catalogs.len());
-        for line in lines.into_iter().chain(messages::outlasted(&self.reader, self.catalog(&point)))
+        self.find(at).inspect(|point| self.tell_point(at, point))
+    }
+
+    fn find(&self, at: Option<Moment>) -> Result<Point, CliError> {
+        self.reader.locate(at).map_err(|why| self.refused(at, why))
+    }
+
+    fn tell_point(&self, at: Option<Moment>, point: &Point) {
+        let lines = messages::point(&self.archive.location, at, point, self.reader.catalogs.len());
+        for line in lines.into_iter().chain(messages::outlasted(&self.reader, self.catalog(point)))
         {
             tell(&format!("mokv: {line}"));
         }
-        Ok(point)
     }
 
     pub(crate) fn catalog(&self, point: &Point) -> &Catalog {
@@ -227,7 +250,7 @@ impl Listing<'_> {
     }
 
     pub(crate) fn refused(&self, at: Option<Moment>, why: Refusal) -> CliError {
-        self.archive.failed(messages::refusal(&self.reader, at, why))
+        self.archive.failed(messages::refusal(&self.archive.location, &self.reader, at, why))
     }
 }
 

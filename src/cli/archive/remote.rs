@@ -22,7 +22,7 @@ use super::agent::{Agent, MAX_REQUESTS, ReadTimeout, STALL_TIMEOUT};
 use super::clock::mono_ms;
 use crate::backup::archive::{Bucket, Now, RemoteClock};
 use crate::cli::input::moment::now_ms;
-use crate::cli::output::escape;
+use crate::cli::quoting::shown;
 
 /// The size of the parts of a large object. S3 takes 10,000 of them, and Azure 50,000.
 const PART_BYTES: u64 = 16 << 20;
@@ -171,7 +171,7 @@ fn explain(provider: &Provider, error: &object_store::Error) -> io::Error {
     let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
     let Some((status, request)) = request.and_then(|it| Some((it.status()?, it))) else {
         let cause = causes().last().map(ToString::to_string).unwrap_or_default();
-        return io::Error::other(format!("the request failed: {}", escape(cause.as_bytes())));
+        return io::Error::other(format!("the request failed: {}", shown(&cause)));
     };
     (provider.refusal)(status, request.body().unwrap_or_default())
 }

@@ -30,6 +30,7 @@ use crate::cli::exit::{CliError, Exit, tell};
 use crate::cli::input::moment::show_time;
 use crate::cli::input::values;
 use crate::cli::process::signals::Signals;
+use crate::cli::quoting::quote;
 use crate::duration;
 
 /// The longest time between two polls of the archiver.
@@ -73,7 +74,7 @@ pub(crate) fn retention(text: &str) -> Result<u64, String> {
     // `1M` is read as a minute, which would delete the archive of someone who means a month.
     let time = duration::parse(text).filter(|it| *it >= MIN_RETENTION && !text.contains('M'));
     let time = time.and_then(|it| it.as_millis().try_into().ok());
-    time.ok_or_else(|| format!("{text:?} is not a retention time; write 36h, 7d or 3months"))
+    time.ok_or_else(|| format!("{} is not a retention time; write 36h, 7d or 3months", quote(text)))
 }
 
 /// Archives until a signal arrives.
@@ -92,6 +93,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), CliError> {
             signals,
             failing,
             stop,
+            has_reached_source: false,
             was_current,
             unpruned,
             oversized,
@@ -110,6 +112,7 @@ struct Driver<'a> {
     failing: BTreeMap<Task, Instant>,
     /// The monotonic time of a signal, and the deadline for the last writes.
     stop: Option<(u64, Instant)>,
+    has_reached_source: bool,
     was_current: bool,
     /// The timelines that were reported to have no retention.
     unpruned: BTreeSet<u32>,
@@ -202,7 +205,10 @@ impl Driver<'_> {
                 tell(&format!("mokv: {name} is current: timeline {number}, revision {stored}"));
             }
             if let Some((signal_ms, deadline)) = self.stop {
-                if progress.current_ms >= Some(signal_ms)
+                if !self.has_reached_source && self.failing.contains_key(&Task::Watch) {
+                    let why = "stopped without having reached the source; check --endpoints";
+                    return Err(self.archive.failed(why));
+                } else if progress.current_ms >= Some(signal_ms)
                     || progress.is_flushed && work.source.is_none()
                 {
                     tell(&format!("mokv: stopped at revision {stored}"));
@@ -257,6 +263,7 @@ impl Driver<'_> {
     fn take_news(&mut self, work: &mut Work, news: News) -> Result<(), CliError> {
         match news {
             News::Opened(member, source) => {
+                self.has_reached_source = true;
                 work.source = Some(member);
                 work.archiver.opened(self.now(), source);
             }
@@ -350,7 +357,7 @@ impl Driver<'_> {
 
         for outlived in found {
             if reported.iter().all(|earlier| earlier.timeline != outlived.timeline) {
-                tell(&format!("mokv: {}", messages::outlived(&self.archive.name, &outlived)));
+                tell(&format!("mokv: {}", messages::outlived(&self.archive.location, &outlived)));
             }
         }
     }

@@ -1,4 +1,7 @@
 //! Keeps and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and `prune`.
+//!
+//! A closed pipe is no failure, so a finding about the archive takes precedence over an error of the output.
+//! Otherwise `verify | head` would exit with 0 for a damaged archive.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -19,6 +22,7 @@ use crate::cli::archive::{Archive, ThisMachine, for_client, messages};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::moment::{self, rfc_3339, show_time};
 use crate::cli::output::{Format, Printer, escape};
+use crate::cli::quoting::quote;
 use crate::duration;
 
 /// The most deletes of one revision that get a line each.
@@ -43,7 +47,8 @@ Output, a line a change:
   plain  TIME, REVISION, PUT or DELETE, KEY and the start of VALUE, between tabs (the default);
          more than 10 deletes of one revision share a line
   json   {\"time\", \"late\", \"type\", \"key\", \"value\", \"encoding\", \"revision\", \"lease\"}
-A time is that of the arrival at the archiver. It is late, and marked with <, if none was watching.";
+A time is that of the arrival at the archiver. It is late, and marked with <, if none was watching.
+Exits with 1 if changes are missing, because of a gap or a lost object.";
 
 const PRUNE_HELP: &str = "\
 The retention counts back from the last time in the archive. An archiver prunes by itself, and may run \
@@ -88,7 +93,8 @@ pub(crate) struct StatusArgs {
 }
 
 fn age(text: &str) -> Result<Duration, String> {
-    duration::parse(text).ok_or_else(|| format!("{text:?} is not a time; write 90s, 5m or 1h"))
+    duration::parse(text)
+        .ok_or_else(|| format!("{} is not a time; write 90s, 5m or 1h", quote(text)))
 }
 
 /// The options of `mokv archive prune`.
@@ -149,7 +155,8 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
         Some(_) => find_outlived(&reader, &archive.list(None, Some(Moment::END))?.reader),
     };
 
-    print_status(&archive, &reader.catalogs, &outlived, args.output.unwrap_or(Format::Table))?;
+    let format = args.output.unwrap_or(Format::Table);
+    let printed = print_status(&archive, &reader.catalogs, &outlived, format);
     warn_of_outlived(&archive, outlived.values());
     if let Some(newest) = reader.choose(None)
         && let Some(other) = reader.overlapping(newest)
@@ -158,6 +165,10 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
         tell(&format!(
             "mokv: warning: the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
         ));
+    } else if let Some(problem) =
+        reader.choose(None).and_then(|it| messages::gone_back(&reader, it))
+    {
+        tell(&format!("mokv: warning: {problem}"));
     }
     if let Some(warning) = reader.choose(None).and_then(|it| messages::outlasted(&reader, it)) {
         tell(&format!("mokv: {warning}"));
@@ -165,7 +176,8 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
 
     for catalog in &reader.catalogs {
         let Some(loss) = catalog.losses.values().next() else { continue };
-        let loss = archive.failed(format!("{loss}; run `mokv archive verify`"));
+        let loss =
+            archive.failed(format!("{loss}; run `{}`", archive.location.advice("archive verify")));
 
         // An outlived timeline stays indefinitely, and must not fail the check of the present one.
         if args.max_age.is_none() && !outlived.contains_key(&catalog.timeline.number) {
@@ -174,7 +186,14 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
         tell(&format!("mokv: warning: {loss}"));
     }
 
-    let Some(max_age) = args.max_age else { return has_base(&archive, &reader) };
+    match args.max_age {
+        Some(max_age) => check_age(&archive, &reader, max_age)?,
+        None => has_base(&archive, &reader)?,
+    }
+    printed
+}
+
+fn check_age(archive: &Archive, reader: &Reader, max_age: Duration) -> Result<(), CliError> {
     let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE))?;
     let problem = match age_ms {
         Some(age_ms) if Duration::from_millis(age_ms) <= max_age => return Ok(()),
@@ -198,7 +217,7 @@ fn find_outlived(listed: &Reader, all: &Reader) -> BTreeMap<u32, Outlived> {
 
 fn warn_of_outlived<'a>(archive: &Archive, all: impl Iterator<Item = &'a Outlived>) {
     for outlived in all {
-        tell(&format!("mokv: {}", messages::outlived(&archive.name, outlived)));
+        tell(&format!("mokv: {}", messages::outlived(&archive.location, outlived)));
     }
 }
 
@@ -247,7 +266,7 @@ fn print_status(
             "retention_seconds": retention_ms(catalog).map(|ms| ms / 1000),
             "current": catalog.spans.last().map(|span| rfc_3339(span.current_ms)),
             "outlived": is_outlived,
-            "prune_command": is_outlived.then(|| messages::removal(&archive.name, number)),
+            "prune_command": is_outlived.then(|| messages::removal(&archive.location, number).to_string()),
         }));
     }
     let mut printer = Printer::stdout();
@@ -272,24 +291,32 @@ fn has_base(archive: &Archive, reader: &Reader) -> Result<(), CliError> {
 }
 
 fn prune(args: &PruneArgs) -> Result<(), CliError> {
-    let (archive, mut printer) = (Archive::open(&args.url)?, Printer::stdout());
+    let archive = Archive::open(&args.url)?;
     archive.timelines(args.timeline)?;
     let by = Pruner::Operator(args.timeline);
     let policy = Policy { by, retention_ms: args.retention, is_dry: args.dry_run };
     let all =
         crate::backup::archive::prune(&archive.bucket, policy).map_err(|it| archive.failed(it))?;
-    for pruned in &all {
-        let line = messages::pruned(pruned, args.dry_run);
-        match pruned.retention_ms {
-            Some(_) => printer.line(format_args!("{line}"))?,
-            None => tell(&format!("mokv: warning: {line}")),
-        }
+
+    let (done, skipped): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.retention_ms.is_some());
+    let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, args.dry_run)));
+    for pruned in &skipped {
+        tell(&format!("mokv: warning: {}", messages::pruned(pruned, args.dry_run)));
     }
-    printer.finish()?;
     warn_of_outlived(&archive, all.iter().filter_map(|pruned| pruned.outlived.as_ref()));
 
-    let damage = all.into_iter().find_map(|it| it.damage);
-    damage.map_or(Ok(()), |it| Err(archive.failed(format!("{it}; earlier objects were kept"))))
+    if let Some(damage) = all.iter().find_map(|it| it.damage.as_ref()) {
+        return Err(archive.failed(format!("{damage}; earlier objects were kept")));
+    } else if done.is_empty() && !skipped.is_empty() {
+        return Err(archive.failed("nothing was pruned; give --retention"));
+    }
+    printed
+}
+
+fn print_lines(mut lines: impl Iterator<Item = String>) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    lines.try_for_each(|line| printer.line(format_args!("{line}")))?;
+    printer.finish()
 }
 
 fn verify(archive: &Archive) -> Result<(), CliError> {
@@ -319,23 +346,52 @@ fn verify(archive: &Archive) -> Result<(), CliError> {
             }
         }
     }
-    let (Verified { bases, revisions, losses }, mut printer) = (verified, Printer::stdout());
-    losses.iter().try_for_each(|loss| printer.line(format_args!("{loss}")))?;
-    printer.line(format_args!("intact: {bases} bases, {revisions} revisions"))?;
-    printer.finish()?;
+
+    let Verified { bases, revisions, losses } = verified;
+    let intact = format!("intact: {bases} bases, {revisions} revisions");
+    let printed = print_lines(losses.iter().map(Error::to_string).chain([intact]));
     match losses.len() {
-        0 => has_base(archive, &listing.reader),
+        0 => has_base(archive, &listing.reader).and(printed),
         lost => Err(archive.failed(format!(
             "damaged or missing objects: {lost}; a restore that needs one names the nearest intact moment"
         ))),
     }
 }
 
-fn log(args: &LogArgs) -> Result<(), CliError> {
-    if args.output == Some(Format::Table) {
-        let why = "this command prints no table; use -o plain or -o json";
-        return Err(CliError::Usage(why.to_owned()));
+impl LogArgs {
+    /// Refuses the options that select no change, since an empty list would say that none was made.
+    fn check(&self) -> Result<(), CliError> {
+        let is_reversed = match (self.since, self.until) {
+            (Some(Moment::Revision(since)), Some(Moment::Revision(until)))
+            | (Some(Moment::Time(since)), Some(Moment::Time(until))) => since > until,
+            _ => false,
+        };
+        let why = if self.output == Some(Format::Table) {
+            "this command prints no table; use -o plain or -o json"
+        } else if self.key.as_deref() == Some("") && !self.prefix {
+            "the key is empty; name one, or leave it out for all keys"
+        } else if is_reversed {
+            "--since is after --until; swap them"
+        } else {
+            return Ok(());
+        };
+        Err(CliError::Usage(why.to_owned()))
     }
+
+    /// Returns true if `part` is a hole that may have wanted changes. Its time is that of its discovery.
+    fn misses(&self, part: &Part) -> bool {
+        let extent = part.segment.head.extent;
+        let is_before = matches!(self.since, Some(Moment::Time(since)) if extent.to_ms < since);
+        let is_after = self.until.is_some_and(|until| match until {
+            Moment::Revision(until) => part.first > until,
+            Moment::Time(until) => extent.current_ms >= until,
+        });
+        extent.is_hole() && extent.start.revision > 0 && !is_before && !is_after
+    }
+}
+
+fn log(args: &LogArgs) -> Result<(), CliError> {
+    args.check()?;
     let archive = Archive::open(&args.url)?;
     let reader = archive.list(args.timeline, args.since)?.reader;
     let catalog =
@@ -362,12 +418,17 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
     for read in catalog.log(first.max(oldest), last) {
         match read {
             Ok(part) => {
+                if args.misses(&part) {
+                    let (first, last) = (part.first, part.segment.head.extent.last());
+                    let hole = format!("revisions {first} to {last} are in a hole");
+                    tell(&format!("mokv: warning: {}", loss.insert(hole)));
+                }
                 if !print_part(&mut printer, args, part)? {
                     break;
                 }
             }
             Err((_, error)) if error.is_loss() => {
-                tell(&format!("mokv: warning: {}", loss.insert(error)));
+                tell(&format!("mokv: warning: {}", loss.insert(error.to_string())));
             }
             Err((_, error)) => return Err(archive.failed(error)),
         }
@@ -388,10 +449,7 @@ fn print_part(
             Moment::Time(other) => time_ms.cmp(&other),
         })
     };
-    let (extent, last) = (segment.head.extent, segment.head.extent.last());
-    if extent.is_hole() && extent.start.revision > 0 {
-        tell(&format!("mokv: warning: revisions {first} to {last} are in a hole"));
-    }
+    let last = segment.head.extent.last();
     let is_wanted = |event: &KeyValue| match &args.key {
         Some(key) if args.prefix => event.key.starts_with(key.as_bytes()),
         Some(key) => event.key == key.as_bytes(),

@@ -341,6 +341,7 @@ async fn a_wrong_location_or_option_is_named() {
         ("archive log URL --timeline 2", 1, "there is no timeline 2"),
         ("archive status s3://user:hush@bucket", 2, "belong in the AWS_* variables"),
         ("archive status az://shop/path?sig=hush", 2, "belong in the AZURE_* variables"),
+        ("archive status user:hush/hush@bucket", 2, "a user and a password"),
         ("archive status az://shop", 2, "set AZURE_STORAGE_ACCOUNT"),
         ("archive status az:/shop", 2, "lacks a slash"),
         ("archive status s3:/bucket", 2, "lacks a slash"),

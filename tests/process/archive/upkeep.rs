@@ -6,6 +6,7 @@ use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::scrape::http_get;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Archive, fixture, state, stop};
@@ -57,9 +58,9 @@ async fn the_age_of_an_archive_shows_without_a_cluster() {
     let (cluster, ports) = (Cluster::empty(), free_ports(2));
     let (archive, addr) = (fixture(&cluster, 1), format!("127.0.0.1:{}", ports[0]));
     archive.run("archive status URL --max-age 5m").await.says(1, "ago; check its archiver");
-    archive.run("archive prune URL").await.says(0, "stores no retention");
+    archive.run("archive prune URL").await.says(1, "stores no retention");
     let flags = format!("--retention= --metrics-addr {addr} --endpoints 127.0.0.1:{}", ports[1]);
-    let archiver = archive.start("a.log", &flags);
+    let mut archiver = archive.start("a.log", &format!("{flags} --timeout 1s"));
     let warns =
         async || ensure(archiver.output().contains("stores no retention"), archiver.output());
     poll::until("the archiver warns", READY_LIMIT, warns).await;
@@ -68,6 +69,11 @@ async fn the_age_of_an_archive_shows_without_a_cluster() {
         metrics.lines().find_map(|it| it.strip_prefix("mokv_archive_lag_seconds ")?.parse().ok());
     assert!(lag > Some(86_400.0), "{metrics}");
     assert!(metrics.contains("mokv_archive_timelines_without_retention 1"), "{metrics}");
+
+    let fails = async || ensure(archiver.output().contains("cannot watch"), archiver.output());
+    poll::until("the source is missed", READY_LIMIT, fails).await;
+    archiver.signal(Signal::TERM);
+    assert_eq!(poll::until_exit(&mut archiver, READY_LIMIT).await.code(), Some(1));
 }
 
 #[tokio::test]
@@ -167,4 +173,63 @@ async fn a_drill_takes_over_neither_the_restores_nor_the_retention() {
 
     archive.objects("base").iter().for_each(|base| fs::remove_file(base).expect("it exists"));
     archive.run("archive status URL --max-age 5m").await.says(1, "has no base");
+}
+
+#[tokio::test]
+async fn a_restore_asks_for_the_timeline_while_the_cluster_has_gone_back() {
+    let mut cluster = Cluster::start(1).await;
+    let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+    let _archiver = archive.start("a.log", &format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    for key in ["a", "b", "c"] {
+        archive.until_has(1, cluster.client().set(key, "v").await.expect("it serves")).await;
+    }
+    let before = humantime::format_rfc3339_millis(std::time::SystemTime::now());
+
+    // The second empty cluster does not end below the first.
+    for timeline in [2, 3] {
+        cluster.kill_all();
+        fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it exists");
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        archive.until_has(timeline, cluster.client().set("a", "v").await.expect("it serves")).await;
+
+        for line in ["restore URL --data-dir new", "convert URL new", "status URL --at 2"] {
+            archive.run(&format!("snapshot {line}")).await.says(1, "needs --timeline 1 for");
+        }
+        assert!(!cluster.directory().join("new").exists());
+    }
+    let status = format!("`mokv archive status {}`", archive.url);
+    archive.run("snapshot status archive").await.says(1, &status);
+    archive.run("archive status URL").await.says(0, "warning: timeline 3 ends at revision 2");
+    assert!(archive.run("snapshot status URL --timeline 3").await.ok().starts_with("revision 2,"));
+    archive.run(&format!("snapshot status URL --at {before}")).await.says(0, "of timeline 1");
+
+    archive.restore(&mut cluster, "--timeline 1 --bump-revision 100 --mark-compacted").await;
+    archive.until_has(4, 104).await;
+    archive.run("snapshot status URL").await.says(0, "of timeline 4");
+}
+
+#[tokio::test]
+async fn neither_a_hole_nor_a_closed_pipe_passes_for_success() {
+    let cluster = Cluster::empty();
+    let archive = fixture(&cluster, 2);
+    for (flags, code, text) in [
+        ("d", 1, "the list is incomplete: revisions 7 to 9 are in a hole"),
+        ("--until 6", 0, ""),
+        ("--since 10", 0, ""),
+        ("--since 2026-12-29T22:16:47.233Z", 0, ""),
+        ("--until 2026-12-29T22:16:19.584Z", 0, ""),
+        ("--since 5 --until 4", 2, "swap them"),
+        ("", 2, "the key is empty"),
+    ] {
+        archive.run(&format!("archive log URL {flags}")).await.says(code, text);
+    }
+
+    fs::write(&archive.objects("base")[0], "").expect("it is writable");
+    for line in ["archive verify URL", "archive status URL --max-age 1m"] {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let status = archive.command(line).stdout(writer).status().await;
+        assert_eq!(status.expect("mokv can be started").code(), Some(1), "{line}");
+    }
 }
