@@ -9,6 +9,7 @@ import subprocess
 import sys
 from typing import Any
 
+import emptied_etcd
 import pushed_settings
 from curl_keys import curl, put
 from manual import DOCS
@@ -218,6 +219,7 @@ def check_that_no_list_lacks_a_living_entry(app: Application) -> None:
 
 def main() -> None:
     pushed_settings.main()
+    emptied_etcd.main()
     with sandbox("recipes") as box:
         app = Application(box)
         # These make the list longer than a page.
