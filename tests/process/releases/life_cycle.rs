@@ -17,7 +17,7 @@ use strum::VariantArray;
 
 use super::reports::doctor;
 use super::{
-    PREVIOUS, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, executable, fixtures, has_way_back, run,
+    PREVIOUS, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, executable, fixtures, has_way_back, run,
 };
 
 const FILE: &str = "life-cycle.tar.gz";
@@ -93,6 +93,11 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
 
 #[tokio::test]
 async fn recorded_states_of_the_latest_release_keep_their_data() {
+    upgrade_recorded(V0_10).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_release_0_9_keep_their_data() {
     upgrade_recorded(V0_9).await;
 }
 

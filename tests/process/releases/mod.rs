@@ -34,13 +34,14 @@ const FIRST_IMPORT: &str = "576a86a";
 const PREVIOUS: &str = "b2ae629";
 
 /// The releases that have the formats of this build.
-const SAME_FORMATS: [&str; 6] = [V0_4, V0_5, V0_6, V0_7, V0_8, V0_9];
+const SAME_FORMATS: [&str; 7] = [V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10];
 const V0_4: &str = "c201b82";
 const V0_5: &str = "12db46f";
 const V0_6: &str = "33c8625a";
 const V0_7: &str = "7f0ce54f";
 const V0_8: &str = "90579c84";
 const V0_9: &str = "ef673f15";
+const V0_10: &str = "24fbe96c";
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
