@@ -2,7 +2,7 @@
 //!
 //! A server sends its own store, also while it is cut off. So the client first makes a linearizable
 //! read on the same connection: the member that answers has applied every acknowledged write. This
-//! needs nothing but etcd's API. If no member answers, the one with the newest data sends the backup.
+//! needs nothing but etcd's API. Only a caller that asks for a stale backup gets one without that read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,8 @@ use crate::tries::LONGEST_PAUSE;
 const STORE_FORMAT: u16 = 4;
 /// The head start of each member over the next one. The leader has the most work, and comes late.
 const HEAD_START: Duration = Duration::from_millis(50);
+const NO_QUORUM: &str =
+    "no member has reached a quorum, so a backup could lack acknowledged writes";
 
 /// A backup of the store, as the bytes of a file.
 #[derive(Debug)]
@@ -57,27 +59,34 @@ impl Backup {
 }
 
 impl Client {
-    /// Copies the store of a member that has every acknowledged write. If no member reaches a quorum in
-    /// time, copies the newest store: see [`Backup::is_current`].
+    /// Copies the store of a member that has every write which was acknowledged before the call.
     ///
     /// # Errors
-    /// When no member began to respond in time.
+    /// When no member reaches a quorum in time. [`Client::backup_stale`] needs none.
     pub async fn backup(&self) -> Result<Backup, Error> {
-        let options = self.pool.options();
-        // The rest of the time is for the two calls without a quorum.
-        let rest = options.try_timeout.saturating_mul(2).min(options.timeout / 2);
-        let quorum_limit = options.timeout - rest;
-        // This chooses the cluster and logs in. etcd lists no members here.
+        let deadline = Instant::now() + self.pool.options().timeout;
+        self.meet_cluster().await?;
+        Ok(Backup { messages: self.current_backup(deadline).await?, is_current: true })
+    }
+
+    /// Copies the store of a given endpoint as it is, which may lack acknowledged writes. Of several endpoints, the one
+    /// with the newest data sends the backup. Needs no quorum.
+    ///
+    /// # Errors
+    /// When no endpoint began to respond in time.
+    pub async fn backup_stale(&self) -> Result<Backup, Error> {
+        self.meet_cluster().await?;
+        Ok(Backup { messages: self.newest_backup().await?, is_current: false })
+    }
+
+    /// Chooses the cluster, logs in, and learns the members. etcd lists none here.
+    async fn meet_cluster(&self) -> Result<(), Error> {
         let meet = |this| async move { Ok(self.learn_members(this).await.ok()) };
-        self.call(Intent::Read, meet).await?;
-        Ok(match self.current_backup(Instant::now() + quorum_limit).await {
-            Some(messages) => Backup { messages, is_current: true },
-            None => Backup { messages: self.newest_backup().await?, is_current: false },
-        })
+        self.call(Intent::Read, meet).await.map(drop)
     }
 
     /// Asks all members at once, and returns the backup of the first that reaches a quorum.
-    async fn current_backup(&self, deadline: Instant) -> Option<Messages<SnapshotResponse>> {
+    async fn current_backup(&self, deadline: Instant) -> Result<Messages<SnapshotResponse>, Error> {
         let (turn, mut tasks) = (Arc::new(Mutex::new(())), JoinSet::new());
         for (position, addr) in (0..).zip(self.pool.addresses()) {
             let (client, turn) = (self.clone(), Arc::clone(&turn));
@@ -86,20 +95,24 @@ impl Client {
                 loop {
                     let open = |this| client.open_if_current(this, Arc::clone(&turn));
                     match client.try_at(&addr, deadline, open).await {
-                        Ok(opened) => return Some(opened),
                         Err(error) if error.is_transient() => sleep(LONGEST_PAUSE).await,
-                        Err(_) => return None,
+                        result => return result,
                     }
                 }
             });
         }
+
+        let mut error = Error::Unavailable { message: NO_QUORUM.to_owned() };
         while let Ok(Some(ended)) = timeout_at(deadline, tasks.join_next()).await {
-            if let Ok(Some((messages, _turn))) = ended {
-                tasks.shutdown().await;
-                return Some(messages);
+            match ended.expect("a try does not panic") {
+                Ok((messages, _turn)) => {
+                    tasks.shutdown().await;
+                    return Ok(messages);
+                }
+                Err(refusal) => error = refusal,
             }
         }
-        None
+        Err(error)
     }
 
     /// Begins a backup after a linearizable read. Only the holder of `turn` begins one.
@@ -122,7 +135,7 @@ impl Client {
         Ok((messages, turn))
     }
 
-    /// Returns the backup of the member that has applied the most. Needs no quorum.
+    /// Returns the backup of the given endpoint that has applied the most.
     async fn newest_backup(&self) -> Result<Messages<SnapshotResponse>, Error> {
         let deadline = || Instant::now() + self.pool.options().try_timeout;
         let ask = |addr: String| async move {
@@ -130,18 +143,20 @@ impl Client {
                 let request = this.request(StatusRequest {});
                 Ok(MaintenanceClient::new(this.channel).status(request).await?.into_inner())
             });
-            let status = status.await.ok()?;
-            Some((status.header?.revision, status.raft_applied_index, addr))
+            let status = status.await.ok();
+            (status.and_then(|it| Some((it.header?.revision, it.raft_applied_index))), addr)
         };
-        let answers = join_all(self.pool.addresses().into_iter().map(ask)).await;
-        let mut members = Vec::from_iter(answers.into_iter().flatten());
+        let mut members = join_all(self.pool.seeds().iter().cloned().map(ask)).await;
         members.sort_unstable();
-        for (.., addr) in members.iter().rev() {
-            if let Ok(opened) = self.try_at(addr, deadline(), |this| self.open_backup(this)).await {
-                return Ok(opened);
+
+        let mut first_error = None;
+        for (_, addr) in members.iter().rev() {
+            match self.try_at(addr, deadline(), |this| self.open_backup(this)).await {
+                Ok(opened) => return Ok(opened),
+                Err(error) => _ = first_error.get_or_insert(error),
             }
         }
-        self.call(Intent::Read, |this| self.open_backup(this)).await
+        Err(first_error.expect("a pool has a seed"))
     }
 
     pub(crate) async fn open_backup(

@@ -71,6 +71,11 @@ impl Pool {
         Ok(Pool { seeds, options: options.checked()?, tls: None, state: Mutex::default() })
     }
 
+    /// Returns the addresses that the client was given.
+    pub(crate) fn seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
     /// Returns the options of the client.
     pub(crate) fn options(&self) -> &Options {
         &self.options
