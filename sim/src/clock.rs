@@ -11,8 +11,8 @@ pub(super) struct Clock {
     skew_ms: i64,
 }
 
-/// The wall clock at the beginning of a run, in Unix milliseconds.
-const EPOCH_MS: i64 = 1_700_000_000_000;
+/// The wall clock at the beginning of a run, in Unix milliseconds. It is in 2027, so that it gives revisions.
+const EPOCH_MS: i64 = 1_800_000_000_000;
 /// Far above real drift (100 ppm, more on virtual machines): no guarantee may depend on it.
 const MAX_DRIFT_PPM: u64 = 250_000;
 /// The largest offset of a wall clock. Operators may set it to a wrong time.

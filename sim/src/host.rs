@@ -149,8 +149,10 @@ pub(super) enum Process {
 #[derive(Debug)]
 pub(super) struct Asking {
     pub(super) startup: Startup,
-    /// The number that a force in this start must add to the revision.
-    pub(super) bump: u64,
+    /// True if `mokv recover` has ordered this start.
+    pub(super) is_recovery: bool,
+    /// The highest revision that was used before this start.
+    pub(super) used: Revision,
     /// True if an earlier process has found damage.
     pub(super) has_damage: bool,
     /// True if it has sent requests.
@@ -327,18 +329,24 @@ impl Host {
         self.busy_until_us = 0;
     }
 
-    /// Starts a process.
-    pub(super) fn start(&mut self, plan: &Plan, damage: Option<String>) {
+    /// Starts a process, after the clusters have `used` this revision.
+    pub(super) fn start(
+        &mut self,
+        plan: &Plan,
+        damage: Option<String>,
+        used: Revision,
+        now_us: u64,
+    ) {
         assert!(self.is_down(), "one process at a time");
         self.life += 1;
         let has_damage = damage.is_some();
         let recovery = self.order.take();
-        let bump = recovery.map_or(0, |order| order.bump);
         let intent = Intent { damage, recovery, rejoin: self.rejoin.take(), ..self.intent(plan) };
-        let startup = Startup::new(intent, self.prng.next_u64());
+        let startup = Startup::new(intent, self.prng.next_u64(), self.clock.wall_ms(now_us));
         let asking = Asking {
             startup,
-            bump,
+            is_recovery: recovery.is_some(),
+            used,
             has_damage,
             has_asked: false,
             committed: 0,

@@ -64,9 +64,9 @@ impl Model {
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Raises the revision, and drops the history, as `mokv recover` must.
-    pub(super) fn bump(&mut self, revisions: u64) {
-        self.revision += revisions.cast_signed();
+    /// Raises the revision to `first`, and drops the history, as a restore or a force must.
+    pub(super) fn bump_to(&mut self, first: Revision) {
+        self.revision = first.0.cast_signed();
         self.compacted = self.revision;
     }
 

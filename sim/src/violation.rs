@@ -21,6 +21,8 @@ pub enum Property {
     LogFirst,
     /// The revision that a member shows never falls, also across restarts.
     Revisions,
+    /// No revision is used again after a restore, a recovery or a force.
+    FreshRevisions,
     /// At most one membership change is in progress (§6).
     OneChange,
     /// Any majority of a configuration overlaps with any majority of the next (§6).
@@ -102,6 +104,7 @@ impl Property {
             Property::Durability => "durable before acknowledged",
             Property::LogFirst => "log first",
             Property::Revisions => "monotonic revision",
+            Property::FreshRevisions => "no revision twice",
             Property::OneChange => "one change at a time",
             Property::QuorumOverlap => "quorums overlap",
             Property::VotersFloor => "no vote lost by silence",

@@ -223,7 +223,7 @@ impl World {
             network: Network::new(&plan),
             workload: Workload::new(&plan, BEGIN_US),
             sessions: Sessions::new(sessions, plan.users),
-            watch: Watch::new(plan.spares()),
+            watch: Watch::new(plan.spares(), plan.faults.contains(&Fault::Skew)),
             watch_of_copies: None,
             trace,
             tally: Tally::default(),

@@ -3,6 +3,7 @@
 use std::io;
 
 use crate::storage::SnapshotError;
+use crate::types::BumpError;
 
 /// The reason why a backup cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
@@ -14,8 +15,8 @@ pub enum Error {
     #[error("{0}")]
     Limit(String),
     /// The bump would leave too few revisions.
-    #[error("--bump-revision {0} is too large; give at most {1}")]
-    Bump(u64, u64),
+    #[error(transparent)]
+    Bump(#[from] BumpError),
     /// The history of a base begins after this revision.
     #[error("the base has compacted revision {0}; restore a later one")]
     Compacted(u64),
@@ -68,7 +69,7 @@ impl Error {
             self,
             Error::Io(_)
                 | Error::Limit(_)
-                | Error::Bump(..)
+                | Error::Bump(_)
                 | Error::Compacted(_)
                 | Error::Snapshot(SnapshotError::Version(_))
         )

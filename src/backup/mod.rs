@@ -28,7 +28,7 @@ pub mod undo;
 mod verified;
 mod writer;
 
-pub use crate::types::MAX_BUMPED_REVISION;
+pub use crate::types::{Bump, BumpError, MAX_BUMPED_REVISION};
 pub use error::Error;
 pub use etcd::{ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use limits::Oversized;

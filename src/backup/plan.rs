@@ -11,7 +11,7 @@ use super::error::Error;
 use super::source::Kind;
 use super::survey::Survey;
 use crate::store::TxnLimits;
-use crate::types::{Format, Lease, MAX_BUMPED_REVISION};
+use crate::types::{Bump, Format, Lease, Revision};
 
 /// The member or the file that a backup becomes.
 #[derive(Clone, Copy, Debug)]
@@ -20,8 +20,8 @@ pub struct Target {
     pub kind: Kind,
     /// The memory limit of a member of mökv.
     pub memory_bytes: usize,
-    /// If above 0, the revision is raised by this, and the history is dropped.
-    pub bump: u64,
+    /// The rise of the revision.
+    pub bump: Bump,
     /// Leaves out the keys that mökv cannot hold, instead of refusing the backup.
     pub skips_oversized: bool,
 }
@@ -30,7 +30,7 @@ impl Target {
     /// Returns a target with any amount of memory, such as a file.
     #[must_use]
     pub fn unlimited(kind: Kind) -> Target {
-        Target { kind, memory_bytes: usize::MAX, bump: 0, skips_oversized: false }
+        Target { kind, memory_bytes: usize::MAX, bump: Bump::NONE, skips_oversized: false }
     }
 
     /// Returns the memory that keys and history may take together.
@@ -60,13 +60,10 @@ pub struct Plan {
 /// Plans a restore, or refuses it.
 pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
     let Survey { compacted, revision, ref sizes, .. } = *survey;
-    let (bump, max_bump) = (target.bump, MAX_BUMPED_REVISION.saturating_sub(revision));
-    if bump > max_bump {
-        return Err(Error::Bump(bump, max_bump));
-    }
+    let Revision(last) = target.bump.apply(Revision(revision))?;
     let warnings = if target.kind == Kind::Mokv { check_limits(survey, target)? } else { vec![] };
     let first = match target.kind {
-        _ if bump > 0 => revision + bump,
+        _ if last > revision => last,
         Kind::Etcd => compacted,
         // Otherwise an earlier value of a skipped key would become its live one.
         Kind::Mokv => sizes.first_within(target.share_bytes()).max(sizes.oversized.last_revision()),
@@ -74,7 +71,7 @@ pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
     Ok(Plan {
         warnings,
         first: first.max(compacted),
-        last: revision + bump,
+        last,
         format: format(survey),
         keys: sizes.keys,
         // etcd removes compacted versions in the background.

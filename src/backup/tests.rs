@@ -79,10 +79,15 @@ fn for_etcd(backup: Backup) -> Cursor<Vec<u8>> {
     bytes_of(parts, Kind::Etcd)
 }
 
+/// Returns a bump whose clock gives revision 500.
+fn bump(least: u64) -> Bump {
+    Bump { least, unix_ms: 1_767_225_600_005 }
+}
+
 /// Describes the restored store: its keys and its readable revisions.
 fn outcome(backup: Backup, target: &Target) -> String {
     let (plan, parts) = match backup.restore(target, quiet) {
-        Err(Error::Limit(_) | Error::Bump(..)) => return "refused".to_owned(),
+        Err(Error::Limit(_) | Error::Bump(_)) => return "refused".to_owned(),
         restored => restored.expect("it is intact"),
     };
     let (store, warned) =
@@ -93,15 +98,15 @@ fn outcome(backup: Backup, target: &Target) -> String {
 #[test]
 fn files_bases_and_logs_follow_one_plan() {
     let items = history(&["a", "b", "a", "b", "a", "b"].map(|key| (key, 60_000)));
-    let bumped = |bump, memory_bytes| Target { bump, ..member(memory_bytes) };
+    let bumped = |least, memory_bytes| Target { bump: bump(least), ..member(memory_bytes) };
     for (target, from_mokv, from_etcd) in [
         (member(usize::MAX), "2 keys, 0-7", "2 keys, 0-7"),
         (member(550_000), "2 keys, 0-7", "2 keys, 0-7"),
         (member(370_000), "2 keys, 5-7", "2 keys, 5-7"),
         (member(160_000), "2 keys, 7-7", "2 keys, 7-7"),
         (member(130_000), "2 keys, 7-7, warned", "refused"),
-        (bumped(100, 160_000), "2 keys, 107-107", "2 keys, 107-107"),
-        (bumped(100, 130_000), "2 keys, 107-107, warned", "refused"),
+        (bumped(100, 160_000), "2 keys, 500-500", "2 keys, 500-500"),
+        (bumped(100, 130_000), "2 keys, 500-500, warned", "refused"),
         (bumped(MAX_BUMPED_REVISION, usize::MAX), "refused", "refused"),
     ] {
         for logged in FILE_BASE_LOG {
@@ -175,10 +180,10 @@ fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
             (store.revision().0, store.state_hash(), store.leases().len()),
             (3, expected, 2)
         );
-        let target = Target { bump: 1, ..Target::unlimited(kind) };
+        let target = Target { bump: bump(1), ..Target::unlimited(kind) };
         let mut bumped =
             bytes_of(source(kind, None, &items).restore(&target, quiet).unwrap().1, kind);
-        assert_eq!(inspect(&mut bumped).expect("it is intact").compacted, 6);
+        assert_eq!(inspect(&mut bumped).expect("it is intact").compacted, 500);
         assert!(matches!(at_3(open(bumped)), Err(Error::Compacted(3))));
     }
 }

@@ -129,10 +129,12 @@ impl Backup {
         })
     }
 
-    /// Returns the id that all members share which restore this backup with the same bump. It is never 0.
+    /// Returns the id that all members share which restore this backup with the same least bump. It is never 0.
+    ///
+    /// The clock is no part of it, because members that are restored one after another must form one cluster.
     #[must_use]
     pub fn origin(&self, target: &Target) -> u64 {
-        self.hash.wrapping_add(target.bump).max(1)
+        self.hash.wrapping_add(target.bump.least).max(1)
     }
 
     /// Returns the id that the frozen databases of one cluster share, if they have the same keys, leases, users

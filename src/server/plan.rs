@@ -7,12 +7,11 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::data_dir::{self, Announcer, Damage, Lock, NotStarted, StdFiles};
 use super::disk::StdDisk;
 use super::error::{ServeError, cannot_open};
-use super::host::machine::random_u64;
+use super::host::machine::{random_u64, unix_ms};
 use super::names::{Hosts, gossip_hint};
 use super::settings::Settings;
 use super::shared::{Phase, Shared};
@@ -91,6 +90,7 @@ pub(super) fn prepare(
     let startup = Startup::new(
         Intent { addr, damage: finding, rejoin: data_dir::inherited_rejoin(), ..intent },
         random_u64(),
+        unix_ms(),
     )
     .after(decision);
     let tunnel_from = settings.network.tunnels_gossip.then_some((name, addr));
@@ -140,9 +140,4 @@ pub(super) fn prepare(
         address,
         announcer,
     })
-}
-
-fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
 }

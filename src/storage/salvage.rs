@@ -55,6 +55,14 @@ pub enum Finding {
     /// Intact data follows the damage.
     #[error("left out: intact data behind the damage; --salvage=all includes it")]
     LeftOut,
+    /// So many leases of intact keys are lost, and are replaced by ones with this time to live in seconds.
+    #[error(
+        "missing: the time to live of {0} leases; their keys are saved, and expire after {1} s without a renewal"
+    )]
+    Leases(usize, u64),
+    /// An intact change of users or roles cannot be applied, for this reason.
+    #[error("missing: a change of users or roles in log entry {0}, which may need lost data: {1}")]
+    AuthChange(Index, String),
     /// The end of a log can be lost without a trace.
     #[error("the last log entry found is {0}; later ones, if there were any, are missing")]
     End(Index),

@@ -5,6 +5,7 @@
 //! [`SnapshotMeta`] that `raft` reads after a restart.
 
 mod auth;
+mod bump;
 mod certificate;
 mod claim;
 mod command;
@@ -21,6 +22,7 @@ mod succession;
 mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
+pub use bump::{Bump, BumpError};
 pub use certificate::CertificateWarnings;
 pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{

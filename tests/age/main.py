@@ -26,7 +26,6 @@ REPLICAS_PER_WAVE = 5
 REPLACEMENT_MONTH = 2
 # By then, caches and the list of members have reached their limits.
 BASELINE_MONTH = 4
-FIRST_REVISION = 2**32 - 1000
 MAX_EXTRA_MONTHS = 3
 
 MAX_GROWTH = Usage(memory_mib=1.1, disk_mib=1.1, descriptors=1, threads=1, series=1, members=1)
@@ -69,7 +68,7 @@ def found_cluster(network: Network, months: int) -> list[Machine]:
     load.populate(origin, months)
     backup = save(origin)
     origin.destroy()
-    return restore(network, "node", backup, f"--bump-revision={FIRST_REVISION}", "--mark-compacted")
+    return restore(network, "node", backup)
 
 
 def replace_last(voters: list[Machine]) -> None:

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use mokv_client::{Client, WatchError};
-use mokv_test_support::backup::{all, run, start_from};
+use mokv_test_support::backup::{all, revision_by_clock, run, start_from};
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
@@ -57,26 +57,29 @@ async fn a_backup_under_load_holds_one_revision_and_is_restored_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_backup_has_all_acknowledged_writes_or_a_warning() {
+async fn a_backup_has_all_acknowledged_writes_unless_a_stale_one_is_asked_for() {
     let mut cluster = Cluster::start(3).await;
     let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| node.rpc_addr.clone()));
     cut_off_last(&mut cluster).await;
     client_of(&cluster, 0).set("k", "v").await.expect("the majority serves");
     let (older, file) = (cluster.directory().join("0.mokv"), backup_of(&cluster));
-    let save = async |order: &[usize], file: &Path| {
+    let save = async |order: &[usize], file: &Path, flags: &str| {
         let endpoints = Vec::from_iter(order.iter().map(|at| addrs[*at].as_str())).join(",");
-        at(&endpoints, &format!("snapshot save {} --keep 1", file.display())).await
+        at(&endpoints, &format!("snapshot save {} --keep 1{flags}", file.display())).await
     };
     for order in [[2, 0, 1], [0, 2, 1], [0, 1, 2]] {
-        let saved = save(&order, &older).await;
+        let saved = save(&order, &older, "").await;
         assert!(saved.stderr.is_empty() && saved.stdout.starts_with("revision 2,"), "{saved:?}");
     }
     cluster.kill(1);
+    let good = fs::read(&older).expect("it was saved");
+    let refused = save(&[2, 0], &older, " --timeout 2s").await;
+    refused.says(4, "no member has reached a quorum");
+    refused.says(4, "`mokv snapshot save stale.mokv --stale --endpoints=");
+    assert!(fs::read(&older).expect("it is kept") == good, "old data has replaced the backup");
+
     for (order, newest, revision) in [(&[2, 1, 0][..], 0, 2), (&[0, 2], 0, 2), (&[1, 2], 2, 1)] {
-        // Through discovery, the client would find the first member.
-        (newest == 2).then(|| cluster.kill(0));
-        let saved = save(order, &file).await;
-        saved.says(0, "may lack acknowledged writes");
+        let saved = save(order, &file, " --stale").await;
         saved.says(0, &addrs[newest]);
         assert!(saved.stdout.starts_with(&format!("revision {revision},")), "{saved:?}");
         assert!(older.exists(), "a backup that may be old has replaced another");
@@ -131,23 +134,24 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
     let mut watch = watch.await.expect("the cluster serves");
     cluster.kill_all();
     for flags in [
-        "--bump-revision 1",
-        "--mark-compacted",
-        "--mark-compacted --bump-revision 18446744073709551615",
+        "--bump-revision 0 --mark-compacted",
+        "--bump-revision 140737488355327",
+        "--bump-revision 18446744073709551615",
     ] {
         let mut restore = command(&format!("snapshot restore 1.mokv --data-dir new {flags}"));
         cli::run(restore.current_dir(cluster.directory()), b"").await.says(2, "--bump-revision");
     }
-    start_from(&mut cluster, file, &["--bump-revision=1000", "--mark-compacted"]).await;
+    let earliest = revision_by_clock();
+    start_from(&mut cluster, file, &[]).await;
 
     // The client and its watch are those of the old cluster.
-    assert_eq!(all(&client, 1009).await, expected);
+    assert_eq!(all(&client, 0).await, expected);
     poll::until("the watch ends", READY_LIMIT, async || {
         let next = tokio::time::timeout(READY_LIMIT, watch.next()).await;
         ensure(matches!(next, Ok(Err(WatchError::Compacted { .. }))), next)
     })
     .await;
-    at(addr, "get again --revision 1008").await.says(1, "compacted");
+    at(addr, &format!("get again --revision {}", earliest - 1)).await.says(1, "compacted");
     at(addr, "watch again --revision 10").await.says(1, "were compacted");
     let files = fs::read_dir(&cluster.nodes[0].data_dir).expect("it was restored").flatten();
     let snapshot = files
@@ -156,10 +160,68 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
         .min();
     let status =
         run(&["snapshot", "status", &snapshot.expect("it has one").to_string_lossy()]).await;
-    assert!(status.starts_with("revision 1009, 4 versions"), "{status}");
+    let first = status.strip_prefix("revision ").and_then(|it| it.split_once(", 4 versions"));
+    let first: u64 = first.and_then(|(number, _)| number.parse().ok()).expect(&status);
+    assert!((earliest..=revision_by_clock()).contains(&first), "{status}");
     assert_eq!(client.time_to_live(lease, true).await.expect("it is kept").keys, ["leased"]);
     until_expired(&client, "short").await;
-    assert_eq!(client.set("k", "v").await, Ok(1011));
+    assert_eq!(client.set("k", "v").await, Ok(first + 2));
+}
+
+#[tokio::test]
+async fn repeated_restores_and_forces_use_no_revision_twice() {
+    let mut cluster = Cluster::start(1).await;
+    let (file, addr) =
+        (backup_of(&cluster).display().to_string(), cluster.nodes[0].rpc_addr.clone());
+    let mut revisions = vec![cluster.client().set("k", "saved").await.expect("it serves")];
+    run(&["snapshot", "save", &file, "--endpoints", &addr]).await;
+
+    for flags in [&[][..], &[], &["--bump-revision=1000000000", "--mark-compacted"]] {
+        revisions.push(cluster.client().set("k", "lost").await.expect("it serves"));
+        cluster.kill_all();
+        start_from(&mut cluster, &file, flags).await;
+    }
+    revisions.push(cluster.client().set("k", "kept").await.expect("it serves"));
+    assert!(revisions.is_sorted_by(|earlier, later| earlier < later), "{revisions:?}");
+
+    cluster.kill_all();
+    let config = &cluster.nodes[0].config;
+    fs::write(config, fs::read_to_string(config).unwrap() + "force-new-cluster: true\n").unwrap();
+    let earliest = revision_by_clock();
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    assert_eq!(at(&addr, "get k").await.ok(), "kept");
+    assert!(cluster.client().set("k", "forced").await.expect("it serves") > earliest);
+}
+
+#[tokio::test]
+async fn members_that_are_restored_in_turn_form_one_cluster() {
+    let mut cluster = Cluster::start(3).await;
+    let saved = cluster.client().set("k", "v").await.expect("the cluster serves");
+    let file = backup_of(&cluster).display().to_string();
+    run(&["snapshot", "save", &file, "--endpoints", &cluster.nodes[0].rpc_addr]).await;
+    cluster.kill_all();
+
+    for node in &cluster.nodes {
+        fs::remove_dir_all(&node.data_dir).expect("it was a member");
+        let config = node.config.display().to_string();
+        let seeds = Vec::from_iter(cluster.nodes.iter().map(|it| it.gossip_addr.as_str()));
+        let text = fs::read_to_string(&config).expect("it was written");
+        let own = text.split("bootstrap:").next().and_then(|it| it.split("start-join").next());
+        let own = own.expect("a text has a first part");
+        fs::write(&config, format!("{own}start-join-addrs: {seeds:?}\n")).expect("it is writable");
+        run(&["snapshot", "restore", &file, "--config-file", &config]).await;
+    }
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+
+    let written = client_of(&cluster, 0).set("new", "v").await.expect("the cluster serves");
+    for number in 0..3 {
+        let keys = all(&client_of(&cluster, number), 0).await;
+        let revisions = Vec::from_iter(keys.iter().map(|key| key.mod_revision.cast_unsigned()));
+        assert_eq!(revisions, [saved, written]);
+    }
 }
 
 #[tokio::test]

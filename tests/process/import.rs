@@ -10,7 +10,7 @@ use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, Ran, at, command};
 use mokv_test_support::cluster::Cluster;
-use mokv_test_support::fixtures::{fixture, start_from};
+use mokv_test_support::fixtures::{fixture, start_from, start_with};
 use mokv_test_support::skip;
 use serde_json::{Value, json};
 
@@ -159,14 +159,15 @@ async fn a_watch_gets_the_history_that_etcd_has_not_compacted() {
 
 #[tokio::test]
 async fn a_bump_raises_the_revision_and_keeps_the_keys() {
-    let cluster = start_from("deleted", " --bump-revision 1000 --mark-compacted").await;
+    let cluster = start_with("deleted", " --bump-revision 1000 --mark-compacted").await;
     let addr = &cluster.nodes[0].rpc_addr;
     let all = call(addr, &Value::Null, "kv/range", &json!({"key": "AA==", "range_end": "AA=="}));
     assert_eq!(all["kvs"], recorded("deleted")[0].3["kvs"]);
-    assert_eq!(all["header"]["revision"], "1005");
-    at(addr, "get kept --revision 1004").await.says(1, "compacted");
-    at(addr, "watch kept --revision 1005").await.says(1, "were compacted");
-    assert_eq!(cluster.client().set("k", "v").await, Ok(1006));
+    let first: u64 = all["header"]["revision"].as_str().unwrap().parse().unwrap();
+    assert!(first >= 1005, "{first}");
+    at(addr, &format!("get kept --revision {}", first - 1)).await.says(1, "compacted");
+    at(addr, &format!("watch kept --revision {first}")).await.says(1, "were compacted");
+    assert_eq!(cluster.client().set("k", "v").await, Ok(first + 1));
 }
 
 #[tokio::test]
@@ -235,7 +236,7 @@ async fn a_restore_keeps_other_files_and_replaces_only_an_unfinished_one() {
         mokv::types::Index(1),
     );
     fs::write(dir.path().join(unfinished.to_string()), vec![1; 1 << 20]).expect("it is writable");
-    let line = "restore member/snap/db --skip-hash-check --data-dir .";
+    let line = "restore member/snap/db --skip-hash-check --bump-revision=0 --data-dir .";
     snapshot(dir.path(), line).await.ok();
     snapshot(dir.path(), line).await.says(1, "has data");
     snapshot(dir.path(), "status member/snap/db --skip-hash-check").await.says(0, "is outdated");

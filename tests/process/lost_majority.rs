@@ -9,6 +9,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Stdio;
 
 use mokv::server::certificates::Authority;
+use mokv_test_support::backup::revision_by_clock;
 use mokv_test_support::cli::{self, FAILED, Ran};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::files;
@@ -47,15 +48,18 @@ async fn a_restarted_standby_with_tls_is_recovered_and_the_old_voter_rejoins() {
     recover(&cluster, standby, "--yes --lost=node-7")
         .await
         .says(FAILED, "exactly the silent members, node-0");
+    let earliest = revision_by_clock();
     let output = recover(&cluster, standby, "--yes --lost=node-0").await.ok();
     assert!(output.contains("its revision:     unknown\n"), "{output}");
-    assert!(output.contains("node-1 leads a new cluster, at revision 1000000002"), "{output}");
 
     recover(&cluster, 0, "--rejoin").await.ok();
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     let status = cluster.status(0).await.unwrap();
-    assert_eq!((status.keys, status.revision), (1, 1_000_000_002));
+    assert_eq!(status.keys, 1);
+    assert!((earliest..=revision_by_clock()).contains(&status.revision), "{status:?}");
+    let said = format!("node-1 leads a new cluster, at revision {}.", status.revision);
+    assert!(output.contains(&said), "{output}");
 }
 
 #[tokio::test]

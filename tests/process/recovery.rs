@@ -143,7 +143,9 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     site.until_voters("a").await;
     let forced = cluster_id(&site, 'a');
     assert!(
-        forced != former && site.get('a', "kept", 2) == "old" && site.get('a', "kept", 0) == "new"
+        forced != former
+            && site.get('a', "kept", 3) == COMPACTED
+            && site.get('a', "kept", 0) == "new"
     );
     site.ok('a', "cluster/member/add", &json!({ "peerURLs": [url('d')] }));
     site.start('d', "ad", "--initial-cluster-state existing");
@@ -263,7 +265,7 @@ async fn both_formats_have_history_leases_and_users_and_convert_into_each_other(
     for file in ["live.db", "live.mokv", "converted.db", "converted.mokv"] {
         let status = site.run(&format!("snapshot status {file}")).await.ok();
         assert_eq!(status.contains("from etcd"), file.ends_with(".db"), "{file}");
-        restore(&mut site, 'b', file, "").await;
+        restore(&mut site, 'b', file, "--bump-revision=0").await;
         site.start('b', "b", "");
         site.until_ready("b").await;
         assert!(state(&site, 'b') == expected, "{file}");
@@ -277,7 +279,7 @@ async fn a_restore_keeps_the_newest_history_that_fits() {
     site.save('a', "etcd.db");
     site.run("snapshot convert etcd.db own.mokv").await.ok();
     for file in ["etcd.db", "own.mokv"] {
-        restore(&mut site, 'b', file, "--max-memory-bytes 2Mi").await;
+        restore(&mut site, 'b', file, "--max-memory-bytes 2Mi --bump-revision=0").await;
         site.start('b', "b", "");
         site.until_ready("b").await;
         let kept =

@@ -3,10 +3,11 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::time::Duration;
 
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cluster::{Cluster, STOP_LIMIT};
-use mokv_test_support::poll;
+use mokv_test_support::{cli, poll};
 
 #[tokio::test]
 async fn the_intact_keys_of_a_damaged_last_copy_are_salvaged() {
@@ -55,6 +56,40 @@ async fn the_intact_keys_of_a_damaged_last_copy_are_salvaged() {
             assert_eq!(value, is_saved.then(|| key.into()), "{backup}");
         }
         cluster.kill(0);
+    }
+}
+
+#[tokio::test]
+async fn leased_keys_and_users_are_salvaged_whichever_earlier_block_is_damaged() {
+    let mut cluster = Cluster::start(1).await;
+    let (client, addr) = (cluster.client(), cluster.nodes[0].rpc_addr.clone());
+    let lease = client.grant(Duration::from_secs(3600)).await.expect("the server serves").id;
+    client.set_with_lease("leased-key", "v", lease).await.expect("the server serves");
+    cli::at(&addr, "user add alice --no-password").await.ok();
+    cluster.kill(0);
+
+    let wal = cluster.nodes[0].data_dir.join("wal-0000000000000001");
+    let bytes = fs::read(&wal).expect("the server made it");
+    let file = File::options().write(true).open(&wal).expect("the server made it");
+    let has =
+        |bytes: &[u8], text: &str| bytes.windows(text.len()).position(|it| it == text.as_bytes());
+    let end = has(&bytes, "leased-key").expect("the write is in the log");
+
+    // A block has a header of 32 bytes with its length at byte 24, and is padded to 8 bytes.
+    let next = |at: &usize| {
+        let len_bytes = u32::from_le_bytes(bytes[at + 24..][..4].try_into().unwrap());
+        Some(at + (32 + len_bytes as usize).next_multiple_of(8))
+    };
+    let blocks = Vec::from_iter(std::iter::successors(Some(4096), next).take_while(|at| *at < end));
+    assert!(blocks.len() > 2, "the upgrade and the grant come before the put: {blocks:?}");
+    for &at in &blocks[..blocks.len() - 1] {
+        file.write_all_at(&[!bytes[at + 36]], at as u64 + 36).expect("it is writable");
+        let report =
+            run(&cluster, &format!("snapshot save {at} --data-dir node-0 --salvage=all"), 0);
+        file.write_all_at(&bytes[at + 36..][..1], at as u64 + 36).expect("it is writable");
+
+        let backup = fs::read(cluster.directory().join(at.to_string())).expect("it was saved");
+        assert!(has(&backup, "leased-key").and(has(&backup, "alice")).is_some(), "{at}: {report}");
     }
 }
 

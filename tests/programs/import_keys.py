@@ -32,8 +32,8 @@ class Cost(NamedTuple):
 
 
 def restore(file: Path, options: list[str], costs: list[Cost] | None = None) -> None:
-    """Restores a file for the member with these options, and adds the cost to a list."""
-    command = [os.environ["MOKV"], "snapshot", "restore", str(file), *options]
+    """Restores a file with its history for the member with these options, and adds the cost to a list."""
+    command = [os.environ["MOKV"], "snapshot", "restore", str(file), "--bump-revision=0", *options]
     process = subprocess.Popen(command, cwd=file.parent, env={}, stdout=subprocess.DEVNULL)
     peak_kib = 0
     while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:

@@ -237,8 +237,8 @@ def main() -> None:
 
             elect_leaders(app)
             kill_each_member(app)
-            restore(app, "plain")
-            restore(app, "bumped", "--bump-revision=1000000000", "--mark-compacted")
+            restore(app, "plain", "--bump-revision=0")
+            restore(app, "bumped")
             app.change("last")
             app.await_readers("a last change")
             check_that_no_list_lacks_a_living_entry(app)

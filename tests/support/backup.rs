@@ -1,6 +1,7 @@
 //! Restores backups, and reads the keys to compare.
 
 use std::fs;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mokv_client::Client;
@@ -24,6 +25,12 @@ pub async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
     }
     cluster.wait_until_ready().await;
     cluster.wait_for_voters(&cluster.running()).await;
+}
+
+/// Returns the revision at which a restore or a force continues now: 100 times the milliseconds since 2026.
+pub fn revision_by_clock() -> u64 {
+    let start = UNIX_EPOCH + Duration::from_secs(1_767_225_600);
+    100 * start.elapsed().expect("the clock is set").as_millis() as u64
 }
 
 /// Returns all keys as they were at a revision, or are now if it is 0.

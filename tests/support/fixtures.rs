@@ -26,8 +26,13 @@ pub fn fixture(name: &str) -> Vec<u8> {
     bytes
 }
 
-/// Restores a fixture, and starts its member.
+/// Restores a fixture with its revision and history, and starts its member.
 pub async fn start_from(name: &str, flags: &str) -> Cluster {
+    start_with(name, &format!(" --bump-revision=0{flags}")).await
+}
+
+/// Restores a fixture with just these flags, and starts its member.
+pub async fn start_with(name: &str, flags: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     let dir = cluster.directory().to_owned();
     fs::write(dir.join("db"), fixture(&format!("{name}.db"))).expect("the directory is writable");

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Each cluster has its own [`Records`], and so has each restored copy. The model of one that begins with
-//! a snapshot comes from the entries of its source, never from that snapshot.
+//! a snapshot comes from the entries of its source, never from that snapshot. Only a bumped revision comes from there,
+//! and must not be below any that a cluster had used before.
 
 use super::answers::Answers;
 use super::floor::Floor;
@@ -18,7 +19,12 @@ use crate::model::Model;
 use crate::violation::Property;
 use mokv::storage::Identity;
 use mokv::store::Store;
-use mokv::types::{ClusterId, Entry, HardState, Index, NodeId, Predecessor, SnapshotMeta, Term};
+use mokv::types::{
+    ClusterId, Entry, HardState, Index, NodeId, Predecessor, Revision, SnapshotMeta, Term,
+};
+
+/// Only a bump reaches this revision.
+const BUMPED: i64 = 1_000_000_000;
 
 /// A data directory: the number of its machine, and how many directories that machine lost before.
 pub(crate) type Directory = (usize, u32);
@@ -42,6 +48,8 @@ pub(super) struct Genesis {
     /// The first state, unless that is empty.
     pub(super) source: Option<Point>,
     model: Model,
+    /// The least first revision, if that must be bumped.
+    min_bumped: Option<Revision>,
     /// The number of members that a restore is meant for, or 0.
     members: usize,
     is_unattended: bool,
@@ -57,11 +65,21 @@ impl Watch {
     }
 
     /// Notes that the operator restores this state for so many members. Returns the genesis.
-    pub(crate) fn expect_restore(&mut self, source: Point, members: usize) -> usize {
+    pub(crate) fn expect_restore(&mut self, source: Point, members: usize, bumps: bool) -> usize {
         self.ordered = self.begin(Some(source));
+        if bumps {
+            self.geneses[self.ordered].min_bumped = Some(self.highest_revision());
+        }
         self.geneses[self.ordered].members = members;
         self.geneses[self.ordered].is_unattended = self.is_unattended;
         self.ordered
+    }
+
+    /// Returns the highest revision that any cluster has used, as far as a bump must exceed it.
+    pub(crate) fn highest_revision(&self) -> Revision {
+        let used = (0..self.clusters.len()).map(|at| self.records(at).answers.model.revision());
+        let ordered = used.filter(|revision| !self.has_wrong_clocks || *revision < BUMPED);
+        Revision(ordered.max().unwrap_or(0).cast_unsigned())
     }
 
     /// Notes that the operator lets a restore begin with any number of members.
@@ -163,6 +181,7 @@ impl Watch {
         let compacted = store.compacted();
         if self.own.first_compacted.is_none() {
             self.own.first_compacted = Some(compacted);
+            self.check_bump(id, store.revision());
             self.own.answers.model.keep_from(compacted.0.cast_signed());
             let (own, first) = (&mut self.own, &snapshot.configuration);
             own.first_voters = first.voters.len();
@@ -170,11 +189,34 @@ impl Watch {
             let _ = own.floor.commits(snapshot.index, first, &self.may_go);
             let _ = (own.removed.commits(first), own.seats.commits(first, &mut Counts::default()));
         }
-        let model = &self.geneses[self.own.genesis].model;
-        if self.own.first_compacted != Some(compacted) || !model.is_in(store) {
+        if self.own.first_compacted != Some(compacted) || !self.first_model(&self.own).is_in(store)
+        {
             let detail = format!("{id} begins with another state than was restored or forced");
             self.report(Property::Restore, detail);
         }
+    }
+
+    /// Checks the first revision of the selected cluster, and lets its model continue there.
+    fn check_bump(&mut self, id: NodeId, first: Revision) {
+        let Genesis { model, min_bumped: Some(min), .. } = &self.geneses[self.own.genesis] else {
+            return;
+        };
+        let min = Revision(model.revision().cast_unsigned()).next().max(*min);
+        if first < min {
+            let detail =
+                format!("{id} continues at revision {first}, but {min} may have been used");
+            self.report(Property::FreshRevisions, detail);
+        }
+        self.own.bumped_to = Some(first);
+        self.own.answers.model.bump_to(first);
+    }
+
+    /// Returns the model of a cluster's first snapshot.
+    fn first_model(&self, records: &Records) -> Model {
+        let mut model = self.geneses[records.genesis].model.clone();
+        records.bumped_to.inspect(|first| model.bump_to(*first));
+        model.keep_from(records.first_compacted.unwrap_or_default().0.cast_signed());
+        model
     }
 
     /// Notes that server `id` founds a cluster with this first entry.
@@ -313,9 +355,8 @@ impl Watch {
         });
         known.inspect(|(id, point)| self.check_forced(*id, *point));
         let genesis = self.begin(known.map(|(_, point)| point).or(self.geneses[restore].source));
-        if let Some(bump @ 1..) = known.and_then(|(id, _)| self.bumps.get(&id).copied()) {
-            self.geneses[genesis].model.bump(bump);
-        }
+        let used = known.and_then(|(id, _)| self.used_before_force.get(&id).copied());
+        self.geneses[genesis].min_bumped = Some(used.unwrap_or_default());
         genesis
     }
 
@@ -338,12 +379,16 @@ impl Watch {
     pub(super) fn begin(&mut self, source: Option<Point>) -> usize {
         let model = source.map_or_else(Model::default, |Point { cluster, index, term }| {
             let records = self.records(cluster);
-            let mut model = self.geneses[records.genesis].model.clone();
-            model.keep_from(records.first_compacted.unwrap_or_default().0.cast_signed());
+            let mut model = self.first_model(records);
             model.replay(&records.log_matching.up_to(index, term));
             model
         });
-        self.geneses.push(Genesis { source, model, ..Genesis::default() });
+
+        // A source that no server has loaded passes its bump on.
+        let unloaded =
+            source.map(|it| self.records(it.cluster)).filter(|it| it.bumped_to.is_none());
+        let min_bumped = unloaded.and_then(|records| self.geneses[records.genesis].min_bumped);
+        self.geneses.push(Genesis { source, model, min_bumped, ..Genesis::default() });
         self.geneses.len() - 1
     }
 

@@ -79,8 +79,10 @@ pub(super) struct Watch {
     pub(super) is_unattended: bool,
     /// The clusters whose data the operator has started with `force-new-cluster`.
     pub(super) forced: BTreeSet<ClusterId>,
-    /// The number that the last force of each member adds to the revision.
-    pub(super) bumps: BTreeMap<NodeId, u64>,
+    /// The highest revision that was used when each member was first forced.
+    pub(super) used_before_force: BTreeMap<NodeId, Revision>,
+    /// The wall clocks may be wrong, so they do not order the revisions that they give.
+    has_wrong_clocks: bool,
     /// The number of snapshots that servers have installed.
     pub(super) installed: u64,
     /// Dead voters may be removed while more than this many are left.
@@ -122,6 +124,8 @@ pub(crate) struct Records {
     id: Option<ClusterId>,
     /// The number of its genesis.
     genesis: usize,
+    /// The revision of its first snapshot, if that has a bump, once a server has loaded it.
+    bumped_to: Option<Revision>,
     /// The compacted revision of its first snapshot, once a server has loaded that.
     first_compacted: Option<Revision>,
     /// The number of voters in that snapshot.
@@ -152,8 +156,8 @@ impl Records {
 
 impl Watch {
     /// Creates a watch. Dead voters may be removed while more than `spares` are left.
-    pub(super) fn new(spares: Option<usize>) -> Watch {
-        let mut watch = Watch { spares, ..Watch::default() };
+    pub(super) fn new(spares: Option<usize>, has_wrong_clocks: bool) -> Watch {
+        let mut watch = Watch { spares, has_wrong_clocks, ..Watch::default() };
         watch.expect_founding();
         watch.own = std::mem::take(&mut watch.clusters[0]);
         watch

@@ -5,7 +5,6 @@ use super::recovery::SAVED;
 use crate::disk::Crash;
 use crate::invariants::Seen;
 use crate::plan::Founding;
-use crate::world::recovery::BUMP;
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Objection, RecoveryPlan};
 use mokv::storage::{BLOCK_BYTES, FileName};
@@ -48,7 +47,7 @@ impl Cluster {
         files
     }
 
-    fn recover_by_command(&mut self, at: usize) -> Revision {
+    pub(super) fn recover_by_command(&mut self, at: usize) -> Revision {
         let plan = self.plan(at).expect("nothing speaks against it");
         self.world.order_recovery(at, &plan);
         self.outcome(at).expect("it is forced")
@@ -58,7 +57,8 @@ impl Cluster {
 #[test]
 fn a_restarted_survivor_is_recovered_twice_beside_empty_replacements() {
     let mut cluster = Cluster::after_loss(3, 3);
-    for round in 1..=2 {
+    let mut used = Revision(2);
+    for _ in 0..2 {
         (1..3).for_each(|at| cluster.stop(at));
         cluster.restart(0);
         for at in 1..3 {
@@ -67,7 +67,8 @@ fn a_restarted_survivor_is_recovered_twice_beside_empty_replacements() {
         }
 
         let revision = cluster.recover_by_command(0);
-        assert_eq!(revision, Revision(2 + round * BUMP));
+        assert!(revision > used, "{revision}");
+        used = revision;
         assert_eq!([0, 1, 2].map(|at| cluster.served(at)), [SAVED; 3]);
         assert_eq!(cluster.replica(0).store().compacted(), revision);
         assert!(!cluster.has_file(0, "forced"));
@@ -201,7 +202,9 @@ fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
             cluster.recover_by_command(0);
         }
         assert_eq!(cluster.served(0), SAVED, "{crash:?}");
-        assert_eq!(cluster.replica(0).store().revision(), Revision(2 + BUMP), "{crash:?}");
+        let store = cluster.replica(0).store();
+        assert!(store.revision() > Revision(1 << 32), "{crash:?}");
+        assert_eq!(store.compacted(), store.revision(), "{crash:?}");
         cluster.world.watch.counts[Seen::CrashInDirectory] > 0
     };
     assert!(crashes.take_while(strikes).count() > 50, "the force changes the directory");

@@ -23,6 +23,7 @@ mod pressure;
 mod reads;
 mod recovery;
 mod renewal;
+mod revisions;
 mod room;
 mod seeds;
 mod service;

@@ -151,7 +151,9 @@ fn a_member_that_heals_is_not_forced_and_its_salvage_has_the_data() {
     assert!(matches!(cluster.refused(at), Remedy::Salvage(dir) if dir.starts_with("damaged-")));
     cluster.recover();
     assert_eq!(cluster.world.watch.counts[Seen::Salvage], 1);
-    assert_eq!(cluster.world.watch.model().revision(), 5, "the key, and a write through each");
+    let model = cluster.world.watch.model();
+    assert_eq!(model.revision() - model.compacted(), 3, "a write through each");
+    assert_eq!(cluster.served(at), SAVED);
 }
 
 #[test]

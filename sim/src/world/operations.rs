@@ -10,7 +10,7 @@ use crate::invariants::{Point, Records, Seen};
 use mokv::backup::{self, Kind, Target};
 use mokv::replica::startup::{self, Home, Rebuilt};
 use mokv::storage::{FileName, Storage, read_intact_parts, salvage};
-use mokv::types::{Entry, Index, NodeId, Seat};
+use mokv::types::{Bump, Entry, Index, NodeId, Seat};
 
 /// A backup, and the state that it was taken from.
 #[derive(Clone, Debug)]
@@ -98,15 +98,19 @@ impl World {
         Some(Backup::new(state, source))
     }
 
-    /// Begins a restore. `etcdutl` will list the machines `listed`; `mokv snapshot restore` lists none.
+    /// Begins a restore. `etcdutl` will list the machines `listed`; `mokv snapshot restore` lists none, and bumps
+    /// the revision.
     pub(crate) fn order_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
-        let genesis = self.watch.expect_restore(backup.source, members);
+        let genesis = self.watch.expect_restore(backup.source, members, listed.is_empty());
         Restore { backup, target: Target::unlimited(Kind::Mokv), genesis, listed: listed.to_vec() }
     }
 
     /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
     pub(crate) fn restore(&mut self, at: usize, restore: &Restore) -> bool {
+        let unix_ms = self.hosts[at].clock.wall_ms(self.now_us);
+        let mut restore = restore.clone();
+        restore.target.bump = Bump { least: Bump::DEFAULT_LEAST, unix_ms };
         let (backup, seed) = (restore.saved(0, Vec::new()).open(), self.prng.next_u64());
         let intent = self.hosts[at].intent(&self.plan);
         self.hosts[at].restore = Some(restore.genesis);

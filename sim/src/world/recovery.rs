@@ -5,10 +5,7 @@ use crate::host::Process;
 use crate::violation::Property;
 use mokv::replica::startup::FormerMember;
 use mokv::replica::{Objection, RecoveryOrder, RecoveryPlan};
-use mokv::types::Index;
-
-/// The bump of the revision. It ends just below 2^32, so that the next writes pass that.
-pub(crate) const BUMP: u64 = (1 << 32) - 500;
+use mokv::types::{Bump, Index};
 
 impl World {
     /// Asks a server for its plan. Returns `None` while it asks its peers, or does not run.
@@ -36,7 +33,7 @@ impl World {
     /// Has a running server drain, and start again as the member of a new cluster.
     pub(crate) fn order_recovery(&mut self, at: usize, plan: &RecoveryPlan) {
         self.say(|| format!("n{}: mokv recover, by {plan:?}", at + 1));
-        self.hosts[at].order = Some(RecoveryOrder { log: plan.log, bump: BUMP });
+        self.hosts[at].order = Some(RecoveryOrder { log: plan.log, bump: Bump::DEFAULT_LEAST });
         self.hosts[at].outcome = None;
         self.stop(at);
     }

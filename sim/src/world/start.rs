@@ -43,7 +43,7 @@ impl World {
         if self.hosts[at].is_forced || self.hosts[at].order.is_some() {
             self.watch.forced.extend(self.hosts[at].holding().map(|it| it.cluster));
         }
-        self.hosts[at].start(&self.plan, damage);
+        self.hosts[at].start(&self.plan, damage, self.watch.highest_revision(), self.now_us);
         self.advance(at, self.hosts[at].life);
     }
 
@@ -78,7 +78,7 @@ impl World {
                 if let Some(reply) =
                     self.hosts[at].announcement.as_deref().and_then(StateReply::from_bytes)
                 {
-                    self.watch.bumps.insert(reply.from.id, asking.bump);
+                    self.watch.used_before_force.entry(reply.from.id).or_insert(asking.used);
                 }
                 self.hosts[at].process = Process::Asking(asking);
                 self.plan_event(Startup::INTERVAL_MS * 1_000, Event::Advance { host: at, life });
@@ -180,7 +180,7 @@ impl World {
                 let detail = format!("n{} is forced by a flag that was refused", at + 1);
                 self.report(Property::Verdict, detail);
             }
-            Note::Forced(_) if asking.bump > 0 => self.watch.counts.add(Seen::RecoverCommand),
+            Note::Forced(_) if asking.is_recovery => self.watch.counts.add(Seen::RecoverCommand),
             Note::Forced(_) => self.watch.counts.add(Seen::Force),
             Note::Adopted(_, false) => self.watch.counts.add(Seen::ReplacedCopy),
             _ => {}

@@ -5,12 +5,13 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use super::doctor::examined;
-use crate::backup::MAX_BUMPED_REVISION;
+use super::snapshot::BumpArgs;
 use crate::cli::config::{ConfigError, ServeArgs, given_data_dir};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::confirm_blocking;
 use crate::cli::output::{escape, print};
+use crate::cli::quoting::shown;
 use crate::server::Settings;
 use crate::server::recovery::{self, Outcome, RecoveryOrder, RecoveryPlan, Rejoined, Session};
 
@@ -37,12 +38,10 @@ pub(crate) struct RecoverArgs {
     /// The members that are lost for good; they must be exactly those that do not answer
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "rejoin")]
     lost: Vec<String>,
-    /// Add this to the revision, so that none repeats, and drop the history; 0 keeps both
-    #[arg(long, value_name = "N", default_value_t = 1_000_000_000, conflicts_with = "rejoin")]
-    #[arg(value_parser = clap::value_parser!(u64).range(..MAX_BUMPED_REVISION))]
-    bump_revision: u64,
+    #[command(flatten)]
+    bump: BumpArgs,
     /// Quarantine the data of a fenced or stopped member, so that it joins the recovered cluster
-    #[arg(long)]
+    #[arg(long, conflicts_with = "bump_revision")]
     rejoin: bool,
     /// The word `etcd`, and the flags of etcd
     #[arg(value_name = "ETCD", trailing_var_arg = true)]
@@ -85,7 +84,7 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     let plan = session
         .plan()
         .map_err(|error| CliError::Failed(format!("nothing was changed: {error}")))?;
-    print(describe(&plan, args.bump_revision).as_bytes())?;
+    print(describe(&plan, args.bump.least()).as_bytes())?;
     if !lost.is_empty() && lost != plan.silent {
         let silent = list(&plan.silent);
         return Err(CliError::Failed(format!(
@@ -101,7 +100,7 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     tell("mokv: restarting the member in a new cluster");
     tell("mokv: once it has restarted, ending this command no longer cancels the recovery");
     let outcome = session
-        .execute(RecoveryOrder { log: plan.log, bump: args.bump_revision })
+        .execute(RecoveryOrder { log: plan.log, bump: args.bump.least() })
         .map_err(failed)?;
     print(next_steps(&plan, outcome).as_bytes())
 }
@@ -120,8 +119,8 @@ fn describe(plan: &RecoveryPlan, bump: u64) -> String {
     let RecoveryPlan { name, log, revision, survivors, silent } = plan;
     let revision = revision.map_or("unknown".to_owned(), |revision| revision.to_string());
     let revisions = match bump {
-        0 => "New writes will reuse the revisions of lost ones.".to_owned(),
-        _ => format!("The revision will rise by {bump}, and watchers must list their keys again."),
+        0 => "New writes will reuse the revisions of lost ones.",
+        _ => "The revision will rise above the lost ones, and watchers must list their keys again.",
     };
     format!(
         "this member:      {name}, whose log ends in term {}, at index {}\n\
@@ -167,7 +166,7 @@ fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
     let mut text = match (quarantine, &seed) {
         (Some(quarantine), _) => format!(
             "The old data is quarantined in {}. It may have writes that the new cluster lacks.\n",
-            quarantine.display()
+            shown(&quarantine)
         ),
         (None, Some(seed)) => {
             return print(

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::CliError;
 use crate::cli::file::about;
 use crate::cli::input::values;
 use crate::cli::output::Printer;
@@ -13,8 +13,7 @@ const HELP: &str = "\
 A member is fenced once --force-new-cluster has replaced its cluster. If that was a mistake, stop the \
 forced cluster, then resume and start each fenced member. One that reaches the forced cluster is fenced again.
 
-If the forced cluster is lost instead, resume and start one fenced member, and run `mokv recover` there. Give it a \
-larger --bump-revision than the first recovery had, or it repeats the revisions of that cluster.
+If the forced cluster is lost instead, resume and start one fenced member, and run `mokv recover` there.
 
 Changes no keys, and also succeeds if the member is not fenced.";
 
@@ -29,13 +28,6 @@ pub(crate) struct ResumeArgs {
 
 pub(crate) fn run(ResumeArgs { data_dir: dir }: &ResumeArgs) -> Result<(), CliError> {
     let was_fenced = data_dir::resume(dir).map_err(|error| about(dir, error))?;
-    if was_fenced {
-        tell(
-            "mokv: if you run `mokv recover` on this member, give it a larger --bump-revision than the last \
-             recovery had, such as 2000000000, or revisions repeat",
-        );
-    }
-
     let outcome = match was_fenced {
         true => "the member can start again; stop the forced cluster first",
         false => "no forced cluster has stopped this member; nothing was changed",

@@ -9,7 +9,9 @@ use clap::Subcommand;
 use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
-use crate::backup::{self, Backup, Kind, Summary, Target, native};
+use crate::backup::{
+    self, Backup, Bump, BumpError, Kind, MAX_BUMPED_REVISION, Summary, Target, native,
+};
 use crate::cli::archive::{Archive, is_archive};
 use crate::cli::client::ClientArgs;
 use crate::cli::config::{self, ServeArgs};
@@ -17,8 +19,9 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about, directory_of};
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{Format, Printer, progress};
+use crate::cli::quoting::shown;
 use crate::server::backup::{self as files, Verifier};
-use crate::server::memory_limit_bytes;
+use crate::server::{memory_limit_bytes, unix_ms};
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
@@ -41,10 +44,9 @@ pub(crate) enum SnapshotCommand {
         input: Input,
         #[command(flatten)]
         at: At,
-        /// Add this to the revision, so that none repeats: more than the writes since the backup
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        bump_revision: u64,
-        /// Drop the history, so that watchers read the keys again; goes with --bump-revision
+        #[command(flatten)]
+        bump: BumpArgs,
+        /// Drop the history, as any bump does; accepted for scripts of etcdutl
         #[arg(long)]
         mark_compacted: bool,
         /// Omit etcd's oversized keys instead of failing
@@ -80,6 +82,20 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
+// The rise of the revision in a restore or a recovery.
+#[derive(Debug, clap::Args)]
+pub(crate) struct BumpArgs {
+    /// Raise the revision by at least this, and drop the history; 0 keeps both, so revisions repeat [default: by the clock]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..MAX_BUMPED_REVISION))]
+    bump_revision: Option<u64>,
+}
+
+impl BumpArgs {
+    pub(super) fn least(&self) -> u64 {
+        self.bump_revision.unwrap_or(Bump::DEFAULT_LEAST)
+    }
+}
+
 // A file to verify or restore.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Input {
@@ -111,9 +127,12 @@ pub(crate) enum To {
     Etcd,
 }
 
-// The origin of a backup, if it is not a running member.
+// The origin of a backup, if it is not a member that reaches a quorum.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
+    /// Save the member's own data, which may lack acknowledged writes; needs no quorum
+    #[arg(long, conflicts_with = "data_dir")]
+    stale: bool,
     /// Read this data directory of a stopped server, instead of asking a member
     #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::data_dir())]
     data_dir: Option<PathBuf>,
@@ -142,16 +161,16 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
         SnapshotCommand::Restore {
             input,
             at,
-            bump_revision,
+            bump,
             mark_compacted,
             skip_oversized_keys,
             serve,
         } => {
-            if mark_compacted != (bump_revision > 0) {
-                let why = "--bump-revision above 0 and --mark-compacted need each other; give both";
+            if mark_compacted && bump.least() == 0 {
+                let why = "--bump-revision=0 keeps the history that --mark-compacted drops; give one of them";
                 return Err(CliError::Usage(why.to_owned()));
             }
-            restore(&input, &at, bump_revision, skip_oversized_keys, &serve)
+            restore(&input, &at, bump.least(), skip_oversized_keys, &serve)
         }
         SnapshotCommand::Status { input, at, output } => {
             let (mut backup, _copy) = input.read(&at)?;
@@ -190,8 +209,7 @@ impl Input {
     fn read(&self, at: &At) -> Result<(Backup, Option<NamedTempFile>), CliError> {
         let has_moment = at.moment.is_some() || at.timeline.is_some();
         if !(is_archive(&self.file) || has_moment && self.file.is_dir()) {
-            let why =
-                format!("{} is no archive; --at and --timeline need one", self.file.display());
+            let why = format!("{} is no archive; --at and --timeline need one", shown(&self.file));
             return if has_moment { Err(CliError::Usage(why)) } else { self.verify() };
         }
         let archive = Archive::open(&self.file)?;
@@ -203,7 +221,7 @@ impl Input {
     /// Prints the warnings of the plan, or returns its refusal.
     fn check_plan(&self, backup: &mut Backup, target: &Target) -> Result<(), CliError> {
         let plan = backup.plan(target).map_err(|error| match error {
-            backup::Error::Bump(..) => CliError::Usage(error.to_string()),
+            backup::Error::Bump(BumpError::Least(..)) => CliError::Usage(error.to_string()),
             _ => about(&self.file, error),
         })?;
         plan.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
@@ -244,7 +262,7 @@ impl Input {
                 io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
                     "the gzipped file is incomplete or damaged".to_owned()
                 }
-                _ => format!("cannot unpack it in {} (TMPDIR)", dir.display()),
+                _ => format!("cannot unpack it in {} (TMPDIR)", shown(&dir)),
             };
             about(&self.file, format!("{what}: {error}"))
         })?;
@@ -259,16 +277,15 @@ fn is_gzip(stream: &mut impl BufRead) -> bool {
 /// Refuses another kind of file, such as a device, which would be replaced.
 fn check_target(path: &Path) -> Result<(), CliError> {
     let target = file::regular_target(path).map_err(|error| about(path, error))?;
-    let refusal =
-        || CliError::Usage(format!("{} is not a file; give another name", path.display()));
+    let refusal = || CliError::Usage(format!("{} is not a file; give another name", shown(path)));
     target.map(drop).ok_or_else(refusal)
 }
 
 /// The reason why another member may have later writes than a backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Caveat {
-    /// It is from a running member without a quorum.
-    NoQuorum,
+    /// It is from a running member that need not have a quorum.
+    Stale,
     /// It is from a stopped member, whose log ends with this entry.
     Stopped { term: u64, index: u64 },
 }
@@ -280,7 +297,7 @@ fn save(
     client: &ClientArgs,
 ) -> Result<(), CliError> {
     if source.salvage.is_some() && file.exists() {
-        let why = format!("{} exists, and may have more data; give a new name", file.display());
+        let why = format!("{} exists, and may have more data; give a new name", shown(file));
         return Err(CliError::Usage(why));
     }
     check_target(file)?;
@@ -304,7 +321,7 @@ fn save(
             "mokv: warning: --keep removes nothing: snapshots of etcd name no cluster, so the others \
              may be of another one; remove old ones yourself",
         ),
-        Some(_) if caveat == Some(Caveat::NoQuorum) => {
+        Some(_) if caveat == Some(Caveat::Stale) => {
             tell("mokv: --keep removes nothing: others may have more")
         }
         Some(keep) => remove_older(file, &summary.cluster, keep as usize)?,
@@ -332,7 +349,7 @@ fn copy_verified(
 ) -> Result<(Option<Caveat>, Summary), CliError> {
     let caveat = copy(source, client, &mut out, name)?;
     let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
-    warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", name.display())));
+    warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", shown(name))));
     Ok((caveat, summary))
 }
 
@@ -343,7 +360,10 @@ fn copy(
     out: &mut impl Write,
     name: &Path,
 ) -> Result<Option<Caveat>, CliError> {
-    let Some(dir) = &source.data_dir else { return download(client, out, name) };
+    let Some(dir) = &source.data_dir else {
+        download(client, source.stale, out, name)?;
+        return Ok(source.stale.then_some(Caveat::Stale));
+    };
     let copied = match source.salvage {
         None => files::copy_stopped(dir, out),
         Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
@@ -359,20 +379,26 @@ fn copy(
 
 fn download(
     client: &ClientArgs,
+    is_stale: bool,
     out: &mut impl Write,
     name: &Path,
-) -> Result<Option<Caveat>, CliError> {
-    let mut may_be_old = false;
+) -> Result<(), CliError> {
+    // Under another name, the old data replaces no better backup.
+    let advice = client.advice("snapshot save").operand("stale.mokv").flag("stale");
     client.run(async |client| {
-        let mut backup = client.backup().await?;
-        may_be_old = !backup.is_current();
-        if may_be_old {
-            tell(&format!(
-                "mokv: warning: no member has reached a quorum, so the backup may lack acknowledged \
-                 writes; saving the newest data, that of {}",
-                backup.source()
-            ));
+        let mut backup = if is_stale {
+            client.backup_stale().await?
+        } else {
+            client.backup().await.inspect_err(|error| {
+                if matches!(error, mokv_client::Error::Unavailable { .. }) {
+                    tell(&format!("mokv: to save the member's own data instead, run `{advice}`"));
+                }
+            })?
+        };
+        if is_stale {
+            tell(&format!("mokv: saving the data of {}", backup.source()));
         }
+
         let (progress, mut saved) = (progress(), 0);
         while let Some((bytes, left)) = backup.next().await? {
             out.write_all(&bytes).map_err(|error| about(name, error))?;
@@ -380,8 +406,7 @@ fn download(
             progress("saving", saved, saved + left);
         }
         Ok(())
-    })?;
-    Ok(may_be_old.then_some(Caveat::NoQuorum))
+    })
 }
 
 /// Removes the oldest backups of `cluster` beside a new one, which is always kept.
@@ -412,7 +437,7 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
 fn restore(
     input: &Input,
     at: &At,
-    bump: u64,
+    least_bump: u64,
     skips_oversized: bool,
     serve: &ServeArgs,
 ) -> Result<(), CliError> {
@@ -421,6 +446,7 @@ fn restore(
     // A damaged backup must leave the data directory empty.
     let (mut backup, _copy) = input.read(at)?;
     let memory_bytes = memory_limit_bytes(settings.max_memory_bytes);
+    let bump = Bump { least: least_bump, unix_ms: unix_ms() };
     let target = Target { kind: Kind::Mokv, memory_bytes, bump, skips_oversized };
     input.check_plan(&mut backup, &target)?;
     let etcd = backup.summary.etcd.clone();
@@ -446,7 +472,7 @@ fn restore(
     printer.line(format_args!(
         "restored in {} as {} ({}); start it with the same options, and others with empty data \
          directories once `mokv status` succeeds here. Give each server all members as seeds ({})",
-        settings.data_dir.display(),
+        shown(&settings.data_dir),
         settings.member.node_name,
         identity.node,
         settings.member.flag_names.seeds
@@ -469,7 +495,7 @@ fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Backup, CliEr
     let backup =
         files::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;
     for warning in &backup.warnings {
-        tell(&format!("mokv: warning: {}: {warning}", name.display()));
+        tell(&format!("mokv: warning: {}: {warning}", shown(name)));
     }
     Ok(backup)
 }

@@ -2,7 +2,7 @@
 //! Made Simple") over push-pulls.
 //!
 //! ```text
-//!   candidate: the least id with enough servers           each other server
+//!   candidate: the first in rank with enough servers      each other server
 //!   stores a promise for its new ballot
 //!   request(promised) ──────────────────────────────────> stores that promise, unless it has a later one
 //!             <────────────────────────────────────────── reply(promised, accepted)
@@ -34,6 +34,7 @@
 //! majority is dropped. If the disks of founders that have entered the cluster are lost, and the other members
 //! cannot be reached, nothing prevents a second cluster.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
@@ -116,7 +117,7 @@ pub(super) struct Founding {
     /// server does not answer while it restarts.
     restored: Option<String>,
     is_candidate: bool,
-    /// The time since when this server is the least candidate.
+    /// The time since when this server is the first candidate.
     leads_since_ms: Option<u64>,
     /// The number of ballots that this process has begun.
     ballots: u32,
@@ -349,19 +350,27 @@ impl Founding {
             return Step::Wait(reason);
         }
 
-        // Only the least candidate begins ballots, so that they rarely compete.
+        // Only the first candidate begins ballots, so that they rarely compete.
         self.is_candidate = true;
         let is_rival = |server: &&ServerInfo| {
             server.as_searching().is_some_and(|search| search.is_candidate)
                 && server.origin() == own.origin()
-                && server.id < own.id
+                && rank(server) < rank(&own)
         };
         if present.values().any(is_rival) {
             return Step::Wait(Waiting::Ballot);
         }
         self.leads_since_ms = Some(since_ms);
 
+        // A copy that was restored later may be about to become a candidate.
         let has_waited = now_ms >= since_ms + self.founder.wait_ms;
+        let may_be_later = |server: &&ServerInfo| {
+            server.is_hashing() && server.etcd_id().is_none() || rank(server).0 < rank(&own).0
+        };
+        if !has_waited && present.values().any(may_be_later) {
+            return Step::Wait(Waiting::Ballot);
+        }
+
         let next =
             if self.is_storing() { None } else { self.lead(&census, &present, has_waited, now_ms) };
         if let Some(Step::Store(next)) = &next {
@@ -463,7 +472,7 @@ impl Founding {
         !is_same
     }
 
-    /// Returns the next step of the least candidate, if one is due.
+    /// Returns the next step of the first candidate, if one is due.
     fn lead(
         &self,
         census: &Census<'_>,
@@ -544,6 +553,15 @@ impl Founding {
             state: own.copy_state(),
         }
     }
+}
+
+/// Returns the order of candidates: the copy that was restored last, and then the least id.
+///
+/// A later restore has a higher revision. A copy shows its revision in stale reads, so the cluster must not begin below
+/// it. An earlier copy may also be left from a restore whose cluster has used that revision.
+fn rank(server: &ServerInfo) -> (Reverse<u64>, NodeId) {
+    let restored = server.copy_state().filter(|_| server.etcd_id().is_none());
+    (Reverse(restored.map_or(0, |state| state.compacted)), server.id)
 }
 
 /// Returns whether `other` has any part in the ballots of `founder`.

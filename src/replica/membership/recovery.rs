@@ -52,7 +52,7 @@ pub struct RecoveryPlan {
 pub struct RecoveryOrder {
     /// The log that the operator has confirmed.
     pub log: MemberLog,
-    /// If above 0, the revision is raised by this, and the history is dropped.
+    /// The [least rise](crate::types::Bump::least) of the revision.
     pub bump: u64,
 }
 

@@ -13,32 +13,29 @@ use super::stage::{Source, Successor};
 use super::switch::unused_quarantine;
 use super::table::Intent;
 use crate::prng::Prng;
-use crate::types::{MAX_BUMPED_REVISION, NodeId, Predecessor, Revision, Roster};
+use crate::types::{Bump, NodeId, Predecessor, Revision, Roster};
 
-/// Stages all that the member has in its log, committed or not. Returns the revision of the new cluster.
+/// Stages all that the member has in its log, committed or not. Returns the revision of the new cluster, which
+/// follows from the wall clock `unix_ms`.
 pub(super) fn stage_log(
     files: &mut impl Files,
     survivor: &ForceCheck,
     intent: &Intent,
+    unix_ms: u64,
     prng: &mut Prng,
 ) -> Result<Revision, Refusal> {
     let ForceCheck { home, ref log, last, ref configuration, ref advertised, .. } = *survivor;
     let state = Rebuilt::of(&Folder(&*files, home.dir()), log, prng.next_u64());
     let state = state.map_err(|error| Refusal::not_rebuilt(&error, home))?;
 
-    let Revision(revision) = state.store.revision();
-    let bump = intent.recovery.map_or(0, |order| order.bump);
-    let max_bump = MAX_BUMPED_REVISION.saturating_sub(revision);
-    if bump > max_bump {
-        return Err(Refusal::failed(format!(
-            "--bump-revision {bump} is too large; give at most {max_bump}"
-        )));
-    }
+    let revision = state.store.revision();
+    let least = intent.recovery.map_or(Bump::DEFAULT_LEAST, |order| order.bump);
+    let bumped = Bump { least, unix_ms }.apply(revision).map_err(Refusal::failed)?;
 
     let mut roster =
         Roster { predecessors: configuration.roster.predecessors.clone(), ..Roster::default() };
-    roster.succeed(Predecessor { revision, ..last });
-    let parts = Source::Parts(state.into_parts(bump));
+    roster.succeed(Predecessor { revision: revision.0, ..last });
+    let parts = Source::Parts(state.into_parts(bumped));
     let member = Successor::alone(draw(prng), intent, advertised, parts, roster);
     stage(files, (home, NodeId(last.node)), member, intent)
 }

@@ -23,6 +23,7 @@
 //! | `address`, `decision` | choose the advertised address, and combine it with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
 //! | `restore`, `force`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
+//! | `salvaged` | rebuilds a store from the intact parts of damaged files |
 //! | `force_check`, `healing`, `listening` | hear other servers before a force, before damaged data is quarantined, and before a copy begins alone |
 //! | `ending`, `rejoin` | record how a replica has ended, and let a fenced member join its successor |
 
@@ -44,6 +45,7 @@ mod rebuilt;
 mod refusal;
 mod rejoin;
 mod restore;
+mod salvaged;
 mod sequence;
 mod settings;
 mod stage;
@@ -64,6 +66,7 @@ pub use rebuilt::{RebuildError, Rebuilt};
 pub use refusal::{Refusal, Remedy};
 pub use rejoin::FormerMember;
 pub use restore::restore;
+pub use salvaged::Salvaged;
 pub use sequence::Startup;
 pub use settings::{EffectiveSettings, MemberSettings, Retention};
 pub use stage::{guard, snapshot_bytes};

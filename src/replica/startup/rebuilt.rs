@@ -7,7 +7,6 @@ use crate::storage::{Disk, FileName, Recovered, RecoveryError, SnapshotPart, rea
 use crate::store::{Page, Reader, Store, messages};
 use crate::types::{
     AuthPart, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
-    UserId,
 };
 
 /// The payload of one page.
@@ -22,8 +21,6 @@ pub struct Rebuilt {
     pub meta: SnapshotMeta,
     /// The keys, leases and users.
     pub store: Store,
-    /// Entries or parts of the snapshot are lost.
-    pub has_gap: bool,
 }
 
 /// The reason why a store cannot be rebuilt.
@@ -50,7 +47,7 @@ impl Rebuilt {
     #[must_use]
     pub fn new(cluster: ClusterId, hash_seed: u64) -> Rebuilt {
         let store = Store::new(hash_seed, false, usize::MAX);
-        Rebuilt { cluster, meta: SnapshotMeta::default(), store, has_gap: false }
+        Rebuilt { cluster, meta: SnapshotMeta::default(), store }
     }
 
     /// Loads the newest snapshot, and applies all entries of the log, whether they are committed or not.
@@ -87,44 +84,47 @@ impl Rebuilt {
         }
     }
 
-    /// Applies an entry, which need not follow the last one.
+    /// Applies the next entry.
     ///
     /// # Errors
     /// When it is malformed, or of a later release.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), RebuildError> {
+        self.apply_with(entry, Store::replay)
+    }
+
+    /// Does the same, and lets `replay` apply each command.
+    pub(super) fn apply_with(
+        &mut self,
+        entry: &Entry,
+        mut replay: impl FnMut(&mut Store, Command),
+    ) -> Result<(), RebuildError> {
         if let Some(Format(format)) = entry.upgrade().filter(|format| *format > Format::LATEST) {
             return Err(RebuildError::Format(format));
         }
-        if entry.index() > self.meta.index.next() {
-            // The lost entries may have had the upgrade that later commands need.
-            self.store.replay(Command::Upgrade(Format::VERSIONED));
-            self.has_gap = true;
-        }
         for command in entry.commands() {
-            // The user of a write, or the grant that allowed it, may be among the lost data.
-            self.store.replay(if self.has_gap { command?.by(UserId::SERVER) } else { command? });
+            replay(&mut self.store, command?);
         }
         self.meta.index = entry.index();
         Ok(())
     }
 
-    /// Returns the state as the parts of a backup, which lacks the key of tokens. A `bump` above 0 raises the revision,
-    /// and drops the history: a client that has seen a lost revision then learns that it must list again.
+    /// Returns the state as the parts of a backup, which lacks the key of tokens. A `revision` above the store's
+    /// drops the history: a client that has seen a lost revision then learns that it must list again.
     #[must_use]
-    pub fn into_parts(self, bump: u64) -> Parts {
-        let Rebuilt { cluster, meta, mut store, .. } = self;
-        let meta = SnapshotMeta { revision: Revision(store.revision().0 + bump), ..meta };
+    pub fn into_parts(self, revision: Revision) -> Parts {
+        let Rebuilt { cluster, meta, mut store } = self;
+        assert!(revision >= store.revision(), "a revision never falls");
+        let is_bumped = revision > store.revision();
+        let meta = SnapshotMeta { revision, ..meta };
         let (mut compacted, keys) = (store.history_start(), store.len());
-        if bump > 0
-            && let Some(start) = &mut compacted
-        {
+        if is_bumped && let Some(start) = &mut compacted {
             start.revision = meta.revision;
         }
 
         let mut view = Some(store.open_snapshot(Reader::Server));
         let pages = std::iter::from_fn(move || {
             let mut page = store.next_page(view.as_mut()?, PAGE_BYTES).expect("the view is open");
-            page.versions.retain(|version| bump == 0 || store.get(version.key()) == Some(version));
+            page.versions.retain(|version| !is_bumped || store.get(version.key()) == Some(version));
             view.take_if(|_| page.is_last);
             Some(page)
         });

@@ -42,6 +42,8 @@ use crate::types::{
 pub struct Startup {
     intent: Intent,
     prng: Prng,
+    /// The wall clock when the start began.
+    unix_ms: u64,
     /// The id of the server, if the directory turns out to have none.
     new: Identity,
     /// The decision that the driver has seen, until it is executed.
@@ -71,9 +73,9 @@ impl Startup {
     /// The pause between two rounds of requests.
     pub const INTERVAL_MS: u64 = 250;
 
-    /// Begins a start. New ids derive from `seed`.
+    /// Begins a start. New ids derive from `seed`, and the revision of a forced cluster from the wall clock `unix_ms`.
     #[must_use]
-    pub fn new(intent: Intent, seed: u64) -> Startup {
+    pub fn new(intent: Intent, seed: u64, unix_ms: u64) -> Startup {
         let mut prng = Prng::new(seed);
         let new = Identity { cluster: None, ..draw(&mut prng) };
         let (seeds, notes) = Default::default();
@@ -81,6 +83,7 @@ impl Startup {
             order: intent.recovery.map(|order| (order, Objection::Outdated.to_string())),
             intent,
             prng,
+            unix_ms,
             new,
             first: None,
             inquiry: None,
@@ -375,7 +378,8 @@ impl Startup {
     }
 
     fn force(&mut self, files: &mut impl Files, survivor: &ForceCheck) -> Result<(), Refusal> {
-        let revision = force::stage_log(files, survivor, &self.intent, &mut self.prng)?;
+        let revision =
+            force::stage_log(files, survivor, &self.intent, self.unix_ms, &mut self.prng)?;
         self.note_forced(revision);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use crate::backup::{self, Kind};
-use crate::replica::startup::Rebuilt;
+use crate::replica::startup::{Rebuilt, Salvaged};
 use crate::server::data_dir;
 use crate::server::disk::StdDisk;
 use crate::server::error::ServeError;
@@ -43,26 +43,28 @@ pub fn salvage(
     dir: &Path,
     skips_damage: bool,
     out: &mut impl Write,
-    report: impl FnMut(&Finding),
+    mut report: impl FnMut(&Finding),
 ) -> Result<(), ServeError> {
     let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
     let found = storage::salvage(&disk, skips_damage)?;
-    found.findings.iter().for_each(report);
+    found.findings.iter().for_each(&mut report);
     if found.last() == Index(0) {
         return Err("found no state to save".into());
     }
     let entries = detach(found.entries);
-    let mut state = Rebuilt::new(found.cluster.unwrap_or(ClusterId(0)), random_u64());
+    let mut state = Salvaged::new(found.cluster.unwrap_or(ClusterId(0)), random_u64());
     if found.snapshot.index > Index(0) {
         let file = FileName::Snapshot(found.snapshot.index);
         let missing = read_intact_parts(&disk, file, |part| state.load(part));
-        state.store.loaded();
-        state.has_gap = missing != Some(0);
+        state.loaded(missing == Some(0));
         if missing != found.missing_versions {
             return Err(format!("two reads of {file} differ; copy it to a healthy disk").into());
         }
     }
     entries.into_iter().try_for_each(|entry| state.apply(&entry))?;
+
+    let (state, findings) = state.finish();
+    findings.iter().for_each(report);
     write(state, out)
 }
 

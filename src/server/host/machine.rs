@@ -1,7 +1,8 @@
-//! Finds the memory and the cores that this process may use, and reads the system's randomness.
+//! Finds the memory and the cores that this process may use, and reads the system's randomness and clock.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
 use nix::libc::SYS_sched_setaffinity;
@@ -104,6 +105,13 @@ fn mounts_of<'a>(mounts: &'a str, filesystem: &str) -> impl Iterator<Item = (&'a
 fn directories(group: &str, root: &str, mount: &str) -> Vec<PathBuf> {
     let below = Path::new(group).strip_prefix(root).into_iter().flat_map(Path::ancestors);
     below.map(|group| Path::new(mount).join(group)).collect()
+}
+
+/// Returns the wall clock, in Unix milliseconds.
+#[must_use]
+pub fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
 }
 
 /// Returns an unpredictable random number, never 0.

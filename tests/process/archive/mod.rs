@@ -18,6 +18,7 @@ use std::time::Duration;
 use mokv::rpc::tls::certificates::Authority;
 use mokv_client::{Client, Credentials, KeyValue, Keys, PutRequest, RangeRequest, TxnRequest};
 use mokv_test_support::auth;
+use mokv_test_support::backup::revision_by_clock;
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, Ran};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
@@ -86,8 +87,13 @@ impl Archive {
         .await
     }
 
-    /// Replaces the first member of `cluster` by a restore with these flags. Returns the command's result.
+    /// Replaces the first member of `cluster` by a restore that keeps the revision. Returns the command's result.
     async fn restore(&self, cluster: &mut Cluster, flags: &str) -> Ran {
+        self.restore_with(cluster, &format!("--bump-revision=0 {flags}")).await
+    }
+
+    /// Does the same with just these flags.
+    async fn restore_with(&self, cluster: &mut Cluster, flags: &str) -> Ran {
         cluster.kill_all();
         let _ = fs::remove_dir_all(&cluster.nodes[0].data_dir);
         let config = cluster.nodes[0].config.display();
@@ -154,11 +160,15 @@ async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored
     assert!(converted.starts_with(&format!("revision {last},")), "{converted}");
     assert!(archive.run("snapshot status etcd.db").await.ok().contains("from etcd: 1 keys"));
 
-    let flags =
-        format!("--at {} --bump-revision 100 --mark-compacted", time.trim_end_matches("~+02:00"));
-    archive.restore(&mut cluster, &flags).await.says(0, &format!("{} is revision 2,", lines[0].0));
+    let flags = format!("--at {}", time.trim_end_matches("~+02:00"));
+    let earliest = revision_by_clock();
+    archive
+        .restore_with(&mut cluster, &flags)
+        .await
+        .says(0, &format!("{} is revision 2,", lines[0].0));
     let client = cluster.client();
-    assert_eq!(state(&client).await, Ok((before.0 + 100, before.1)));
+    let (revision, keys) = state(&client).await.expect("it serves");
+    assert!(revision >= earliest && keys == before.1, "{revision}: {keys:?}");
     assert_eq!(client.time_to_live(lease, false).await.map(|it| it.granted_ttl), Ok(900));
 
     let archiver = archive.start("a.log", &endpoints);

@@ -142,8 +142,7 @@ async fn backups_of_every_format_are_restored_with_a_bump() {
             run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
             fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it was unpacked");
         }
-        let flags = ["--bump-revision=1000", "--mark-compacted", "--config-file"];
-        run(snapshot(&cluster, "restore").args(flags).arg(&cluster.nodes[0].config));
+        run(snapshot(&cluster, "restore").arg("--config-file").arg(&cluster.nodes[0].config));
         let client = start(&mut cluster).await;
         unlock(&cluster, &expected).await;
         assert_eq!(list(&client).await, expected.listed);
@@ -155,7 +154,8 @@ async fn backups_of_every_format_are_restored_with_a_bump() {
 async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
     let status = run(&mut snapshot(cluster, "status"));
     assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
-    run(snapshot(cluster, "restore").arg("--config-file").arg(&cluster.nodes[0].config));
+    let flags = ["--bump-revision=0", "--config-file"];
+    run(snapshot(cluster, "restore").args(flags).arg(&cluster.nodes[0].config));
     start(cluster).await;
     unlock(cluster, expected).await;
     compare(cluster, expected).await;

@@ -1,0 +1,93 @@
+//! Scenarios in which a cluster is restored, recovered or forced several times, and uses no revision twice.
+
+use super::cluster::Cluster;
+use super::recovery::{ALL, SAVED};
+use crate::plan::Founding;
+use crate::world::Backup;
+use mokv::types::Revision;
+
+impl Cluster {
+    /// Replaces the data of all machines by a backup, which is restored on these, a second apart.
+    fn restore_in_turn(&mut self, backup: &Backup, machines: &[usize]) {
+        for at in ALL {
+            self.stop(at);
+            self.world.wipe(at);
+        }
+        let restore = self.world.order_restore(backup.clone(), &[]);
+        for at in machines {
+            self.run_for(1_000);
+            assert!(self.world.restore(*at, &restore));
+        }
+    }
+
+    /// Writes through a machine once it serves, and returns the revision.
+    fn next_revision(&mut self, at: usize) -> Revision {
+        self.served(at);
+        self.write(at, 1)
+    }
+}
+
+#[test]
+fn each_restore_of_one_backup_continues_above_the_last() {
+    let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+    let backup = cluster.save_and_spoil();
+    let mut revisions = vec![Revision(3)];
+    for machines in [&[0][..], &ALL, &[2, 1]] {
+        cluster.restore_in_turn(&backup, machines);
+        machines.iter().chain(&ALL).for_each(|at| cluster.switch_on(*at));
+        assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+        revisions.push(cluster.next_revision(0));
+    }
+    assert!(revisions.is_sorted_by(|earlier, later| earlier < later), "{revisions:?}");
+}
+
+#[test]
+fn copies_of_different_times_begin_at_the_latest_revision_that_one_has_shown() {
+    for machines in [[0, 1, 2], [1, 2, 0], [2, 0, 1]] {
+        let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+        let backup = cluster.save_and_spoil();
+        cluster.restore_in_turn(&backup, &machines);
+
+        let last = machines[2];
+        cluster.start(last);
+        cluster.run_until("it serves stale reads", |it| it.replica(last).is_ready());
+        let shown = cluster.replica(last).store().revision();
+
+        ALL.into_iter().for_each(|at| cluster.switch_on(at));
+        assert_eq!(cluster.next_revision(machines[0]), shown.next(), "{machines:?}");
+    }
+}
+
+#[test]
+fn each_survivor_of_one_cluster_continues_above_the_one_before() {
+    let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+    cluster.world.is_fragile = true;
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+
+    // Each new cluster is lost before the next member of the old one starts.
+    let mut revisions = vec![Revision(2)];
+    for (at, is_by_command) in [(0, false), (1, true), (2, false)] {
+        if is_by_command {
+            cluster.start(at);
+            cluster.recover_by_command(at);
+        } else {
+            cluster.force(at);
+        }
+        revisions.push(cluster.next_revision(at));
+        cluster.stop(at);
+    }
+    assert!(revisions.is_sorted_by(|earlier, later| earlier < later), "{revisions:?}");
+}
+
+#[test]
+fn a_restore_of_etcdutl_keeps_its_revision_even_if_it_is_forced() {
+    for is_forced in [false, true] {
+        let mut cluster = Cluster::with_key(1, Founding::Majority, 0);
+        let backup = cluster.save_and_spoil();
+        let restore = cluster.world.order_restore(backup, &[0]);
+        cluster.world.restore_as_etcdutl(0, &restore);
+        cluster.world.hosts[0].is_forced = is_forced;
+        cluster.switch_on(0);
+        assert_eq!(cluster.next_revision(0), Revision(3));
+    }
+}

@@ -1,0 +1,289 @@
+//! Rebuilds a store from the intact parts of damaged files.
+//!
+//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, or on the
+//! permissions of their user. Apply would refuse them, and intact data would be dropped. So after the first gap, each
+//! command gets what it needs. A change of users is never completed by a guess, and is reported instead.
+
+use std::collections::BTreeSet;
+
+use super::rebuilt::{RebuildError, Rebuilt};
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::storage::{Finding, SnapshotPart};
+use crate::store::{Store, is_known_in};
+use crate::types::{ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId};
+
+/// The time to live of a lease whose grant is lost. Its holder learns it with the next renewal.
+const REPLACED_TTL_S: u64 = 3_600;
+
+/// A store that is being salvaged.
+#[derive(Debug)]
+pub struct Salvaged {
+    state: Rebuilt,
+    repairs: Repairs,
+}
+
+/// The knowledge that replaces lost data.
+#[derive(Debug, Default)]
+struct Repairs {
+    /// Entries or parts of the snapshot are lost.
+    has_gap: bool,
+    /// The leases that the store has had since the last gap. If one is missing now, it has ended in an intact entry.
+    known_leases: BTreeSet<i64>,
+    /// The leases that stand in for lost ones.
+    replaced_leases: Vec<i64>,
+    findings: Vec<Finding>,
+}
+
+impl Salvaged {
+    /// Returns an empty store.
+    #[must_use]
+    pub fn new(cluster: ClusterId, hash_seed: u64) -> Salvaged {
+        Salvaged { state: Rebuilt::new(cluster, hash_seed), repairs: Repairs::default() }
+    }
+
+    /// Adds an intact part of a snapshot.
+    pub fn load(&mut self, part: SnapshotPart) {
+        if let SnapshotPart::Items(items) = &part {
+            let leases = items.iter().map(|item| item.lease);
+            self.repairs.known_leases.extend(leases.filter(|id| *id != 0));
+        }
+        self.state.load(part);
+    }
+
+    /// Notes that the snapshot has no further intact part. Unless it `is_whole`, it may lack leases of its keys.
+    pub fn loaded(&mut self, is_whole: bool) {
+        let store = &mut self.state.store;
+        store.loaded();
+        if is_whole {
+            return;
+        }
+
+        let named = std::mem::take(&mut self.repairs.known_leases);
+        self.repairs.note_gap(store);
+        for id in named {
+            if store.leased_keys(id).next().is_some() {
+                self.repairs.provide_lease(store, id);
+            }
+        }
+    }
+
+    /// Applies an entry, which need not follow the last one.
+    ///
+    /// # Errors
+    /// When it is malformed, or of a later release.
+    pub fn apply(&mut self, entry: &Entry) -> Result<(), RebuildError> {
+        let Salvaged { state, repairs } = self;
+        if entry.index() > state.meta.index.next() {
+            repairs.note_gap(&mut state.store);
+        }
+
+        if repairs.has_gap {
+            state.apply_with(entry, |store, command| repairs.replay(store, entry.index(), command))
+        } else {
+            state.apply(entry)
+        }
+    }
+
+    /// Returns the store, and what it lacks beside the lost entries and versions.
+    #[must_use]
+    pub fn finish(self) -> (Rebuilt, Vec<Finding>) {
+        let Salvaged { mut state, repairs: Repairs { mut replaced_leases, mut findings, .. } } =
+            self;
+        replaced_leases.retain(|id| state.store.lease(*id).is_some());
+        if !replaced_leases.is_empty() {
+            findings.push(Finding::Leases(replaced_leases.len(), REPLACED_TTL_S));
+            renew(&mut state.store, replaced_leases);
+        }
+        (state, findings)
+    }
+}
+
+impl Repairs {
+    fn note_gap(&mut self, store: &mut Store) {
+        self.has_gap = true;
+        self.known_leases = store.lease_ids().collect();
+
+        // The lost entries may have had the upgrade that begins the history, and renewals.
+        store.replay(Command::Upgrade(Format::VERSIONED));
+        let replaced = BTreeSet::from_iter(self.replaced_leases.iter().copied());
+        renew(store, self.known_leases.difference(&replaced).copied().collect());
+    }
+
+    /// Applies a command of the entry at `index`, which follows a gap.
+    fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
+        let command = if let Command::By(_, command) = command { *command } else { command };
+
+        // The lowest format that suffices keeps the way back to the release that wrote the log.
+        let mut formats = (store.format().0..=Format::LATEST.0).map(Format);
+        if let Some(needed) = formats.find(|format| is_known_in(*format, &command))
+            && needed > store.format()
+        {
+            store.replay(Command::Upgrade(needed));
+        }
+
+        match &command {
+            Command::Lease(LeaseCommand::Grant { id, .. }) => _ = self.known_leases.insert(*id),
+            Command::Claim(claim) => self.provide_lease(store, claim.lease),
+            Command::Txn(txn) => self.provide_leases(store, txn),
+            _ => {}
+        }
+
+        // The user of a write, or the grant that allowed it, may be among the lost data.
+        let changes_users = matches!(command, Command::Auth(_));
+        let command = command.by(UserId::SERVER);
+        if !changes_users {
+            store.replay(command);
+        } else if let Err(cause) = store.apply(&command).result {
+            self.findings.push(Finding::AuthChange(index, cause.to_string()));
+        }
+    }
+
+    fn provide_leases(&mut self, store: &mut Store, txn: &TxnRequest) {
+        for operation in txn.success.iter().chain(&txn.failure) {
+            match &operation.request {
+                Some(Request::RequestPut(put)) => self.provide_lease(store, put.lease),
+                Some(Request::RequestTxn(nested)) => self.provide_leases(store, nested),
+                _ => {}
+            }
+        }
+    }
+
+    /// Creates the lease `id` if its grant may be lost.
+    fn provide_lease(&mut self, store: &mut Store, id: i64) {
+        if id == 0 || !self.known_leases.insert(id) {
+            return;
+        }
+
+        // Its real time to live may be longer, so the ticks in the log must not end it.
+        store.replay(Command::Upgrade(Format::LEASED));
+        store.load_leases(&[Lease { id, ttl_s: REPLACED_TTL_S, left_ms: Some(u64::MAX) }]);
+        self.replaced_leases.push(id);
+    }
+}
+
+fn renew(store: &mut Store, ids: Vec<i64>) {
+    store.replay(Command::Lease(LeaseCommand::Renew(ids)).by(UserId::SERVER));
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::proto::etcdserverpb::{AuthUserGrantRoleRequest, PutRequest, RequestOp};
+    use crate::proto::mvccpb::KeyValue;
+    use crate::types::{
+        AuthChange, EntryBuilder, EntryKind, HistoryStart, Revision, SnapshotMeta, Term, User,
+    };
+
+    fn grant(id: i64, ttl_s: u64) -> Command {
+        Command::Lease(LeaseCommand::Grant { id, ttl_s })
+    }
+
+    fn tick(elapsed_s: u64) -> Command {
+        Command::Lease(LeaseCommand::Tick(elapsed_s * 1000))
+    }
+
+    fn put(key: &'static str, lease: i64) -> Command {
+        let put = PutRequest { key: key.into(), lease, ..PutRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        Command::Txn(Box::new(TxnRequest { success, ..TxnRequest::default() }))
+    }
+
+    fn add_user(name: &str) -> Command {
+        let user = User { name: name.to_owned(), ..User::default() };
+        Command::Auth(Box::new(AuthChange::AddUser(user)))
+    }
+
+    /// Salvages a log with one command in each entry, without the entry at position `lost`.
+    fn salvage(log: &[Command], lost: usize) -> (Store, Vec<Finding>) {
+        let mut salvaged = Salvaged::new(ClusterId(1), 0);
+        for (position, command) in log.iter().enumerate().filter(|(at, _)| *at != lost) {
+            let mut builder = EntryBuilder::new(EntryKind::Commands, 0);
+            builder.push(command);
+            salvaged.apply(&builder.seal(Index(position as u64 + 1), Term(1))).unwrap();
+        }
+        let (state, findings) = salvaged.finish();
+        (state.store, findings)
+    }
+
+    #[test]
+    fn leases_and_users_outlast_a_lost_upgrade() {
+        let log = [Command::Upgrade(Format::LATEST), grant(7, 60), put("a", 7), add_user("alice")];
+        let (store, findings) = salvage(&log, 0);
+        assert_eq!(store.leased_keys(7).count(), 1);
+        assert_eq!(store.lease(7).unwrap().ttl_s, 60);
+        assert!(store.auth().user("alice").is_some());
+        assert_eq!((store.format(), findings), (Format::GUARDED, vec![]));
+    }
+
+    #[test]
+    fn a_key_outlasts_the_lost_grant_of_its_lease_and_still_expires() {
+        let day = || tick(86_400);
+        let log = [Command::Upgrade(Format::LATEST), grant(7, 999_999), put("a", 7), day(), day()];
+        let (mut store, findings) = salvage(&log, 1);
+        assert!(store.get(b"a").is_some());
+        assert_eq!(findings, [Finding::Leases(1, REPLACED_TTL_S)]);
+
+        store.replay(tick(0));
+        store.replay(tick(REPLACED_TTL_S));
+        assert!(store.get(b"a").is_none());
+    }
+
+    #[test]
+    fn a_key_outlasts_a_lost_renewal() {
+        let renewal = Command::Lease(LeaseCommand::Renew(vec![7]));
+        let before = [Command::Upgrade(Format::LATEST), grant(7, 10), put("a", 7), tick(0)];
+        let log = [&before[..], &[tick(8), renewal, tick(1), tick(5)]].concat();
+        assert!(salvage(&log, 5).0.get(b"a").is_some());
+    }
+
+    #[test]
+    fn a_lease_that_ends_in_intact_entries_stays_ended() {
+        let revoke = Command::Lease(LeaseCommand::Revoke(7));
+        let log =
+            [Command::Upgrade(Format::LATEST), grant(7, 60), put("a", 7), revoke, put("b", 7)];
+        for lost in [0, 1, 2] {
+            let (store, findings) = salvage(&log, lost);
+            assert_eq!((store.len(), store.leases().len(), findings), (0, 0, vec![]), "{lost}");
+        }
+    }
+
+    #[test]
+    fn a_change_of_a_lost_user_is_reported() {
+        let grant = AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+        let [grant, enable] = [AuthChange::GrantRole(grant), AuthChange::Enable(Bytes::new())]
+            .map(|change| Command::Auth(Box::new(change)));
+        let (_, findings) =
+            salvage(&[Command::Upgrade(Format::LATEST), add_user("root"), grant, enable], 1);
+        let [Finding::AuthChange(Index(3), _), Finding::AuthChange(Index(4), _)] = findings[..]
+        else {
+            panic!("{findings:?}");
+        };
+    }
+
+    #[test]
+    fn keys_of_a_snapshot_without_its_leases_get_new_ones() {
+        let compacted = Some(HistoryStart { format: Format::LATEST, revision: Revision(2) });
+        let meta = SnapshotMeta { revision: Revision(2), ..SnapshotMeta::default() };
+        let item = KeyValue {
+            key: "a".into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            lease: 7,
+            ..KeyValue::default()
+        };
+
+        for (is_whole, leases) in [(true, 0), (false, 1)] {
+            let mut salvaged = Salvaged::new(ClusterId(1), 0);
+            let (cluster, meta) = (ClusterId(1), meta.clone());
+            salvaged.load(SnapshotPart::Header { cluster, meta, compacted, keys: 1 });
+            salvaged.load(SnapshotPart::Items(vec![item.clone()]));
+            salvaged.loaded(is_whole);
+            let (state, findings) = salvaged.finish();
+            assert_eq!((state.store.leases().len(), findings.len()), (leases, leases));
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Chooses the revision at which a cluster continues after a restore, a recovery or a force.
+//!
+//! Clients have seen revisions that the new cluster lacks, and nothing tells how many. If it used one of them again,
+//! an outdated compare would succeed, a lock's fence would fall, and a watch would miss events. A fixed distance does
+//! not prevent that: two restores of one backup would continue at the same revision. So the wall clock gives the
+//! revision, at a rate that exceeds a cluster's average rate of writes.
+//!
+//! That number fits the 47 bits of [`MAX_BUMPED_REVISION`] until 2070, and the 14 digits that Lua prints until 2057.
+
+use super::{MAX_BUMPED_REVISION, Revision};
+
+/// The start of 2026, in Unix milliseconds.
+const EPOCH_MS: u64 = 1_767_225_600_000;
+/// The revisions by which the clock advances in a millisecond.
+const REVISIONS_PER_MS: u64 = 100;
+/// The least distance if the clock is behind the revision. It covers a day at 11,000 writes a second.
+const FALLBACK: u64 = 1_000_000_000;
+
+/// A rise of the revision, which also drops the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bump {
+    /// The least rise, as `--bump-revision` gives it. 0 keeps the revision and the history.
+    pub least: u64,
+    /// The wall clock, in Unix milliseconds.
+    pub unix_ms: u64,
+}
+
+/// The reason why a bump would leave too few revisions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BumpError {
+    /// The wall clock is decades ahead.
+    #[error("this machine's clock is so far ahead that few revisions would remain; set the clock")]
+    Clock,
+    /// The revision is near its limit already.
+    #[error("revision {0} is too high to be raised; keep it with --bump-revision=0")]
+    Revision(Revision),
+    /// The least rise, and its limit.
+    #[error("--bump-revision {0} is too large; give at most {1}")]
+    Least(u64, u64),
+}
+
+impl Bump {
+    /// Keeps the revision and the history.
+    pub const NONE: Bump = Bump { least: 0, unix_ms: 0 };
+    /// The least rise if the operator names none. The clock alone decides then.
+    pub const DEFAULT_LEAST: u64 = 1;
+
+    /// Returns the revision at which a store with this `revision` continues.
+    ///
+    /// # Errors
+    /// When that would exceed [`MAX_BUMPED_REVISION`].
+    pub fn apply(self, revision: Revision) -> Result<Revision, BumpError> {
+        let Bump { least, unix_ms } = self;
+        if least == 0 {
+            return Ok(revision);
+        }
+
+        let by_clock = unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS);
+        if by_clock > MAX_BUMPED_REVISION {
+            return Err(BumpError::Clock);
+        }
+
+        // A clock that is behind still advances, so its last digits tell two attempts apart.
+        let start = if by_clock > revision.0 {
+            by_clock
+        } else {
+            revision.0 + FALLBACK + unix_ms * REVISIONS_PER_MS % FALLBACK
+        };
+        let Some(max_least) = MAX_BUMPED_REVISION.checked_sub(start) else {
+            return Err(BumpError::Revision(revision));
+        };
+
+        // The least rise counts from the clock's number. From the revision, each attempt would give the same result.
+        if least <= start - revision.0 {
+            Ok(Revision(start))
+        } else if least <= max_least {
+            Ok(Revision(start + least))
+        } else {
+            Err(BumpError::Least(least, max_least))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    const NOW_MS: u64 = EPOCH_MS + YEAR_MS;
+    const BY_CLOCK: u64 = 3_153_600_000_000;
+
+    fn bumped(revision: u64, least: u64, unix_ms: u64) -> Result<u64, BumpError> {
+        Bump { least, unix_ms }.apply(Revision(revision)).map(|revision| revision.0)
+    }
+
+    #[test]
+    fn the_clock_gives_the_revision() {
+        assert_eq!(bumped(800, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
+        assert_eq!(bumped(800, 1_000_000_000, NOW_MS + 1), Ok(BY_CLOCK + 100));
+        assert_eq!(bumped(BY_CLOCK - 1, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
+        assert_eq!(bumped(800, 0, u64::MAX), Ok(800));
+    }
+
+    #[test]
+    fn a_later_attempt_continues_above_the_writes_of_an_earlier_one() {
+        let revisions = [0, 800, BY_CLOCK - 5_000, BY_CLOCK + 500_000, 10 * BY_CLOCK];
+        for revision in revisions {
+            for least in [Bump::DEFAULT_LEAST, 1_000_000_000, 10 * BY_CLOCK] {
+                for unix_ms in [0, NOW_MS] {
+                    let first = bumped(revision, least, unix_ms).unwrap();
+                    let second = bumped(revision, least, unix_ms + 1_000).unwrap();
+                    assert!(first >= revision + least, "{revision} {least} {unix_ms}");
+                    assert_eq!(second, first + 100_000, "{revision} {least} {unix_ms}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_adds_at_least_a_billion() {
+        assert_eq!(bumped(800, Bump::DEFAULT_LEAST, 0), Ok(1_000_000_800));
+        let rise = bumped(BY_CLOCK, Bump::DEFAULT_LEAST, NOW_MS).unwrap() - BY_CLOCK;
+        assert!((FALLBACK..2 * FALLBACK).contains(&rise), "{rise}");
+    }
+
+    #[test]
+    fn a_bump_that_leaves_few_revisions_is_refused_with_its_cause() {
+        let max = MAX_BUMPED_REVISION;
+        assert!(bumped(800, 1, EPOCH_MS + 44 * YEAR_MS).is_ok());
+        assert_eq!(bumped(800, 1, EPOCH_MS + 45 * YEAR_MS), Err(BumpError::Clock));
+        assert_eq!(bumped(800, 1, u64::MAX), Err(BumpError::Clock));
+        assert_eq!(bumped(max, 1, NOW_MS), Err(BumpError::Revision(Revision(max))));
+        assert_eq!(bumped(800, max - BY_CLOCK, NOW_MS), Ok(max));
+        assert_eq!(bumped(800, u64::MAX, NOW_MS), Err(BumpError::Least(u64::MAX, max - BY_CLOCK)));
+    }
+}
