@@ -52,13 +52,23 @@ impl HostAddresses {
         first: SocketAddr,
         open: impl Fn(SocketAddr) -> io::Result<F>,
     ) {
+        self.serve_further_if(first, |_| true, open).await;
+    }
+
+    /// Does the same at those addresses that pass `is_wanted`.
+    pub(crate) async fn serve_further_if<F: Future<Output = ()>>(
+        self,
+        first: SocketAddr,
+        is_wanted: impl Fn(IpAddr) -> bool,
+        open: impl Fn(SocketAddr) -> io::Result<F>,
+    ) {
         let mut serving: BTreeMap<IpAddr, Pin<Box<F>>> = BTreeMap::new();
         let mut failures = FailureLog::default();
         loop {
             let Published { ips, is_outdated } = self.lock().clone();
             serving.retain(|ip, _| ips.contains(ip));
 
-            for ip in ips.into_iter().filter(|ip| *ip != first.ip()) {
+            for ip in ips.into_iter().filter(|ip| *ip != first.ip() && is_wanted(*ip)) {
                 let Entry::Vacant(entry) = serving.entry(ip) else { continue };
                 let addr = SocketAddr::new(ip, first.port());
                 match open(addr) {

@@ -15,6 +15,7 @@ mod host_addresses;
 pub(crate) mod lookup;
 pub mod nss;
 pub mod peer;
+pub(crate) mod routes;
 mod stream;
 pub mod tls;
 

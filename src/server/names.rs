@@ -9,15 +9,13 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::own_host::{OwnHost, probe, resolve};
+use super::own_host::{OwnHost, SeedRoutes, is_placeholder, probe, resolve};
 use super::settings::Settings;
 use super::shared::{Phase, Shared};
 use crate::replica::Seeds;
-use crate::rpc::nss;
+use crate::rpc::{nss, routes};
 use crate::types::host_and_port;
 
-/// The address that Debian gives the name of a machine without a permanent one.
-const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 /// The pause between two lookups of the server's own name.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between two warnings that the server waits for its name.
@@ -49,24 +47,11 @@ pub(super) fn own_address(settings: &Settings) -> Result<OwnHost, String> {
         return Err(problem);
     }
 
-    if local.iter().any(|ip| is_placeholder(host, *ip)) && has_remote_seed(settings) {
-        local = vec![Ipv4Addr::UNSPECIFIED.into()];
-    }
-    Ok(OwnHost::new(host, resolved, &local, settings.network.encrypts_peers()))
-}
-
-/// Returns whether `host` is a name whose address `ip` says nothing about the machine's network.
-pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
-    ip == PLACEHOLDER && host.parse::<IpAddr>().is_err()
-}
-
-/// Returns whether a seed may be on another machine.
-fn has_remote_seed(settings: &Settings) -> bool {
-    let mut hosts = settings.member.start_join_addrs.iter().filter_map(|addr| host_and_port(addr));
-    hosts.any(|(host, _)| {
-        let is_loopback = host.parse().map_or(host == "localhost", |ip: IpAddr| ip.is_loopback());
-        !is_loopback && Some(host) != settings.bind_host()
-    })
+    let routes = match local.iter().any(|ip| is_placeholder(host, *ip)) {
+        true => SeedRoutes::find(settings.member.start_join_addrs.clone()),
+        false => SeedRoutes::default(),
+    };
+    Ok(OwnHost::new(host, resolved, &local, routes, settings.network.needs_certificates()))
 }
 
 /// Does the same as [`own_address`], but waits while a name has no address on this machine: DNS may be
@@ -104,7 +89,7 @@ impl Hosts {
     pub(super) fn local(&self, host: &str) -> Option<Vec<IpAddr>> {
         let all =
             self.resolve(host).filter(|all| !all.iter().all(|ip| is_placeholder(host, *ip)))?;
-        Some(all.into_iter().filter(|ip| probe(*ip).is_ok()).collect())
+        Some(all.into_iter().filter(|ip| routes::is_local(*ip)).collect())
     }
 
     fn resolve(&self, host: &str) -> Option<Vec<IpAddr>> {

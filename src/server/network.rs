@@ -93,6 +93,14 @@ impl Network {
         self.peers.iter().all(|(_, scheme)| *scheme == Scheme::Tls)
     }
 
+    /// Returns whether all listeners for clients and for peers refuse a connection without a trusted certificate.
+    pub(super) fn needs_certificates(&self) -> bool {
+        let verifies = |tls: &TlsConfig| tls.trusted_ca.is_given() && !tls.allows_anonymous;
+        self.clients.iter().all(|(_, services)| services.scheme == Scheme::Tls)
+            && self.client_tls.as_ref().is_some_and(verifies)
+            && !self.are_peers_open()
+    }
+
     /// Returns whether the peer port accepts a server without a trusted certificate.
     pub(super) fn are_peers_open(&self) -> bool {
         !self.encrypts_peers() || !self.peer_tls.as_ref().is_some_and(|it| it.trusted_ca.is_given())

@@ -4,20 +4,26 @@
 //! |---|---|
 //! | is of this machine | listens there |
 //! | is not, or not yet, as a tentative one of IPv6 | asks again later |
-//! | is public, while the first one is private and the server has no TLS | warns, and does not listen there |
+//! | is public, while the first one is private and clients need no certificate | warns, and does not listen there |
+//! | is public, and of a family in which the name had no public one at the start | does the same |
 //! | has left the name | listens there for as long as the machine has it |
 //!
 //! Peers and clients keep an address long after DNS has dropped it, and a lookup may fail. So only the machine,
 //! and never DNS, ends the use of an address.
+//!
+//! Debian gives a machine's own name the [`PLACEHOLDER`], which hides the address by which the others know it. If the
+//! name has no other usable one, the addresses that route to the seeds count as the name's.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};
 use std::thread;
 use std::time::Duration;
 
 use super::error::runtime_failed;
-use crate::rpc::HostAddresses;
+use crate::rpc::{HostAddresses, routes};
 
+/// The address that Debian gives the name of a machine without a permanent one.
+const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 /// The pause between two lookups of the name while the server runs.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The most addresses. Each takes four file descriptors.
@@ -35,7 +41,27 @@ pub(super) struct OwnHost {
     omitted: Vec<IpAddr>,
     /// The result of the last lookup that succeeded.
     resolved: Vec<IpAddr>,
-    allows_public: bool,
+    routes: SeedRoutes,
+    /// The public addresses of the start, if they are allowed. Later ones need the family of one of them.
+    public: Vec<IpAddr>,
+}
+
+/// The ways from this machine to the seeds. They are known only if the name has the [`PLACEHOLDER`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct SeedRoutes {
+    /// The `host:port` of each seed.
+    seeds: Vec<String>,
+    /// The addresses from which this machine sends to them, except those of loopback.
+    sources: Vec<IpAddr>,
+}
+
+impl SeedRoutes {
+    /// Looks the seeds up, and asks the kernel for its routes to them. May block.
+    pub(super) fn find(seeds: Vec<String>) -> SeedRoutes {
+        let addrs = seeds.iter().filter_map(|seed| seed.to_socket_addrs().ok()).flatten();
+        let sources = addrs.filter_map(routes::source_for).filter(|ip| !ip.is_loopback()).collect();
+        SeedRoutes { seeds, sources }
+    }
 }
 
 impl OwnHost {
@@ -43,26 +69,65 @@ impl OwnHost {
     ///
     /// # Panics
     /// When `local` is empty.
-    pub(super) fn new(name: &str, resolved: Vec<IpAddr>, local: &[IpAddr], has_tls: bool) -> Self {
-        // Resolvers put IPv6 first. A name that gains such an address must keep the one that its clients use.
-        let is_counterpart = |ip: &IpAddr| {
-            ip.is_ipv4() && !ip.is_unspecified() && ip.is_loopback() == local[0].is_loopback()
-        };
-        let first = local.iter().copied().find(is_counterpart).unwrap_or(local[0]);
+    pub(super) fn new(
+        name: &str,
+        resolved: Vec<IpAddr>,
+        local: &[IpAddr],
+        routes: SeedRoutes,
+        needs_certificates: bool,
+    ) -> Self {
+        let sources = &routes.sources;
+        let mut first = first_of(local).expect("the caller has found an address");
+        let mut is_public = !is_private(first);
+        if !sources.is_empty() {
+            // The name and the routes must agree that the cluster's network is public.
+            let others = Vec::from_iter(local.iter().copied().filter(|ip| !ip.is_loopback()));
+            is_public = first_of(&others).is_some_and(|ip| !is_private(ip))
+                && !sources.iter().any(|ip| is_private(*ip));
+            first = PLACEHOLDER;
+        }
 
+        // An address of the name may reach the machine a moment after the start, as with SLAAC.
+        let known = resolved.iter().chain(sources).copied().filter(|ip| !ip.is_unspecified());
+        let is_allowed = |ip: &IpAddr| (is_public || needs_certificates) && !is_private(*ip);
+        let public = known.filter(is_allowed).collect();
+
+        let usable = [local, sources].concat();
         let mut own = OwnHost {
             name: name.to_owned(),
             first,
             listening: vec![first],
             omitted: Vec::new(),
             resolved,
-            allows_public: has_tls || !is_private(first),
+            routes,
+            public,
         };
-        own.update(|ip| match local.contains(&ip) {
+        own.update(|ip| match usable.contains(&ip) {
             true => Ok(()),
             false => Err(ErrorKind::AddrNotAvailable.into()),
         });
         own
+    }
+
+    /// Returns whether the server listens only on loopback addresses.
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.listening.iter().all(IpAddr::is_loopback)
+    }
+
+    /// Returns the cause and the fix, if the seeds could reach this server only at an address that it must not open.
+    pub(super) fn refusal(&self) -> Option<(String, String)> {
+        let source = self.routes.sources.first().filter(|_| self.is_unreachable())?;
+        let name = &self.name;
+        Some((
+            format!(
+                "{name} is {PLACEHOLDER} on this machine, and the route to the seeds leaves from the public \
+                 address {source}"
+            ),
+            format!(
+                "give --listen-ip with the address that the other members dial, or give {name} that address in \
+                 /etc/hosts"
+            ),
+        ))
     }
 
     /// Returns the cause and the fix, if the server does not listen at some of its addresses.
@@ -77,10 +142,9 @@ impl OwnHost {
             ))
         } else {
             Some((
-                format!(
-                    "{name} also has a public address; without TLS, not listening on {omitted}"
-                ),
-                "use TLS, or give --listen-ip 0.0.0.0 if a firewall covers all addresses"
+                format!("{name} also has a public address; not listening on {omitted}"),
+                "to open it, restart with --tls-client-cert-auth, or with --listen-ip 0.0.0.0 if a firewall \
+                 covers all addresses"
                     .to_owned(),
             ))
         }
@@ -115,6 +179,7 @@ impl OwnHost {
         if let Ok(resolved) = resolve(&self.name) {
             self.resolved = resolved;
         }
+        self.routes = SeedRoutes::find(std::mem::take(&mut self.routes.seeds));
         self.update(probe);
 
         let (host, addresses) = (&self.name, list(&self.listening));
@@ -135,23 +200,50 @@ impl OwnHost {
         self.listening.retain(|ip| !is_gone(*ip));
 
         self.omitted.clear();
-        for ip in self.resolved.iter().copied() {
-            // DNS filters answer with 0.0.0.0, which a listener takes for all addresses.
-            if self.listening.contains(&ip) || ip.is_unspecified() || probe(ip).is_err() {
-                continue;
-            }
-            let is_allowed = self.allows_public || is_private(ip);
-            if is_allowed && self.listening.len() < MAX_ADDRESSES {
-                self.listening.push(ip);
-            } else {
-                self.omitted.push(ip);
-            }
+        // DNS filters answer with 0.0.0.0, which a listener takes for all addresses.
+        let is_usable = |ip: &IpAddr| !ip.is_unspecified() && probe(*ip).is_ok();
+        let named = Vec::from_iter(self.resolved.iter().copied().filter(is_usable));
+        named.iter().for_each(|ip| self.add(*ip));
+
+        if !named.iter().any(|ip| !ip.is_loopback() && self.listening.contains(ip)) {
+            self.routes.sources.clone().into_iter().for_each(|ip| self.add(ip));
         }
 
         // Name servers rotate their answers, and that is no change.
         self.omitted.sort_unstable();
         self.omitted.dedup();
     }
+
+    /// Listens on an address of this machine, or notes that it is omitted.
+    fn add(&mut self, ip: IpAddr) {
+        if self.listening.contains(&ip) {
+            return;
+        }
+
+        // A firewall may cover only the family that was in use when it was set up.
+        let has_family = self.public.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
+        if (is_private(ip) || has_family) && self.listening.len() < MAX_ADDRESSES {
+            self.listening.push(ip);
+        } else {
+            self.omitted.push(ip);
+        }
+    }
+}
+
+/// Returns the address that decides whether a name is private.
+///
+/// Resolvers put IPv6 first. A name that gains such an address must keep the one that its clients use.
+fn first_of(ips: &[IpAddr]) -> Option<IpAddr> {
+    let preferred = *ips.first()?;
+    let is_counterpart = |ip: &IpAddr| {
+        ip.is_ipv4() && !ip.is_unspecified() && ip.is_loopback() == preferred.is_loopback()
+    };
+    Some(ips.iter().copied().find(is_counterpart).unwrap_or(preferred))
+}
+
+/// Returns whether `host` is a name whose address `ip` says nothing about the machine's network.
+pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
+    ip == PLACEHOLDER && host.parse::<IpAddr>().is_err()
 }
 
 /// Returns the addresses of `host`, in the order of the resolver. May block.
@@ -159,7 +251,7 @@ pub(super) fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
 }
 
-/// Checks that a socket can have the address `ip` now.
+/// Checks that a socket can have the address `ip` now. That may be a floating address which another machine holds.
 pub(super) fn probe(ip: IpAddr) -> io::Result<()> {
     TcpListener::bind((ip, 0)).map(drop)
 }
@@ -170,7 +262,7 @@ pub(super) fn list(ips: &[IpAddr]) -> String {
 }
 
 /// Returns whether `ip` is in a range for one machine, one link or a private network.
-fn is_private(ip: IpAddr) -> bool {
+pub(super) fn is_private(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
             // RFC 6598. Clouds and VPNs use it beside the ranges of RFC 1918.
@@ -189,13 +281,28 @@ mod tests {
         text.split_whitespace().map(|ip| ip.parse().unwrap()).collect()
     }
 
-    fn started(addresses: &str, has_tls: bool) -> OwnHost {
-        OwnHost::new("kv", ips(addresses), &ips(addresses), has_tls)
+    fn started(addresses: &str, needs_certificates: bool) -> OwnHost {
+        with_routes(addresses, "", needs_certificates)
+    }
+
+    fn with_routes(addresses: &str, sources: &str, needs_certificates: bool) -> OwnHost {
+        let routes = SeedRoutes { seeds: Vec::new(), sources: ips(sources) };
+        OwnHost::new("kv", ips(addresses), &ips(addresses), routes, needs_certificates)
+    }
+
+    /// Gives the name and the machine these addresses.
+    fn change(own: &mut OwnHost, of_name: &str, of_machine: &str) {
+        own.resolved = ips(of_name);
+        own.update(|ip| match ips(of_machine).contains(&ip) {
+            true => Ok(()),
+            false => Err(ErrorKind::AddrNotAvailable.into()),
+        });
     }
 
     #[test]
-    fn a_start_prefers_ipv4_and_adds_no_public_address_to_a_private_one_without_tls() {
-        for (addresses, has_tls, listening, omitted) in [
+    fn a_start_prefers_ipv4_and_adds_no_public_address_to_a_private_one_without_client_certificates()
+     {
+        for (addresses, needs_certificates, listening, omitted) in [
             ("fd00::1 10.0.0.1 10.0.0.1", false, "10.0.0.1 fd00::1", ""),
             ("2001:db8::1 10.0.0.1", false, "10.0.0.1", "2001:db8::1"),
             ("2001:db8::1 10.0.0.1", true, "10.0.0.1 2001:db8::1", ""),
@@ -207,7 +314,7 @@ mod tests {
             ("2001:db8::1 127.0.1.1", false, "2001:db8::1 127.0.1.1", ""),
             ("fd00::1 0.0.0.0", true, "fd00::1", ""),
         ] {
-            let own = started(addresses, has_tls);
+            let own = started(addresses, needs_certificates);
             assert_eq!(own.first, own.listening[0]);
             assert_eq!((own.listening, own.omitted), (ips(listening), ips(omitted)), "{addresses}");
         }
@@ -225,16 +332,72 @@ mod tests {
             ("10.0.0.2 2001:db8::1", "2001:db8::1", ""),
             ("10.0.0.2 2001:db8::1", "10.0.0.2 2001:db8::1", "10.0.0.2"),
         ] {
-            own.resolved = ips(of_name);
-            own.update(|ip| match ips(of_machine).contains(&ip) {
-                true => Ok(()),
-                false => Err(ErrorKind::AddrNotAvailable.into()),
-            });
+            change(&mut own, of_name, of_machine);
             assert_eq!(own.listening, ips(listening), "{of_name} on {of_machine}");
         }
 
         own.update(|_| Err(ErrorKind::AddrInUse.into()));
         assert_eq!(own.listening, ips("10.0.0.2"));
+    }
+
+    #[test]
+    fn a_running_server_opens_a_public_address_only_in_a_family_in_which_it_had_one() {
+        for (at_start, needs_certificates, later, listening) in [
+            ("192.0.2.1", false, "192.0.2.2 2001:db8::1 fd00::1", "192.0.2.2 fd00::1"),
+            ("192.0.2.1 2001:db8::1", false, "192.0.2.1 2001:db8::2", "192.0.2.1 2001:db8::2"),
+            ("10.0.0.1", true, "10.0.0.1 192.0.2.1 2001:db8::1", "10.0.0.1"),
+            ("10.0.0.1 2001:db8::1", true, "192.0.2.1 2001:db8::2", "2001:db8::2"),
+            ("10.0.0.1 2001:db8::1", false, "10.0.0.1 2001:db8::2", "10.0.0.1"),
+        ] {
+            let mut own = started(at_start, needs_certificates);
+            change(&mut own, later, later);
+            assert_eq!(own.listening, ips(listening), "{at_start}, then {later}");
+        }
+    }
+
+    #[test]
+    fn a_public_address_of_the_name_may_reach_the_machine_after_the_start() {
+        let both = "192.0.2.1 2001:db8::1";
+        let mut own =
+            OwnHost::new("kv", ips(both), &ips("192.0.2.1"), SeedRoutes::default(), false);
+
+        change(&mut own, both, both);
+        assert_eq!(own.listening, ips(both));
+    }
+
+    #[test]
+    fn the_routes_to_the_seeds_complete_a_name_that_has_only_the_placeholder() {
+        for (addresses, sources, needs_certificates, further, is_refused) in [
+            ("127.0.1.1", "", false, "", false),
+            ("127.0.1.1", "10.0.0.1 10.0.0.1 172.16.0.1", false, "10.0.0.1 172.16.0.1", false),
+            ("127.0.1.1", "2001:db8::1 10.0.0.1", false, "10.0.0.1", false),
+            ("127.0.1.1", "192.0.2.1", false, "", true),
+            ("127.0.1.1", "192.0.2.1", true, "192.0.2.1", false),
+            ("127.0.1.1 10.0.0.1", "172.16.0.1", false, "10.0.0.1", false),
+            ("127.0.1.1 10.0.0.1 192.0.2.1", "192.0.2.1", false, "10.0.0.1", false),
+            ("127.0.1.1 192.0.2.1", "192.0.2.1", false, "192.0.2.1", false),
+            ("127.0.1.1 192.0.2.1", "", false, "", false),
+            ("2001:db8::1 127.0.1.1", "10.0.0.1", false, "10.0.0.1", false),
+        ] {
+            let own = with_routes(addresses, sources, needs_certificates);
+            let expected = (ips(&format!("127.0.1.1 {further}")), is_refused);
+            let found = (own.listening.clone(), own.refusal().is_some());
+            assert_eq!(found, expected, "{addresses} through {sources}");
+        }
+    }
+
+    #[test]
+    fn a_server_follows_the_route_to_its_seeds_but_not_to_a_public_address() {
+        let mut own = with_routes("127.0.1.1", "", false);
+        for (source, listening) in [
+            ("10.0.0.1", "127.0.1.1 10.0.0.1"),
+            ("192.0.2.1", "127.0.1.1"),
+            ("10.0.0.2", "127.0.1.1 10.0.0.2"),
+        ] {
+            own.routes.sources = ips(source);
+            change(&mut own, "127.0.1.1", &format!("127.0.1.1 {source}"));
+            assert_eq!(own.listening, ips(listening));
+        }
     }
 
     #[test]

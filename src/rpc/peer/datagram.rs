@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use super::local::LocalNode;
 use super::seal::{self, OVERHEAD_BYTES, OpenError};
 use crate::rpc::failure_log::FailureLog;
 use crate::rpc::host_addresses::HostAddresses;
+use crate::rpc::routes;
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Address, Timer, UdpSocket};
 
@@ -61,14 +62,10 @@ impl PacketSockets {
         sockets
     }
 
-    /// Returns the first of the addresses `to` that a socket reaches, with the socket that is nearest to it.
+    /// Returns the first of the addresses `to` that a socket reaches, with the socket to send from.
     fn route(&self, to: &[Address]) -> Option<(Rc<UdpSocket>, SocketAddr)> {
         let sockets = self.usable();
-        let route_to = |to: SocketAddr| {
-            let reaching = sockets.iter().filter(|socket| socket.reaches(to));
-            let nearest = reaching.min_by_key(|socket| distance(socket.local.ip(), to.ip()))?;
-            Some((Rc::clone(nearest), to))
-        };
+        let route_to = |to: SocketAddr| Some((Rc::clone(sender(&sockets, to)?), to));
 
         // A send that cannot succeed logs its error.
         let mut addrs = to.iter().filter_map(Address::as_ip);
@@ -76,14 +73,18 @@ impl PacketSockets {
     }
 }
 
-/// Ranks `from` as the source of a packet for `to`. The peer answers to that source, so the longest common
-/// prefix wins, as in rule 8 of RFC 6724. A packet from a loopback address cannot leave the machine.
-fn distance(from: IpAddr, to: IpAddr) -> (bool, u128) {
-    let bits = |ip| match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
-        IpAddr::V6(ip) => ip.to_bits(),
-    };
-    (from.is_loopback() != to.is_loopback(), bits(from) ^ bits(to))
+/// Returns the socket at the address from which the kernel routes to `to`, or else the first that reaches it.
+///
+/// The peer answers to the source of a packet, and routers may drop one from another network.
+fn sender(sockets: &[Rc<UdpSocket>], to: SocketAddr) -> Option<&Rc<UdpSocket>> {
+    let reaching = sockets.iter().filter(|socket| socket.reaches(to));
+    let source = if reaching.clone().count() > 1 { routes::source_for(to) } else { None };
+
+    reaching.min_by_key(|socket| {
+        let from = socket.local.ip();
+        // A packet from a loopback address cannot leave the machine.
+        (Some(from) != source, from.is_loopback() != to.ip().is_loopback())
+    })
 }
 
 /// The queue of outgoing packets.
@@ -191,5 +192,24 @@ fn opened(local: &LocalNode, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
     match key_ring.and_then(|key_ring| seal::open(&key_ring, &local.timestamps, bytes)) {
         Err(OpenError::Key) if local.allows_plaintext => Ok(bytes.to_vec()),
         opened => opened,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::Io;
+
+    #[test]
+    fn a_packet_leaves_from_the_source_of_its_route_or_else_from_the_first_socket() {
+        let source_among = |lasts: [u8; 2]| {
+            let bind = |last| UdpSocket::bind_exclusive(([127, 0, 0, last], 0).into()).unwrap();
+            let sockets = lasts.map(|last| Rc::new(bind(last)));
+            sender(&sockets, ([127, 0, 0, 3], 8401).into()).unwrap().local.ip().to_string()
+        };
+
+        // The kernel routes all of loopback from 127.0.0.1, although 127.0.0.2 has the longer common prefix.
+        let sources = runtime::block_on(Io::Epoll, async { [[2, 1], [9, 2]].map(source_among) });
+        assert_eq!(sources.unwrap(), ["127.0.0.1", "127.0.0.9"]);
     }
 }

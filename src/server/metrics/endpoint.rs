@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::table::Metrics;
 use crate::rpc::HostAddresses;
+use crate::server::own_host::is_private;
 use crate::server::shared::Shared;
 use crate::service::Probe;
 
@@ -75,7 +76,10 @@ fn listen(addr: SocketAddr, host: HostAddresses, respond: Responder) -> io::Resu
     let serve = move || {
         let connections = RefCell::default();
         let accept = |listener| accept_all(listener, &connections, &respond);
-        let further = host.serve_further(addr, |addr| bind(addr).map(accept));
+
+        // Scrapers show no certificate, so a server of a private network adds no public address for them.
+        let is_open = |ip| is_private(ip) || !is_private(addr.ip());
+        let further = host.serve_further_if(addr, is_open, |addr| bind(addr).map(accept));
         runtime.block_on(or(further, accept(listener)));
     };
     std::thread::Builder::new().name("mokv-metrics".to_owned()).spawn(serve)?;

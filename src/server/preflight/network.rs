@@ -1,18 +1,17 @@
 //! Checks that the host name resolves to an address of this machine, and that the ports are free.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use super::{Check, Outcome, Settings};
 use crate::replica::Presence;
 use crate::replica::startup::{Advertised, Decision, Listing};
-use crate::rpc::peer;
+use crate::rpc::{peer, routes};
 use crate::runtime::Address;
-use crate::server::names::is_placeholder;
 use crate::server::network::{Listeners, Network};
-use crate::server::own_host::{OwnHost, list};
+use crate::server::own_host::{OwnHost, is_placeholder, list};
 use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
@@ -38,13 +37,21 @@ pub(super) fn check_address(settings: &Settings, own: Option<&Result<OwnHost, St
 
 fn check_own_host(host: &str, own: &OwnHost) -> Check {
     let ips = list(&own.listening);
-    if is_placeholder(host, own.first) && own.listening.iter().all(IpAddr::is_loopback) {
+    if let Some((cause, fix)) = own.refusal() {
+        return Check::fail(NAME, cause, fix);
+    }
+    if is_placeholder(host, own.first) && own.is_unreachable() {
         let cause =
             format!("{host} is {ips} on this machine, where no other can reach this server");
-        return Check::warn(NAME, cause, "give --listen-ip 0.0.0.0");
+        return Check::warn(NAME, cause, "give --listen-ip with the address that others dial");
     }
     match own.omission() {
         Some((cause, fix)) => Check::warn(NAME, format!("listening on {ips}; {cause}"), fix),
+        None if !own.listening.iter().any(|ip| routes::is_local(*ip)) => Check::warn(
+            NAME,
+            format!("listening on {ips}, which this machine can bind but does not have"),
+            "unless that is a floating address, give --bind-addr with a name or address of this machine",
+        ),
         None if host == ips => Check::ok(NAME, format!("{host} is of this machine")),
         None => Check::ok(NAME, format!("{host}, {ips}, is of this machine")),
     }
@@ -152,7 +159,7 @@ fn check_port(name: &'static str, protocol: &str, addr: SocketAddr, patience: Du
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, UdpSocket};
+    use std::net::{IpAddr, TcpListener, UdpSocket};
 
     use super::*;
     use crate::rpc::Scheme;
