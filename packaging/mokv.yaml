@@ -1,8 +1,6 @@
 # One server, for clients on this machine. `mokv serve --help` lists all settings.
 data-dir: /var/lib/mokv
 bootstrap: true
-# A copy of the directory at another address leaves the members alone.
-confirm-moves: true
 
 # For a cluster, replace `bootstrap` with these lines before the first start, on each machine:
 #

@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::clock::Clock;
 use super::disk::{Answer, Holding, SimDisk};
-use super::plan::{Founding, MIN_VOTERS, Plan};
+use super::plan::{Fault, Founding, MIN_VOTERS, Plan};
 use super::server::Server;
 use super::workload::RequestId;
 use mokv::prng::Prng;
@@ -476,9 +476,12 @@ impl Host {
         Ok(snapshot)
     }
 
-    /// Returns the setting. Under mökv's flags, a copy has it from the chart or the shipped file.
+    /// Returns the setting. A member that moves with damage, or without seeds, waits for `member update`. Only etcd's
+    /// flags come with a tool that runs it, so other plans with such moves turn the setting off.
     fn confirms_moves(&self, plan: &Plan) -> bool {
-        plan.is_managed() || self.copy_of.is_some()
+        let damage = [Fault::BitRot, Fault::LostWrite, Fault::MisdirectedWrite];
+        let may_wait = damage.into_iter().any(|it| plan.has(it)) || !plan.procedures.is_empty();
+        plan.is_managed() || self.copy_of.is_some() || !(plan.has(Fault::Move) && may_wait)
     }
 
     /// Returns its entry in the list of other machines.

@@ -81,7 +81,8 @@ impl Caveat {
             ),
             Caveat::ForeignAddress => format!(
                 "it advertises an address that its machine does not have; if it has moved, give its new address \
-                 ({address}), and list all members with their present addresses as its seeds ({seeds})"
+                 ({address}). Then, or if it is behind NAT, list all members with their present addresses as its seeds \
+                 ({seeds})"
             ),
             Caveat::KeepsVote => String::from(
                 "non-voter is set, but it keeps its vote, because fewer than min-voters voters would remain; add \

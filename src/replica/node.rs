@@ -24,6 +24,7 @@ mod data;
 mod deferral;
 mod gossip;
 mod input;
+mod listing;
 mod membership;
 mod requests;
 mod serving;

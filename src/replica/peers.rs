@@ -207,6 +207,11 @@ impl Peers {
         peer.is_some_and(|peer| peer.profile.as_ref().is_none_or(is_home))
     }
 
+    /// Returns whether another member has made a link to this process.
+    pub(crate) fn is_dialed(&self, configuration: &Configuration) -> bool {
+        self.other_members(configuration).any(|id| self.format_of(id).is_some())
+    }
+
     /// Returns the latest format that a peer has said that it knows.
     pub(crate) fn format_of(&self, id: NodeId) -> Option<Format> {
         self.records.get(&id)?.format

@@ -78,6 +78,7 @@ mod clocks;
 mod commands;
 mod config_files;
 mod coordination;
+mod copies;
 mod crash;
 mod credentials;
 mod data_dir;

@@ -61,9 +61,11 @@ impl Network<'_> {
 
     /// Waits until the servers listen on all their ports at these addresses, and nowhere else.
     async fn until_listening(&self, ips: &[&str]) {
-        let at = |ip| SOCKETS.map(|(protocol, port)| format!("{protocol} {ip}:{port}"));
-        let expected = BTreeSet::from_iter(ips.iter().flat_map(at));
-        poll::until(&format!("the sockets are at {ips:?}"), READY_LIMIT, async || {
+        self.until_sockets(sockets_at(ips)).await;
+    }
+
+    async fn until_sockets(&self, expected: BTreeSet<String>) {
+        poll::until(&format!("the sockets are {expected:?}"), READY_LIMIT, async || {
             let found = self.sockets();
             ensure(found == expected, found)
         })
@@ -84,6 +86,11 @@ impl Network<'_> {
     }
 }
 
+fn sockets_at(ips: &[&str]) -> BTreeSet<String> {
+    let at = |ip| SOCKETS.map(|(protocol, port)| format!("{protocol} {ip}:{port}"));
+    ips.iter().flat_map(at).collect()
+}
+
 /// Parses an address in `/proc/net`, which has hexadecimal words in the byte order of the machine.
 fn kernel_addr(text: &str) -> SocketAddr {
     let (ip, port) = text.split_once(':').expect("it has a port");
@@ -102,7 +109,8 @@ fn own_network() -> skip::Requirement {
 }
 
 #[tokio::test]
-async fn a_server_listens_at_each_address_of_its_name_but_no_public_one_without_tls() {
+async fn a_server_listens_at_each_address_of_its_name_but_no_public_one_without_client_certificates()
+ {
     skip::unless!(own_network());
     let machine = Machine::new();
     let network = Network::new(&machine).await;
@@ -111,8 +119,8 @@ async fn a_server_listens_at_each_address_of_its_name_but_no_public_one_without_
     let flags = "--bootstrap --bind-addr kv:8401 --data-dir data";
 
     let report = network.run(&format!("\"$0\" doctor {flags}"));
-    let warning = "listening on 10.0.0.1, fd00::1; kv also has a public address; without TLS, not \
-                   listening on 2001:db8::1";
+    let warning = "listening on 10.0.0.1, fd00::1; kv also has a public address; not listening on \
+                   2001:db8::1";
     assert!(report.contains(warning) && report.contains("[fd00::1]:8401/udp is free"), "{report}");
 
     let server = network.serve(flags);
@@ -125,11 +133,80 @@ async fn a_server_listens_at_each_address_of_its_name_but_no_public_one_without_
     machine.sign("kv", "kv");
     fs::write(machine.path().join("gossip"), mokv::rpc::tls::certificates::gossip_key())
         .expect("a file");
-    let _server = network.serve(&format!(
+    let flags = format!(
         "{flags} --tls-cert-file kv.crt --tls-key-file kv.key --tls-trusted-ca-file kv-ca.crt \
          --tls-gossip-key-file gossip --tls-peer-name kv"
-    ));
-    network.until_listening(&["10.0.0.1", "[fd00::1]", "[2001:db8::1]"]).await;
+    );
+    for open in ["", "--tls-client-cert-auth --tls-allow-plaintext"] {
+        let report = network.run(&format!("\"$0\" doctor {flags} {open} || true"));
+        assert!(report.contains(warning), "{open}: {report}");
+    }
+
+    let _server = network.serve(&format!("{flags} --tls-client-cert-auth"));
+    let mut expected = sockets_at(&["10.0.0.1", "[fd00::1]", "[2001:db8::1]"]);
+    assert!(expected.remove("tcp [2001:db8::1]:4000"), "the metrics need no certificate");
+    network.until_sockets(expected).await;
+}
+
+#[tokio::test]
+async fn a_server_with_the_name_of_debian_adds_the_private_address_that_routes_to_its_seed() {
+    skip::unless!(own_network());
+    let machine = Machine::new();
+    let network = Network::new(&machine).await;
+    network.run("for ip in 10.0.0.1/24 192.0.2.1/24; do ip address add $ip dev lo; done");
+    network.set_names("127.0.1.1 kv\n");
+    let flags =
+        |seed| format!("--bind-addr kv:8401 --data-dir data --start-join-addrs {seed}:8401");
+
+    let refusal = "leaves from the public address 192.0.2.1";
+    let report = network.run(&format!("! \"$0\" doctor {}", flags("192.0.2.2")));
+    assert!(report.contains(refusal) && report.contains("give --listen-ip"), "{report}");
+    let mut refused = network.serve(&flags("192.0.2.2"));
+    assert!(!poll::until_exit(&mut refused, READY_LIMIT).await.success());
+    assert!(refused.output().contains(refusal), "{}", refused.output());
+
+    let told = network.serve(&format!("{} --listen-ip 192.0.2.1", flags("192.0.2.2")));
+    network.until_listening(&["192.0.2.1"]).await;
+    drop(told);
+
+    let _server = network.serve(&flags("10.0.0.2"));
+    network.until_listening(&["127.0.1.1", "10.0.0.1"]).await;
+
+    // The machine gets another lease.
+    network.run("ip address del 10.0.0.1/24 dev lo; ip address add 10.0.0.7/24 dev lo");
+    network.until_listening(&["127.0.1.1", "10.0.0.7"]).await;
+}
+
+#[tokio::test]
+async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address() {
+    skip::unless!(own_network());
+    let machine = Machine::new();
+    let network = Network::new(&machine).await;
+    network.run("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind");
+    network.run("for last in 1 2; do ip address add 10.0.0.$last dev lo; done");
+    let first = "--node-name n1 --data-dir n1 --bind-addr 10.0.0.1:8401 --bootstrap";
+    let original = network.serve(first);
+    until_ready(&original).await;
+    let second = network.serve(
+        "--node-name n2 --data-dir n2 --bind-addr 10.0.0.2:9401 --rpc-port 9400 --metrics-port 9000 \
+         --start-join-addrs 10.0.0.1:8401",
+    );
+    until_ready(&second).await;
+
+    // From here on, its directory and its settings are those of a copy on another machine.
+    drop(original);
+    network.run("ip address del 10.0.0.1/32 dev lo");
+    let report = network.run(&format!("\"$0\" doctor {first} || true"));
+    assert!(report.contains("10.0.0.1, which this machine can bind but does not have"), "{report}");
+
+    let copy = network.serve(&format!("{first} --listen-ip 0.0.0.0"));
+    until_logged(&copy, "advertises an address that its machine does not have").await;
+    let servers = network.run("\"$0\" servers --endpoints 127.0.0.1:8400 2>&1 || true");
+    assert!(!servers.contains("10.0.0."), "{servers}");
+
+    // A member whose address does lead to it needs no seed.
+    network.run("ip address add 10.0.0.1 dev lo");
+    network.run("\"$0\" set key value --endpoints 10.0.0.1:8400 --timeout 30s");
 }
 
 #[tokio::test]

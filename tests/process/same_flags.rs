@@ -101,27 +101,6 @@ async fn listeners_may_bind_another_address_than_the_one_to_dial() {
     assert!(servers.iter().all(|server| server.rpc_addr.starts_with("127.0.0.2:")), "{servers:?}");
 }
 
-#[tokio::test]
-async fn a_directory_that_must_confirm_its_move_is_forced_beside_the_running_cluster() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.wait_for_voters(&[0, 1, 2]).await;
-    cluster.kill(2);
-    cluster.add_node();
-    let drill = &cluster.nodes[3];
-    fs::rename(&cluster.nodes[2].data_dir, &drill.data_dir).expect("it can be moved");
-    let config = fs::read_to_string(&drill.config).expect("it was written");
-    let own = config.split("start-join-addrs:").next().expect("there is a first part");
-    let config = format!("{own}confirm-moves: true\nforce-new-cluster: true\n");
-    fs::write(&drill.config, config).expect("it can be written");
-    cluster.start_node(3);
-    poll::until("both clusters run", READY_LIMIT, async || {
-        let real = cluster.servers_of(&cluster.nodes[0].rpc_addr).await?;
-        let drill = cluster.servers_of(&cluster.nodes[3].rpc_addr).await?;
-        ensure((real.len(), drill.len()) == (3, 1), format!("{real:?} and {drill:?}"))
-    })
-    .await;
-}
-
 /// Returns members that do not run yet. All join through all members and have `more` options.
 fn told_the_same(size: usize, more: &str) -> Cluster {
     let mut cluster = Cluster::empty();

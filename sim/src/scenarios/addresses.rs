@@ -71,3 +71,23 @@ fn a_member_without_a_majority_names_its_outdated_flag() {
     cluster.start(0);
     cluster.run_until("it says why", |it| it.replica(0).caveat() == Some(Caveat::ForeignAddress));
 }
+
+#[test]
+fn members_that_keep_their_host_names_move_without_seeds() {
+    let mut cluster = with_flags(Founding::Together, PeerFlags::Current);
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+    ALL.into_iter().for_each(|at| cluster.world.hosts[at].move_away());
+    ALL.into_iter().for_each(|at| cluster.switch_on(at));
+    keep_addresses(&mut cluster, &ALL);
+}
+
+#[test]
+fn a_member_names_a_dead_one_once_its_own_move_is_confirmed() {
+    let mut cluster = Cluster::with_key(5, Founding::Together, 0);
+    (0..5).for_each(|at| cluster.stop(at));
+    (0..2).for_each(|_| cluster.world.hosts[0].move_away());
+    [1, 2, 3, 0].into_iter().for_each(|at| cluster.start(at));
+
+    cluster.step_until(|it| !it.replica(0).may_be_copy());
+    assert_eq!(cluster.replica(0).listed_servers().len(), 5);
+}

@@ -181,6 +181,10 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
             let listed = cluster.replica(asked).servers().into_iter().find(|it| it.id == own.id);
             let addrs = (cluster.world.hosts[copy].peer_addr(), own.rpc_addr.clone());
             assert_eq!(listed.map(|it| (it.peer_addr, it.rpc_addr)), Some(addrs));
+
+            let replica = cluster.replica(asked);
+            let counts = [replica.listed_servers().len(), replica.listed_seats().len()];
+            assert_eq!(counts, [copies.len(); 2], "a copy names a real member");
         }
         copies.iter().for_each(|at| cluster.world.kill(*at));
     }

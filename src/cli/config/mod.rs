@@ -102,7 +102,7 @@ mod tests {
         ("restore-expect", "3"),
         ("force-new-cluster", "true"),
         ("cluster-name", "shop"),
-        ("confirm-moves", "true"),
+        ("confirm-moves", "false"),
         ("confirm-joins", "true"),
         ("open-joins", "true"),
         ("dead-server-timeout-ms", "1m30s"),
@@ -226,7 +226,7 @@ mod tests {
                 membership: MembershipPolicy {
                     dead_server_timeout_ms: 90_000,
                     min_voters: 2,
-                    confirm_moves: true,
+                    confirm_moves: false,
                     confirm_joins: true,
                     open_joins: true,
                 },

@@ -81,7 +81,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "cluster-name" => server.member.cluster_name: text("NAME"),
         "When empty or restored, ignore servers that have another name here", default "none, which matches any";
     "confirm-moves" => server.member.membership.confirm_moves: SWITCH,
-        "At a new address, contact only the seeds until a member dials this server; on by default under etcd's flags";
+        "At a new address, join only through the seeds or a member that dials this server; it may be a copy";
     "confirm-joins" => server.member.membership.confirm_joins: SWITCH,
         "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
     "open-joins" => server.member.membership.open_joins: SWITCH,

@@ -105,7 +105,10 @@ pub(crate) enum Refusal {
     NameTaken(String),
     #[error("a tool has removed the member at this address; add it again")]
     Barred,
-    #[error("no member has this server's address; if it has moved, run `etcdctl member update`")]
+    #[error(
+        "no member has this server's address; if it has moved, run `etcdctl member update`, or move its data \
+         directory away and start it empty"
+    )]
     Unlisted,
     #[error(
         "access control is on, and the leader expects no server at {0}; to admit it, run `mokv member add {0}`"

@@ -2,6 +2,10 @@
 //!
 //! A displaced server has started at an address that its log does not list for it. It may be a copy, which must not
 //! reach the members of its original. So it dials only the servers that gossip knows, and those that have dialed it.
+//! Until its move is confirmed, it also names no other members to its clients, which would go on to call them.
+//!
+//! A copy may also keep the address of its original, if it listens on all addresses. A member behind NAT looks the
+//! same, so such a server counts as displaced only if it has no seeds. The members then find it by dialing it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +14,8 @@ use crate::gossip::State;
 use crate::raft::Raft;
 use crate::replica::config::{Config, Presence};
 use crate::replica::message::PeerMessage;
-use crate::types::{Capability, NodeId};
+use crate::replica::peers::Peers;
+use crate::types::{Capability, Configuration, NodeId};
 
 /// The rule by which this server dials others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,10 +28,34 @@ pub(crate) enum Links {
 
 impl Links {
     pub(super) fn new(config: &Config, raft: &Raft) -> Links {
+        let (own, configuration) = (&config.gossip.identity, raft.configuration());
+        let is_away = match config.presence {
+            Presence::Local => false,
+            Presence::Foreign => config.start_join_addrs.iter().all(|seed| *seed == own.peer_addr),
+            Presence::Displaced => true,
+        };
+        let has_moved = is_away || configuration.has_elsewhere(own.id, &own.peer_addr);
+        let has_others = configuration.members.keys().any(|id| *id != own.id);
+
+        let may_be_copy = config.membership.confirm_moves && has_moved && has_others;
+        if may_be_copy { Links::Displaced } else { Links::InPlace }
+    }
+
+    /// Returns whether this server may still be a copy. That ends once the log has its address, and that address is
+    /// known to lead here. A leader logs an address only if it is no copy itself (`policy`).
+    pub(crate) fn is_unconfirmed(
+        self,
+        configuration: &Configuration,
+        config: &Config,
+        peers: &Peers,
+    ) -> bool {
         let own = &config.gossip.identity;
-        let has_moved = config.presence == Presence::Displaced
-            || raft.configuration().has_elsewhere(own.id, &own.peer_addr);
-        if has_moved && config.membership.confirm_moves { Links::Displaced } else { Links::InPlace }
+        let Some(logged) = configuration.members.get(&own.id) else { return false };
+        let leads_here = config.presence == Presence::Local || peers.is_dialed(configuration);
+
+        self == Links::Displaced
+            && configuration.members.len() > 1
+            && !(logged.peer_addr == own.peer_addr && leads_here)
     }
 
     /// Returns whether this server contacts a member at its address in the log.

@@ -364,7 +364,9 @@ impl Membership {
 
     /// Returns what the usual advice for `reason` leaves out for this server.
     pub(super) fn caveat(&self, reason: Unready, config: &Config, peers: &Peers) -> Option<Caveat> {
-        let is_apart = self.links == Links::Displaced && peers.links().next().is_none();
+        let is_apart = self.links == Links::Displaced
+            && config.presence != Presence::Foreign
+            && peers.links().next().is_none();
         match reason {
             Unready::NoMajority if self.departures.is_reported_removed() => Some(Caveat::Removed),
             Unready::NoMajority | Unready::Restored if config.is_force_spent => {

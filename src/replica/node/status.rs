@@ -119,7 +119,7 @@ impl<R> Replica<R> {
         self.requests.has_caught_up(&self.raft) || self.is_outnumbered()
     }
 
-    /// Returns the members of the latest configuration, by id.
+    /// Returns the members of the latest configuration, by id. Clients get only the [listed](Replica::listed_servers) ones.
     #[must_use]
     pub fn servers(&self) -> Vec<ServerView> {
         let configuration @ Configuration { voters, outgoing, members, .. } =
@@ -131,9 +131,10 @@ impl<R> Replica<R> {
             .into_iter()
             .chain([self.id])
             .filter_map(|id| self.gossip.member(id));
-        let is_moving = self.config.membership.confirm_moves
-            && witnesses.any(|it| configuration.has_elsewhere(it.id, &it.peer_addr));
-        let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving);
+        let is_moving = self.may_be_copy()
+            || self.config.membership.confirm_moves
+                && witnesses.any(|it| configuration.has_elsewhere(it.id, &it.peer_addr));
+        let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
         let view = |(id, member): (&NodeId, &Member)| ServerView {
             id: *id,
             name: member.name.clone(),

@@ -186,10 +186,10 @@ impl Advertised {
     }
 
     /// Returns whether a running server must start again to advertise `next`. That happens when
-    /// `member update` or DNS follows a move.
+    /// `member update` follows a move, or DNS does so for a server that `may_be_copy`.
     #[must_use]
-    pub fn yields_to(&self, next: &Advertised) -> bool {
-        let differs = self.addr != next.addr || self.presence == Presence::Displaced;
+    pub fn yields_to(&self, next: &Advertised, may_be_copy: bool) -> bool {
+        let differs = self.addr != next.addr || may_be_copy;
         differs && !self.leads_here() && next.leads_here()
     }
 
@@ -305,6 +305,6 @@ mod tests {
     fn only_an_address_that_leads_elsewhere_yields_to_one_that_leads_here() {
         let at = |addr| settings("0.0.0.0:1", None).advertise(Some(&logged(addr)), &lookup);
         let moves = [("old:1", "here:1"), ("old:1", "there:1"), ("10.0.0.1:1", "here:1")];
-        assert_eq!(moves.map(|(from, to)| at(from).yields_to(&at(to))), [true, false, false]);
+        assert_eq!(moves.map(|(from, to)| at(from).yields_to(&at(to), true)), [true, false, false]);
     }
 }

@@ -119,7 +119,7 @@ impl MemberSettings {
             membership: MembershipPolicy {
                 dead_server_timeout_ms: 600_000,
                 min_voters: 3,
-                confirm_moves: false,
+                confirm_moves: true,
                 confirm_joins: false,
                 open_joins: false,
             },

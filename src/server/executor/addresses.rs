@@ -46,7 +46,12 @@ pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, curr
         // Meanwhile the entry becomes durable, and `member update` gets its response.
         Timer::new(INTERVAL).await;
         // DNS may follow the move of a displaced server.
-        if listing.is_none() || listing == judged && current.presence != Presence::Displaced {
+        let awaits_dns = match current.presence {
+            Presence::Local => false,
+            Presence::Foreign => driver.replica().may_be_copy(),
+            Presence::Displaced => true,
+        };
+        if listing.is_none() || listing == judged && !awaits_dns {
             continue;
         }
         judged.clone_from(&listing);
@@ -55,7 +60,7 @@ pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, curr
             let hosts = Hosts::default();
             settings.advertise(listing.as_ref(), &|host| hosts.local(host))
         });
-        if let Some(next) = next.await.filter(|next| current.yields_to(next))
+        if let Some(next) = next.await.filter(|next| current.yields_to(next, awaits_dns))
             && !driver.common.shared.has_reached(Phase::Draining)
         {
             tracing::info!(addr = next.addr, "this member has moved; restarting to advertise that");

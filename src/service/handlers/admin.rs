@@ -177,7 +177,7 @@ fn named(name: &str, cx: &Context<'_>) -> impl Iterator<Item = NodeId> {
 
 /// Returns the error for a call that only the leader serves.
 pub(crate) fn not_leader(cx: &Context<'_>) -> Halt {
-    let leader = cx.replica.servers().into_iter().find(|server| server.is_leader);
+    let leader = cx.replica.listed_servers().into_iter().find(|server| server.is_leader);
     Error::NotLeader(leader.map(|server| server.rpc_addr).unwrap_or_default()).into()
 }
 

@@ -151,5 +151,5 @@ fn members(cx: &Context<'_>) -> Vec<pb::Member> {
         client_urls,
         is_learner,
     };
-    cx.replica.seats().into_iter().map(member).collect()
+    cx.replica.listed_seats().into_iter().map(member).collect()
 }

@@ -75,7 +75,7 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
     };
 
     let own = cx.replica.storage().identity().node;
-    let all = cx.replica.servers().into_iter();
+    let all = cx.replica.listed_servers().into_iter();
     if cx.progress.keeps_server_list && !all.as_slice().iter().any(|member| member.is_leader) {
         await_leader(cx)?;
     }

@@ -45,7 +45,7 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
         }
         let status = cx.replica.status();
         let contents = status.contents.unwrap_or_default();
-        let members = cx.replica.servers().into_iter().map(|server| self.member(server, cx));
+        let members = cx.replica.listed_servers().into_iter().map(|server| self.member(server, cx));
         Ok(Next::Last(v1::OverviewResponse {
             cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
             node_id: status.id.to_string(),

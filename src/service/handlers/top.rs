@@ -29,7 +29,8 @@ impl Stream<TopRequest, Box<TopResponse>> for Collecting {
             return Err(Halt::Sleep(POLL_MS));
         }
         let report = |id| TopResponse::decode(cx.replica.usage_of(id, cx.now_ms)?).ok();
-        let response = merge(cx.replica.servers().into_iter().map(|it| (it.name, report(it.id))));
+        let response =
+            merge(cx.replica.listed_servers().into_iter().map(|it| (it.name, report(it.id))));
         cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
         Ok(Next::Last(Box::new(response)))
     }
