@@ -54,6 +54,8 @@ pub enum Caveat {
     Displaced,
     /// It is displaced, and its cluster has removed it.
     Removed,
+    /// It serves at a new address, and names only some of the members to clients.
+    Unconfirmed,
     /// Its settings may be from before a move.
     ForeignAddress,
     /// It has no seeds, so it would bootstrap alone after the loss of its disk, although its cluster has other members.
@@ -78,6 +80,10 @@ impl Caveat {
             Caveat::Removed => String::from(
                 "it has a new address, and its cluster has removed it; do not force a new cluster, but move its data \
                  directory away, and add it as a new member",
+            ),
+            Caveat::Unconfirmed => format!(
+                "it has a new address, and lists only the members that it has reached, but some are missing; the \
+                 leader's log names them. Start them with the new addresses as their seeds ({seeds}), or remove them"
             ),
             Caveat::ForeignAddress => format!(
                 "it advertises an address that its machine does not have; if it has moved, give its new address \

@@ -185,6 +185,7 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
             let replica = cluster.replica(asked);
             let counts = [replica.listed_servers().len(), replica.listed_seats().len()];
             assert_eq!(counts, [copies.len(); 2], "a copy names a real member");
+            assert_eq!(replica.caveat(), Some(Caveat::Unconfirmed));
         }
         copies.iter().for_each(|at| cluster.world.kill(*at));
     }

@@ -41,6 +41,12 @@ impl<R> Replica<R> {
         seats
     }
 
+    /// Returns whether the lists for clients lack a member.
+    pub(super) fn hides_members(&self) -> bool {
+        let mut members = self.raft.configuration().members.keys();
+        self.may_be_copy() && members.any(|id| !self.is_reached(*id))
+    }
+
     /// Returns whether the address of a member is known to lead to this server, or to one of its peers.
     fn is_reached(&self, id: NodeId) -> bool {
         if id != self.id {

@@ -81,11 +81,12 @@ impl<R> Replica<R> {
         self.membership.lifecycle.waiting()
     }
 
-    /// Returns what the usual advice for a missing majority leaves out for this server, or why a ready one lacks its role.
+    /// Returns what the usual advice for a missing majority leaves out for this server, or what a ready one lacks.
     #[must_use]
     pub fn caveat(&self) -> Option<Caveat> {
         match self.unready() {
             Some(reason) => self.membership.caveat(reason, &self.config, &self.peers),
+            None if self.hides_members() => Some(Caveat::Unconfirmed),
             None => role_caveat(&self.applier.applied().configuration, &self.config),
         }
     }
