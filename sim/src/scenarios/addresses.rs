@@ -82,12 +82,12 @@ fn members_that_keep_their_host_names_move_without_seeds() {
 }
 
 #[test]
-fn a_member_names_a_dead_one_once_its_own_move_is_confirmed() {
+fn a_moved_member_names_a_dead_one_once_it_reaches_those_that_have_stayed() {
     let mut cluster = Cluster::with_key(5, Founding::Together, 0);
     (0..5).for_each(|at| cluster.stop(at));
     (0..2).for_each(|_| cluster.world.hosts[0].move_away());
     [1, 2, 3, 0].into_iter().for_each(|at| cluster.start(at));
 
-    cluster.step_until(|it| !it.replica(0).may_be_copy());
+    cluster.run_until("it serves", |it| it.replica(0).is_serving());
     assert_eq!(cluster.replica(0).listed_servers().len(), 5);
 }

@@ -41,21 +41,26 @@ impl Links {
         if may_be_copy { Links::Displaced } else { Links::InPlace }
     }
 
-    /// Returns whether this server may still be a copy. That ends once the log has its address, and that address is
-    /// known to lead here. A leader logs an address only if it is no copy itself (`policy`).
+    /// Returns whether this server may still be a copy that is apart from the real members.
+    ///
+    /// That ends once the log has its address, and the address is known to lead here: a leader logs no address while
+    /// it may be a copy itself (`policy`). It also ends at a link to a member that has not moved.
     pub(crate) fn is_unconfirmed(
         self,
         configuration: &Configuration,
         config: &Config,
         peers: &Peers,
     ) -> bool {
-        let own = &config.gossip.identity;
-        let Some(logged) = configuration.members.get(&own.id) else { return false };
-        let leads_here = config.presence == Presence::Local || peers.is_dialed(configuration);
+        let (own, members) = (&config.gossip.identity, &configuration.members);
+        let is_displaced = self == Links::Displaced && members.len() > 1;
+        let Some(logged) = members.get(&own.id).filter(|_| is_displaced) else { return false };
 
-        self == Links::Displaced
-            && configuration.members.len() > 1
-            && !(logged.peer_addr == own.peer_addr && leads_here)
+        let leads_here = config.presence == Presence::Local || peers.is_dialed(configuration);
+        let is_logged = logged.peer_addr == own.peer_addr && leads_here;
+        let reaches_original = members
+            .iter()
+            .any(|(id, member)| peers.connected_addr(*id) == Some(member.peer_addr.as_str()));
+        !is_logged && !reaches_original
     }
 
     /// Returns whether this server contacts a member at its address in the log.
