@@ -153,7 +153,12 @@ async fn a_server_with_the_name_of_debian_adds_the_private_address_that_routes_t
     skip::unless!(own_network());
     let machine = Machine::new();
     let network = Network::new(&machine).await;
-    network.run("for ip in 10.0.0.1/24 192.0.2.1/24; do ip address add $ip dev lo; done");
+    let connect = |ip: &str, subnet: &str| {
+        network
+            .run(&format!("ip address add {ip} dev lo; ip route replace {subnet} dev lo src {ip}"))
+    };
+    connect("10.0.0.1", "10.0.0.0/24");
+    connect("192.0.2.1", "192.0.2.0/24");
     network.set_names("127.0.1.1 kv\n");
     let flags =
         |seed| format!("--bind-addr kv:8401 --data-dir data --start-join-addrs {seed}:8401");
@@ -173,7 +178,8 @@ async fn a_server_with_the_name_of_debian_adds_the_private_address_that_routes_t
     network.until_listening(&["127.0.1.1", "10.0.0.1"]).await;
 
     // The machine gets another lease.
-    network.run("ip address del 10.0.0.1/24 dev lo; ip address add 10.0.0.7/24 dev lo");
+    network.run("ip address del 10.0.0.1/32 dev lo");
+    connect("10.0.0.7", "10.0.0.0/24");
     network.until_listening(&["127.0.1.1", "10.0.0.7"]).await;
 }
 
