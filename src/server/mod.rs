@@ -50,7 +50,7 @@ pub use crate::rpc::tls::{
 };
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
-pub use crate::store::{LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT};
+pub use crate::store::{LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
 pub use crate::types::{ChangeRefusal, are_urls, overlap};
 pub use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, Release, host_and_port};
 pub use error::ServeError;

@@ -71,7 +71,7 @@ use thiserror::Error;
 
 pub use auth::{
     Auth, AuthError, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, Readable, Rights, Use,
-    check_change,
+    check_change, check_role_size,
 };
 pub use changes::Changes;
 pub use check::{Deleted, TxnLimits, check_range, check_txn, is_known_in};

@@ -133,6 +133,12 @@ async fn a_run_without_changes_names_the_access_that_the_file_does_not_give() {
     };
 
     write(cluster, "users.yaml", "users: {bob: }");
+    for line in [APPLY, &format!("{APPLY} --dry-run")] {
+        mokv(cluster, line).await.says(2, "add `enabled: true`");
+    }
+    assert_eq!(mokv(cluster, "user list").await.ok(), "");
+
+    write(cluster, "users.yaml", "enabled: false\nusers: {bob: }");
     mokv(cluster, APPLY).await.says(0, "access control is off");
     warns("access control is off").await;
     exports("mokv_auth_enabled 0").await;

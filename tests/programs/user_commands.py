@@ -22,7 +22,7 @@ role grant-permission app read a
 role grant-permission app --prefix=true readwrite a
 role grant-permission app READ b d
 role grant-permission app write --from-key x
-role grant-permission app read --prefix ''
+role grant-permission app read --prefix p
 role revoke-permission app b d
 user grant-role ann app
 user grant-role ann gone

@@ -26,7 +26,7 @@ use rights::{Merged, Ranges};
 pub use rights::{Readable, Rights, Use};
 
 use super::StateHash;
-use crate::proto::authpb::{self, Permission};
+use crate::proto::authpb;
 use crate::types::{AuthPart, NameHash, Role, User, UserId};
 
 /// The name of the user that must exist while access control is on, and of the role with all rights.
@@ -350,6 +350,23 @@ fn user_bytes(user: &User) -> usize {
 }
 
 fn role_bytes(role: &Role) -> usize {
-    let bytes = |it: &Permission| ITEM_BYTES + it.key.len() + it.range_end.len();
-    RECORD_BYTES + role.name.len() + role.permissions.iter().map(bytes).sum::<usize>()
+    bytes_of_role(&role.name, role.permissions.iter().map(|it| it.key.len() + it.range_end.len()))
+}
+
+fn bytes_of_role(name: &str, range_bytes: impl Iterator<Item = usize>) -> usize {
+    RECORD_BYTES + name.len() + range_bytes.map(|bytes| ITEM_BYTES + bytes).sum::<usize>()
+}
+
+/// Checks the size of a role before it is made. `range_bytes` has the length of each permission's key and end.
+///
+/// # Errors
+/// When the store would refuse one of its permissions.
+pub fn check_role_size(
+    name: &str,
+    range_bytes: impl Iterator<Item = usize>,
+) -> Result<(), AuthError> {
+    if bytes_of_role(name, range_bytes) > MAX_RECORD_BYTES {
+        return Err(AuthError::TooManyPermissions);
+    }
+    Ok(())
 }

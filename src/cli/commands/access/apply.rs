@@ -19,7 +19,8 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::directory_of;
 use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;
-use crate::cli::output::{Printer, escape, print};
+use crate::cli::output::{Printer, print};
+use crate::cli::quoting::shown;
 use crate::server::ROOT;
 
 const HELP: &str = "\
@@ -31,6 +32,8 @@ Example:
   users:
     root: {password-file: root.password}
     alice: {password-file: alice.password, roles: [app]}
+
+While access control is off, the file must have `enabled`: true turns it on, and false leaves all keys open.
 
 Checks the whole file first, grants before it revokes, and removes no user or role. An interrupted run can \
 be repeated. Without an administrator's --user or certificate, it logs in as one from the file. \
@@ -54,7 +57,7 @@ pub(crate) struct ApplyArgs {
 
 pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
-    let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", args.file.display()));
+    let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", shown(&args.file)));
     let text = crate::text::read(&args.file).map_err(|error| invalid(error.to_string()))?;
     let located = |mistake: Mistake| invalid(mistake.describe(&text));
     let read = |name: &str| {
@@ -87,10 +90,9 @@ fn tell_remaining_access(policy: &Policy, present: &Present) {
         (Some(false), true) => {
             tell("mokv: access control stays on; only `mokv auth disable` turns it off")
         }
-        (Some(false) | None, false) => tell(
-            "mokv: warning: access control is off, so any client can read and write all keys; \
-             `enabled: true` in the file turns it on",
-        ),
+        (Some(false), false) => {
+            tell("mokv: access control is off, and stays off, as the file says")
+        }
         _ => {}
     }
 
@@ -99,7 +101,7 @@ fn tell_remaining_access(policy: &Policy, present: &Present) {
         present.roles.keys().filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
     for (kind, names) in [("user", users), ("role", roles.collect())] {
         if !names.is_empty() {
-            let names = Vec::from_iter(names.iter().map(|name| escape(name.as_bytes()))).join(", ");
+            let names = Vec::from_iter(names.iter().map(shown)).join(", ");
             tell(&format!(
                 "mokv: warning: {kind}s that are not in the file keep their access: {names}; \
                  `mokv {kind} delete NAME` removes one"

@@ -9,6 +9,7 @@ use super::permission::{Permission, Range};
 use crate::cli::exit::CliError;
 use crate::cli::input::password::Secret;
 use crate::cli::output::escape;
+use crate::cli::quoting::quote;
 
 #[derive(Clone, Debug)]
 pub(super) enum Change {
@@ -134,8 +135,9 @@ async fn set_password(client: &Client, user: &str, password: &Secret) -> Result<
     // The change is made, so the error of a failed login must not say that nothing was changed.
     if can_log_in(client, user, password).await == Ok(false) {
         return Err(CliError::Failed(format!(
-            "the user {user:?} was made with --no-password, and ignores the password; remove it with \
-             `mokv user delete` (for root, after `mokv auth disable`), and add it again"
+            "the user {} was made with --no-password, and ignores the password; remove it with \
+             `mokv user delete` (for root, after `mokv auth disable`), and add it again",
+            quote(user)
         )));
     }
     Ok(())

@@ -7,6 +7,7 @@ use mokv_client::authpb::{self, permission::Type};
 use mokv_client::{Keys, RangeRequest, prefix_end};
 
 use crate::cli::output::escape;
+use crate::cli::quoting::quote;
 use crate::server::MAX_KEY_BYTES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, strum::Display)]
@@ -42,10 +43,13 @@ impl Range {
     pub(super) fn new(key: &str, extent: Extent<'_>) -> Result<Range, String> {
         let keys = match extent {
             Extent::One if key.is_empty() => {
-                return Err("the key is empty; for all keys, give an empty prefix".to_owned());
+                return Err("the key is empty; give a key, or a prefix".to_owned());
             }
             Extent::Before(end) if end <= key.max("\0") => {
-                return Err(format!("the range is empty; give an end that sorts after {key:?}"));
+                return Err(format!(
+                    "the range is empty; give an end that sorts after {}",
+                    quote(key)
+                ));
             }
             Extent::One => key.into(),
             Extent::Prefix => Keys::prefix(key),

@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 
 use serde::de::{self, DeserializeSeed, Deserializer, Error as _, IgnoredAny, Visitor};
 
-use crate::cli::output::escape;
+use crate::cli::quoting::shown;
 
 /// The keys that lead to a value. An item of a list has its number, from 1.
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ impl Mistake {
         }
         let error = Descend(&keys).deserialize(serde_norway::Deserializer::from_slice(yaml)).err();
         let line = error.and_then(|error| Some(format!("line {}: ", error.location()?.line())));
-        format!("{}{}: {problem}", line.unwrap_or_default(), escape(keys.join(".").as_bytes()))
+        format!("{}{}: {problem}", line.unwrap_or_default(), shown(keys.join(".")))
     }
 }
 

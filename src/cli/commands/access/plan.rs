@@ -9,6 +9,7 @@ use super::change::Change;
 use super::permission::{Access, Permission, Range};
 use super::place::{Mistake, Place};
 use super::policy::Policy;
+use crate::cli::quoting::quote;
 use crate::server::ROOT;
 
 /// The state of a cluster, as far as a policy concerns it.
@@ -45,8 +46,10 @@ pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mi
                 && !present.roles.contains_key(&role)
             {
                 let place = Place::default().at("users").at(name).at("roles");
-                return Err(place
-                    .mistake(format!("neither this file nor the cluster has the role {role:?}")));
+                return Err(place.mistake(format!(
+                    "neither this file nor the cluster has the role {}",
+                    quote(&role)
+                )));
             }
             grants.push(Change::GrantRole { user: user(), role });
         }
@@ -60,6 +63,13 @@ pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mi
         .sort_by_key(|change| matches!(change, Change::RevokeRole { role, .. } if role == ROOT));
     let mut changes = [grants, revocations].concat();
 
+    // Users and roles protect nothing while access control is off. Turning it on unasked could lock clients out.
+    if policy.enabled.is_none() && !present.is_enabled {
+        return Err(Place::default().mistake(
+            "access control is off, so all keys would stay open; nothing was changed; add `enabled: true` \
+             to turn it on, or `enabled: false` to only prepare the users and roles",
+        ));
+    }
     if policy.enabled == Some(true) && !present.is_enabled {
         // No call tells whether an unknown password or a certificate would let root in.
         if policy.users.get(ROOT).is_none_or(|root| root.password.is_none()) {
@@ -130,6 +140,7 @@ mod tests {
         let present = Present {
             roles: [("a".into(), vec![held("k"), held("l")]), ("x".into(), vec![])].into(),
             users: [("ann".into(), ["a", "root", "x"].map(String::from).into())].into(),
+            is_enabled: true,
             ..Present::default()
         };
         let text = "roles: {a: {access: write, key: k}, b: {access: read, prefix: ''}}\nusers: {ann: {roles: [a, b]}}";
@@ -144,6 +155,14 @@ mod tests {
             "user ann: revoke the role root",
         ];
         assert_eq!(lines(text, &present).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_file_must_say_whether_access_control_stays_off() {
+        let (off, on) = (Present::default(), Present { is_enabled: true, ..Present::default() });
+        assert!(lines("users: {ann: }", &off).unwrap_err().contains("add `enabled: true`"));
+        assert_eq!(lines("users: {ann: }", &on).unwrap(), ["user ann: add"]);
+        assert_eq!(lines("enabled: false\nusers: {ann: }", &off).unwrap(), ["user ann: add"]);
     }
 
     #[test]

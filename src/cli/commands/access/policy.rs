@@ -8,7 +8,7 @@ use super::permission::{Access, Extent, Permission, Range};
 use super::place::{Mistake, Place};
 use crate::cli::config::yaml::{self, Node, Scalar, Type};
 use crate::cli::input::password::Secret;
-use crate::server::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT};
+use crate::server::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
 
 /// The users and roles that a cluster should have.
 #[derive(Debug, Default, PartialEq)]
@@ -47,10 +47,13 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mista
                 .mistake("this role is built in, and may do everything; remove it here"));
         }
         let role = policy.roles.entry(name.to_owned()).or_default();
+        let place = value.place.clone();
         for item in value.items() {
             let Permission { access, range } = permission(item)?;
             role.entry(range).and_modify(|held| *held = held.union(access)).or_insert(access);
         }
+        check_role_size(name, role.keys().map(|range| range.key.len() + range.end.len()))
+            .map_err(|problem| place.mistake(problem))?;
     }
     for (name, value) in users.map(Value::entries).transpose()?.unwrap_or_default() {
         policy.users.insert(name.to_owned(), user(name, value, read)?);
@@ -206,6 +209,18 @@ mod tests {
         for text in [block, &block.replace('\n', " \r\n"), block.trim_end()] {
             assert_eq!(read(text).unwrap(), read(json).unwrap());
         }
+    }
+
+    #[test]
+    fn a_role_that_the_servers_would_refuse_halfway_is_a_mistake() {
+        let role = |count| {
+            let permission = |number| format!("{{access: read, key: k{number:04095}}}");
+            format!("roles:\n  a: [{}]", Vec::from_iter((0..count).map(permission)).join(","))
+        };
+        assert!(read(&role(251)).is_ok());
+        assert!(
+            read(&role(252)).unwrap_err().starts_with("line 2: roles.a: the permissions of a role")
+        );
     }
 
     #[test]

@@ -15,6 +15,7 @@ use crate::cli::exit::CliError;
 use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;
 use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::cli::quoting::shown;
 use crate::server::ROOT;
 
 const PASSWORD_HELP: &str = "\
@@ -165,7 +166,8 @@ pub(crate) struct NewPassword {
 #[derive(Debug, clap::Args)]
 pub(crate) struct RangeArgs {
     /// The key, or the first of a range
-    key: String,
+    #[arg(required_unless_present = "all")]
+    key: Option<String>,
     /// All keys from KEY to just before END
     #[arg(group = "extent")]
     end: Option<String>,
@@ -177,6 +179,9 @@ pub(crate) struct RangeArgs {
     #[arg(long, group = "extent")]
     #[arg(value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     from_key: Option<bool>,
+    /// All keys of the cluster
+    #[arg(long, group = "extent", conflicts_with = "key")]
+    all: bool,
 }
 
 impl NewPassword {
@@ -191,7 +196,7 @@ impl NewPassword {
             return password::from_stdin();
         }
 
-        let first = password::ask(&format!("New password of {}: ", user.escape_debug()))?;
+        let first = password::ask(&format!("New password of {}: ", shown(user)))?;
         if first != password::ask("Repeat it: ")? {
             return Err("the passwords differ; nothing was changed".to_owned());
         }
@@ -204,12 +209,12 @@ impl NewPassword {
 impl RangeArgs {
     fn range(&self) -> Result<Range, CliError> {
         let extent = match self.end.as_deref() {
-            _ if self.prefix == Some(true) => Extent::Prefix,
+            _ if self.all || self.prefix == Some(true) => Extent::Prefix,
             _ if self.from_key == Some(true) => Extent::FromKey,
             None | Some("") => Extent::One,
             Some(end) => Extent::Before(end),
         };
-        Range::new(&self.key, extent).map_err(CliError::Usage)
+        Range::new(self.key.as_deref().unwrap_or_default(), extent).map_err(CliError::Usage)
     }
 }
 
@@ -224,6 +229,10 @@ pub(crate) fn user(command: UserCommand) -> Result<(), CliError> {
                 }
                 _ => (&*name, Some(new.read(&name))),
             };
+            // The server's refusal of an empty name reads as one of the caller's login.
+            if user.is_empty() {
+                return Err(CliError::Usage("the name of the new user is empty".to_owned()));
+            }
             let password = password.transpose().map_err(CliError::Usage)?;
             make(&client, Change::AddUser { user: user.to_owned(), password })
         }
@@ -263,6 +272,14 @@ pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
         }
         RoleCommand::List(client) => print_names(&client, "ROLE", change::roles),
         RoleCommand::GrantPermission { role, access, keys, client } => {
+            // An unset variable must not open all keys to the role.
+            if keys.key.as_deref() == Some("") {
+                let grant = client.advice("role grant-permission").operand(&role);
+                let all = grant.operand(access.to_string()).flag("all");
+                return Err(CliError::Usage(format!(
+                    "the key is empty; nothing was changed; to grant all keys, run `{all}`"
+                )));
+            }
             let permission = Permission { access, range: keys.range()? };
             make(&client, Change::Permit { role, permission })
         }
@@ -297,7 +314,7 @@ pub(crate) fn auth(command: &AuthCommand) -> Result<(), CliError> {
 fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
     args.run(|client| async move {
         if let Change::Enable = change {
-            prepare_root(&client).await?;
+            prepare_root(&client, args).await?;
         }
         change.clone().execute(&client).await?;
 
@@ -311,10 +328,10 @@ fn make(args: &ClientArgs, change: Change) -> Result<(), CliError> {
 }
 
 /// Gives the user root its role, as `etcdctl auth enable` does.
-async fn prepare_root(client: &Client) -> Result<(), CliError> {
+async fn prepare_root(client: &Client, args: &ClientArgs) -> Result<(), CliError> {
     if !change::users(client).await?.iter().any(|user| user == ROOT) {
-        let problem = "access control needs the user root; run `mokv user add root`";
-        return Err(CliError::Failed(problem.to_owned()));
+        let add = args.advice("user add").operand(ROOT);
+        return Err(CliError::Failed(format!("access control needs the user root; run `{add}`")));
     }
     Change::GrantRole { user: ROOT.to_owned(), role: ROOT.to_owned() }.execute(client).await
 }
