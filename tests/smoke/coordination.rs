@@ -53,15 +53,15 @@ async fn a_lock_and_its_queue_survive_a_killed_leader_and_fence_the_former_holde
     at(other, "watch timer --revision 1 --limit 2").await.ok();
     let fenced = async || {
         let text = format!("create(\"{key}\") = \"{revision}\"\n\nput k v\n");
-        cli::run(&mut command(&format!("txn --endpoints {other}")), text.as_bytes()).await.ok()
+        cli::run(&mut command(&format!("txn --endpoints {other}")), text.as_bytes()).await
     };
-    assert_eq!(fenced().await, "SUCCESS\nOK\n");
+    assert_eq!(fenced().await.ok(), "SUCCESS\nOK\n");
     assert!(timeout(Duration::ZERO, second.next()).await.is_err(), "the second one still waits");
     first.child.stdin.as_mut().expect("it is a pipe").write_all(b"7\n").await.expect("it reads");
     assert_eq!(first.code().await, Some(7));
     let number = |line: &str| line.rsplit(' ').next().and_then(|word| word.parse::<u64>().ok());
     assert!(number(&second.line().await) > number(&held));
-    assert_eq!(fenced().await, "FAILURE\n");
+    fenced().await.says(1, "a comparison is false");
     second.signal(Signal::TERM);
     assert_eq!(second.code().await, Some(128 + 15));
     assert_eq!(at(other, "lease list").await.ok(), "");

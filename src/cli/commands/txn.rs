@@ -3,17 +3,19 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mokv_client::etcdserverpb::response_op::Response;
+use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{Compare, DeleteRangeRequest, Keys, PutRequest, RangeRequest, TxnRequest};
 
 use super::kv::read_stdin;
+use super::watch::json_pair;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::CliError;
 use crate::cli::input::marks::{self, Mark};
 use crate::cli::input::words::{split, unquote};
-use crate::cli::output::{Format, Pair, Printer, escape, json_value};
+use crate::cli::output::{Format, Printer, escape};
+use crate::cli::quoting::quote;
 
 /// More than the text of any transaction that a server accepts.
 const MAX_TEXT_BYTES: usize = 8 << 20;
@@ -42,7 +44,9 @@ them. Within straight quotes they are stored as written.
 
 Output:
   plain  SUCCESS or FAILURE, then a line for each operation and each key read (the default)
-  json   {\"succeeded\", \"revision\", \"results\"}";
+  json   {\"succeeded\", \"revision\", \"results\"}
+
+Exits with 1 if a comparison is false and there are no operations for that case.";
 
 /// Reads a transaction from stdin, and runs it.
 #[derive(Debug, clap::Args)]
@@ -63,26 +67,52 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
     let text = io::read_to_string(crate::text::decoded(&bytes[..]));
     let text = text.map_err(|_| CliError::Usage("the transaction is not UTF-8".into()))?;
     let request = parse(&text).map_err(CliError::Usage)?;
-    if request.compare.is_empty() && !request.failure.is_empty() {
-        tell("mokv: without a comparison, nothing after the second empty line is done");
-    }
+    check_parts(&request).map_err(|problem| CliError::Usage(problem.to_owned()))?;
+
     args.client.run(|client| async move {
+        let has_other_branch = !request.failure.is_empty();
         let response = client.txn(request).await?;
-        let mut printer = Printer::stdout();
-        let responses = response.responses.into_iter().filter_map(|it| it.response);
-        if format == Format::Json {
-            printer.json(&serde_json::json!({
-                "succeeded": response.succeeded,
-                "revision": response.header.unwrap_or_default().revision,
-                "results": responses.map(|it| json_result(&it)).collect::<Vec<_>>(),
-            }))?;
-        } else {
-            printer
-                .line(format_args!("{}", if response.succeeded { "SUCCESS" } else { "FAILURE" }))?;
-            print_plain(&mut printer, responses)?;
+        let is_done = response.succeeded || has_other_branch;
+
+        // A closed pipe must not hide the failure.
+        let printed = print(response, format);
+        if !is_done {
+            return Err(CliError::Failed("a comparison is false; nothing was written".to_owned()));
         }
-        printer.finish()
+        printed
     })
+}
+
+/// Refuses what an unset variable or a failed filter leaves of a transaction. It would report success.
+fn check_parts(request: &TxnRequest) -> Result<(), &'static str> {
+    if !request.compare.is_empty() {
+        Ok(())
+    } else if !request.failure.is_empty() {
+        Err(
+            "without a comparison, the operations after the second empty line never run; nothing was \
+             written; add a comparison, or remove that empty line",
+        )
+    } else if request.success.is_empty() {
+        Err("the transaction is empty; give comparisons and operations on stdin")
+    } else {
+        Ok(())
+    }
+}
+
+fn print(response: TxnResponse, format: Format) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    let responses = response.responses.into_iter().filter_map(|it| it.response);
+    if format == Format::Json {
+        printer.json(&serde_json::json!({
+            "succeeded": response.succeeded,
+            "revision": response.header.unwrap_or_default().revision,
+            "results": responses.map(|it| json_result(&it)).collect::<Vec<_>>(),
+        }))?;
+    } else {
+        printer.line(format_args!("{}", if response.succeeded { "SUCCESS" } else { "FAILURE" }))?;
+        print_plain(&mut printer, responses)?;
+    }
+    printer.finish()
 }
 
 /// Parses the input of `mokv txn`.
@@ -100,7 +130,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
         let wrong = |problem: String| {
             let mark = marks::anywhere(line).filter(|_| !problem.ends_with(IF_MEANT));
             let cause = mark.map(|mark| format!("; the line has {mark}")).unwrap_or_default();
-            format!("line {number}: {line:?}: {problem}{cause}")
+            format!("line {number}: {}: {problem}{cause}", quote(line))
         };
         if line.starts_with('#') {
             comment = comment.or((is_empty && part > 0).then_some(number));
@@ -112,8 +142,9 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
         }
         if let Some(number) = lone_comment {
             return Err(format!(
-                "line {number}: a comment between empty lines moves {line:?} to the next part; \
-                 remove one of those empty lines, or the comment if the part is meant to be empty"
+                "line {number}: a comment between empty lines moves {} to the next part; \
+                 remove one of those empty lines, or the comment if the part is meant to be empty",
+                quote(line)
             ));
         }
         (comment, is_empty) = (None, false);
@@ -136,7 +167,7 @@ fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
 }
 
 fn refusal(word: &str, mark: Mark) -> String {
-    format!("{word:?} has {mark}, {IF_MEANT}")
+    format!("{} has {mark}, {IF_MEANT}", quote(word))
 }
 
 fn comparison(line: &str) -> Result<Compare, String> {
@@ -157,7 +188,9 @@ fn comparison(line: &str) -> Result<Compare, String> {
     };
     let (key, value) = (operand(key.strip_suffix(')').ok_or_else(form)?)?, operand(expected)?);
     let number = || {
-        String::from_utf8_lossy(&value).parse().map_err(|_| format!("{expected:?} is not a number"))
+        String::from_utf8_lossy(&value)
+            .parse()
+            .map_err(|_| format!("{} is not a number", quote(expected)))
     };
     let (target, expected) = match target {
         "value" | "val" => (CompareTarget::Value, TargetUnion::Value(value.into())),
@@ -165,14 +198,14 @@ fn comparison(line: &str) -> Result<Compare, String> {
         "create" | "c" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         "mod" | "m" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
-        _ => return Err(format!("{target:?} is not value, version, create, mod or lease")),
+        _ => return Err(format!("{} is not value, version, create, mod or lease", quote(target))),
     };
     let result = match sign.trim_matches(['"', '\'']) {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         "<" => CompareResult::Less,
         ">" => CompareResult::Greater,
-        _ => return Err(format!("{sign:?} is not =, !=, < or >")),
+        _ => return Err(format!("{} is not =, !=, < or >", quote(sign))),
     };
     Ok(Compare {
         result: result.into(),
@@ -211,6 +244,12 @@ fn operation(line: &str) -> Result<RequestOp, String> {
             );
         }
         ([b"get", ..], _) => RangeRequest { keys_only, ..RangeRequest::new(keys()?) }.into(),
+        // An unset variable leaves this, and with a flag it would select all keys.
+        ([b"del", [], ..], _) => {
+            return Err(
+                r#"the key is empty; to remove all keys, write del "\x00" --from-key"#.into()
+            );
+        }
         ([b"del", ..], _) => DeleteRangeRequest::new(keys()?).into(),
         _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]".into()),
     })
@@ -268,15 +307,7 @@ fn print_plain(
 
 fn json_result(response: &Response) -> serde_json::Value {
     match response {
-        Response::ResponseRange(range) => {
-            let pairs = range.kvs.iter().map(|pair| {
-                let (value, encoding) = json_value(&pair.value);
-                let key = String::from_utf8_lossy(&pair.key);
-                let revision = pair.mod_revision.cast_unsigned();
-                serde_json::json!(Pair { key: &key, value: &value, encoding, revision })
-            });
-            pairs.collect()
-        }
+        Response::ResponseRange(range) => range.kvs.iter().map(json_pair).collect(),
         Response::ResponseDeleteRange(range) => serde_json::json!({"deleted": range.deleted}),
         Response::ResponsePut(_) | Response::ResponseTxn(_) => serde_json::json!({}),
     }
@@ -410,6 +441,8 @@ mod tests {
             "\nput a \"{\"x\":\"y\"}\"",
             "\nput a b --lease=xyz",
             "\ndel a --prefx",
+            "\ndel '' --prefix",
+            "\ndel \"\" --from-key",
             "\nget 'a",
             "\n\n\nget a",
         ] {
