@@ -25,8 +25,8 @@ create\ta/odd\\x1b\\xff\t\\n\\x00
 skip\ta/rewritten\twritten later
 ";
 /// The keys after that plan.
-const UNDONE: &str =
-    "a/changed\tgood\na/leased\tgood\na/new\tlater\na/rewritten\tlater\na/untouched\tlater\n";
+const UNDONE: &str = "a/changed\tgood\na/leased\tgood\na/new\tlater\na/odd\\x1b\\xff\t\\n\\x00\n\
+    a/rewritten\tlater\na/untouched\tlater\n";
 
 struct Site {
     cluster: Cluster,
@@ -82,7 +82,6 @@ impl Site {
         Ok(self.client.compact(self.client.set("other", "").await?).await?)
     }
 
-    /// Returns the keys below `a/` that are text.
     async fn keys(&self) -> String {
         self.run("list --prefix a/").await.ok()
     }
@@ -127,12 +126,17 @@ async fn a_revision_is_reverted_after_a_question_and_later_writes_stay() -> Outc
     let unread = site.command(&format!("{undo} --yes")).stdout(writer).status().await?;
     assert_eq!((unread.code(), site.keys().await), (Some(1), before));
 
-    cli::run(&mut site.command(&undo), b"y\n").await.says(0, "put back 4 keys");
+    let partial = cli::run(&mut site.command(&undo), b"y\n").await;
+    partial.says(1, "put back 4 keys");
+    partial.says(
+        1,
+        &format!("`mokv undo --revision {mistake} --prefix=a/ --overwrite --drop-ended-leases --"),
+    );
     assert_eq!(site.keys().await, UNDONE);
     assert_eq!(site.client.time_to_live(leases[0], true).await?.keys, ["a/leased"]);
     assert_eq!(site.client.get_prefix("a/odd").await?[0].value, "\n\0");
     site.run("get b").await.says(3, "no value");
-    site.run(&undo).await.says(0, "nothing was written");
+    site.run(&undo).await.says(1, "3 keys were skipped");
 
     let all = format!("undo --revision {mistake} --yes --overwrite --drop-ended-leases -o json");
     let lines = site.run(&all).await.ok();
@@ -186,7 +190,9 @@ async fn a_backup_in_either_format_replaces_a_compacted_history() -> Outcome {
         plan(&flags).await.says(code, cause);
     }
     site.run("undo --to 2").await.says(2, "--prefix");
-    site.run(&format!("undo --prefix a/ --from new.db --revision {mistake} -y")).await.ok();
+    site.run(&format!("undo --prefix a/ --from new.db --revision {mistake} -y"))
+        .await
+        .says(1, "/new.db --overwrite");
     assert_eq!(site.keys().await, UNDONE);
     Ok(())
 }
@@ -217,7 +223,8 @@ async fn an_archive_undoes_a_mistake_by_its_time() -> Outcome {
     assert_eq!(undo(format!("--revision {mistake} --dry-run")).await.ok(), PLAN);
     undo(format!("--to {time} --dry-run")).await.says(0, " --timeline 1: 3 keys to create");
     assert_eq!(undo(format!("--to {time} --dry-run")).await.ok().matches("create\t").count(), 3);
-    assert_eq!(undo(format!("--to {time} --until {mistake} --yes")).await.ok(), PLAN);
+    let partial = undo(format!("--to {time} --until {mistake} --yes")).await;
+    assert_eq!((partial.code, &*partial.stdout), (Some(1), PLAN));
     assert_eq!(site.keys().await, UNDONE);
     Ok(())
 }
@@ -240,7 +247,11 @@ async fn each_write_compares_and_a_failed_undo_is_repeated() -> Outcome {
     let undo = site.planned(&format!("{line} --timeout 1s")).await?;
     site.cluster.kill(0);
     let (code, errors) = agree(undo).await?;
-    assert!(code == Some(4) && errors.contains(&format!("repeat it with --to {base}")), "{errors}");
+    assert!(
+        code == Some(4)
+            && errors.contains(&format!("repeat it with `mokv undo --to {base} --prefix=a/ ")),
+        "{errors}"
+    );
     site.cluster.start_node(0);
     site.cluster.wait_until_ready().await;
     // An interrupted undo leaves some keys done.
@@ -251,7 +262,7 @@ async fn each_write_compares_and_a_failed_undo_is_repeated() -> Outcome {
     client.set("a/150", "meanwhile").await?;
     client.revoke(lease).await?;
     let (code, errors) = agree(undo).await?;
-    assert!(code == Some(0) && errors.contains("put back 298 keys"), "{errors}");
+    assert!(code == Some(1) && errors.contains("put back 298 keys"), "{errors}");
     assert!(errors.contains("skipped 2 more"), "{errors}");
     assert!(
         site.keys().await
@@ -261,7 +272,48 @@ async fn each_write_compares_and_a_failed_undo_is_repeated() -> Outcome {
 }
 
 #[tokio::test]
-async fn a_revision_without_a_change_is_an_error_unless_a_prefix_explains_it() {
+async fn a_large_undo_is_one_revision_and_keeps_the_writes_during_its_question() -> Outcome {
+    let site = Site::start().await;
+    let mut revisions = Vec::new();
+    for value in ["good", "bad"] {
+        for hundred in 0..4 {
+            let puts = (0..100).map(|n| PutRequest::new(format!("a/{hundred}{n:02}"), value));
+            let written = site.client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+            revisions.push(written.revision());
+        }
+    }
+
+    let line = format!("undo --prefix a/ --to {} --until {}", revisions[3], revisions[7]);
+    let undo = site.planned(&line).await?;
+    site.client.set("a/150", "meanwhile").await?;
+    site.client.delete("a/350").await?;
+    let next = site.client.set("a/2-lock", "meanwhile").await? + 1;
+
+    let (code, errors) = agree(undo).await?;
+    let expected = format!("put back 398 keys in the revisions {next} to {next}\n");
+    assert!(code == Some(1) && errors.contains(&expected), "{errors}");
+    let keys = site.keys().await;
+    assert_eq!([keys.matches("good").count(), keys.matches("meanwhile").count()], [398, 2]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_undo_of_deletes_fails_for_a_changed_key_but_not_for_a_newer_one() -> Outcome {
+    let site = Site::start().await;
+    let base = site.client.set("a/old", "good").await?;
+    site.client.delete("a/old").await?;
+    site.client.set("a/new", "later").await?;
+
+    let undo = format!("undo --prefix a/ --to {base} --yes");
+    assert_eq!(site.run(&undo).await.ok(), "create\ta/old\tgood\n");
+    site.client.set("a/old", "bad").await?;
+    site.run(&undo).await.says(1, "1 keys were skipped");
+    assert_eq!(site.keys().await, "a/new\tlater\na/old\tbad\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_revision_without_a_change_is_an_error() {
     use mokv::backup::{Kind, save};
     use mokv::types::{ClusterId, Format, HistoryStart, Revision, SnapshotMeta};
 
@@ -277,5 +329,5 @@ async fn a_revision_without_a_change_is_an_error_unless_a_prefix_explains_it() {
     let undo = async |flags: &str| cli::at(addr, &format!("undo --yes --revision {flags}")).await;
     undo(&format!("3 --from {}", path.display())).await.says(1, "found no change in revision 3");
     let revision = cluster.client().set("a", "v").await.expect("it serves");
-    undo(&format!("{revision} --prefix b")).await.says(0, "changed no key with this prefix");
+    undo(&format!("{revision} --prefix b")).await.says(1, "changed no key with the prefix \"b\"");
 }

@@ -101,13 +101,13 @@ class Pipeline:
             (directory / f"settings/{number}").write_text("")
         push("{}", "staging", "")
         push("{", "staging", "Expecting")
-        push("[]", "", "ENV")
+        push("[]", "", "more than half")
         for number in range(FILES):
             (directory / f"settings/{number}").unlink()
         push("[]", "staging", f"would delete {FILES} keys")
 
         before = self.run("ci", "list --prefix app/")
-        pruned = run(self.command("ci", "push settings app --prune --split"))
+        pruned = run(self.command("ci", f"push settings app --prune --max-delete {3 * FILES} --split"))
         undone = run(["sh", "-c", pruned.stderr.partition(", run: ")[2]])
         if not pruned.stdout or self.run("ci", "list --prefix app/") != before:
             raise Failed(f"the printed command has not reverted {pruned.stderr}: {undone.stderr}")

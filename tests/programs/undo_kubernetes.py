@@ -74,7 +74,8 @@ class Undo(Phase):
         expected = self._objects(resource_version="")
         ranges = [f"{DIRECTORIES[collection]}/" for collection in (CONFIG_MAPS, DEPLOYMENTS)]
         base = self._store.call("KV", "Range", key=b"k").header.revision
-        self._mokv("delete", "--prefix", *ranges)
+        for prefix in ranges:
+            self._mokv("delete", "--prefix", prefix)
         self._box.until("the API server has lost the objects", lambda: not self._objects())
         self._box.until("the pods are collected", lambda: not self._pods_after_sync())
         self._report(f"{len(expected)} objects are deleted in the store, and the pods are gone")
@@ -83,7 +84,10 @@ class Undo(Phase):
             expected[CONFIG_MAPS, name] = content(self._api.create(CONFIG_MAPS, name, {"data": {"later": version}}))
         if source:
             self._store.call("KV", "Compact", revision=self._store.call("KV", "Range", key=b"k").header.revision)
-        plan = "".join(self._mokv("undo", f"--prefix={it}", "--yes", *(source or [f"--to={base}"])) for it in ranges)
+        # The undo of the ConfigMaps fails, because it skips the rewritten one.
+        origin = source or [f"--to={base}"]
+        plan = self._mokv("undo", f"--prefix={ranges[0]}", "--yes", *origin, code=1)
+        self._mokv("undo", f"--prefix={ranges[1]}", "--yes", *origin)
         if f"skip\t{ranges[0]}{REWRITTEN}\twritten later" not in plan:
             raise Failed(f"the undo does not list {REWRITTEN} as skipped: {plan}")
         self._box.until("the API server has the objects again", lambda: self._objects() == expected)
@@ -107,16 +111,16 @@ class Undo(Phase):
             if item["metadata"]["name"] != "kube-root-ca.crt"
         }
 
-    def _mokv(self, *words: str) -> str:
+    def _mokv(self, *words: str, code: int = 0) -> str:
         store = self._store
         options = flags(
             endpoints=",".join(store.endpoints.values()), cacert=self._box.ca, cert=store.certificate, key=store.key
         )
-        return self._run(os.environ["MOKV"], *words, *options)
+        return self._run(os.environ["MOKV"], *words, *options, code=code)
 
-    def _run(self, *command: str) -> str:
+    def _run(self, *command: str, code: int = 0) -> str:
         ran = subprocess.run(command, cwd=self._box.directory, env={}, capture_output=True, text=True, check=False)
-        if ran.returncode:
+        if ran.returncode != code:
             raise Failed(f"{' '.join(command)} exits with {ran.returncode}: {ran.stderr}")
         return ran.stdout
 

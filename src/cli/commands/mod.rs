@@ -2,6 +2,7 @@
 
 pub(super) mod access;
 pub(super) mod archive;
+mod batch;
 pub(super) mod bench;
 pub(super) mod check;
 pub(super) mod dev;

@@ -33,13 +33,14 @@ async fn a_large_push_is_one_revision_or_needs_split() {
     let before = revision(&client).await;
     assert_eq!(desk.run("push first app --dry-run").await.ok().lines().count(), 900);
     assert_eq!(desk.run("push first app").await.ok().lines().count(), 900);
-    for line in ["push second app --prune", "push second app --prune --dry-run"] {
+    let prune = "push second app --prune --max-delete 900";
+    for line in [prune, &format!("{prune} --dry-run")] {
         desk.run(line).await.says(FAILED, "give --split");
     }
     assert_eq!(revision(&client).await, before + 1);
 
     let mut watch = client.watch_prefix("app/").await.unwrap();
-    let pushed = desk.run("push second app --prune --split").await;
+    let pushed = desk.run(&format!("{prune} --split")).await;
     let mut events = Vec::new();
     while events.len() < 1100 {
         events.extend(watch.next().await.unwrap());
@@ -49,6 +50,30 @@ async fn a_large_push_is_one_revision_or_needs_split() {
     pushed.says(0, "and any other write below the prefix");
     desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
     desk.run("push first app --prune").await.says(0, "nothing to change");
+}
+
+#[tokio::test]
+async fn a_prune_of_most_keys_needs_the_printed_command_and_its_undo_is_one_revision() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    (0..900).for_each(|number| desk.write(&format!("whole/routes/{number}"), "1"));
+    for name in ["whole/main", "clone/main", "clone/routes/.git"] {
+        desk.write(name, "1");
+    }
+    desk.run("push whole app/prod").await.ok();
+    let (before, keys) = (revision(&client).await, contents(&client).await);
+
+    desk.run("push clone app/ --prune").await.says(FAILED, "more than half of the 901");
+    desk.run("push clone app/prod --prune --dry-run").await.says(FAILED, "900 --dry-run");
+    let refused = desk.run("push clone app/prod --prune").await;
+    refused.says(FAILED, "the folder clone/routes is empty");
+    assert_eq!(revision(&client).await, before);
+
+    let advice = refused.stderr.split('`').nth(1).unwrap();
+    let pushed = desk.run_shell(&format!("cd /; unset MOKV_ENDPOINTS; {advice}")).await;
+    assert_eq!(contents(&client).await.len(), 1);
+    desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
+    assert_eq!((revision(&client).await, contents(&client).await), (before + 2, keys));
 }
 
 #[tokio::test]
@@ -62,7 +87,7 @@ async fn the_printed_undo_keeps_to_low_limits_as_its_push_does() {
     desk.run("push first app --split").await.ok();
 
     let before = contents(&client).await;
-    let pushed = desk.run("push second app --prune --split").await;
+    let pushed = desk.run("push second app --prune --max-delete 40 --split").await;
     desk.run_shell(&format!("{} --yes", undo_command(&pushed))).await.ok();
     assert_eq!(contents(&client).await, before);
 }

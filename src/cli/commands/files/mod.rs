@@ -9,6 +9,7 @@
 //! gets a part of a change. Keys with a lease belong to running programs, and both commands leave them alone.
 
 mod paths;
+mod plan;
 pub(in crate::cli) mod pull;
 pub(in crate::cli) mod push;
 mod record;

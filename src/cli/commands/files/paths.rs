@@ -1,15 +1,9 @@
 //! Maps the keys below a prefix to the paths below a directory.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::path::Path;
 
 use bytes::Bytes;
 use mokv_client::{Client, Error, KeyValue, Keys, RangeRequest};
-
-use crate::cli::exit::CliError;
-use crate::cli::output::escape;
 
 /// The longest name in Linux's file systems.
 const MAX_NAME_BYTES: usize = 255;
@@ -51,22 +45,28 @@ impl Prefix {
 
     /// Returns the present revision, and the keys at it.
     pub(super) async fn read(&self, client: &Client) -> Result<(u64, Vec<KeyValue>), Error> {
-        let read = async || {
-            let mut pages = client.pages(RangeRequest::new(Keys::prefix(&self.0)));
-            let mut pairs = Vec::new();
-            while let Some(page) = pages.next().await? {
-                pairs.extend(page);
-            }
-            Ok::<_, Error>((pages.revision(), pairs))
-        };
-
         for _ in 1..MAX_ATTEMPTS {
-            match read().await {
+            match self.read_at(client, 0).await {
                 Err(error) if error.is_compacted() => {}
                 result => return result,
             }
         }
-        read().await
+        self.read_at(client, 0).await
+    }
+
+    /// Returns a revision, and the keys at it. 0 is the present.
+    pub(super) async fn read_at(
+        &self,
+        client: &Client,
+        revision: u64,
+    ) -> Result<(u64, Vec<KeyValue>), Error> {
+        let mut pages =
+            client.pages(RangeRequest::new(Keys::prefix(&self.0)).at_revision(revision));
+        let mut pairs = Vec::new();
+        while let Some(page) = pages.next().await? {
+            pairs.extend(page);
+        }
+        Ok((pages.revision(), pairs))
     }
 }
 
@@ -98,18 +98,9 @@ pub(super) fn is_folder(files: &Files, path: &[u8]) -> bool {
     files.range(start.clone()..).next().is_some_and(|(next, _)| next.starts_with(&start))
 }
 
-/// Returns a path for the terminal. Others have chosen the names in a repository or a cluster.
-pub(super) fn shown(path: &Path) -> Cow<'_, str> {
-    escape(path.as_os_str().as_encoded_bytes())
-}
-
-pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
-    CliError::Failed(format!("{}: {problem}", shown(path)))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::path::Component;
+    use std::path::{Component, Path};
 
     use proptest::prelude::*;
 

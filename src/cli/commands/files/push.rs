@@ -1,14 +1,18 @@
 //! Makes the keys below a prefix equal to the files of a directory: `mokv push`.
 //!
 //! ```text
-//!   read the keys ──> plan ──> one transaction, or with --split several
-//!        ^                          │
-//!        └── a compare has failed, or the outcome is unknown
+//!   read the keys ──> plan ──> one transaction, or with --split several ──> check the result
+//!        ^                          │                                            │
+//!        ├── a compare has failed, or the outcome is unknown                     │
+//!        └── another client has written between the read and the transaction ────┘
 //! ```
 //!
 //! A transaction compares the revisions of the keys that it changes. So it takes no lease from a key that has
-//! just got one, and a delayed attempt fails once its repetition was applied. Servers do not state their
-//! limits, but refuse a transaction before any write, so the command tries what fits.
+//! just got one, and a delayed attempt fails once its repetition was applied.
+//!
+//! A push writes only differences, so two pushes that have read the same keys would leave a mix of both
+//! directories. Its transaction therefore also compares the rest of the prefix, as far as the servers' limits
+//! allow. The check of the result covers what they do not, so two pushes always end as if they had run in turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -16,32 +20,35 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use mokv_client::{Client, Compare, DeleteRangeRequest, Error, KeyValue, PutRequest, TxnRequest};
+use mokv_client::{Client, Compare, Error, KeyValue, Keys};
 use serde_json::json;
 
-use super::paths::{Files, MAX_ATTEMPTS, Prefix, about, check_path, folders, is_folder, names};
-use super::source;
+use super::paths::{MAX_ATTEMPTS, Prefix};
+use super::plan::{Change, DELETE, Excess, Leased, Plan};
+use super::source::{self, Source};
 use crate::backup::undo::Mistake;
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::export::{BATCH_BYTES, BATCH_KEYS, exceeds_limits};
+use crate::cli::commands::batch::{
+    BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
+};
 use crate::cli::commands::undo;
 use crate::cli::exit::{CliError, tell};
+use crate::cli::file::about;
 use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::cli::quoting::{Advice, shown};
 use crate::server::MAX_TXN_BYTES;
-
-/// The compares of a nested transaction, and the writes of each inner one. By default, etcd allows 128 for
-/// their sum, and mökv 1,024 operations in all.
-const NESTED_WIDTH: usize = 64;
-const DELETE: &str = "delete";
 
 const HELP: &str = "\
 A file's path below DIR is its key below PREFIX, and its bytes are the value. Writes only the differences, \
 in one transaction. With the servers' default limits, that holds about 900 changes and 1.5 MiB; a larger \
-push is refused before any write, unless --split is given.
+push is refused before any write, unless --split is given. Two pushes at once end as if they had run in turn.
 
 Skips hidden files and folders. A link out of DIR or to a hidden file is an error, and so is a file whose key has a lease. \
 --prune keeps keys with a lease, and those that no push could have written. After a prune that has deleted keys, \
 stderr has the `mokv undo` command that reverts the push.
+
+A prune of more than half of the keys, or of keys below an empty folder, needs a --max-delete that covers it. \
+One key can be pruned without.
 
 Output, a line a change:
   plain  create, update or delete, and the key, between tabs (the default)
@@ -60,7 +67,7 @@ pub(crate) struct PushArgs {
     /// Also delete the keys without a file; refused if DIR has no files
     #[arg(long)]
     prune: bool,
-    /// Fail before any write if --prune would delete more than N keys, also in a dry run
+    /// Let --prune delete up to N keys; a larger one fails before any write, also in a dry run
     #[arg(long, value_name = "N")]
     max_delete: Option<usize>,
     /// Print the changes, and write nothing
@@ -71,15 +78,6 @@ pub(crate) struct PushArgs {
     split: bool,
     #[command(flatten)]
     client: ClientArgs,
-}
-
-#[derive(Clone)]
-struct Change {
-    key: Bytes,
-    /// `None` deletes the key.
-    value: Option<Bytes>,
-    /// The key's revision before the change, or 0 if it is missing.
-    revision: u64,
 }
 
 /// The result of sending changes in one transaction.
@@ -93,6 +91,7 @@ enum Sent {
 
 struct Push<'a> {
     args: &'a PushArgs,
+    source: Source,
     client: Client,
     /// The kinds of the applied changes, by key.
     done: BTreeMap<Bytes, &'static str>,
@@ -105,22 +104,26 @@ struct Push<'a> {
 }
 
 pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
-    let files = source::read(&args.dir, &args.prefix)?;
-    if files.is_empty() && args.prune {
-        let problem = "it has no files, so --prune would delete every key; to do that, use `mokv delete --prefix`";
+    let source = source::read(&args.dir, &args.prefix)?;
+    if source.files.is_empty() && args.prune {
+        let delete = args.client.advice("delete").flag("prefix").operand(&args.prefix.0);
+        let problem = format!(
+            "it has no files, so --prune would delete every key; to do that, run `{delete}`"
+        );
         return Err(about(&args.dir, problem));
     }
 
     args.client.run(|client| async move {
         let mut push = Push {
             args,
+            source,
             client,
             done: BTreeMap::new(),
             in_doubt: Vec::new(),
             doubt_base: None,
             written: None,
         };
-        let Err(error) = push.converge(&files).await else {
+        let Err(error) = push.converge().await else {
             let printed = push.print();
             push.tell_undo();
             return printed;
@@ -141,58 +144,32 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
 }
 
 impl PushArgs {
-    /// Returns the puts, and then the deletes.
-    fn plan(&self, files: &Files, stored: &[KeyValue]) -> Result<Vec<Change>, CliError> {
-        let mut stored =
-            BTreeMap::from_iter(stored.iter().map(|pair| (self.prefix.path(&pair.key), pair)));
-        let mut changes = Vec::new();
-
-        for (path, content) in files {
-            let key = self.prefix.key(path);
-            let revision = match stored.remove(path) {
-                Some(pair) if pair.lease != 0 => {
-                    let problem = format!(
-                        "its key {} has a lease, as a lock or an expiring key does; remove the file or the key",
-                        escape(&key)
-                    );
-                    return Err(about(&self.file(&key), problem));
-                }
-                Some(pair) if pair.value == content => continue,
-                pair => pair.map_or(0, KeyValue::revision),
-            };
-            changes.push(Change { key, value: Some(content.clone()), revision });
-        }
-
-        stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
-        for (path, pair) in stored {
-            if self.prune && !names(&path).any(|name| name.starts_with(b".")) {
-                changes.push(Change {
-                    key: pair.key.clone(),
-                    value: None,
-                    revision: pair.revision(),
-                });
-            } else if is_folder(files, &path)
-                || folders(&path).any(|folder| files.contains_key(folder))
-            {
-                let key = escape(&pair.key);
-                tell(&format!(
-                    "mokv: warning: with the old key {key}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key"
-                ));
-            }
-        }
-        Ok(changes)
+    fn file(&self, path: &[u8]) -> PathBuf {
+        self.dir.join(OsStr::from_bytes(path))
     }
 
-    fn file(&self, key: &Bytes) -> PathBuf {
-        self.dir.join(OsStr::from_bytes(&self.prefix.path(key)))
+    /// Returns this push as a command, with a value for `--max-delete`.
+    fn command(&self, max_delete: Option<usize>) -> Advice {
+        let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        let mut push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
+        push = push.flag_if(self.prune, "prune");
+        if let Some(count) = max_delete {
+            push = push.number("max-delete", count as u64);
+        }
+        push.flag_if(self.dry_run, "dry-run").flag_if(self.split, "split")
     }
 }
 
 impl Push<'_> {
-    async fn converge(&mut self, files: &Files) -> Result<(), CliError> {
-        for _ in 0..MAX_ATTEMPTS {
+    async fn converge(&mut self) -> Result<(), CliError> {
+        let mut refused = Vec::new();
+        for attempt in 0..MAX_ATTEMPTS {
             let (revision, stored) = self.args.prefix.read(&self.client).await?;
-            let changes = self.args.plan(files, &stored)?;
+            let plan = self.plan(&stored)?;
+            let changes = &plan.changes;
+            if attempt == 0 {
+                plan.clashes.iter().for_each(warn_of_clash);
+            }
 
             // An unanswered change that is no longer needed was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
@@ -203,11 +180,30 @@ impl Push<'_> {
                 self.record_revisions(base, revision);
             }
 
-            self.check_deletes(&changes)?;
-            if changes.is_empty() || self.apply(&changes).await? {
+            self.check_deletes(&plan)?;
+            if changes.is_empty() {
                 return Ok(());
             }
-            if !self.in_doubt.is_empty() {
+
+            // If the plan is that of the refused attempt, other keys below the prefix have changed, such as
+            // locks. They could fail every attempt that compares the prefix.
+            let guards = if *changes == refused || stored.len() > MAX_GUARDED_KEYS {
+                Vec::new()
+            } else {
+                self.guards_of_prefix(&plan, revision)
+            };
+            let is_done = match self.write(changes, &guards).await? {
+                Sent::Accepted => self.has_left_no_difference(revision).await?,
+                Sent::Outdated => false,
+                Sent::TooLarge => self.split(changes).await?,
+            };
+            if is_done {
+                return Ok(());
+            }
+
+            if self.in_doubt.is_empty() {
+                refused = plan.changes;
+            } else {
                 self.doubt_base.get_or_insert(revision);
             }
         }
@@ -216,20 +212,62 @@ impl Push<'_> {
         )))
     }
 
-    /// Refuses a plan that exceeds `--max-delete`. The deletes of earlier attempts count too.
-    fn check_deletes(&self, changes: &[Change]) -> Result<(), CliError> {
-        let planned = changes.iter().filter(|change| change.value.is_none());
+    fn plan(&self, stored: &[KeyValue]) -> Result<Plan, CliError> {
+        let PushArgs { prefix, prune, .. } = self.args;
+        Plan::new(&self.source.files, prefix, stored, *prune).map_err(|Leased(key)| {
+            let problem = format!(
+                "its key {} has a lease, as a lock or an expiring key does; remove the file or the key",
+                shown(&key)
+            );
+            about(&self.args.file(&prefix.path(&key)), problem)
+        })
+    }
+
+    /// Returns the compares for a plan of the keys at `revision`, the most important first. The compare of the
+    /// range sees every put, but a delete shows only in a compare of its key.
+    fn guards_of_prefix(&self, plan: &Plan, revision: u64) -> Vec<Compare> {
+        let mut guards = vec![unwritten_since(Keys::prefix(&self.args.prefix.0), revision)];
+        guards.extend(plan.changes.iter().map(Change::guard));
+
+        let room = BATCH_KEYS.saturating_sub(plan.changes.len());
+        guards.extend(plan.equal.iter().take(room).map(Compare::exists));
+        guards
+    }
+
+    /// Returns whether the keys were equal to the files just after the transaction, whose plan is of revision
+    /// `read`. It ignores later writes, or two pushes could overwrite each other for ever.
+    async fn has_left_no_difference(&self, read: u64) -> Result<bool, CliError> {
+        let written = self.written.and_then(|written| written.until);
+        let Some(written) = written.filter(|written| *written > read + 1) else { return Ok(true) };
+
+        match self.args.prefix.read_at(&self.client, written).await {
+            Ok((_, stored)) => Ok(self.plan(&stored)?.changes.is_empty()),
+            Err(error) if error.is_compacted() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Refuses a prune that is too large. The deletes of earlier attempts count too.
+    fn check_deletes(&self, plan: &Plan) -> Result<(), CliError> {
+        let planned = plan.changes.iter().filter(|change| change.value.is_none());
         let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(self.deleted()));
-        let Some(most) = self.args.max_delete.filter(|most| keys.len() > *most) else {
-            return Ok(());
+        let reason = match plan.excess(&keys, &self.source, &self.args.prefix, self.args.max_delete)
+        {
+            None => return Ok(()),
+            Some(Excess::AboveLimit(limit)) => format!("--max-delete is {limit}"),
+            Some(Excess::MostOf(all)) => format!("that is more than half of the {all}"),
+            Some(Excess::EmptyFolder(path)) => {
+                format!("the folder {} is empty", shown(self.args.file(&path)))
+            }
         };
 
-        let first = escape(keys.first().expect("there are more than the limit"));
+        let first = shown(keys.first().expect("an excess has keys"));
         let effect = if self.done.is_empty() { ", so nothing was written" } else { "" };
         Err(CliError::Failed(format!(
-            "--prune would delete {} keys, such as {first}, and --max-delete is {most}{effect}; \
-             check the directory and the prefix, or raise the limit",
-            keys.len()
+            "--prune would delete {} keys, such as {first}, and {reason}{effect}; \
+             check the directory and the prefix, and if they are right, run `{}`",
+            keys.len(),
+            self.args.command(Some(keys.len()))
         )))
     }
 
@@ -247,22 +285,19 @@ impl Push<'_> {
         self.written = Some(Mistake { base, until: Some(until), timeline: None });
     }
 
-    /// Returns false if the push needs a new plan.
-    async fn apply(&mut self, changes: &[Change]) -> Result<bool, CliError> {
-        let sent = self.write(changes).await?;
-        if sent != Sent::TooLarge {
-            return Ok(sent == Sent::Accepted);
-        }
-
+    /// Writes changes that are too large for one transaction, if that is allowed. Returns false if the push
+    /// needs a new plan.
+    async fn split(&mut self, changes: &[Change]) -> Result<bool, CliError> {
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
-        if self.send(std::slice::from_ref(largest), true).await? == Sent::TooLarge {
+        if self.send(std::slice::from_ref(largest), &[], true).await? == Sent::TooLarge {
             return Err(self.too_large(largest));
         }
         if !self.args.split {
             let size = format!("{} changes of {} bytes", changes.len(), total_bytes(changes));
+            let split = self.args.command(self.args.max_delete).flag("split");
             let problem = format!(
-                "{size} are too large for one transaction, so nothing was written; give --split if readers may see a part of them"
+                "{size} are too large for one transaction, so nothing was written; give --split if readers may see a part of them: `{split}`"
             );
             return Err(about(&self.args.dir, problem));
         }
@@ -275,7 +310,7 @@ impl Push<'_> {
                 count /= 2;
             }
 
-            match self.write(&rest[..count]).await? {
+            match self.write(&rest[..count], &[]).await? {
                 Sent::Accepted => rest = &rest[count..],
                 Sent::Outdated => return Ok(false),
                 Sent::TooLarge if count == 1 => return Err(self.too_large(&rest[0])),
@@ -287,11 +322,14 @@ impl Push<'_> {
     }
 
     /// Makes the changes at one revision, and records them. A dry run only asks whether large ones would fit.
-    async fn write(&mut self, changes: &[Change]) -> Result<Sent, Error> {
+    async fn write(&mut self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
         let is_dry = self.args.dry_run;
         let is_small = changes.len() <= BATCH_KEYS && total_bytes(changes) <= BATCH_BYTES;
-        let result =
-            if is_dry && is_small { Ok(Sent::Accepted) } else { self.send(changes, is_dry).await };
+        let result = if is_dry && is_small {
+            Ok(Sent::Accepted)
+        } else {
+            self.send(changes, guards, is_dry).await
+        };
 
         match result {
             Ok(Sent::Accepted) => {
@@ -306,14 +344,23 @@ impl Push<'_> {
         }
     }
 
-    /// Sends the first form of the transaction that the servers take. A probe has a compare that always fails.
-    async fn send(&mut self, changes: &[Change], is_probe: bool) -> Result<Sent, Error> {
+    /// Sends the first form of the transaction that the servers take: with `guards` if there are any, and else
+    /// with those of the changes. A probe has a compare that always fails.
+    async fn send(
+        &mut self,
+        changes: &[Change],
+        guards: &[Compare],
+        is_probe: bool,
+    ) -> Result<Sent, Error> {
         if total_bytes(changes) > MAX_TXN_BYTES {
             return Ok(Sent::TooLarge);
         }
 
-        for form in [flat, nested] {
-            let mut request = form(changes);
+        let writes = Vec::from_iter(changes.iter().map(Change::write));
+        let least = Vec::from_iter(changes.iter().map(Change::guard));
+        let choices = [guards, &least].into_iter().filter(|guards| !guards.is_empty());
+        for (guards, form) in choices.flat_map(|guards| [flat, nested].map(|form| (guards, form))) {
+            let mut request = form(guards, &writes);
             if is_probe {
                 request.compare[0] = Compare::revision(&changes[0].key).less_than(0);
             }
@@ -343,7 +390,7 @@ impl Push<'_> {
         let bytes = change.bytes() - change.key.len();
         let problem =
             format!("it has {bytes} bytes, which is too large for the servers' max-request-bytes");
-        about(&self.args.file(&change.key), problem)
+        about(&self.args.file(&self.args.prefix.path(&change.key)), problem)
     }
 
     fn print(&self) -> Result<(), CliError> {
@@ -383,26 +430,9 @@ impl Push<'_> {
         } else {
             ", and any other write below the prefix during it"
         };
-        let command = undo::command(written, &self.args.prefix.0, &self.args.client);
+        let command =
+            undo::command(written, &self.args.client).option("prefix", &self.args.prefix.0);
         tell(&format!("mokv: to revert this push{others}, run: {command}"));
-    }
-}
-
-impl Change {
-    fn kind(&self) -> &'static str {
-        match (&self.value, self.revision) {
-            (None, _) => DELETE,
-            (Some(_), 0) => "create",
-            (Some(_), _) => "update",
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
-    }
-
-    fn guard(&self) -> Compare {
-        Compare::revision(&self.key).equals(self.revision)
     }
 }
 
@@ -410,22 +440,9 @@ fn total_bytes(changes: &[Change]) -> usize {
     changes.iter().map(Change::bytes).sum()
 }
 
-fn unguarded(changes: &[Change]) -> TxnRequest {
-    changes.iter().fold(TxnRequest::new(), |request, change| match &change.value {
-        Some(value) => request.then(PutRequest::new(&change.key, value.clone())),
-        None => request.then(DeleteRangeRequest::new(&change.key)),
-    })
-}
-
-/// Returns a transaction that guards every change.
-fn flat(changes: &[Change]) -> TxnRequest {
-    changes.iter().map(Change::guard).fold(unguarded(changes), TxnRequest::when)
-}
-
-/// Returns a transaction for more changes, which guards the first ones. An inner transaction with
-/// compares could fail alone, and so leave half of a push.
-fn nested(changes: &[Change]) -> TxnRequest {
-    let writes =
-        changes.chunks(NESTED_WIDTH).map(unguarded).fold(TxnRequest::new(), TxnRequest::then);
-    changes.iter().take(NESTED_WIDTH).map(Change::guard).fold(writes, TxnRequest::when)
+fn warn_of_clash(key: &Bytes) {
+    tell(&format!(
+        "mokv: warning: with the old key {}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key",
+        shown(key)
+    ));
 }

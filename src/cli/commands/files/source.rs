@@ -1,11 +1,16 @@
 //! Reads the directory of `mokv push`. Each fault is found here, before the first write.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use super::paths::{Files, Prefix, about, check_path, shown};
+use bytes::Bytes;
+
+use super::paths::{Files, Prefix, check_path};
 use crate::cli::exit::{CliError, tell};
+use crate::cli::file::about;
+use crate::cli::quoting::shown;
 use crate::server::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
 /// The most files and folders. A few links to folders can make a tree of any size.
@@ -13,19 +18,26 @@ const MAX_ENTRIES: usize = 1_000_000;
 /// The most bytes of all files, which are held in memory.
 const MAX_TOTAL_BYTES: usize = 2 << 30;
 
+/// The contents of a directory, without what is hidden.
+#[derive(Default)]
+pub(super) struct Source {
+    pub(super) files: Files,
+    /// The paths of the folders that have no file at any depth.
+    pub(super) empty_folders: BTreeSet<Bytes>,
+}
+
 struct Walk<'a> {
     /// The directory as the user has named it, for messages.
     dir: &'a Path,
     prefix: &'a Prefix,
     /// The folders that are being read, without links. The first is the directory.
     open: Vec<PathBuf>,
-    files: Files,
+    source: Source,
     entries: usize,
     bytes: usize,
 }
 
-/// Returns the files below `dir` that are not hidden.
-pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Files, CliError> {
+pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Source, CliError> {
     // `dir` may be a link that is switched meanwhile, so it is resolved once.
     let root = dir.canonicalize().map_err(|error| about(dir, error))?;
     if !root.is_dir() {
@@ -33,9 +45,9 @@ pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Files, CliError> {
     }
 
     let mut walk =
-        Walk { dir, prefix, open: Vec::new(), files: Files::new(), entries: 0, bytes: 0 };
+        Walk { dir, prefix, open: Vec::new(), source: Source::default(), entries: 0, bytes: 0 };
     walk.add_folder(Path::new(""), root)?;
-    Ok(walk.files)
+    Ok(walk.source)
 }
 
 impl Walk<'_> {
@@ -54,7 +66,7 @@ impl Walk<'_> {
             match entry.file_name().as_encoded_bytes() {
                 name if name.starts_with(b".git") => {}
                 [b'.', ..] => {
-                    tell(&format!("mokv: skipping the hidden {}", shown(&self.dir.join(inner))))
+                    tell(&format!("mokv: skipping the hidden {}", shown(self.dir.join(inner))))
                 }
                 _ => self.add(&inner, entry.path())?,
             }
@@ -84,12 +96,17 @@ impl Walk<'_> {
             real = self.follow(&real).map_err(|fault| about(&named, fault))?;
         }
         if real.is_dir() {
-            return self.add_folder(path, real);
+            let files_before = self.source.files.len();
+            self.add_folder(path, real)?;
+            if self.source.files.len() == files_before {
+                self.source.empty_folders.insert(relative.to_vec().into());
+            }
+            return Ok(());
         }
 
         let content = read_file(&real).map_err(|fault| about(&named, fault))?;
         self.bytes += content.len();
-        self.files.insert(relative.to_vec().into(), content.into());
+        self.source.files.insert(relative.to_vec().into(), content.into());
         Ok(())
     }
 

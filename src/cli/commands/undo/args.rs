@@ -9,6 +9,7 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::Format;
+use crate::cli::quoting::Advice;
 
 const HELP: &str = "\
 Name the mistake in one of these ways:
@@ -19,7 +20,8 @@ Name the mistake in one of these ways:
   mokv undo --prefix app/ --from monday.mokv     the keys of the backup that are missing now
 
 Prints the changes, and asks before it writes. Skips and lists the keys that were written after the \
-mistake, and those whose lease is gone. An undo is not atomic; after a failure, repeat it.
+mistake, and those whose lease is gone; it then writes the others, and exits with 1. An undo is one \
+transaction if it fits, as a push does, and otherwise several; after a failure, repeat it.
 
 Output, a line a key:
   plain  create, update, delete or skip, KEY, and the start of the value or the reason (the default)
@@ -32,11 +34,14 @@ With --list, a line a revision: REVISION, PUTS, DELETES and the first KEY.";
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 #[command(group = ArgGroup::new("mistake").args(["revision", "to", "from", "list"]).required(true).multiple(true))]
-#[command(group = ArgGroup::new("scope").args(["revision", "prefix", "list"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("scope").args(["revision", "prefix", "all", "list"]).required(true).multiple(true))]
 pub(crate) struct UndoArgs {
-    /// Only keys with this prefix; '' is all keys
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
+    /// All keys of the cluster
+    #[arg(long, conflicts_with = "prefix")]
+    all: bool,
     /// Revert this one revision
     #[arg(long, value_name = "N", conflicts_with_all = ["to", "until"])]
     #[arg(value_parser = clap::value_parser!(u64).range(2..=i64::MAX as u64))]
@@ -93,6 +98,56 @@ struct Exceptions {
 }
 
 impl UndoArgs {
+    /// Refuses the prefix that an unset variable leaves. The undo would revert the keys of all programs.
+    pub(super) fn check_prefix(&self) -> Result<(), CliError> {
+        if self.list || self.prefix.as_deref() != Some("") {
+            return Ok(());
+        }
+
+        let mut all = self.client.advice("undo").flag("all");
+        if let Some(revision) = self.revision {
+            all = all.number("revision", revision);
+        }
+        for (name, given) in [("to", self.to), ("until", self.until)] {
+            match given {
+                Some(Moment::Revision(revision)) => all = all.number(name, revision),
+                Some(Moment::Time(unix_ms)) => all = all.option(name, moment::rfc_3339(unix_ms)),
+                None => {}
+            }
+        }
+        if let Some(timeline) = self.source.timeline {
+            all = all.number("timeline", timeline);
+        }
+        // A URL is not yet checked here, and may have a password.
+        let source = if self.source.from.is_some() { " with the same --from" } else { "" };
+        Err(CliError::Usage(format!(
+            "the prefix is empty; nothing was written; for all keys, run `{}`{source}",
+            self.with_flags(all, self.policy())
+        )))
+    }
+
+    /// Returns this undo as a command that names the mistake by its revisions. It asks before it writes.
+    pub(super) fn command(&self, mistake: Mistake, policy: Policy) -> Advice {
+        let mut undo = super::command(mistake, &self.client);
+        undo = match &self.prefix {
+            Some(prefix) => undo.option("prefix", prefix),
+            None => undo.flag_if(self.all, "all"),
+        };
+        if let Some(from) = &self.source.from {
+            let absolute = std::path::absolute(from).ok().filter(|path| path.exists());
+            undo = undo.option("from", absolute.as_ref().unwrap_or(from));
+        }
+        self.with_flags(undo, policy)
+    }
+
+    fn with_flags(&self, undo: Advice, policy: Policy) -> Advice {
+        undo.flag_if(self.source.cross_seams, "cross-seams")
+            .flag_if(self.source.skip_hash_check, "skip-hash-check")
+            .flag_if(policy.overwrite, "overwrite")
+            .flag_if(policy.drop_ended_leases, "drop-ended-leases")
+            .flag_if(self.dry_run, "dry-run")
+    }
+
     pub(super) fn policy(&self) -> Policy {
         let Exceptions { overwrite, drop_ended_leases } = self.exceptions;
         Policy { overwrite, drop_ended_leases }

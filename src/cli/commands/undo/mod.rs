@@ -4,29 +4,28 @@
 //!   history, backup or archive ──┐
 //!                                ├─► survey ─► plan ─► print, ask ─► writes that compare
 //!   present keys and leases ─────┘
-//!          sources.rs                  backup/undo.rs             this file
+//!          sources.rs                  backup/undo.rs   this file         writes.rs
 //! ```
 
 mod args;
 mod sources;
+mod writes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 
-use mokv_client::{
-    Client, Compare, DeleteRangeRequest, Event, KeyValue, Keys, PutRequest, TxnRequest,
-    WatchCreateRequest,
-};
+use mokv_client::{Client, Event, KeyValue, Keys, WatchCreateRequest};
 use serde_json::json;
 
-use super::export::{BATCH_BYTES, BATCH_KEYS, exceeds_limits, progress};
 use super::watch::json_pair;
-use crate::backup::undo::{Action, Before, Mistake, Policy, Step};
+use crate::backup::undo::{Action, Before, Mistake, Step};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::confirm;
 use crate::cli::output::{Format, Printer, escape};
+use crate::cli::quoting::{Advice, quote};
 pub(crate) use args::UndoArgs;
+use writes::Done;
 
 /// The most keys with one action that a terminal shows before the question.
 const MAX_SHOWN_KEYS: usize = 20;
@@ -34,6 +33,7 @@ const MAX_SHOWN_KEYS: usize = 20;
 const MAX_SHOWN_BYTES: usize = 60;
 
 pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
+    args.check_prefix()?;
     args.client.run(
         async |client| {
             if args.list { list(&client, args).await } else { undo(&client, args).await }
@@ -44,17 +44,17 @@ pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
 async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let survey = sources::survey(client, args).await?;
     if let Some(revision) = args.revision.filter(|_| survey.is_empty()) {
-        // Each revision changes a key, so the source lacks its events.
-        if args.prefix().is_empty() {
-            return Err(CliError::Failed(format!(
-                "found no change in revision {revision}, so nothing was written; check it with `mokv undo \
-                 --list`, or give an archive or a backup that has it in --from"
-            )));
-        }
-        tell(&format!("mokv: warning: revision {revision} changed no key with this prefix"));
+        return Err(no_change_in(revision, args));
     }
-    let (mistake, ended) = (survey.mistake, ended(client, survey.leases()).await?);
+    let (mistake, ended) = (survey.mistake, writes::ended(client, survey.leases()).await?);
     let mut steps = survey.plan(&ended, args.policy());
+
+    // Without an end of the mistake, the job is to bring back old keys. A newer key is no obstacle to that.
+    let is_newer = |step: &mut Step| {
+        mistake.until.is_none() && step.before.is_none() && !step.action.is_write()
+    };
+    let newer = steps.extract_if(.., is_newer).count();
+
     let is_cut = !args.dry_run && args.format() != Format::Json && io::stdout().is_terminal();
     match print(&steps, args.format(), if is_cut { MAX_SHOWN_KEYS } else { usize::MAX }) {
         // A closed pipe would count as success.
@@ -63,22 +63,22 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         }
         printed => printed?,
     }
-    summarize(&steps, mistake);
-    steps.retain(|step| step.action.is_write());
-    if steps.is_empty() || args.dry_run {
+    summarize(&steps, newer, mistake);
+
+    let (mut steps, skipped): (Vec<_>, Vec<_>) =
+        steps.into_iter().partition(|step| step.action.is_write());
+    if args.dry_run || steps.is_empty() {
         tell("mokv: nothing was written");
-        return Ok(());
+        return if args.dry_run { Ok(()) } else { check_skips(skipped.iter(), args, mistake) };
     }
     if !args.yes {
         confirm(&format!("Write these {} changes?", steps.len())).await?;
     }
-    let (mut done, bar) = (Done::default(), progress(Some(steps.len() as u64)));
-    let mut result = Ok(());
-    while done.steps < steps.len() && result.is_ok() {
-        result = write_batch(client, &mut steps, &mut done, args.policy()).await;
-        bar.set_position(done.steps as u64);
-    }
-    bar.finish_and_clear();
+
+    let mut done = Done::default();
+    let result = writes::write(client, &mut steps, &mut done, args.policy()).await;
+
+    // Any step that is no write now has changed since the plan.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions =
@@ -87,104 +87,66 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     if !steps.is_empty() {
         tell(&format!("mokv: skipped {} more that changed meanwhile", steps.len()));
     }
-    let flags = flags(mistake);
-    result
-        .inspect_err(|_| tell(&format!("mokv: the undo is incomplete; repeat it with {flags}")))?;
+
+    result.inspect_err(|_| {
+        let again = args.command(mistake, args.policy());
+        tell(&format!("mokv: the undo is incomplete; repeat it with `{again}`"));
+    })?;
+    check_skips(skipped.iter().chain(&steps), args, mistake)?;
     printed
 }
 
-/// The progress of the writes.
-#[derive(Default)]
-struct Done {
-    steps: usize,
-    written: usize,
-    /// The most steps of a transaction, once the servers have refused a larger one.
-    most_steps: Option<usize>,
-    /// The first and the last revision of the writes.
-    revisions: Option<(u64, u64)>,
+fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
+    let list = args.client.advice("undo").flag("list");
+    CliError::Failed(match args.prefix() {
+        // Each revision changes a key, so the source lacks its events.
+        [] => format!(
+            "found no change in revision {revision}, so nothing was written; check it with `{list}`, or \
+             give an archive or a backup that has it in --from"
+        ),
+        prefix => format!(
+            "revision {revision} changed no key with the prefix {}, so nothing was written; check both \
+             with `{}`",
+            quote(prefix),
+            list.option("prefix", prefix)
+        ),
+    })
 }
 
-/// Writes the next steps in one transaction. A step whose key or lease has changed becomes a skip.
-async fn write_batch(
-    client: &Client,
-    steps: &mut [Step],
-    done: &mut Done,
-    policy: Policy,
+/// Fails if keys were skipped: they are not as they were before the mistake.
+fn check_skips<'a>(
+    skipped: impl Iterator<Item = &'a Step>,
+    args: &UndoArgs,
+    mistake: Mistake,
 ) -> Result<(), CliError> {
-    let (mut count, mut bytes) = (0, 0);
-    for step in steps[done.steps..].iter().take(done.most_steps.unwrap_or(BATCH_KEYS)) {
-        bytes += step.bytes();
-        // A large value may fit only into a transaction of its own.
-        if count > 0 && bytes > BATCH_BYTES {
-            break;
-        }
+    let (mut policy, mut count) = (args.policy(), 0);
+    for step in skipped {
+        policy.overwrite |= step.action == Action::SkipWritten;
+        policy.drop_ended_leases |= step.action == Action::SkipEnded;
         count += 1;
     }
-    let batch = steps[done.steps..][..count].iter_mut();
-    let mut batch: Vec<_> = batch.filter(|step| step.action.is_write()).collect();
-    let request = batch.iter().map(|step| write(step)).fold(TxnRequest::new(), TxnRequest::then);
-    let response = match client.txn(request).await {
-        Err(error) if error.is_not_found() => {
-            let ended =
-                ended(client, batch.iter().filter_map(|step| step.lease()).collect()).await?;
-            batch.iter_mut().for_each(|step| step.note_ended(&ended, policy));
-            let problem = || CliError::Failed("a lease was revoked and granted again".to_owned());
-            return if ended.is_empty() { Err(problem()) } else { Ok(()) };
-        }
-        // The servers have lower limits than the defaults.
-        Err(error) if count > 1 && exceeds_limits(&error) => {
-            done.most_steps = Some(count / 2);
-            return Ok(());
-        }
-        response => response?,
+
+    if count == 0 {
+        return Ok(());
+    }
+    let all = args.command(mistake, policy);
+    Err(CliError::Failed(format!(
+        "{count} keys were skipped; check them, and if they should go back too, run `{all}`"
+    )))
+}
+
+/// Begins the command that undoes a mistake. Without a prefix, it needs the permission to read all keys.
+pub(super) fn command(Mistake { base, until, timeline }: Mistake, client: &ClientArgs) -> Advice {
+    let undo = client.advice("undo");
+    let undo = match until {
+        Some(until) if until == base + 1 => undo.number("revision", until),
+        Some(until) => undo.number("to", base).number("until", until),
+        None => undo.number("to", base),
     };
-    for (step, inner) in batch.into_iter().zip(response.inner()) {
-        if inner.succeeded {
-            let last = response.revision();
-            done.revisions = Some((done.revisions.map_or(last, |(first, _)| first), last));
-            done.written += 1;
-        } else {
-            step.action = Action::SkipWritten;
-        }
+    match timeline {
+        Some(timeline) => undo.number("timeline", timeline),
+        None => undo,
     }
-    done.steps += count;
-    Ok(())
-}
-
-/// Returns the write, which happens only if the key is still as the survey found it.
-fn write(step: &Step) -> TxnRequest {
-    let guarded = TxnRequest::new().when(Compare::revision(&step.key).equals(step.expected));
-    match &step.before {
-        Some(it) => guarded.then(PutRequest::new(&step.key, it.value.clone()).lease(it.lease)),
-        None => guarded.then(DeleteRangeRequest::new(&step.key)),
-    }
-}
-
-/// Returns those of the leases that have ended.
-async fn ended(client: &Client, leases: BTreeSet<i64>) -> Result<BTreeSet<i64>, CliError> {
-    let (mut ended, bar) = (BTreeSet::new(), progress(Some(leases.len() as u64)));
-    for id in bar.wrap_iter(leases.into_iter()) {
-        match client.time_to_live(id, false).await {
-            Err(error) if error.is_not_found() => _ = ended.insert(id),
-            found => _ = found?,
-        }
-    }
-    bar.finish_and_clear();
-    Ok(ended)
-}
-
-/// Returns the command that undoes a mistake. Without the prefix, it would need the permission to read all keys.
-pub(super) fn command(mistake: Mistake, prefix: &str, client: &ClientArgs) -> String {
-    let Mistake { base, until, timeline } = mistake;
-    let mut undo = match until {
-        Some(until) if until == base + 1 => client.advice("undo").number("revision", until),
-        Some(until) => client.advice("undo").number("to", base).number("until", until),
-        None => client.advice("undo").number("to", base),
-    };
-    if let Some(timeline) = timeline {
-        undo = undo.number("timeline", timeline);
-    }
-    undo.option("prefix", prefix).to_string()
 }
 
 /// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.
@@ -197,7 +159,7 @@ fn flags(Mistake { base, until, timeline }: Mistake) -> String {
     revisions + &timeline.map(|number| format!(" --timeline {number}")).unwrap_or_default()
 }
 
-fn summarize(steps: &[Step], mistake: Mistake) {
+fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {
     let [create, update, delete, written, ended] =
         [Action::Create, Action::Update, Action::Delete, Action::SkipWritten, Action::SkipEnded]
             .map(|action| steps.iter().filter(|step| step.action == action).count());
@@ -209,6 +171,11 @@ fn summarize(steps: &[Step], mistake: Mistake) {
         let base = mistake.base;
         tell(&format!(
             "mokv: these are the keys and values of revision {base}; to undo a later delete exactly, give its --revision"
+        ));
+    }
+    if newer > 0 {
+        tell(&format!(
+            "mokv: leaving {newer} keys that were created later; --until or --overwrite includes them"
         ));
     }
     if written > 0 {

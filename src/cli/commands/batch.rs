@@ -1,0 +1,105 @@
+//! Fits many writes into transactions, for `mokv push`, `undo` and `import`.
+//!
+//! Servers do not state their limits, but refuse a transaction before any write. So a command tries the forms
+//! of a transaction in turn, and only then writes in batches.
+
+use mokv_client::etcdserverpb::RequestOp;
+use mokv_client::{Compare, Error, Keys, TxnRequest};
+
+/// A server accepts 128 operations in a transaction. etcd counts those of an inner one too.
+pub(super) const BATCH_KEYS: usize = 127;
+/// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
+pub(super) const BATCH_BYTES: usize = 192 << 10;
+/// The compares of a nested transaction, and the writes of each inner one. By default, etcd allows 128 for
+/// their sum, and mökv 1,024 operations in all.
+const NESTED_WIDTH: usize = 64;
+/// The most keys in the range of [`unwritten_since`]. A server visits them all while other writes wait, and
+/// mökv refuses about 65,000.
+pub(super) const MAX_GUARDED_KEYS: usize = 50_000;
+/// The starts of the texts of `TOO_MANY_OPERATIONS` and `LARGE_TXN` in etcd's API, which never change.
+const TOO_MANY: [&str; 2] =
+    ["etcdserver: too many operations in txn request", "etcdserver: a transaction may read about"];
+/// The texts of `REQUEST_TOO_LARGE` and `MESSAGE_TOO_LARGE` in etcd's API, which never change. etcd sends
+/// no reason code, and appends the sizes to the second text.
+const TOO_LARGE: [&str; 2] =
+    ["etcdserver: request is too large", "grpc: received message larger than max"];
+
+/// Returns a comparison that is false once a key of the range was put after `revision`. It cannot see a delete.
+pub(super) fn unwritten_since(keys: Keys, revision: u64) -> Compare {
+    Compare::revision(keys).less_than(revision + 1)
+}
+
+/// Returns a transaction with all the guards.
+pub(super) fn flat(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
+    TxnRequest { compare: guards.to_vec(), success: writes.to_vec(), failure: Vec::new() }
+}
+
+/// Returns a transaction for more writes, which has only the first guards. An inner transaction with
+/// compares could fail alone, and so leave half of the writes.
+pub(super) fn nested(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
+    let inner = writes.chunks(NESTED_WIDTH).map(|writes| flat(&[], writes).into());
+    let compare = guards.iter().take(NESTED_WIDTH).cloned().collect();
+    TxnRequest { compare, success: inner.collect(), failure: Vec::new() }
+}
+
+/// Returns whether a server has refused a transaction for its size, its number of operations, or the keys
+/// that it compares.
+pub(super) fn exceeds_limits(error: &Error) -> bool {
+    is_too_large(error) || TOO_MANY.iter().any(|text| error.to_string().contains(text))
+}
+
+/// Returns whether a server has refused a request for its size. The code does not tell: a full store
+/// has that of a large message, and every invalid request that of a large request.
+pub(super) fn is_too_large(error: &Error) -> bool {
+    let (Error::Invalid { message } | Error::Other { message, .. }) = error else { return false };
+    let Some((_addr, text)) = message.split_once(": ") else { return false };
+
+    TOO_LARGE.iter().any(|reason| text.starts_with(reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::MAX_KEY_BYTES;
+
+    #[test]
+    fn only_a_refusal_of_the_size_blames_the_size() {
+        use mokv::service::{Api, Error as Refusal};
+
+        let of_mokv = |refusal: Refusal| refusal.status(Api::Etcd).message;
+        for (text, is_size) in [
+            (of_mokv(Refusal::RequestTooLarge), true),
+            (of_mokv(Refusal::MessageTooLarge(2, 1)), true),
+            ("grpc: received message larger than max (3000000 vs. 2097152)".to_owned(), true),
+            (of_mokv(Refusal::MemoryFull), false),
+            (of_mokv(Refusal::Overloaded(mokv::service::Overload::Backlog)), false),
+            (of_mokv(mokv::store::StoreError::TooManyOperations.into()), false),
+        ] {
+            let message = format!("[::1]:8400: {text}");
+            let code = "RESOURCE_EXHAUSTED".to_owned();
+
+            assert_eq!(
+                is_too_large(&Error::Invalid { message: message.clone() }),
+                is_size,
+                "{text}"
+            );
+            assert_eq!(is_too_large(&Error::Other { code, message }), is_size, "{text}");
+        }
+    }
+
+    #[test]
+    fn too_many_operations_or_compared_keys_exceed_the_limits() {
+        use mokv::service::{Api, Error as Refusal};
+        use mokv::store::StoreError;
+
+        for refusal in [StoreError::TooManyOperations, StoreError::LargeTxn] {
+            let text = Refusal::from(refusal).status(Api::Etcd).message;
+            assert!(exceeds_limits(&Error::Invalid { message: format!("a:1: {text}") }), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_batch_fits_into_a_transaction() {
+        const { assert!(2 * (BATCH_BYTES + MAX_KEY_BYTES) < mokv::store::TxnLimits::DEFAULT.bytes) };
+    }
+}

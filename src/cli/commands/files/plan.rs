@@ -1,0 +1,189 @@
+//! Decides what a push writes, and whether its prune looks like a mistake.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use mokv_client::etcdserverpb::RequestOp;
+use mokv_client::{Compare, DeleteRangeRequest, KeyValue, PutRequest};
+
+use super::paths::{Files, Prefix, check_path, folders, is_folder, names};
+use super::source::Source;
+
+pub(super) const DELETE: &str = "delete";
+
+/// The difference between the files and the keys.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// The puts, and then the deletes.
+    pub(super) changes: Vec<Change>,
+    /// The keys that are equal to their files.
+    pub(super) equal: Vec<Bytes>,
+    /// The keys that stay, and make one name both a file and a folder.
+    pub(super) clashes: Vec<Bytes>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Change {
+    pub(super) key: Bytes,
+    /// `None` deletes the key.
+    pub(super) value: Option<Bytes>,
+    /// The key's revision before the change, or 0 if it is missing.
+    revision: u64,
+}
+
+/// The key of a file that has a lease.
+#[derive(Debug)]
+pub(super) struct Leased(pub(super) Bytes);
+
+/// The reason why a prune needs a `--max-delete`, or a higher one.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Excess {
+    AboveLimit(usize),
+    /// It deletes more than half of this many keys, as after an unset variable in the prefix.
+    MostOf(usize),
+    /// It deletes a key below the empty folder with this path, as in a submodule that was not fetched.
+    EmptyFolder(Bytes),
+}
+
+impl Plan {
+    pub(super) fn new(
+        files: &Files,
+        prefix: &Prefix,
+        stored: &[KeyValue],
+        prunes: bool,
+    ) -> Result<Plan, Leased> {
+        let mut stored =
+            BTreeMap::from_iter(stored.iter().map(|pair| (prefix.path(&pair.key), pair)));
+        let mut plan = Plan::default();
+
+        for (path, content) in files {
+            let key = prefix.key(path);
+            match stored.remove(path) {
+                Some(pair) if pair.lease != 0 => return Err(Leased(key)),
+                Some(pair) if pair.value == content => plan.equal.push(key),
+                pair => {
+                    let revision = pair.map_or(0, KeyValue::revision);
+                    plan.changes.push(Change { key, value: Some(content.clone()), revision });
+                }
+            }
+        }
+
+        stored.retain(|path, pair| pair.lease == 0 && check_path(path).is_ok());
+        for (path, pair) in stored {
+            let key = pair.key.clone();
+            if prunes && !names(&path).any(|name| name.starts_with(b".")) {
+                plan.changes.push(Change { key, value: None, revision: pair.revision() });
+            } else if is_folder(files, &path)
+                || folders(&path).any(|folder| files.contains_key(folder))
+            {
+                plan.clashes.push(key);
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Judges the deletes of a push, which include those of its earlier attempts. Keys that no prune
+    /// deletes, such as locks, do not count towards the half.
+    pub(super) fn excess(
+        &self,
+        deletes: &BTreeSet<&Bytes>,
+        source: &Source,
+        prefix: &Prefix,
+        limit: Option<usize>,
+    ) -> Option<Excess> {
+        if let Some(limit) = limit {
+            return (deletes.len() > limit).then_some(Excess::AboveLimit(limit));
+        }
+        if deletes.len() <= 1 {
+            return None;
+        }
+
+        let empty_folder = deletes.iter().find_map(|key| {
+            folders(&prefix.path(key)).find_map(|folder| source.empty_folders.get(folder))
+        });
+        if let Some(folder) = empty_folder {
+            return Some(Excess::EmptyFolder(folder.clone()));
+        }
+
+        let updates = self.changes.iter().filter(|it| it.value.is_some() && it.revision != 0);
+        let kept = self.equal.len() + updates.count();
+        (deletes.len() > kept).then_some(Excess::MostOf(deletes.len() + kept))
+    }
+}
+
+impl Change {
+    pub(super) fn kind(&self) -> &'static str {
+        match (&self.value, self.revision) {
+            (None, _) => DELETE,
+            (Some(_), 0) => "create",
+            (Some(_), _) => "update",
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    pub(super) fn guard(&self) -> Compare {
+        Compare::revision(&self.key).equals(self.revision)
+    }
+
+    pub(super) fn write(&self) -> RequestOp {
+        match &self.value {
+            Some(value) => PutRequest::new(&self.key, value.clone()).into(),
+            None => DeleteRangeRequest::new(&self.key).into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges a prune. A path that ends in a slash is an empty folder, and a key with `!` has a lease.
+    fn excess(paths: &'static str, keys: &str, limit: Option<usize>) -> Option<Excess> {
+        let prefix = Prefix::parse("app").unwrap();
+        let mut source = Source::default();
+        for path in paths.split(' ') {
+            match path.strip_suffix('/') {
+                Some(folder) => _ = source.empty_folders.insert(folder.into()),
+                None => _ = source.files.insert(path.into(), "v".into()),
+            }
+        }
+        let pair = |key: &str| KeyValue {
+            key: prefix.key(key.as_bytes()),
+            lease: key.contains('!').into(),
+            mod_revision: 2,
+            ..KeyValue::default()
+        };
+
+        let stored = Vec::from_iter(keys.split(' ').map(pair));
+        let plan = Plan::new(&source.files, &prefix, &stored, true).unwrap();
+        let deletes = plan.changes.iter().filter(|it| it.value.is_none()).map(|it| &it.key);
+        plan.excess(&deletes.collect(), &source, &prefix, limit)
+    }
+
+    #[test]
+    fn a_prune_of_most_keys_or_below_an_empty_folder_needs_a_limit_that_covers_it() {
+        for (paths, keys, reason) in [
+            ("a", "a b c", Excess::MostOf(3)),
+            ("new newer newest", "a b", Excess::MostOf(2)),
+            ("a", "a b c lock! lease! .hidden", Excess::MostOf(3)),
+            ("a b c d/e/", "a b c d/e/f/g h", Excess::EmptyFolder("d/e".into())),
+        ] {
+            assert_eq!(excess(paths, keys, None), Some(reason), "{keys}");
+            assert_eq!(excess(paths, keys, Some(1)), Some(Excess::AboveLimit(1)), "{keys}");
+            assert_eq!(excess(paths, keys, Some(2)), None, "{keys}");
+        }
+    }
+
+    #[test]
+    fn half_of_the_keys_or_a_single_one_can_be_pruned() {
+        for (paths, keys) in
+            [("a b", "a b c d"), ("new", "old"), ("a d/", "a d/e"), ("a b d/", "a b d dd/e")]
+        {
+            assert_eq!(excess(paths, keys, None), None, "{keys}");
+        }
+        assert_eq!(excess("new", "old", Some(0)), Some(Excess::AboveLimit(0)));
+    }
+}

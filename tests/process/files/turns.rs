@@ -1,0 +1,129 @@
+//! Tests pushes that other clients disturb between their read and their write.
+
+use mokv_client::Client;
+use mokv_test_support::cluster::Cluster;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Desk, revision, set_leased};
+
+/// The content of the file whose transactions wait in the relay.
+const HELD: &str = "held-back";
+
+/// A server behind a relay.
+struct Site {
+    desk: Desk,
+    /// Calls the server directly.
+    client: Client,
+    /// Has a message for each held request. Dropping it lets the request pass.
+    held: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
+    _cluster: Cluster,
+}
+
+impl Site {
+    async fn start() -> Site {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = listener.local_addr().unwrap().to_string();
+        let mut cluster = Cluster::empty();
+        cluster.settings = format!("advertise-rpc-addr: {endpoints}\n");
+        cluster.options.discover = false;
+        let cluster = cluster.grow(1).await;
+
+        let (addr, (holds, held)) = (cluster.nodes[0].rpc_addr.clone(), mpsc::unbounded_channel());
+        tokio::spawn(async move {
+            while let Ok((near, _)) = listener.accept().await {
+                tokio::spawn(relay(near, addr.clone(), holds.clone()));
+            }
+        });
+        let desk = Desk { endpoints, ..Desk::new(&cluster) };
+        Site { desk, client: cluster.client(), held, _cluster: cluster }
+    }
+
+    /// Runs a push, and `disturb` before each of its attempts reaches the server.
+    async fn push(&mut self, line: &str, mut disturb: impl AsyncFnMut(&Desk, &Client)) {
+        let disturbances = async {
+            while let Some(_request) = self.held.recv().await {
+                disturb(&self.desk, &self.client).await;
+            }
+        };
+        tokio::select! {
+            ran = self.desk.run(line) => drop(ran.ok()),
+            () = disturbances => unreachable!("the relay runs"),
+        }
+    }
+}
+
+async fn relay(
+    mut near: TcpStream,
+    addr: String,
+    holds: mpsc::UnboundedSender<oneshot::Sender<()>>,
+) {
+    let Ok(mut far) = TcpStream::connect(addr).await else { return };
+    let ((mut requests, mut to_near), (mut answers, mut to_far)) = (near.split(), far.split());
+    let mut bytes = vec![0; 1 << 16];
+
+    let forward = async {
+        while let Ok(count @ 1..) = requests.read(&mut bytes).await {
+            if bytes[..count].windows(HELD.len()).any(|part| part == HELD.as_bytes()) {
+                let (hold, released) = oneshot::channel();
+                holds.send(hold).ok()?;
+                let _dropped = released.await;
+            }
+            to_far.write_all(&bytes[..count]).await.ok()?;
+        }
+        Some(())
+    };
+    tokio::select! {
+        _ = tokio::io::copy(&mut answers, &mut to_near) => {}
+        _ = forward => {}
+    }
+}
+
+#[tokio::test]
+async fn two_pushes_end_as_if_they_had_run_in_turn() {
+    let mut site = Site::start().await;
+
+    // No compare has room for the last of 200 keys, so that push needs a second revision.
+    for (edit, revisions) in [
+        ("echo 2 >second/199", 2),
+        ("echo 2 >second/new", 2),
+        ("rm second/000", 2),
+        ("rm second/199", 3),
+    ] {
+        let script = format!(
+            "rm -rf first second; mkdir first; touch first/{{000..199}} first/host
+             mokv push first app --prune; cp -r first second; {edit}; echo {HELD} >first/host"
+        );
+        site.desk.run_shell(&script).await.ok();
+        let before = revision(&site.client).await;
+
+        let mut second = Some("push second app --prune");
+        site.push("push first app --prune", async |desk, _| {
+            if let Some(line) = second.take() {
+                desk.run(line).await.ok();
+            }
+        })
+        .await;
+
+        assert_eq!(revision(&site.client).await, before + revisions, "{edit}");
+        site.desk.run("push first app --prune").await.says(0, "nothing to change");
+    }
+}
+
+#[tokio::test]
+async fn busy_keys_below_the_prefix_do_not_stop_a_push() {
+    let mut site = Site::start().await;
+    site.desk.write("in/host", HELD);
+
+    let mut attempts = 0;
+    site.push("push in app", async |_, client| {
+        attempts += 1;
+        set_leased(client, &format!("app/lock/{attempts}")).await;
+        client.set("app/counter", attempts.to_string()).await.unwrap();
+    })
+    .await;
+
+    assert_eq!(attempts, 2);
+    assert_eq!(site.client.get("app/host").await.unwrap().value, HELD);
+}
