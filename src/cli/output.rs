@@ -137,14 +137,6 @@ pub(crate) fn pair_row(item: &Item) -> [String; 3] {
     [key, escape(&item.value).into_owned(), item.revision.to_string()]
 }
 
-pub(crate) fn print_plain_pair(
-    printer: &mut Printer<impl Write>,
-    item: &Item,
-) -> Result<(), CliError> {
-    let (key, value) = (escape(item.key.as_bytes()), escape(&item.value));
-    printer.line(format_args!("{key}\t{value}"))
-}
-
 pub(crate) fn print_json_pair(
     printer: &mut Printer<impl Write>,
     item: &Item,
@@ -187,7 +179,6 @@ mod tests {
 
     #[test]
     fn a_pair_is_one_line_whatever_its_bytes_are() {
-        assert_eq!(printed(|p| print_plain_pair(p, &item(b"1\n2"))), "a\\tkey\t1\\n2\n");
         assert_eq!(
             printed(|p| print_json_pair(p, &item(b"1\n2"))),
             "{\"key\":\"a\\tkey\",\"value\":\"1\\n2\",\"encoding\":\"utf8\",\"revision\":7}\n"

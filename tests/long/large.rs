@@ -169,7 +169,7 @@ impl Lists {
         // Real clients have their own machines. This one gets the CPU time that the members leave.
         let shell = Command::new("sh")
             .args(["-c", "while nice -n 19 \"$@\" > /dev/null; do echo; done", "sh"])
-            .args([mokv().as_os_str(), "list".as_ref(), endpoint.as_ref()])
+            .args([mokv().as_os_str(), "list".as_ref(), "--timeout=1m".as_ref(), endpoint.as_ref()])
             .stdout(File::create(&done).expect("the test's directory is writable"))
             .process_group(0)
             .spawn()

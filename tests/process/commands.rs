@@ -68,7 +68,7 @@ async fn an_import_of_an_export_has_the_same_bytes() {
     let text = fs::read_to_string(cluster.directory().join("keys.jsonl")).expect("it was written");
     assert!(run("export -", "").await.ok() == text);
     assert!(text.contains(r"\u009b\u202e"), "no control reaches a terminal");
-    run("txn", "\ndel '' --prefix").await.ok();
+    run("delete --all", "").await.ok();
     fs::write(cluster.directory().join("cut.jsonl"), &text[..text.len() - 9]).expect("writable");
     run("import cut.jsonl", "").await.says(FAILED, "cut.jsonl: line 205");
     assert!(contents().await.is_empty());

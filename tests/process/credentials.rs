@@ -255,14 +255,14 @@ async fn a_command_for_one_key_needs_no_permission_for_another() {
     assert!(ann("ttl own -o json").await.ok().contains(r#""granted_ttl":600"#));
     let watch = format!("watch own --revision 1 --limit 1 -- {} get own", mokv().display());
     assert_eq!(ann(&watch).await.ok(), "20");
-    ann("set write").await.says(0, "erased any value");
+    ann("set write v").await.ok();
     ann("del write ann/").await.says(0, "removed only 1 of 2");
 
     ann("set ann/l/k v").await.ok();
     ann("lock ann/l --wait 0").await.says(73, "ann/l/k blocks");
-    let warning = ann("set ann/l/k").await.stderr;
-    let undo = warning.split('`').find_map(|it| it.strip_prefix("mokv undo")).expect(&warning);
-    ann(&format!("undo --yes{undo}")).await.ok();
+    let erased = ann("set ann/l/k  -o table").await.ok();
+    let revision = erased.split_whitespace().last().expect("the table has a revision");
+    ann(&format!("undo --yes --revision {revision} --prefix ann/l/k")).await.ok();
     assert_eq!(ann("ls ann/").await.ok(), "ann/l/k\tv\n");
 }
 

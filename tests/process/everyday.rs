@@ -93,10 +93,6 @@ async fn an_edit_that_fails_writes_nothing_and_keeps_the_text() {
 async fn only_a_likely_mistake_gets_a_hint() {
     let cluster = Cluster::start(1).await;
     for (line, stdout, hint) in [
-        ("set app/$k", "OK\n", ""),
-        ("set app/$k", "OK\n", ""),
-        ("set app/$k v", "OK\n", ""),
-        ("set app/$k", "OK\n", "`mokv undo --revision 5 --prefix='app/$k'`"),
         ("set app/$k v", "OK\n", ""),
         ("set app/$k ", "OK\n", ""),
         ("del app/", "OK\n", "nothing was removed"),

@@ -2,6 +2,7 @@
 
 mod gone_back;
 mod prune;
+mod turns;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -529,7 +530,7 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
     set_leased(&client, "app/lock").await;
     assert!(desk.run("du").await.ok().contains("(leases of all keys: 1)"));
     assert_eq!(desk.run("export --skip-leased").await.ok().lines().count(), 1);
-    desk.run("export all").await.says(0, "--skip-leased");
+    desk.run("export all").await.says(0, "exported 2 keys");
 
     let before = client.get_prefix("app/lock").await.unwrap();
     desk.write("all", desk.read("all").replace("test", "live"));
@@ -543,7 +544,9 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
         assert_eq!(revision(&client).await, before[0].revision() + 1);
     }
     desk.write("all", desk.read("all").replace("held", "taken"));
-    desk.run("import all").await.says(0, "app/lock has lost its lease");
+    desk.run("import all").await.says(0, "app/lock has lost its lease, and has a new one");
+    desk.write("all", r#"{"key":"app/lock","value":"mine"}"#);
+    desk.run("import all").await.says(0, "app/lock has lost its lease, and no longer expires");
 
     for line in
         ["role add drop", "role grant-permission drop write box", "user grant-role alice drop"]

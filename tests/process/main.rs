@@ -23,6 +23,7 @@
 //! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `everyday`     | `mokv incr`, `edit` and `ttl`, and the hints after common mistakes      |
+//! | `slips`        | a slip destroys no key, a failure exits with an error, imports expire   |
 //! | `files`        | `mokv push` and `pull` deliver whole states; imports keep leases        |
 //! | `client_crate` | the calls and the examples of the client crate                          |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
@@ -119,6 +120,7 @@ mod same_flags;
 mod serving;
 mod settings;
 mod shutdown;
+mod slips;
 mod stale;
 mod systemd;
 mod tls;

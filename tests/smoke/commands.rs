@@ -47,8 +47,8 @@ async fn keys_with_a_prefix_are_listed_and_removed() {
     for key in ["c", "d"] {
         client.set(key, "v").await.expect("the server serves");
     }
-    let all = at(&cluster.nodes[0].rpc_addr, "delete --prefix ").await;
-    all.says(0, "removed 2 keys; the empty prefix matches all keys");
+    let all = at(&cluster.nodes[0].rpc_addr, "delete --all").await;
+    all.says(0, "removed 2 keys");
     assert_eq!(all.stdout, "OK\n");
 }
 

@@ -212,15 +212,10 @@ const BANS: &[Ban] = &[
 
 /// The files below `src/cli` that quote an input or build a command without `quoting.rs`. Add none.
 const QUOTED_BY_HAND: &[&str] = &[
-    "src/cli/commands/access",
     "src/cli/commands/dev",
-    "src/cli/commands/edit.rs",
-    "src/cli/commands/export/format.rs",
-    "src/cli/commands/kv.rs",
     "src/cli/commands/members.rs",
     "src/cli/commands/recover.rs",
     "src/cli/commands/snapshot.rs",
-    "src/cli/commands/txn.rs",
     "src/cli/config",
 ];
 

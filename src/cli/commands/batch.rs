@@ -6,6 +6,8 @@
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Compare, Error, Keys, TxnRequest};
 
+/// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
+pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
 /// A server accepts 128 operations in a transaction. etcd counts those of an inner one too.
 pub(super) const BATCH_KEYS: usize = 127;
 /// The most bytes in a batch of several keys. A larger value may fit only into a request of its own.
@@ -101,5 +103,6 @@ mod tests {
     #[test]
     fn a_batch_fits_into_a_transaction() {
         const { assert!(2 * (BATCH_BYTES + MAX_KEY_BYTES) < mokv::store::TxnLimits::DEFAULT.bytes) };
+        const { assert!(mokv::store::TxnLimits::CEILING.bytes <= MAX_STORED_BYTES) };
     }
 }

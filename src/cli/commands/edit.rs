@@ -11,13 +11,15 @@ use std::process::Command;
 use mokv_client::{Client, RangeRequest};
 use tempfile::TempDir;
 
-use super::kv::{MAX_STORED_BYTES, print_written};
+use super::batch::MAX_STORED_BYTES;
+use super::kv::print_written;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{about, in_temporary_directory};
-use crate::cli::output::{Printer, escape};
+use crate::cli::output::Printer;
 use crate::cli::process::job::{Group, Job};
 use crate::cli::process::signals::{KEYSTROKES, Signals};
+use crate::cli::quoting::{quote, shown};
 
 /// The longest extension of a key that its file gets, for the editor's syntax highlighting.
 const MAX_EXTENSION_BYTES: usize = 16;
@@ -56,7 +58,7 @@ pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
             tell("mokv: the text is unchanged; nothing was written");
             return Ok(());
         }
-        let saved = async { save(&client, key, old, &edited.and(new)?).await };
+        let saved = async { save(&client, args, old, &edited.and(new)?).await };
         let revision = saved.await.inspect_err(|_| draft.keep(text))?;
         let mut printer = Printer::stdout();
         print_written(&mut printer, args.client.output, &[(key.clone(), revision)])?;
@@ -73,16 +75,25 @@ fn editor() -> Result<Vec<OsString>, CliError> {
         Some((name, line)) => shlex::bytes::split(line.as_bytes())
             .filter(|words| !words.is_empty())
             .map(|words| words.into_iter().map(OsString::from_vec).collect())
-            .ok_or_else(|| CliError::Usage(format!("{name}: {line:?} is not a command line"))),
+            .ok_or_else(|| {
+                CliError::Usage(format!("{name}: {} is not a command line", quote(&line)))
+            }),
         None if io::stdin().is_terminal() => Ok(vec!["vi".into()]),
         None => Err(CliError::Usage("vi needs a terminal; set EDITOR, or use `mokv set`".into())),
     }
 }
 
 /// Writes `new` if the key still has the value `old`. Returns the revision.
-async fn save(client: &Client, key: &str, old: Option<&[u8]>, new: &[u8]) -> Result<u64, CliError> {
+async fn save(
+    client: &Client,
+    args: &EditArgs,
+    old: Option<&[u8]>,
+    new: &[u8],
+) -> Result<u64, CliError> {
+    let key = &args.key;
     if new.is_empty() {
-        return Err(refused(key, "the text is empty, which needs `mokv set KEY ''`"));
+        let set = args.client.advice("set").operand(key).operand("");
+        return Err(refused(key, &format!("the text is empty, which needs `{set}`")));
     }
     let update = client.try_update(key, |present| match present {
         _ if present == old => Ok(Some(new.to_vec())),
@@ -93,7 +104,7 @@ async fn save(client: &Client, key: &str, old: Option<&[u8]>, new: &[u8]) -> Res
 }
 
 fn refused(key: &str, problem: &str) -> CliError {
-    CliError::Failed(format!("{}: {problem}; nothing was written", escape(key.as_bytes())))
+    CliError::Failed(format!("{}: {problem}; nothing was written", shown(key)))
 }
 
 /// Removes the line ending with which most editors complete the last line.
@@ -133,7 +144,7 @@ impl Draft {
         signals.ignore(&KEYSTROKES);
 
         let mut job = Job::start(command, Group::Shared)
-            .map_err(|error| format!("cannot run the editor {:?}: {error}", editor[0]))?;
+            .map_err(|error| format!("cannot run the editor {}: {error}", quote(&editor[0])))?;
         let code = job.wait(signals).await;
 
         match job.interruption_code().unwrap_or(code) {
@@ -162,7 +173,7 @@ impl Draft {
         let files = self.directory.path().read_dir().into_iter().flatten().flatten();
         for file in files.filter(|file| file.metadata().is_ok_and(|it| it.len() > 0)) {
             self.directory.disable_cleanup(true);
-            tell(&format!("mokv: your text is kept in {}", file.path().display()));
+            tell(&format!("mokv: your text is kept in {}", shown(file.path())));
         }
     }
 }

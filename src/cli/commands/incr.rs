@@ -5,6 +5,7 @@ use mokv_client::{Item, Value};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair};
+use crate::cli::quoting::shown;
 
 const HELP: &str = "\
 The value is a signed 64-bit decimal; a missing key counts as 0. The key keeps its lease. Prints the \
@@ -24,9 +25,8 @@ pub(crate) struct IncrArgs {
 }
 
 pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
-    let refused = |problem| {
-        CliError::Failed(format!("{}: {problem}; nothing was written", escape(args.key.as_bytes())))
-    };
+    let refused =
+        |problem| CliError::Failed(format!("{}: {problem}; nothing was written", shown(&args.key)));
     args.client.run(async |client| {
         let update = client.try_update(&args.key, |old| {
             sum(old, args.amount).map(|sum| Some(sum.to_string())).map_err(refused)

@@ -16,9 +16,7 @@ use crate::cli::input::values;
 use crate::cli::output::{
     Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair,
 };
-
-/// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
-pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
+use crate::cli::quoting::{Advice, shown};
 
 const GET_HELP: &str = "\
 Output:
@@ -50,6 +48,7 @@ pub(crate) struct GetArgs {
 
 const SET_HELP: &str = "\
 The value is stored byte for byte: `echo` adds a newline, `printf %s` does not. \
+An empty stdin is refused; `mokv set KEY ''` writes an empty value. \
 For a leading dash: mokv set KEY -- --VALUE
 
 Output:
@@ -82,8 +81,8 @@ pub(crate) struct SetArgs {
 }
 
 const DELETE_HELP: &str = "\
-Removes up to 128 keys or prefixes atomically. Missing keys are no error; stderr reports them, and \
-the count for --prefix. An empty prefix removes all keys.
+Removes up to 128 keys, or one prefix, atomically; `mokv txn` takes several prefixes. Missing keys are no \
+error; stderr reports them, and the count for --prefix and --all.
 
 Output, for each key:
   plain  OK (the default)
@@ -95,11 +94,14 @@ Output, for each key:
 #[command(after_help = DELETE_HELP)]
 pub(crate) struct DeleteArgs {
     /// The keys
-    #[arg(required = true, value_name = "KEY")]
+    #[arg(required_unless_present = "all", value_name = "KEY")]
     keys: Vec<String>,
-    /// Remove all keys that begin with KEY
+    /// Remove all keys that begin with KEY, which is one word and not empty
     #[arg(long)]
     prefix: bool,
+    /// Remove all keys of the cluster
+    #[arg(long, conflicts_with_all = ["keys", "prefix", "if_revision"])]
+    all: bool,
     /// Remove one key only if last written at this revision
     #[arg(long, value_name = "N", conflicts_with = "prefix")]
     if_revision: Option<u64>,
@@ -143,7 +145,7 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
         RangeRequest::new(Keys::prefix(&args.key)).at_revision(args.revision.unwrap_or(0));
     let request = if args.stale { request.stale() } else { request };
     let print = |client| async move {
-        let count = list::print(&client, request, u64::MAX, args.client.output).await?;
+        let count = list::print(&client, request, args.client.output).await?;
         if count == 0 { Err(Error::NotFound.into()) } else { Ok(()) }
     };
     if !args.stale {
@@ -161,10 +163,7 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
 }
 
 pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
-    let given = args.value.filter(|text| text != "-").map(String::into_bytes);
-    let is_piped = given.is_none();
-    let value = given.map_or_else(|| read_stdin("value", MAX_VALUE_BYTES), Ok)?;
-    let is_stdin_empty = is_piped && value.is_empty();
+    let value = args.read_value()?;
     let key = args.key;
     let format = args.client.output;
     args.client.run(|client| async move {
@@ -185,51 +184,62 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
         }
         let written = written.map_err(lease::about(lease))?;
         let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
-        if is_stdin_empty {
-            warn_if_erased(&client, &key, revision).await;
-        }
         let mut printer = Printer::stdout();
         print_written(&mut printer, format, &[(key, revision)])?;
         printer.finish()
     })
 }
 
-/// Warns if the empty value of `revision` has replaced another, as after a failed filter in a pipe.
-async fn warn_if_erased(client: &Client, key: &str, revision: u64) {
-    let before = revision.saturating_sub(1);
-    let erased = match read_at(client, key, before).await {
-        Ok(old) if !old.value.is_empty() => "the value",
-        Ok(_) | Err(CliError::Client(Error::NotFound)) => return,
-        // The user may have only the permission to write.
-        Err(_) => "any value",
-    };
-    let shown = escape(key.as_bytes());
-    // Without a prefix, an undo needs the permission to read all keys.
-    let quoted = shlex::try_quote(key).ok().filter(|_| shown == key);
-    let scope = quoted.map(|key| format!(" --prefix={key}")).unwrap_or_default();
-    tell(&format!(
-        "mokv: warning: stdin was empty, which erased {erased} that {shown} had at revision \
-         {before}; `mokv undo --revision {revision}{scope}` puts it back"
-    ));
+impl SetArgs {
+    /// Returns the given value, or else stdin. An empty stdin is what an unset variable or a failed filter leaves.
+    fn read_value(&self) -> Result<Vec<u8>, CliError> {
+        if let Some(given) = self.value.as_ref().filter(|text| *text != "-") {
+            return Ok(given.clone().into_bytes());
+        }
+
+        let piped = read_stdin("value", MAX_VALUE_BYTES)?;
+        if piped.is_empty() {
+            return Err(CliError::Usage(format!(
+                "there is no value, and stdin is empty; nothing was written; to write an empty value, run `{}`",
+                self.with_empty_value()
+            )));
+        }
+        Ok(piped)
+    }
+
+    fn with_empty_value(&self) -> Advice {
+        let mut set = self.client.advice("set").operand(&self.key).operand("");
+        if let Some(revision) = self.if_revision {
+            set = set.number("if-revision", revision);
+        }
+        if let Some(ttl) = self.ttl {
+            set = set.number("ttl", ttl.as_secs());
+        }
+        if let Some(id) = self.lease {
+            set = set.option("lease", lease::hex(id));
+        }
+        set
+    }
 }
 
-pub(crate) fn delete(args: DeleteArgs) -> Result<(), CliError> {
+pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
+    args.check()?;
+    if args.all {
+        args.keys = vec![String::new()];
+        args.prefix = true;
+    }
+
     args.client.run(|client| async move {
         let (revision, removed) = match (&args.keys[..], args.if_revision) {
             ([key], Some(expected)) => {
                 let deleted = client.delete_if_revision(key.as_str(), expected).await?;
                 (deleted.ok_or_else(|| changed(key, expected))?, u64::from(expected != 0))
             }
-            (_, Some(_)) => {
-                return Err(CliError::Usage(
-                    "--if-revision takes one key; for more, use `mokv txn`".to_owned(),
-                ));
-            }
             ([key], None) if !args.prefix => {
                 let deleted = client.delete(key.as_str()).await?;
                 (deleted.revision, u64::from(deleted.had_value))
             }
-            (keys, None) => {
+            (keys, _) => {
                 let deletes =
                     keys.iter().map(|key| DeleteRangeRequest::new(values::keys(key, args.prefix)));
                 let response =
@@ -247,6 +257,31 @@ pub(crate) fn delete(args: DeleteArgs) -> Result<(), CliError> {
     })
 }
 
+impl DeleteArgs {
+    /// Refuses what an unset variable or a stray space leaves. `--prefix app/ item` would remove all of `app/`.
+    fn check(&self) -> Result<(), CliError> {
+        let delete = || self.client.advice("delete");
+        let count = self.keys.len();
+
+        let problem = if self.if_revision.is_some() && count > 1 {
+            "--if-revision takes one key; for more, use `mokv txn`".to_owned()
+        } else if self.prefix && self.keys.iter().any(String::is_empty) {
+            let all = delete().flag("all");
+            format!("the prefix is empty; nothing was removed; to remove all keys, run `{all}`")
+        } else if self.prefix && count > 1 {
+            let each = self.keys.iter().map(|key| delete().flag("prefix").operand(key).to_string());
+            format!(
+                "--prefix takes one word, but got {count}; nothing was removed; if each word is a \
+                 prefix to remove, run `{}`",
+                Vec::from_iter(each).join(" && ")
+            )
+        } else {
+            return Ok(());
+        };
+        Err(CliError::Usage(problem))
+    }
+}
+
 /// Reads the value that a key had at a revision.
 async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, CliError> {
     let request = RangeRequest::new(key).at_revision(revision);
@@ -255,7 +290,7 @@ async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, Cli
 }
 
 fn changed(key: &str, expected: u64) -> CliError {
-    let key = escape(key.as_bytes());
+    let key = shown(key);
     let problem = match expected {
         0 => format!("{key} has a value; nothing was written"),
         _ => format!("{key} has another revision than {expected}; nothing was written"),
@@ -273,9 +308,7 @@ fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String
         _ if removed < named => format!("removed only {removed} of {named} keys; {advice}"),
         _ => return None,
     };
-    if keys.iter().any(String::is_empty) {
-        note += "; the empty prefix matches all keys";
-    } else if removed == 0 && keys.iter().any(|key| key.contains('*')) {
+    if removed == 0 && keys.iter().any(|key| key.contains('*')) {
         note += list::NO_WILDCARD;
     }
     Some(note)
@@ -343,6 +376,5 @@ mod tests {
     #[test]
     fn the_client_and_the_server_agree_on_the_longest_value() {
         assert_eq!(mokv_client::MAX_VALUE_BYTES, mokv::types::MAX_VALUE_BYTES);
-        const { assert!(mokv::store::TxnLimits::CEILING.bytes <= MAX_STORED_BYTES) };
     }
 }

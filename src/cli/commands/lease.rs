@@ -126,10 +126,14 @@ async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<()
     let renewals = client.keep_alive(client.renew(id).await.map_err(about(id))?);
     loop {
         let lease = renewals.lease();
-        print_lease(&target.client, &format!("{}\t{}", hex(id), lease.ttl.as_secs()), lease)?;
+        let line = format!("{}\t{}", hex(id), lease.ttl.as_secs());
+        let printed = print_lease(&target.client, &line, lease);
         if is_once {
-            return Ok(());
+            return printed;
         }
+        // A closed pipe would count as success.
+        printed.map_err(|error| CliError::Failed(format!("{error}; the renewals have stopped")))?;
+
         let renewed = match tokio::time::timeout_at(lease.valid_until, renewals.renewed()).await {
             Ok(renewed) => renewed,
             Err(_) => {
@@ -190,7 +194,7 @@ pub(super) fn about(id: i64) -> impl Fn(Error) -> CliError {
     move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
 }
 
-fn hex(id: i64) -> String {
+pub(super) fn hex(id: i64) -> String {
     format!("{id:016x}")
 }
 

@@ -1,12 +1,13 @@
 //! Prints many keys at one revision: `mokv list` and `get --prefix`.
 
-use mokv_client::{Client, Item, KeyValue, Keys, RangeRequest};
+use mokv_client::{Client, KeyValue, Keys, RangeRequest};
+use serde_json::json;
 
+use super::export::TimesLeft;
+use super::export::format::Line;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
-use crate::cli::output::{
-    Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair, print_plain_pair,
-};
+use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, json_value};
 
 /// The most rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
@@ -15,12 +16,12 @@ const MAX_TABLE_ROWS: usize = 10_000;
 pub(super) const NO_WILDCARD: &str = "; * is not a wildcard, so leave it out";
 
 const LIST_HELP: &str = "\
-Prints keys in order, as of one revision. Omits non-UTF-8 keys; `mokv export` has them.
+Prints keys in order, as of one revision.
 
 Output:
   plain  a line a key: KEY, tab, VALUE; unprintable bytes as \\n, \\t, \\xNN (the default)
   table  KEY, VALUE, REVISION; at most 10000 keys
-  json   a line a key: {\"key\", \"value\", \"encoding\", \"revision\"}";
+  json   a line a key: {\"key\", \"value\", \"encoding\", \"revision\"}, and the other fields of `mokv export`";
 
 /// Prints all keys and values.
 #[derive(Debug, clap::Args)]
@@ -45,43 +46,48 @@ pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
     args.client.or_of_etcd_if_no_default();
     let args = &args;
     let prefix = args.prefix.as_deref().or(args.prefix_flag.as_deref()).unwrap_or_default();
-    let request =
-        RangeRequest { keys_only: args.keys_only, ..RangeRequest::new(Keys::prefix(prefix)) };
-    let limit = if args.limit == 0 { u64::MAX } else { args.limit };
+    let request = RangeRequest::new(Keys::prefix(prefix)).limit(args.limit);
+    let request = RangeRequest { keys_only: args.keys_only, ..request };
     args.client.run(|client| async move {
-        if print(&client, request, limit, args.client.output).await? == 0 && prefix.contains('*') {
+        if print(&client, request, args.client.output).await? == 0 && prefix.contains('*') {
             tell(&format!("mokv: no key has this prefix{NO_WILDCARD}"));
         }
         Ok(())
     })
 }
 
-/// Prints up to `limit` keys of a range. Returns their number.
+/// Prints the keys of a range. Returns their number.
 pub(super) async fn print(
     client: &Client,
     request: RangeRequest,
-    limit: u64,
     format: Option<Format>,
-) -> Result<u64, CliError> {
+) -> Result<usize, CliError> {
     let (format, keys_only) = (format.unwrap_or(Format::Plain), request.keys_only);
+    // An import reads this JSON, and would make a lock permanent. Only a leader knows the times,
+    // so a stale read has none.
+    let has_times = format == Format::Json && !keys_only && !request.serializable;
+
     let (mut printer, mut rows, mut count) = (Printer::stdout(), Vec::new(), 0);
-    let show = |item: Item| {
-        match format {
-            Format::Plain if keys_only => {
-                printer.line(format_args!("{}", escape(item.key.as_bytes())))
-            }
-            Format::Json if keys_only => {
-                printer.json(&serde_json::json!({"key": item.key, "revision": item.revision}))
-            }
-            Format::Plain => print_plain_pair(&mut printer, &item),
-            Format::Json => print_json_pair(&mut printer, &item),
-            Format::Table => keep_row(&mut rows, &item),
-        }?;
-        count += 1;
-        Ok(count < limit)
-    };
-    each_item(client, request, show).await?;
-    rows.sort();
+    let (mut pages, mut times) = (client.pages(request), TimesLeft::default());
+    while let Some(page) = pages.next().await? {
+        count += page.len();
+        if has_times {
+            times.ask(client, &page).await?;
+        }
+
+        for pair in &page {
+            match format {
+                Format::Plain if keys_only => printer.line(format_args!("{}", escape(&pair.key))),
+                Format::Plain => {
+                    printer.line(format_args!("{}\t{}", escape(&pair.key), escape(&pair.value)))
+                }
+                Format::Json if keys_only => printer.json(&json_key(pair)),
+                Format::Json => printer.json(&Line::new(pair, times.of(pair))),
+                Format::Table => keep_row(&mut rows, pair),
+            }?;
+        }
+    }
+
     match format {
         Format::Table if keys_only => {
             let rows = rows.into_iter().map(|[key, _, revision]| [key, revision]);
@@ -93,38 +99,22 @@ pub(super) async fn print(
     printer.finish().map(|()| count)
 }
 
-/// Passes the keys of a range that are text to `show`, until that returns false.
-async fn each_item(
-    client: &Client,
-    request: RangeRequest,
-    mut show: impl FnMut(Item) -> Result<bool, CliError>,
-) -> Result<(), CliError> {
-    if request == RangeRequest::new(Keys::all()) {
-        let mut list = client.list().await?;
-        while let Some(item) = list.next().await?
-            && show(item)?
-        {}
-        return Ok(());
+fn json_key(pair: &KeyValue) -> serde_json::Value {
+    let (key, encoding) = json_value(&pair.key);
+    let mut object = json!({"key": key, "revision": pair.mod_revision});
+    if encoding != "utf8" {
+        object["key_encoding"] = encoding.into();
     }
-    let mut pages = client.pages(request);
-    while let Some(page) = pages.next().await? {
-        for KeyValue { key, value, mod_revision, .. } in page {
-            if let Ok(key) = String::from_utf8(key.into())
-                && !show(Item { key, value, revision: mod_revision.cast_unsigned() })?
-            {
-                return Ok(());
-            }
-        }
-    }
-    Ok(())
+    object
 }
 
-fn keep_row(rows: &mut Vec<[String; 3]>, item: &Item) -> Result<(), CliError> {
+fn keep_row(rows: &mut Vec<[String; 3]>, pair: &KeyValue) -> Result<(), CliError> {
     if rows.len() == MAX_TABLE_ROWS {
         let problem = format!("more than {MAX_TABLE_ROWS} keys; use -o plain or -o json");
         return Err(CliError::Failed(problem));
     }
-    rows.push(pair_row(item));
+    let [key, value] = [&pair.key, &pair.value].map(|bytes| escape(bytes).into_owned());
+    rows.push([key, value, pair.mod_revision.to_string()]);
     Ok(())
 }
 
@@ -134,9 +124,8 @@ mod tests {
 
     #[test]
     fn a_table_that_would_not_fit_in_memory_is_refused() {
-        let item = Item { key: "k".to_owned(), value: "v".into(), revision: 7 };
-        let mut rows = vec![pair_row(&item); MAX_TABLE_ROWS - 1];
-        keep_row(&mut rows, &item).expect("the last one that fits");
-        assert!(keep_row(&mut rows, &item).is_err());
+        let mut rows = vec![<[String; 3]>::default(); MAX_TABLE_ROWS - 1];
+        keep_row(&mut rows, &KeyValue::default()).expect("the last one that fits");
+        assert!(keep_row(&mut rows, &KeyValue::default()).is_err());
     }
 }

@@ -8,29 +8,54 @@ use std::io::{self, BufRead, BufReader, Read};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use mokv_client::KeyValue;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::commands::kv::MAX_STORED_BYTES;
-use crate::cli::output::escape;
+use crate::cli::commands::batch::MAX_STORED_BYTES;
+use crate::cli::commands::lease;
+use crate::cli::input::values;
+use crate::cli::quoting::{quote, shown};
 use crate::server::MAX_KEY_BYTES;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
+/// The longest time to live that servers grant.
+const MAX_TTL_SECONDS: u64 = 9_000_000_000;
 const GOOD_LINE: &str = r#"write one {"key":"TEXT","value":"TEXT"} on each line"#;
 
-type Pair = (Bytes, Bytes);
+/// A key of an import.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Entry {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+    pub(super) expiry: Option<Expiry>,
+}
+
+/// The lease of an exported key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cli::commands) struct Expiry {
+    /// The id in the cluster of the export. Keys with the same one expire together.
+    pub(super) lease: i64,
+    /// The time that the lease had left, or 0 if it had ended.
+    pub(super) seconds: u64,
+}
 
 /// One line. Unknown fields are refused: etcdctl's JSON has `key` and `value` too, but in base64.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Line {
+pub(in crate::cli::commands) struct Line<Revision> {
     key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_encoding: Option<Encoding>,
     value: String,
     encoding: Option<Encoding>,
-    /// An import ignores it, in whatever form other tools have left it.
-    revision: Option<serde_json::Value>,
+    /// An import skips it, in whatever form other tools have left it.
+    revision: Option<Revision>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
@@ -78,15 +103,24 @@ struct CountedLines<'a> {
     line: u64,
 }
 
-impl Line {
-    pub(super) fn new(key: &[u8], value: &[u8], revision: impl Into<serde_json::Value>) -> Line {
-        let ((key, key_encoding), (value, encoding)) = (encode(key), encode(value));
+impl Entry {
+    /// Returns the size of the key and the value.
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+impl Line<i64> {
+    pub(in crate::cli::commands) fn new(pair: &KeyValue, expiry: Option<Expiry>) -> Line<i64> {
+        let ((key, key_encoding), (value, encoding)) = (encode(&pair.key), encode(&pair.value));
         Line {
             key,
             key_encoding: (key_encoding != Encoding::Utf8).then_some(key_encoding),
             value,
             encoding: Some(encoding),
-            revision: Some(revision.into()),
+            revision: Some(pair.mod_revision),
+            lease: expiry.map(|it| lease::hex(it.lease)),
+            ttl: expiry.map(|it| it.seconds),
         }
     }
 }
@@ -102,15 +136,15 @@ impl<'a> Pairs<'a> {
     /// Describes what the entries so far had beside their keys and values.
     pub(super) fn dropped(&self) -> impl Iterator<Item = String> {
         let flags = self.flagged.iter().map(|(key, count)| match count {
-            1 => format!("Consul's flags of {}", escape(key)),
-            _ => format!("Consul's flags of {count} keys, such as {}", escape(key)),
+            1 => format!("Consul's flags of {}", shown(key)),
+            _ => format!("Consul's flags of {count} keys, such as {}", shown(key)),
         });
         let names = self.scope.iter().flatten().zip(["namespace", "partition"]);
         let names = names.filter(|(name, _)| *name != "default");
-        flags.chain(names.map(|(name, kind)| format!("Consul's {kind} {name:?}")))
+        flags.chain(names.map(|(name, kind)| format!("Consul's {kind} {}", quote(name))))
     }
 
-    fn read_pair(&mut self) -> Result<Option<Pair>, String> {
+    fn read_pair(&mut self) -> Result<Option<Entry>, String> {
         loop {
             self.expected = match (self.expected, self.input.skip_space()?) {
                 (Expected::Line, None) => return Ok(None),
@@ -130,7 +164,7 @@ impl<'a> Pairs<'a> {
     }
 
     /// Returns `None` for a comment.
-    fn read_line(&mut self) -> Result<Option<Pair>, String> {
+    fn read_line(&mut self) -> Result<Option<Entry>, String> {
         let mut line = String::new();
         let read = self.input.text.by_ref().take(MAX_LINE_BYTES as u64).read_line(&mut line);
         if read.map_err(|error| format!("{error}; {GOOD_LINE}"))? == MAX_LINE_BYTES {
@@ -142,7 +176,7 @@ impl<'a> Pairs<'a> {
         Ok(pair)
     }
 
-    fn read_entry(&mut self) -> Result<Pair, String> {
+    fn read_entry(&mut self) -> Result<Entry, String> {
         // The parser reads no byte after the closing brace.
         let mut text = self.input.by_ref().take(MAX_LINE_BYTES as u64);
         let entry = ConsulEntry::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
@@ -151,7 +185,7 @@ impl<'a> Pairs<'a> {
         }
         let entry = entry.map_err(|error| {
             let position = format!(" at line {} column {}", error.line(), error.column());
-            not_consul(error.to_string().trim_end_matches(&position))
+            not_consul(&shown(error.to_string().trim_end_matches(&position)))
         })?;
         self.expected = Expected::Comma;
 
@@ -164,14 +198,14 @@ impl<'a> Pairs<'a> {
 
         let pair = checked(entry.key.into(), decode(entry.value, Some(Encoding::Base64))?)?;
         if entry.flags != 0 {
-            self.flagged.get_or_insert_with(|| (pair.0.clone(), 0)).1 += 1;
+            self.flagged.get_or_insert_with(|| (pair.key.clone(), 0)).1 += 1;
         }
         Ok(pair)
     }
 }
 
 impl Iterator for Pairs<'_> {
-    type Item = Result<Pair, String>;
+    type Item = Result<Entry, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.read_pair()
@@ -211,7 +245,7 @@ fn not_consul(cause: &str) -> String {
 }
 
 /// Returns the key and value of a line, or `None` if it is empty or a comment.
-fn parse(line: &str) -> Result<Option<Pair>, String> {
+fn parse(line: &str) -> Result<Option<Entry>, String> {
     // Joined files have a byte order mark each.
     let line = line.trim_start_matches('\u{feff}').trim().trim_end_matches(',');
     if line.is_empty() || line.starts_with('#') || line.starts_with("//") {
@@ -228,21 +262,36 @@ fn parse(line: &str) -> Result<Option<Pair>, String> {
         ));
     }
 
-    let line: Line = serde_json::from_str(line).map_err(|error| match error.is_eof() {
-        true => format!("the JSON object does not end on this line; {GOOD_LINE}"),
-        false => format!("{error}; {GOOD_LINE}").replace(" line 1 column ", " column "),
-    })?;
-    checked(decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?).map(Some)
+    let line: Line<IgnoredAny> =
+        serde_json::from_str(line).map_err(|error| match error.is_eof() {
+            true => format!("the JSON object does not end on this line; {GOOD_LINE}"),
+            false => format!("{}; {GOOD_LINE}", shown(error.to_string()))
+                .replace(" line 1 column ", " column "),
+        })?;
+    let expiry = match (line.lease, line.ttl) {
+        (None, None) => None,
+        (Some(id), Some(seconds @ ..=MAX_TTL_SECONDS)) => {
+            let invalid = |_| format!("the lease {} is not a hexadecimal id", quote(&id));
+            Some(Expiry { lease: values::lease_id(&id).map_err(invalid)?, seconds })
+        }
+        _ => {
+            return Err(format!(
+                "give both lease and a ttl of up to {MAX_TTL_SECONDS} seconds, or neither"
+            ));
+        }
+    };
+    let entry = checked(decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?)?;
+    Ok(Some(Entry { expiry, ..entry }))
 }
 
-fn checked(key: Bytes, value: Bytes) -> Result<Pair, String> {
+fn checked(key: Bytes, value: Bytes) -> Result<Entry, String> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         return Err(format!("the key has {} bytes; give 1 to {MAX_KEY_BYTES}", key.len()));
     }
     if value.len() > MAX_STORED_BYTES {
         return Err(format!("the value is longer than {MAX_STORED_BYTES} bytes"));
     }
-    Ok((key, value))
+    Ok(Entry { key, value, expiry: None })
 }
 
 fn encode(bytes: &[u8]) -> (String, Encoding) {
@@ -267,14 +316,33 @@ mod tests {
 
     const ENTRY: &str = r#"{"key":"k","flags":0,"value":"dg=="}"#;
 
-    fn read(input: impl Read) -> Result<Vec<(Bytes, Bytes)>, String> {
+    fn read(input: impl Read) -> Result<Vec<Entry>, String> {
         Pairs::new(input).collect()
+    }
+
+    fn permanent(key: &'static str, value: impl Into<Bytes>) -> Entry {
+        Entry { key: key.into(), value: value.into(), expiry: None }
+    }
+
+    #[test]
+    fn only_the_line_of_a_leased_key_has_its_expiry() {
+        let pair =
+            KeyValue { key: "k".into(), value: "v".into(), mod_revision: 7, ..<_>::default() };
+        let start = r#"{"key":"k","value":"v","encoding":"utf8","revision":7"#;
+        for (expiry, end) in [
+            (None, "}"),
+            (Some(Expiry { lease: -2, seconds: 9 }), r#","lease":"fffffffffffffffe","ttl":9}"#),
+        ] {
+            let text = serde_json::to_string(&Line::new(&pair, expiry)).unwrap();
+            assert_eq!(text, format!("{start}{end}"));
+            assert_eq!(read(text.as_bytes()), Ok(vec![Entry { expiry, ..permanent("k", "v") }]));
+        }
     }
 
     #[test]
     fn marks_comments_empty_lines_and_a_trailing_comma_are_skipped() {
         let text = "\u{feff}# keys\r\n\r\n\u{feff} {\"value\": \" #\", \"key\": \"k\", \"revision\": 5.0},";
-        assert_eq!(read(text.as_bytes()), Ok(vec![("k".into(), " #".into())]));
+        assert_eq!(read(text.as_bytes()), Ok(vec![permanent("k", " #")]));
     }
 
     #[test]
@@ -285,6 +353,13 @@ mod tests {
             (r#"{"key":"aw==","value":"dg==","mod_revision":2}"#, "unknown field"),
             (r#"{"key":"k","value":"?","encoding":"base64"}"#, "invalid base64"),
             (r#"{"key":"","value":"v"}"#, "the key has 0 bytes"),
+            (r#"{"key":"k","value":"v","lease":"1f"}"#, "give both lease and a ttl"),
+            (
+                r#"{"key":"k","value":"v","lease":"1f","ttl":9000000001}"#,
+                "give both lease and a ttl",
+            ),
+            (r#"{"key":"k","value":"v","lease":"x","ttl":1}"#, "not a hexadecimal id"),
+            (&format!(r#"{{"{}":1}}"#, "x".repeat(9999)), "bytes ...]"),
             ("[server]", "not a JSON object"),
             (&format!(r#"[{ENTRY},{{"namespace":"b",{}]"#, &ENTRY[1..]), "several namespaces"),
         ] {
@@ -312,7 +387,7 @@ mod tests {
         let mut pairs = Pairs::new(text.as_bytes());
         assert_eq!(
             Vec::from_iter(&mut pairs),
-            expected.map(|(key, value)| Ok((key.into(), value.into())))
+            expected.map(|(key, value)| Ok(permanent(key, value)))
         );
         assert_eq!(
             Vec::from_iter(pairs.dropped()),
@@ -329,7 +404,7 @@ mod tests {
 
         let endless = text.as_bytes()[..text.len() - 3].chain(io::repeat(0));
         let mut pairs = Pairs::new(endless);
-        assert_eq!(pairs.next(), Some(Ok(("k".into(), "v".into()))));
+        assert_eq!(pairs.next(), Some(Ok(permanent("k", "v"))));
         assert!(pairs.next().unwrap().unwrap_err().starts_with("line 2: control character"));
     }
 
