@@ -69,7 +69,7 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
         let mut logins = Logins { policy, current: given };
         let present = read_cluster(logins.administrator().await?, policy).await?;
         let changes = plan::plan(policy, &present).map_err(located)?;
-        tell_remaining_access(policy, &present);
+        tell_remaining_access(policy, &present, &args.client);
 
         if changes.is_empty() {
             return if is_json { Ok(()) } else { print(b"nothing to change\n") };
@@ -85,7 +85,7 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
 
 /// Names what a run leaves different from the file, since `nothing to change` reads as a passed check.
 /// None of it is an error: several files may share a cluster.
-fn tell_remaining_access(policy: &Policy, present: &Present) {
+fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs) {
     match (policy.enabled, present.is_enabled) {
         (Some(false), true) => {
             tell("mokv: access control stays on; only `mokv auth disable` turns it off")
@@ -99,12 +99,15 @@ fn tell_remaining_access(policy: &Policy, present: &Present) {
     let users = Vec::from_iter(&present.unlisted_users);
     let roles =
         present.roles.keys().filter(|role| *role != ROOT && !policy.roles.contains_key(*role));
-    for (kind, names) in [("user", users), ("role", roles.collect())] {
+    for (kind, delete, names) in
+        [("user", "user delete", users), ("role", "role delete", roles.collect())]
+    {
         if !names.is_empty() {
             let names = Vec::from_iter(names.iter().map(shown)).join(", ");
             tell(&format!(
                 "mokv: warning: {kind}s that are not in the file keep their access: {names}; \
-                 `mokv {kind} delete NAME` removes one"
+                 `{}` removes one",
+                client.advice(delete).operand("NAME")
             ));
         }
     }

@@ -128,7 +128,7 @@ impl UndoArgs {
 
     /// Returns this undo as a command that names the mistake by its revisions. It asks before it writes.
     pub(super) fn command(&self, mistake: Mistake, policy: Policy) -> Advice {
-        let mut undo = super::command(mistake, &self.client);
+        let mut undo = command(mistake, &self.client);
         undo = match &self.prefix {
             Some(prefix) => undo.option("prefix", prefix),
             None => undo.flag_if(self.all, "all"),
@@ -179,5 +179,22 @@ impl UndoArgs {
 
     pub(super) fn format(&self) -> Format {
         self.client.output.unwrap_or(Format::Plain)
+    }
+}
+
+/// Begins the command that undoes a mistake. Without a prefix, it needs the permission to read all keys.
+pub(in crate::cli::commands) fn command(
+    Mistake { base, until, timeline }: Mistake,
+    client: &ClientArgs,
+) -> Advice {
+    let undo = client.advice("undo");
+    let undo = match until {
+        Some(until) if until == base + 1 => undo.number("revision", until),
+        Some(until) => undo.number("to", base).number("until", until),
+        None => undo.number("to", base),
+    };
+    match timeline {
+        Some(timeline) => undo.number("timeline", timeline),
+        None => undo,
     }
 }

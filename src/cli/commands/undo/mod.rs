@@ -19,12 +19,12 @@ use serde_json::json;
 
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Mistake, Step};
-use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::confirm;
 use crate::cli::output::{Format, Printer, escape};
-use crate::cli::quoting::{Advice, quote};
+use crate::cli::quoting::quote;
 pub(crate) use args::UndoArgs;
+pub(super) use args::command;
 use writes::Done;
 
 /// The most keys with one action that a terminal shows before the question.
@@ -133,20 +133,6 @@ fn check_skips<'a>(
     Err(CliError::Failed(format!(
         "{count} keys were skipped; check them, and if they should go back too, run `{all}`"
     )))
-}
-
-/// Begins the command that undoes a mistake. Without a prefix, it needs the permission to read all keys.
-pub(super) fn command(Mistake { base, until, timeline }: Mistake, client: &ClientArgs) -> Advice {
-    let undo = client.advice("undo");
-    let undo = match until {
-        Some(until) if until == base + 1 => undo.number("revision", until),
-        Some(until) => undo.number("to", base).number("until", until),
-        None => undo.number("to", base),
-    };
-    match timeline {
-        Some(timeline) => undo.number("timeline", timeline),
-        None => undo,
-    }
 }
 
 /// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.
