@@ -169,7 +169,7 @@ async fn an_import_grants_one_lease_for_each_exported_one() {
     let past = run(cluster, &format!("export --revision {revision}"), "").await.ok();
     let first: Value = serde_json::from_str(past.lines().next().unwrap()).unwrap();
     assert_eq!(first["ttl"], 0);
-    client.delete_prefix("").await.unwrap();
+    client.delete_all().await.unwrap();
     let imported = run(cluster, "import", &past).await;
     imported.says(0, "skipped 3 keys whose lease has ended");
     assert_eq!(imported.stdout, "127\n");
