@@ -121,7 +121,7 @@ impl Advice {
             if std::env::var_os(&variable).is_some() {
                 advice
                     .start
-                    .insert_str(0, &format!("{variable}={} ", shell_word(value.as_input())));
+                    .insert_str(0, &format!("{variable}={} ", shell_word(value)));
             } else {
                 advice = advice.option(name, value);
             }
@@ -153,7 +153,7 @@ impl Advice {
 
     /// Adds `--name=VALUE`.
     pub(crate) fn option(mut self, name: &'static str, value: impl Input) -> Advice {
-        self.words.push(Word::Flag(format!("--{name}={}", shell_word(value.as_input()))));
+        self.words.push(Word::Flag(format!("--{name}={}", shell_word(value))));
         self
     }
 
@@ -191,7 +191,8 @@ impl fmt::Display for Advice {
 
 /// Quotes a word for a shell. Characters that are unsafe on a terminal need `$'...'`, which has the same
 /// escapes as [`escape`].
-pub(crate) fn shell_word(word: &[u8]) -> String {
+pub(crate) fn shell_word(word: impl Input) -> String {
+    let word = word.as_input();
     let is_printable = |text: &&str| escape_except(word, "\\") == *text;
     match str::from_utf8(word).ok().filter(is_printable).map(shlex::try_quote) {
         Some(Ok(quoted)) => quoted.into_owned(),

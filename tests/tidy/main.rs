@@ -210,15 +210,6 @@ const BANS: &[Ban] = &[
     },
 ];
 
-/// The files below `src/cli` that quote an input or build a command without `quoting.rs`. Add none.
-const QUOTED_BY_HAND: &[&str] = &[
-    "src/cli/commands/dev",
-    "src/cli/commands/members.rs",
-    "src/cli/commands/recover.rs",
-    "src/cli/commands/snapshot.rs",
-    "src/cli/config",
-];
-
 #[test]
 fn imports_point_down() {
     let mut faults = Vec::new();
@@ -347,11 +338,8 @@ fn messages_quote_inputs_and_build_commands_in_one_way() {
         let end = rest.find(['`', '"', ':', '{']).unwrap_or(0);
         rest[end..].starts_with('{') && !rest[end..].starts_with("{{")
     };
-    let is_held = |source: &&Source| {
-        source.is_within("src/cli")
-            && source.path != "src/cli/quoting.rs"
-            && !QUOTED_BY_HAND.iter().any(|path| source.is_within(path))
-    };
+    let is_held =
+        |source: &&Source| source.is_within("src/cli") && source.path != "src/cli/quoting.rs";
 
     let mut faults = Vec::new();
     for source in Source::all().iter().filter(is_held) {

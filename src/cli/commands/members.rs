@@ -10,6 +10,7 @@ use super::kubernetes::Pod;
 use crate::cli::client::{ClientArgs, check_credentials};
 use crate::cli::exit::CliError;
 use crate::cli::output::{self, Format, Printer, escape};
+use crate::cli::quoting::{quote, shown};
 use crate::server::{ChangeRefusal, are_urls, overlap};
 
 const SERVERS_HELP: &str = "\
@@ -150,11 +151,12 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
             Ok(client.member_remove(*id).await?)
         }
         Some(Member { name, .. }) => Err(CliError::Failed(format!(
-            "{name:?} has joined at that address; remove it with `mokv leave` or `mokv remove`"
+            "{} has joined at that address; remove it with `mokv leave` or `mokv remove`",
+            quote(name)
         ))),
         None => Err(CliError::Failed(format!(
             "no `member add` has named {}; spell the address as it was added",
-            urls[0]
+            shown(&urls[0])
         ))),
     }
 }
@@ -177,9 +179,9 @@ pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
     if args.if_scaled_down && !super::pre_stop::is_scaled_down(&Pod::from_env()?)? {
         return output::print(b"not scaled down: this member stays one\n");
     }
-    args.client.run(|client| async move {
+    args.client.run(async |client| {
         if !args.yes && !args.if_scaled_down {
-            confirm_leave(&client, endpoint, args.force).await?;
+            confirm_leave(&client, endpoint, &args).await?;
         }
         client.leave(endpoint, args.force || args.if_scaled_down).await?;
         output::print(b"OK\n")
@@ -187,12 +189,13 @@ pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
 }
 
 /// Asks for confirmation on the terminal that the member at `endpoint` leaves.
-async fn confirm_leave(client: &Client, endpoint: &str, force: bool) -> Result<(), CliError> {
+async fn confirm_leave(client: &Client, endpoint: &str, args: &LeaveArgs) -> Result<(), CliError> {
     if !io::stdin().is_terminal() {
-        let force = if force { " --force" } else { "" };
+        let leave =
+            args.client.advice_at("leave", endpoint).flag("yes").flag_if(args.force, "force");
         return Err(CliError::Usage(format!(
             "this removes the member at {endpoint} for good, and there is no terminal to confirm it; \
-             run `mokv leave --yes{force} --endpoints {endpoint}`"
+             run `{leave}`"
         )));
     }
     let name = client.status(endpoint).await?.name;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
 
+use crate::cli::quoting::quote;
 use crate::server::certificates::PEER_NAME;
 use crate::server::{
     ListenAddr, NamedFile, Network, PeerRule, Scheme, Services, Settings, SettingsError, TlsConfig,
@@ -165,7 +166,8 @@ impl Ports {
         }
         let is_dns_name =
             matches!(ServerName::try_from(&*self.peer_name), Ok(ServerName::DnsName(_)));
-        (!is_dns_name).then(|| ("tls-peer-name", format!("{:?} is not a DNS name", self.peer_name)))
+        (!is_dns_name)
+            .then(|| ("tls-peer-name", format!("{} is not a DNS name", quote(&self.peer_name))))
     }
 }
 

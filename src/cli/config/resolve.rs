@@ -10,6 +10,7 @@ use super::sources::{ServeArgs, env_names, merge};
 use super::table::SETTINGS;
 use crate::cli::input::environment::{self, Unknown};
 use crate::cli::input::marks;
+use crate::cli::quoting::quote;
 use crate::server::data_dir::has_data;
 use crate::server::preflight::{Check, Outcome, check_data_dir_is_set};
 use crate::server::{Settings, SettingsError};
@@ -114,7 +115,7 @@ fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
             fix.as_deref().unwrap_or("`mokv --help` lists the variables"),
         );
     }
-    let dir = settings.data_dir.display().to_string();
+    let dir = settings.data_dir.to_string_lossy();
     if dir.starts_with(['~', '$']) {
         warn(
             format!("the data directory is ./{dir}, below the working directory"),
@@ -124,7 +125,7 @@ fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
         && has_data(&settings.data_dir)
     {
         warn(
-            format!("the data directory {dir:?} has a typographic mark in its name"),
+            format!("the data directory {} has a typographic mark in its name", quote(dir)),
             "if that is not meant, stop the server, move the directory and correct the setting",
         );
     }

@@ -12,6 +12,7 @@ use super::yaml::{self, Node, Type};
 use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::marks::{self, VERBATIM_ENV};
 use crate::cli::input::values::{self, holds_data};
+use crate::cli::quoting::{quote, shown};
 
 /// The most edits between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
@@ -151,7 +152,7 @@ fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigErro
                 Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
             },
             Some(Err(bytes)) => {
-                let problem = format!("{bytes:?} is not UTF-8");
+                let problem = format!("{} is not UTF-8", quote(bytes));
                 return Err(ConfigError::BadValue { origin, problem });
             }
         }
@@ -166,17 +167,17 @@ pub(super) fn check_variable(
 ) -> Result<(), String> {
     match text.trim().split_ascii_whitespace().find_map(marks::in_word) {
         Some(mark) if !marks::is_verbatim(env) && !holds_data(text.trim()) => {
-            Err(format!("{text:?} has {mark}, or set {VERBATIM_ENV}=1 if it is meant"))
+            Err(format!("{} has {mark}, or set {VERBATIM_ENV}=1 if it is meant", quote(text)))
         }
         _ => Ok(()),
     }
 }
 
 fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
-    let shown = path.display().to_string();
+    let file = shown(path);
     let text = crate::text::read(path)
-        .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
-    let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
+        .map_err(|source| ConfigError::Unreadable { path: file.clone(), source })?;
+    let malformed = |problem: String| ConfigError::Malformed { path: file.clone(), problem };
     let documents = yaml::documents(&text).map_err(malformed)?;
     if documents.len() > 1 {
         return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
@@ -187,13 +188,13 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
             return Err(malformed(format!("a key is {key}, not a name")));
         };
         if !keys.insert(key) {
-            return Err(malformed(format!("duplicate entry with key {key:?}")));
+            return Err(malformed(format!("duplicate entry with key {}", quote(key))));
         }
         let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
-            let (path, key, hint) = (shown.clone(), key.escape_debug().to_string(), closest(key));
+            let (path, key, hint) = (file.clone(), shown(key), closest(key));
             return Err(ConfigError::UnknownKey { path, key, hint });
         };
-        let origin = format!("{shown}: {key}");
+        let origin = format!("{file}: {key}");
         match text_of(known, value) {
             Ok(Some(text)) => {
                 drop(layer.insert(known.name, Given { text, origin, former: value.former_text() }))

@@ -12,6 +12,7 @@ use tracing::Level;
 use super::ports::Options;
 use super::token;
 use crate::cli::input::values;
+use crate::cli::quoting::quote;
 use crate::server::{Io, JwtConfig, LogFormat};
 
 /// One setting of a server.
@@ -220,9 +221,9 @@ const MILLISECONDS: Kind<u64> = Kind {
 const TIME_WITH_UNIT: Kind<u64> = Kind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match text.parse::<u64>() {
-        Ok(1..) => Err(format!("{text:?} has no unit; write {text}ms, {text}s or {text}m")),
+        Ok(1..) => Err(format!("{} has no unit; write {text}ms, {text}s or {text}m", quote(text))),
         _ => values::milliseconds(text)
-            .map_err(|_| format!("{text:?} is not a time; write 500ms, 1.5s or 10m")),
+            .map_err(|_| format!("{} is not a time; write 500ms, 1.5s or 10m", quote(text))),
     })
 };
 const TIME_OR_NEVER: Kind<Option<u64>> = Kind {
@@ -239,15 +240,16 @@ const RAFT_TIME: Kind<u64> = Kind {
     show: MILLISECONDS.show,
     ..scalar("TIME", |text| match values::milliseconds(text)? {
         ms @ 1..=50_000 => Ok(ms),
-        _ => Err(format!("{text:?} is out of range; give 1ms to 50s")),
+        _ => Err(format!("{} is out of range; give 1ms to 50s", quote(text))),
     })
 };
 const SECONDS: Kind<u64> = Kind {
     show: |seconds| humantime::format_duration(Duration::from_secs(*seconds)).to_string(),
     ..scalar("TIME", |text| {
         let seconds = text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000));
-        seconds
-            .map_err(|_| format!("{text:?} is not a time; give whole seconds, or write 90s or 10m"))
+        seconds.map_err(|_| {
+            format!("{} is not a time; give whole seconds, or write 90s or 10m", quote(text))
+        })
     })
 };
 const TOKEN: Kind<Option<JwtConfig>> =
@@ -278,7 +280,7 @@ const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static st
         let found = names.iter().position(|name| name.eq_ignore_ascii_case(text));
         found
             .map(|at| T::VARIANTS[at])
-            .ok_or_else(|| format!("{text:?} is not {}", names.join(" or ")))
+            .ok_or_else(|| format!("{} is not {}", quote(text), names.join(" or ")))
     })
 }
 
@@ -295,7 +297,7 @@ const fn path(value_name: &'static str) -> Kind<PathBuf> {
         value_name,
         shape: Shape::Text,
         parse: |text| values::expand_home(text.into()),
-        show: |path| path.display().to_string(),
+        show: |path| path.to_string_lossy().into_owned(),
     }
 }
 
@@ -309,14 +311,14 @@ const fn list(value_name: &'static str) -> Kind<Vec<String>> {
 }
 
 fn parsed<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{text:?} is not {expected}"))
+    text.parse().map_err(|_| format!("{} is not {expected}", quote(text)))
 }
 
 fn boolean(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
         "false" | "no" | "off" | "0" => Ok(false),
-        _ => Err(format!("{text:?} is neither true nor false")),
+        _ => Err(format!("{} is neither true nor false", quote(text))),
     }
 }
 
@@ -327,6 +329,6 @@ fn log_level(text: &str) -> Result<Level, String> {
         "info" => Ok(Level::INFO),
         "debug" => Ok(Level::DEBUG),
         "trace" => Ok(Level::TRACE),
-        _ => Err(format!("{text:?} is not a level; give error, warn, info, debug or trace")),
+        _ => Err(format!("{} is not a level; give error, warn, info, debug or trace", quote(text))),
     }
 }

@@ -1,6 +1,7 @@
 //! Reads and writes the value of `auth-token`, which has etcd's syntax.
 
 use crate::cli::input::values;
+use crate::cli::quoting::quote;
 use crate::server::JwtConfig;
 
 const DEFAULT_TTL_S: u64 = 300;
@@ -10,12 +11,12 @@ pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
     match options.next() {
         None | Some("simple") => return Ok(None),
         Some("jwt") => {}
-        Some(kind) => return Err(format!("{kind:?} is not simple or jwt")),
+        Some(kind) => return Err(format!("{} is not simple or jwt", quote(kind))),
     }
     let mut config = JwtConfig { ttl_s: DEFAULT_TTL_S, ..JwtConfig::default() };
     for option in options {
         let (name, value) =
-            option.split_once('=').ok_or_else(|| format!("{option:?} is not NAME=VALUE"))?;
+            option.split_once('=').ok_or_else(|| format!("{} is not NAME=VALUE", quote(option)))?;
         let path = || {
             Some(value)
                 .filter(|it| !it.is_empty())
@@ -41,7 +42,7 @@ pub(super) fn show(config: &Option<JwtConfig>) -> String {
     };
     let keys = [("priv-key", private_key), ("pub-key", public_key)].into_iter();
     let keys: String = keys
-        .filter_map(|(name, path)| Some(format!(",{name}={}", path.as_ref()?.display())))
+        .filter_map(|(name, path)| Some(format!(",{name}={}", path.as_ref()?.to_string_lossy())))
         .collect();
     format!("jwt,sign-method={method}{keys},ttl={ttl_s}s")
 }

@@ -9,6 +9,7 @@ use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Vi
 
 use crate::cli::input::marks;
 use crate::cli::input::values::holds_data;
+use crate::cli::quoting::quote;
 
 /// The keys and values of a file or of a section, in their order.
 pub(in crate::cli) type Mapping = Vec<(Node, Node)>;
@@ -54,7 +55,7 @@ impl Node {
     pub(in crate::cli) fn list_text(&self) -> Result<String, String> {
         let item = |item: &Node| match item {
             Node::Scalar(Scalar { written, .. }) if written.contains(',') => {
-                Err(format!("the item {written:?} must not contain a comma"))
+                Err(format!("the item {} must not contain a comma", quote(written)))
             }
             Node::Scalar(it) if it.kind != Type::Null || it.is_null_word() => {
                 Ok(it.written.clone())
@@ -128,7 +129,8 @@ pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
         {
             let line = text[..at].matches('\n').count() + 1;
             return Err(format!(
-                "line {line}: {word:?} has {mark}, or put the value in straight quotes if it is meant"
+                "line {line}: {} has {mark}, or put the value in straight quotes if it is meant",
+                quote(word)
             ));
         }
     }

@@ -22,6 +22,7 @@ use self::screen::Screen;
 use self::supervisor::{Event, News, Order, keep_running};
 use crate::cli::exit::{CliError, tell_if_unoptimised};
 use crate::cli::process::signals::Signals;
+use crate::cli::quoting::shown;
 use crate::server::{certificates, preflight};
 
 /// The time limit for all nodes to become ready.
@@ -68,7 +69,7 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
     let mut plans = plan::plan(args.nodes, &data_dir, args.base_port, args.metrics_base_port)
         .map_err(CliError::Usage)?;
     let unwritable = |error| {
-        let dir = data_dir.display();
+        let dir = shown(&data_dir);
         CliError::Failed(format!("{dir} cannot be written: {error}; choose another --data-dir"))
     };
     crate::server::private::ensure_dir(&data_dir).map_err(unwritable)?;

@@ -10,6 +10,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use super::plan::NodePlan;
 use crate::cli::exit::tell;
+use crate::cli::quoting::{shell_word, shown};
 
 /// The interval between two frames of a spinner.
 const SPIN: Duration = Duration::from_millis(100);
@@ -36,7 +37,7 @@ impl Screen {
     pub(super) fn new(plans: &[NodePlan], data_dir: &Path) -> Screen {
         let lines = MultiProgress::new();
         let count = plans.len();
-        say(&lines, &format!("starting {count} nodes, data in {}", data_dir.display()));
+        say(&lines, &format!("starting {count} nodes, data in {}", shown(data_dir)));
         let style = ProgressStyle::with_template("  {spinner} {msg}")
             .expect("the template has no errors")
             .tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏ ");
@@ -47,7 +48,7 @@ impl Screen {
                 let bar = lines.add(ProgressBar::new_spinner().with_style(style.clone()));
                 bar.set_message(format!("{name} is starting"));
                 bar.enable_steady_tick(SPIN);
-                let log = plan.log_path.display().to_string();
+                let log = shown(&plan.log_path);
                 NodeLine { name, log, since: Instant::now(), bar }
             })
             .collect();
@@ -86,7 +87,7 @@ impl Screen {
                 settings.member.advertise_rpc_addr.clone(),
                 settings.bind_addr.clone(),
                 format!("http://127.0.0.1:{}/metrics", plan.ports.metrics),
-                plan.log_path.display().to_string(),
+                shown(&plan.log_path),
             ]);
         }
         for column in table.column_iter_mut() {
@@ -110,7 +111,7 @@ impl Screen {
 
     /// Shows that all nodes have ended.
     pub(super) fn stopped(&self, data_dir: &Path) {
-        say(&self.lines, &format!("stopped; the data stays in {}", data_dir.display()));
+        say(&self.lines, &format!("stopped; the data stays in {}", shown(data_dir)));
     }
 
     /// Shows the error of a node while the cluster stops.
@@ -121,7 +122,7 @@ impl Screen {
 
 /// Returns the end of a log, for the message that a server ended.
 pub(super) fn tail(path: &Path) -> String {
-    let shown = path.display();
+    let shown = shown(path);
     match read_tail(path) {
         Ok(text) => {
             let lines: Vec<&str> = text.lines().collect();
@@ -160,9 +161,9 @@ fn commands(plans: &[NodePlan]) -> String {
     let certificates = match tls.has_tls() {
         true => format!(
             "  export MOKV_CACERT={} MOKV_CERT={} MOKV_KEY={}\n",
-            tls.trusted_ca_file.display(),
-            tls.cert_file.display(),
-            tls.key_file.display()
+            shell_word(&tls.trusted_ca_file),
+            shell_word(&tls.cert_file),
+            shell_word(&tls.key_file)
         ),
         false => String::new(),
     };

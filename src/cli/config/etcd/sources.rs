@@ -11,6 +11,7 @@ use crate::cli::config::sources::check_variable;
 use crate::cli::config::yaml::{self, Mapping, Node, Scalar, Type};
 use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::values;
+use crate::cli::quoting::{quote, shown};
 
 /// The most edits between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
@@ -92,7 +93,7 @@ impl Flags {
             let flag = table::find(&name.to_ascii_lowercase().replace('_', "-"));
             let Some(flag) = flag.filter(|flag| flag.name != "version") else {
                 if !is_service_link(&variable, &value.to_string_lossy()) {
-                    self.unused.push(variable.escape_debug().to_string());
+                    self.unused.push(shown(variable));
                 }
                 continue;
             };
@@ -114,21 +115,21 @@ impl Flags {
         Ok(())
     }
 
-    /// Returns the flags of a config file, which replace these. `shown` is its name.
-    pub(super) fn replaced_by_file(mut self, shown: &str, yaml: &[u8]) -> Result<Flags, String> {
-        let documents = yaml::documents(yaml).map_err(|problem| format!("{shown}: {problem}"))?;
+    /// Returns the flags of a config file, which replace these. `path` is its name.
+    pub(super) fn replaced_by_file(mut self, path: &str, yaml: &[u8]) -> Result<Flags, String> {
+        let documents = yaml::documents(yaml).map_err(|problem| format!("{path}: {problem}"))?;
         let mut file = Flags { unused: std::mem::take(&mut self.unused), ..Flags::default() };
         // etcd reads only the first document.
         for (number, document) in (1..).zip(&documents) {
             match number {
-                1 => file.add_section(&format!("{shown}: "), None, document)?,
-                _ => self.add_section(&format!("{shown}, document {number}: "), None, document)?,
+                1 => file.add_section(&format!("{path}: "), None, document)?,
+                _ => self.add_section(&format!("{path}, document {number}: "), None, document)?,
             }
         }
         file.unused.append(&mut self.unused);
         file.unenforced.append(&mut self.unenforced);
         for (flag, given) in self.iter().filter(|(flag, _)| flag.name != "config-file") {
-            let remedy = format!("has no effect beside {shown}; move it into the file");
+            let remedy = format!("has no effect beside {path}; move it into the file");
             file.drop_value(flag, given, &remedy);
         }
         Ok(file)
@@ -154,8 +155,7 @@ impl Flags {
         keys: &Mapping,
     ) -> Result<(), String> {
         for (key, value) in keys {
-            let written =
-                key.name().map_or_else(|| key.to_string(), |it| it.escape_debug().to_string());
+            let written = key.name().map_or_else(|| key.to_string(), shown);
             let (origin, key) = (format!("{at}{written}"), &*written.to_ascii_lowercase());
             let section = match key {
                 "client-transport-security" | "discovery-config" => Some(""),
@@ -209,7 +209,7 @@ impl Flags {
             text => match text.to_ascii_lowercase().as_str() {
                 "true" | "t" | "1" | "yes" | "on" => "true",
                 "false" | "f" | "0" | "no" | "off" => "false",
-                _ => return Err(format!("{origin}: {text:?} is neither true nor false")),
+                _ => return Err(format!("{origin}: {} is neither true nor false", quote(text))),
             },
         };
         Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin, former }))
@@ -277,11 +277,11 @@ fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
 }
 
 fn not_utf8(text: &OsString) -> String {
-    format!("{text:?} is not UTF-8")
+    format!("{} is not UTF-8", quote(text))
 }
 
 fn no_flag(word: &str) -> String {
-    format!("{word:?} is not a flag; write the value of a switch as --flag=true")
+    format!("{} is not a flag; write the value of a switch as --flag=true", quote(word))
 }
 
 fn unknown(name: &str) -> String {
@@ -289,5 +289,5 @@ fn unknown(name: &str) -> String {
         Some(known) => format!("did you mean --{known}?"),
         None => "--help lists the flags".to_owned(),
     };
-    format!("unknown flag --{}; {hint}", name.escape_debug())
+    format!("unknown flag --{}; {hint}", shown(name))
 }

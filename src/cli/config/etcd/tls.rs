@@ -3,6 +3,7 @@
 use super::sources::Flags;
 use crate::cli::config::layer::Given;
 use crate::cli::input::values;
+use crate::cli::quoting::quote;
 use crate::server::{NamedFile, PeerRule, TlsConfig};
 
 /// The longest lifetime of a self-signed certificate, in years.
@@ -145,7 +146,7 @@ fn protocols(flags: &Flags) -> Result<TlsConfig, String> {
     let is = |name, version| match flags.get(name).map(|given| &*given.text) {
         None => Ok(false),
         Some(text @ ("TLS1.2" | "TLS1.3")) => Ok(text == version),
-        Some(text) => Err(flags.fault(name, format!("{text:?} is not TLS1.2 or TLS1.3"))),
+        Some(text) => Err(flags.fault(name, format!("{} is not TLS1.2 or TLS1.3", quote(text)))),
     };
     let (refuses_tls12, refuses_tls13) =
         (is("tls-min-version", "TLS1.3")?, is("tls-max-version", "TLS1.2")?);

@@ -9,6 +9,7 @@ use super::url::{MAX_URLS, Url};
 use crate::cli::config::layer::{Given, Layer};
 use crate::cli::config::resolve::{Resolved, resolve_for_etcd};
 use crate::cli::input::values;
+use crate::cli::quoting::quote;
 use crate::duration;
 use crate::server::preflight::Check;
 use crate::server::{
@@ -225,7 +226,8 @@ impl Translation<'_> {
             Some(at) => members.remove(at).1,
             None if members.is_empty() => Vec::new(),
             None => {
-                let problem = format!("it has no member {name:?}; add it, or correct --name");
+                let problem =
+                    format!("it has no member {}; add it, or correct --name", quote(name));
                 return Err(flags.fault("initial-cluster", problem));
             }
         };
@@ -334,14 +336,16 @@ impl Translation<'_> {
             Some("console") => self.set("log-format", "log-format", LogFormat::Text),
             Some("json") => self.set("log-format", "log-format", LogFormat::Json),
             Some(text) => {
-                return Err(flags.fault("log-format", format!("{text:?} is not json or console")));
+                return Err(
+                    flags.fault("log-format", format!("{} is not json or console", quote(text)))
+                );
             }
             None => {}
         }
         let mut outputs = flags.list("log-outputs").into_iter();
         let first = outputs.next();
         let origin = flags.origin("log-outputs");
-        self.ignored.extend(outputs.map(|output| format!("{output:?} in {origin}")));
+        self.ignored.extend(outputs.map(|output| format!("{} in {origin}", quote(output))));
         // systemd passes stderr on to the journal.
         Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
     }
@@ -353,7 +357,7 @@ fn initial_state(flags: &Flags) -> Result<Option<InitialState>, String> {
         None => Ok(members(flags)?.is_empty().then_some(InitialState::Omitted)),
         Some("new") => Ok(Some(InitialState::New)),
         Some("existing") => Ok(Some(InitialState::Existing)),
-        Some(text) => Err(flags.fault(STATE, format!("{text:?} is not new or existing"))),
+        Some(text) => Err(flags.fault(STATE, format!("{} is not new or existing", quote(text)))),
     }
 }
 
@@ -394,8 +398,10 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
             (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
         }
         (Some(mode), _) => {
-            return Err(flags
-                .fault("auto-compaction-mode", format!("{mode:?} is not periodic or revision")));
+            return Err(flags.fault(
+                "auto-compaction-mode",
+                format!("{} is not periodic or revision", quote(mode)),
+            ));
         }
     };
     let spare_bytes = match text("quota-backend-bytes") {
@@ -433,7 +439,7 @@ fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
     for item in items {
         let (name, url) = item
             .split_once('=')
-            .ok_or_else(|| flags.fault(NAME, format!("{item:?} is not NAME=URL")))?;
+            .ok_or_else(|| flags.fault(NAME, format!("{} is not NAME=URL", quote(&item))))?;
         let url = Url::parse(url).map_err(|problem| flags.fault(NAME, problem))?;
         if members.iter().any(|(other, urls)| other != name && urls.contains(&url)) {
             return Err(flags.fault(NAME, format!("two members have {url}; give each its own")));

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::sources::Flags;
+use crate::cli::quoting::quote;
 use crate::server::{Address, Scheme};
 
 /// The most URLs of one flag.
@@ -43,7 +44,7 @@ impl Url {
             is_valid.then_some(Url { is_https, is_unix: false, host, port: uri.port_u16()? })
         };
         parse().ok_or_else(|| {
-            format!("{text:?} is not http://host:port, https://host:port or unix://file")
+            format!("{} is not http://host:port, https://host:port or unix://file", quote(text))
         })
     }
 
