@@ -30,7 +30,7 @@ async function download(signal) {
   let [bytes, storedBytes, lastBytes, revision] = [0, 0, 0, "0"];
   showState("accent", "Waiting for the backup.");
   // A member that answers a linearizable read has every acknowledged write.
-  const isCurrent = await call("kv/range", { key: btoa("\0"), count_only: true }, signal).then(() => true, () => false);
+  await call("kv/range", { key: btoa("\0"), count_only: true }, signal);
   for await (const message of stream("maintenance/snapshot", HEADERS, signal)) {
     const part = toArray(atob(message.blob ?? ""));
     parts.push(part);
@@ -44,8 +44,7 @@ async function download(signal) {
   if (lastBytes !== DIGEST_BYTES) throw new Error("the backup ended before its checksum");
   const name = `backup-${new Date().toISOString().replace(/[-:]|\.\d+/g, "")}-${revision}.mokv`;
   saveFile(name, [...blobs, ...parts]);
-  const warning = isCurrent ? "" : "This member has reached no quorum, so the backup may lack acknowledged writes. ";
-  showState(isCurrent ? "good" : "bad", `${warning}The backup has revision ${count(revision)} and ${size(bytes)}. Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
+  showState("good", `The backup has revision ${count(revision)} and ${size(bytes)}. Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
 }
 
 function showButtons() {

@@ -133,7 +133,8 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
   await shows(page, "#banner", /^No quorum. 1 of 3 voters answers, and 2 are needed./);
   await page.getByRole("link", { name: "Cluster", exact: true }).click();
   await shoot(page, "no-quorum");
-  assert.match(await backUp(page), new RegExp(`revision ${revision},`));
+  await page.getByRole("button", { name: "Download backup" }).click();
+  await shows(page, "#backup-state", /^No backup was saved./);
   await page.goBack();
   await page.goBack();
   await page.reload();
