@@ -119,9 +119,7 @@ impl Advice {
         for (name, value) in options {
             let variable = format!("ETCDCTL_{}", name.to_uppercase());
             if std::env::var_os(&variable).is_some() {
-                advice
-                    .start
-                    .insert_str(0, &format!("{variable}={} ", shell_word(value)));
+                advice.start.insert_str(0, &format!("{variable}={} ", shell_word(value)));
             } else {
                 advice = advice.option(name, value);
             }

@@ -41,6 +41,9 @@ pub struct HealRequest {
     /// Those files list the server at `peer_addr`, so they were not copied there. Releases up to 0.5.0 ignore this.
     #[prost(bool, tag = "9")]
     pub is_in_place: bool,
+    /// Those files list the server at another address. Both fields are false if the files do not tell.
+    #[prost(bool, tag = "10")]
+    pub is_elsewhere: bool,
 }
 
 /// The reply of a member to a [`HealRequest`].

@@ -32,7 +32,7 @@
 //!   its replacement, so the server stays out.
 //! - A server with damaged data asks to become a learner. It waits while another member heals.
 //! - A damaged copy of a directory could replace its original in that way. So with `confirm-moves`, the cluster or the
-//!   server's own files must list the server's address.
+//!   server's own files must list the server's address. A former member heals unless its files list another one.
 //!
 //! # Leaving
 //!
@@ -304,14 +304,11 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
 
 fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
     let (free_mib, needed_mib) = (request.free_bytes >> 20, copy_bytes.div_ceil(1 << 20));
-    // A copy may have taken the member's seat to another address, and made the original outdated.
-    let is_original = request.is_in_place
-        && request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old)));
     if request.old_node.is_some_and(|old| view.configuration.roster.expelled.contains(&old)) {
         return Err(Refusal::Expelled);
     } else if free_mib < needed_mib {
         return Err(Refusal::NoRoom { needed_mib, free_mib });
-    } else if view.policy.confirm_moves && !view.lists(&request.peer_addr) && !is_original {
+    } else if view.policy.confirm_moves && may_be_copy(view, request) {
         return Err(Refusal::Unlisted);
     }
     if !request.old_node.map(NodeId).is_some_and(|old| may_return(view.configuration, old)) {
@@ -330,6 +327,19 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
         return Err(Refusal::OtherHeals(view.name(other).to_owned()));
     }
     Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })
+}
+
+/// Returns whether a server that asks to heal may run with a copy of another server's directory.
+fn may_be_copy(view: &View<'_>, request: &HealRequest) -> bool {
+    if view.lists(&request.peer_addr) {
+        false
+    } else if request.old_node.is_some_and(|old| view.configuration.contains(NodeId(old))) {
+        // A copy may have taken the member's seat to another address, and made the original outdated.
+        !request.is_in_place
+    } else {
+        // The cluster forgets the address of a member that it removes for its silence. That one displaces no member.
+        request.is_elsewhere || view.namesakes(&request.name, NodeId(request.node)).next().is_some()
+    }
 }
 
 /// Checks that a server may get the keys.

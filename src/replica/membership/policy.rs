@@ -990,6 +990,18 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_was_removed_for_its_silence_heals_unless_it_is_at_another_address() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.policy.confirm_moves = true;
+        for (is_in_place, is_elsewhere) in [(true, false), (false, false), (false, true)] {
+            let request =
+                HealRequest { old_node: Some(4), is_in_place, is_elsewhere, ..heal("n4") };
+            let refusal = admit(&scene.view(), &Request::Heal(&request, 0)).err();
+            assert_eq!(refusal, is_elsewhere.then_some(Refusal::Unlisted), "{request:?}");
+        }
+    }
+
+    #[test]
     fn copies_of_all_members_log_their_addresses_together() {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.policy.confirm_moves = true;

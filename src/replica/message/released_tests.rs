@@ -364,6 +364,7 @@ fn a_request_to_heal_and_its_reply_have_their_released_bytes() {
         cluster: Some(7),
         old_node: Some(8),
         is_in_place: false,
+        is_elsewhere: false,
     };
     let pin = "'mokv-heal 09 #1 1201 'n 1a01 'p 2201 'c 2805 3006 39 #7 41 #8";
     check(request, pin, HealRequest::to_bytes, HealRequest::from_bytes);

@@ -57,10 +57,9 @@ impl HealRequester {
         // The leader would take a copy with the stored address for its original.
         let is_apart = intent.confirm_moves && advertised.presence == Presence::Displaced;
         let server = intent.server(if is_apart { &intent.peers.addr } else { &advertised.addr });
-        let is_in_place = remains.node.is_some_and(|id| {
-            remains.configuration.contains(id)
-                && !remains.configuration.has_elsewhere(id, &server.peer_addr)
-        });
+        let listed = remains.node.filter(|id| remains.configuration.contains(*id));
+        let is_elsewhere =
+            listed.is_some_and(|id| remains.configuration.has_elsewhere(id, &server.peer_addr));
         let members = remains.configuration.members.into_iter();
         let others = members.filter(|(id, _)| Some(*id) != remains.node);
         HealRequester {
@@ -73,7 +72,8 @@ impl HealRequester {
                 free_bytes: free_bytes.saturating_add(remains.spare_bytes),
                 cluster: remains.cluster.map(|cluster| cluster.map_or(0, |cluster| cluster.0)),
                 old_node: remains.node.map(|node| node.0),
-                is_in_place,
+                is_in_place: listed.is_some() && !is_elsewhere,
+                is_elsewhere,
             },
             local: [server.peer_addr.clone(), intent.addr.to_string()],
             members: others.map(|(_, member)| member.peer_addr).collect(),
