@@ -307,7 +307,9 @@ async fn an_undo_of_deletes_fails_for_a_changed_key_but_not_for_a_newer_one() ->
     let undo = format!("undo --prefix a/ --to {base} --yes");
     assert_eq!(site.run(&undo).await.ok(), "create\ta/old\tgood\n");
     site.client.set("a/old", "bad").await?;
-    site.run(&undo).await.says(1, "1 keys were skipped");
+    let failed = site.run(&undo).await;
+    failed.says(1, "1 keys were skipped");
+    failed.says(1, "which also deletes the 1 keys that were created later");
     assert_eq!(site.keys().await, "a/new\tlater\na/old\tbad\n");
     Ok(())
 }

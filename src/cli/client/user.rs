@@ -72,15 +72,11 @@ impl UserArgs {
 
     /// Returns the name and the password file for a printed command, which never shows a password.
     pub(super) fn for_advice(&self) -> (Option<&str>, Option<&Path>) {
-        let is_of_variable = self.is_of_variable();
+        // A name with a colon may be meant as NAME:PASSWORD.
         match self.choose(is_variable) {
-            // The variable may be meant as NAME:PASSWORD.
-            Ok(Some((name, Password::File(path)))) if is_of_variable && name.contains(':') => {
-                (None, Some(path))
-            }
-            Ok(Some((name, Password::File(path)))) => (Some(name), Some(path)),
+            Ok(Some((_, Password::File(path)))) => (self.plain_name(), Some(path)),
             // The flag would hide a password in the user's variable.
-            Ok(Some((name, _))) if !is_of_variable => (Some(name), None),
+            Ok(Some(_)) if !self.is_of_variable() => (self.plain_name(), None),
             _ => (None, None),
         }
     }

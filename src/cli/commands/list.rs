@@ -64,7 +64,7 @@ pub(super) async fn print(
 ) -> Result<usize, CliError> {
     let (format, keys_only) = (format.unwrap_or(Format::Plain), request.keys_only);
     // An import reads this JSON, and would make a lock permanent. Only a leader knows the times,
-    // so a stale read has none.
+    // so a stale read names just the lease, which an import refuses.
     let has_times = format == Format::Json && !keys_only && !request.serializable;
 
     let (mut printer, mut rows, mut count) = (Printer::stdout(), Vec::new(), 0);

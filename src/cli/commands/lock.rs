@@ -19,7 +19,7 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
 use crate::cli::output::{Printer, escape};
-use crate::cli::process::job::{Group, Job, cannot_run};
+use crate::cli::process::job::{self, Group, Job, cannot_run};
 use crate::cli::process::signals::{Signals, killed_by};
 use crate::cli::quoting::{Advice, quote, shown};
 
@@ -94,10 +94,9 @@ struct Holder {
 }
 
 impl Holder {
-    /// Refuses `-- $UNSET`, which would hold the lock until a signal and then report success. clap does not
-    /// tell whether it has seen the dashes.
+    /// Refuses `-- $UNSET`, which would hold the lock until a signal and then report success.
     fn refuse_empty_command(&self, alone: impl Fn() -> Advice) -> Result<(), CliError> {
-        if !self.command.is_empty() || std::env::args_os().all(|word| word != "--") {
+        if !job::is_missing(&self.command) {
             return Ok(());
         }
         Err(CliError::Usage(format!(

@@ -130,15 +130,9 @@ fn is_program(word: &str) -> bool {
     word.contains('/') && std::fs::metadata(word).is_ok_and(is_executable)
 }
 
-/// Refuses what an unset variable leaves of `-- $COMMAND` or `-- "$COMMAND"`. The first would run nothing,
-/// and succeed.
+/// Refuses `-- $UNSET`, which would run nothing, and succeed.
 pub(super) fn check_command(command: &[OsString]) -> Result<(), CliError> {
-    let is_missing = match command.first() {
-        Some(program) => program.is_empty(),
-        // The parser drops two dashes that nothing follows.
-        None => std::env::args_os().next_back().is_some_and(|word| word == "--"),
-    };
-    if is_missing {
+    if job::is_missing(command) {
         let problem = "the command after the two dashes is empty; name one, or remove the dashes";
         return Err(CliError::Usage(problem.to_owned()));
     }

@@ -20,7 +20,7 @@
 //! given to the command, but never taken back. So the command gets a session of its own, where job
 //! control does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, PipeWriter, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -346,6 +346,15 @@ fn collect_child() -> Option<(Pid, i32)> {
     let code = status.exit_status().or(status.terminating_signal().map(killed_by));
 
     Some((child, code.expect("the child has ended")))
+}
+
+/// Returns whether a command is what an unset variable leaves of `-- $COMMAND` or `-- "$COMMAND"`.
+pub(crate) fn is_missing(command: &[OsString]) -> bool {
+    match command.first() {
+        Some(program) => program.is_empty(),
+        // The parser drops two dashes that nothing follows.
+        None => std::env::args_os().next_back().is_some_and(|word| word == "--"),
+    }
 }
 
 /// Reports that a program cannot be started. Returns the exit code.

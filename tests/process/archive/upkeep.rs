@@ -204,8 +204,8 @@ async fn a_restore_asks_for_the_timeline_while_the_cluster_has_gone_back() {
     assert!(archive.run("snapshot status URL --timeline 3").await.ok().starts_with("revision 2,"));
     archive.run(&format!("snapshot status URL --at {before}")).await.says(0, "of timeline 1");
 
-    archive.restore(&mut cluster, "--timeline 1 --bump-revision 100 --mark-compacted").await;
-    archive.until_has(4, 104).await;
+    archive.restore_with(&mut cluster, "--timeline 1").await;
+    archive.until_has(4, cluster.client().set("d", "v").await.expect("it serves")).await;
     archive.run("snapshot status URL").await.says(0, "of timeline 4");
 }
 

@@ -88,7 +88,8 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
 fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs) {
     match (policy.enabled, present.is_enabled) {
         (Some(false), true) => {
-            tell("mokv: access control stays on; only `mokv auth disable` turns it off")
+            let disable = client.advice("auth disable");
+            tell(&format!("mokv: access control stays on; only `{disable}` turns it off"))
         }
         (Some(false), false) => {
             tell("mokv: access control is off, and stays off, as the file says")

@@ -119,7 +119,7 @@ impl Line<i64> {
             value,
             encoding: Some(encoding),
             revision: Some(pair.mod_revision),
-            lease: expiry.map(|it| lease::hex(it.lease)),
+            lease: (pair.lease != 0).then(|| lease::hex(pair.lease)),
             ttl: expiry.map(|it| it.seconds),
         }
     }
@@ -333,10 +333,15 @@ mod tests {
             (None, "}"),
             (Some(Expiry { lease: -2, seconds: 9 }), r#","lease":"fffffffffffffffe","ttl":9}"#),
         ] {
+            let pair = KeyValue { lease: expiry.map_or(0, |it| it.lease), ..pair.clone() };
             let text = serde_json::to_string(&Line::new(&pair, expiry)).unwrap();
             assert_eq!(text, format!("{start}{end}"));
             assert_eq!(read(text.as_bytes()), Ok(vec![Entry { expiry, ..permanent("k", "v") }]));
         }
+
+        // A stale read knows no time, and its line must not give a permanent key.
+        let text = serde_json::to_string(&Line::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
+        assert!(read(text.as_bytes()).is_err(), "{text}");
     }
 
     #[test]

@@ -69,7 +69,11 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         steps.into_iter().partition(|step| step.action.is_write());
     if args.dry_run || steps.is_empty() {
         tell("mokv: nothing was written");
-        return if args.dry_run { Ok(()) } else { check_skips(skipped.iter(), args, mistake) };
+        return if args.dry_run {
+            Ok(())
+        } else {
+            check_skips(skipped.iter(), newer, args, mistake)
+        };
     }
     if !args.yes {
         confirm(&format!("Write these {} changes?", steps.len())).await?;
@@ -92,7 +96,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         let again = args.command(mistake, args.policy());
         tell(&format!("mokv: the undo is incomplete; repeat it with `{again}`"));
     })?;
-    check_skips(skipped.iter().chain(&steps), args, mistake)?;
+    check_skips(skipped.iter().chain(&steps), newer, args, mistake)?;
     printed
 }
 
@@ -113,9 +117,11 @@ fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
     })
 }
 
-/// Fails if keys were skipped: they are not as they were before the mistake.
+/// Fails if keys were skipped: they are not as they were before the mistake. `newer` counts the keys that were created
+/// after a mistake without an end.
 fn check_skips<'a>(
     skipped: impl Iterator<Item = &'a Step>,
+    newer: usize,
     args: &UndoArgs,
     mistake: Mistake,
 ) -> Result<(), CliError> {
@@ -130,8 +136,14 @@ fn check_skips<'a>(
         return Ok(());
     }
     let all = args.command(mistake, policy);
+    let effect = match newer {
+        1.. if policy.overwrite => {
+            format!(", which also deletes the {newer} keys that were created later")
+        }
+        _ => String::new(),
+    };
     Err(CliError::Failed(format!(
-        "{count} keys were skipped; check them, and if they should go back too, run `{all}`"
+        "{count} keys were skipped; check them, and if they should go back too, run `{all}`{effect}"
     )))
 }
 

@@ -98,7 +98,7 @@ async fn next_of_mirror(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
             Err(error) if error.is_gone_back() => {
                 if !std::mem::replace(&mut has_warned, true) {
                     tell(&format!(
-                        "mokv: warning: {error}; reporting nothing until most are back; restore them, \
+                        "mokv: warning: {error}; reporting nothing until half are back; restore them, \
                          or restart this watch to begin with the keys as they are"
                     ));
                 }
