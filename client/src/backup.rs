@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
@@ -26,8 +26,7 @@ use crate::tries::LONGEST_PAUSE;
 const STORE_FORMAT: u16 = 4;
 /// The head start of each member over the next one. The leader has the most work, and comes late.
 const HEAD_START: Duration = Duration::from_millis(50);
-const NO_QUORUM: &str =
-    "no member has reached a quorum, so a backup could lack acknowledged writes";
+const UNCONFIRMED: &str = "no member has confirmed that it has every acknowledged write";
 
 /// A backup of the store, as the bytes of a file.
 #[derive(Debug)]
@@ -88,31 +87,37 @@ impl Client {
     /// Asks all members at once, and returns the backup of the first that reaches a quorum.
     async fn current_backup(&self, deadline: Instant) -> Result<Messages<SnapshotResponse>, Error> {
         let (turn, mut tasks) = (Arc::new(Mutex::new(())), JoinSet::new());
+        let (refusals, last_refusal) = watch::channel(String::new());
         for (position, addr) in (0..).zip(self.pool.addresses()) {
-            let (client, turn) = (self.clone(), Arc::clone(&turn));
+            let (client, turn, refusals) = (self.clone(), Arc::clone(&turn), refusals.clone());
             tasks.spawn(async move {
                 sleep(HEAD_START * position).await;
                 loop {
                     let open = |this| client.open_if_current(this, Arc::clone(&turn));
                     match client.try_at(&addr, deadline, open).await {
-                        Err(error) if error.is_transient() => sleep(LONGEST_PAUSE).await,
+                        Err(Error::Unavailable { message }) => {
+                            refusals.send_replace(format!(": {message}"));
+                        }
+                        Err(error) if error.is_transient() => {}
                         result => return result,
                     }
+                    sleep(LONGEST_PAUSE).await;
                 }
             });
         }
 
-        let mut error = Error::Unavailable { message: NO_QUORUM.to_owned() };
+        let mut error = None;
         while let Ok(Some(ended)) = timeout_at(deadline, tasks.join_next()).await {
             match ended.expect("a try does not panic") {
                 Ok((messages, _turn)) => {
                     tasks.shutdown().await;
                     return Ok(messages);
                 }
-                Err(refusal) => error = refusal,
+                Err(refusal) => error = Some(refusal),
             }
         }
-        Err(error)
+        let message = format!("{UNCONFIRMED}{}", *last_refusal.borrow());
+        Err(error.unwrap_or(Error::Unavailable { message }))
     }
 
     /// Begins a backup after a linearizable read. Only the holder of `turn` begins one.

@@ -74,7 +74,7 @@ async fn a_backup_has_all_acknowledged_writes_unless_a_stale_one_is_asked_for() 
     cluster.kill(1);
     let good = fs::read(&older).expect("it was saved");
     let refused = save(&[2, 0], &older, " --timeout 2s").await;
-    refused.says(4, "no member has reached a quorum");
+    refused.says(4, "no member has confirmed that it has every acknowledged write");
     refused.says(4, "`mokv snapshot save stale.mokv --stale --endpoints=");
     assert!(fs::read(&older).expect("it is kept") == good, "old data has replaced the backup");
 
