@@ -63,6 +63,11 @@ pub enum Finding {
     /// An intact change of users or roles cannot be applied, for this reason.
     #[error("missing: a change of users or roles in log entry {0}, which may need lost data: {1}")]
     AuthChange(Index, String),
+    /// An intact entry turns access control on, but the user root or its role is lost.
+    #[error(
+        "missing: the user root; access control is off in this file, so turn it on before clients connect"
+    )]
+    Root,
     /// The end of a log can be lost without a trace.
     #[error("the last log entry found is {0}; later ones, if there were any, are missing")]
     End(Index),

@@ -11,7 +11,9 @@ use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::storage::{Finding, SnapshotPart};
 use crate::store::{Store, is_known_in};
-use crate::types::{ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId};
+use crate::types::{
+    AuthChange, ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId,
+};
 
 /// The time to live of a lease whose grant is lost. Its holder learns it with the next renewal.
 const REPLACED_TTL_S: u64 = 3_600;
@@ -91,6 +93,7 @@ impl Salvaged {
         let Salvaged { mut state, repairs: Repairs { mut replaced_leases, mut findings, .. } } =
             self;
         replaced_leases.retain(|id| state.store.lease(*id).is_some());
+        findings.retain(|finding| *finding != Finding::Root || !state.store.auth().is_enabled());
         if !replaced_leases.is_empty() {
             findings.push(Finding::Leases(replaced_leases.len(), REPLACED_TTL_S));
             renew(&mut state.store, replaced_leases);
@@ -131,11 +134,14 @@ impl Repairs {
 
         // The user of a write, or the grant that allowed it, may be among the lost data.
         let changes_users = matches!(command, Command::Auth(_));
+        let enables =
+            matches!(&command, Command::Auth(it) if matches!(**it, AuthChange::Enable(_)));
         let command = command.by(UserId::SERVER);
         if !changes_users {
             store.replay(command);
         } else if let Err(cause) = store.apply(&command).result {
             self.findings.push(Finding::AuthChange(index, cause.to_string()));
+            self.findings.extend(enables.then_some(Finding::Root));
         }
     }
 
@@ -173,9 +179,7 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::{AuthUserGrantRoleRequest, PutRequest, RequestOp};
     use crate::proto::mvccpb::KeyValue;
-    use crate::types::{
-        AuthChange, EntryBuilder, EntryKind, HistoryStart, Revision, SnapshotMeta, Term, User,
-    };
+    use crate::types::{EntryBuilder, EntryKind, HistoryStart, Revision, SnapshotMeta, Term, User};
 
     fn grant(id: i64, ttl_s: u64) -> Command {
         Command::Lease(LeaseCommand::Grant { id, ttl_s })
@@ -257,7 +261,8 @@ mod tests {
             .map(|change| Command::Auth(Box::new(change)));
         let (_, findings) =
             salvage(&[Command::Upgrade(Format::LATEST), add_user("root"), grant, enable], 1);
-        let [Finding::AuthChange(Index(3), _), Finding::AuthChange(Index(4), _)] = findings[..]
+        let [Finding::AuthChange(Index(3), _), Finding::AuthChange(Index(4), _), Finding::Root] =
+            findings[..]
         else {
             panic!("{findings:?}");
         };
