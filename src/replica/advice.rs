@@ -218,7 +218,8 @@ impl Waiting {
                 silent.join(", ")
             ),
             Waiting::OtherFounder(other) => format!(
-                "{other:?} has bootstrap too, and creates the cluster; if this lasts, see `mokv status` at that server"
+                "{other:?} has bootstrap too, and creates the cluster; if this lasts, see the status of that server, or \
+                 remove bootstrap from this one"
             ),
             Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
             Waiting::EarlierRelease(other) => {
@@ -229,7 +230,7 @@ impl Waiting {
                  new --data-dir on all servers"
             ),
             Waiting::BesideRestored(other) => format!(
-                "{other:?} has restored a backup, so this server creates no empty cluster; see `mokv status` at that \
+                "{other:?} has restored a backup, so this server creates no empty cluster; see the status of that \
                  server. If the restore was given up, stop that server and give this one an empty --data-dir"
             ),
             Waiting::OtherBackup(other) => {
@@ -247,7 +248,7 @@ impl Waiting {
                 "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
                  {found} have met. Start the others, with the same backup or an empty --data-dir, list them in {seeds}, and stop \
                  the members of the old cluster. An empty server that may found no cluster counts only once all its \
-                 seeds answer. To begin with fewer, start this server with --force-new-cluster"
+                 seeds answer; with access control, it must be in that list. To begin with fewer, start this server with --force-new-cluster"
             ),
             Waiting::FrozenMinority { found, needed } => format!(
                 "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \

@@ -35,7 +35,7 @@
 //! cannot be reached, nothing prevents a second cluster.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
@@ -111,8 +111,8 @@ pub(super) struct Founding {
     storing: Option<(Acceptor, u64)>,
     /// The addresses of the servers that have asked this one, by id.
     learned: BTreeMap<NodeId, String>,
-    /// Another server has this one as a seed.
-    is_seed: bool,
+    /// The servers that have this one as a seed, most recent last.
+    seed_of: VecDeque<NodeId>,
     /// The name of a restored server that this empty one has heard of. It is never forgotten, because that
     /// server does not answer while it restarts.
     restored: Option<String>,
@@ -137,7 +137,7 @@ impl Founding {
             acceptor,
             storing: None,
             learned: BTreeMap::new(),
-            is_seed: false,
+            seed_of: VecDeque::new(),
             restored,
             is_candidate: false,
             leads_since_ms: None,
@@ -156,6 +156,11 @@ impl Founding {
     /// Returns the name of a restored server that this one has heard of.
     pub(super) fn restored_peer(&self) -> Option<&String> {
         self.restored.as_ref()
+    }
+
+    /// Returns whether the server `id` has asked this one as its seed.
+    pub(super) fn is_seed_of(&self, id: NodeId) -> bool {
+        self.seed_of.contains(&id)
     }
 
     pub(super) fn is_storing(&self) -> bool {
@@ -242,7 +247,12 @@ impl Founding {
         let asker = &request.from;
         self.heard(asker);
         discovery.poll.overheard(asker);
-        self.is_seed |= request.asks_seed;
+        if request.asks_seed && !self.is_seed_of(asker.id) {
+            if self.seed_of.len() == MAX_LEARNED {
+                self.seed_of.pop_front();
+            }
+            self.seed_of.push_back(asker.id);
+        }
 
         self.learned.retain(|id, addr| *id == asker.id || *addr != asker.peer_addr);
         if self.learned.len() < MAX_LEARNED
@@ -337,7 +347,7 @@ impl Founding {
         self.withdraw();
 
         let own = self.describe(discovery);
-        let census = Census { electorate, own: &own, is_seed: self.is_seed, discovery };
+        let census = Census { electorate, own: &own, is_seed: !self.seed_of.is_empty(), discovery };
         if let Some(entry) = self.chosen(&census) {
             return Step::Chosen(entry.clone());
         }

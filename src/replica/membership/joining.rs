@@ -27,7 +27,8 @@
 //! and for a server that was told to join. These servers still join a cluster that exists.
 //!
 //! A silent seed may have the data, so `bootstrap` waits for it without a limit. Several servers with that setting
-//! would then found their clusters at the same moment, when the last one starts. So only the least id does.
+//! would then found their clusters at the same moment, when the last one starts. So a server yields to such a seed,
+//! and of two that are each other's seeds, the least id goes first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -223,11 +224,11 @@ impl Situation<'_> {
         }
     }
 
-    /// Returns whether a seed has `bootstrap` too, and goes first. One without seeds asks no other server.
+    /// Returns whether a seed has `bootstrap` too, and goes first. It does so unless it yields to this server, which it
+    /// knows only as a seed of its own.
     fn yields_to(&self, seed: &ServerInfo) -> bool {
-        seed.as_searching().is_some_and(|search| {
-            search.bootstraps_alone && (seed.id < self.own.id || search.seeds.is_empty())
-        })
+        let seed_yields = self.own.id < seed.id && self.founding.is_seed_of(seed.id);
+        seed.as_searching().is_some_and(|search| search.bootstraps_alone) && !seed_yields
     }
 
     /// Returns the servers with a cluster that answer now.

@@ -138,17 +138,17 @@ fn a_lone_bootstrapper_waits_for_no_answer_from_itself() {
 
 #[test]
 fn of_several_lone_bootstrappers_only_one_founds_a_cluster() {
-    let founds_beside = |id: u64, seeds: Vec<String>| {
-        let other = empty(id).with_search(|search| {
-            search.bootstraps_alone = true;
-            search.seeds = seeds;
-        });
+    let founds_beside = |id: u64, asks_seed: bool| {
+        let other = empty(id).with_search(|search| search.bootstraps_alone = true);
         let own = Founder { own: empty(5).from, ..founder(Bootstrap::Alone) };
-        Search::new(own, &[id]).voters(10_000, &[other])
+        let mut search = Search::new(own, &[id]);
+        let request = StateRequest { asks_seed, ..other.from.clone().into() };
+        search.founding.answer(&request, &mut search.discovery, 0);
+        search.voters(10_000, &[other])
     };
-    assert_eq!(founds_beside(6, vec![addr(5)]), Ok(vec![5]));
-    assert_eq!(founds_beside(4, vec![addr(5)]), Err(Waiting::OtherFounder("n4".to_owned())));
-    assert_eq!(founds_beside(6, Vec::new()), Err(Waiting::OtherFounder("n6".to_owned())));
+    assert_eq!(founds_beside(6, true), Ok(vec![5]));
+    assert_eq!(founds_beside(4, true), Err(Waiting::OtherFounder("n4".to_owned())));
+    assert_eq!(founds_beside(6, false), Err(Waiting::OtherFounder("n6".to_owned())));
 }
 
 #[test]
