@@ -67,7 +67,7 @@ async fn leaving_needs_a_confirmation_and_enough_voters_that_stay() {
     let addr = cluster.nodes[1].rpc_addr.clone();
     let asked = exits_with(&["leave", "--endpoints", &addr], 2).await;
     let error = String::from_utf8_lossy(&asked.stderr).into_owned();
-    assert!(error.contains(&format!("mokv leave --yes --endpoints {addr}")), "{error}");
+    assert!(error.contains(&format!("mokv leave --yes --endpoints={addr}")), "{error}");
     let refused = exits_with(&["leave", "--yes", "--endpoints", &addr], 1).await;
     let error = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(error.contains("min-voters is 3") && error.contains("--force"), "{error}");

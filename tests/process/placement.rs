@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mokv_test_support::backup::revision_by_clock;
 use mokv_test_support::cli::exits_with;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
@@ -59,6 +60,7 @@ async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
     writers.stop().await;
     verify(&ledger, &cluster).await;
 
+    let (applied, earliest) = (cluster.status(3).await.unwrap().revision, revision_by_clock());
     (0..3).for_each(|voter| cluster.kill(voter));
     cluster.stop(3, Signal::TERM).await;
     let config = &cluster.nodes[3].config;
@@ -79,6 +81,9 @@ async fn a_forced_standby_has_all_that_it_applied_and_fences_the_voters() {
     cluster.start_node(4);
     cluster.wait_until_ready().await;
     assert_eq!(cluster.status(4).await.unwrap().role, "non-voter");
+    let bumped = cluster.status(3).await.unwrap().revision;
+    assert!(bumped >= earliest, "{bumped}");
+    ledger.lock().unwrap().other_revisions = bumped - applied;
     verify(&ledger, &cluster).await;
 }
 
