@@ -177,6 +177,8 @@ pub(super) struct Start {
 pub(super) enum PeerFlags {
     Current,
     Outdated,
+    /// They have an address that leads to it through NAT.
+    Translated,
     Missing,
 }
 
@@ -423,7 +425,7 @@ impl Host {
 
     fn peer_settings(&self) -> PeerSettings {
         let addr = match self.peer_flags {
-            PeerFlags::Current => self.peer_addr(),
+            PeerFlags::Current | PeerFlags::Translated => self.peer_addr(),
             PeerFlags::Outdated => format!("{}.old:8401", self.name()),
             PeerFlags::Missing => "127.0.0.1:8401".to_owned(),
         };

@@ -41,8 +41,10 @@ pub struct MembershipPolicy {
 /// The relation of a server's advertised address to its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// The address belongs to the machine, or does not resolve.
+    /// The address belongs to the machine.
     Local,
+    /// Its host does not resolve, or only to Debian's placeholder, which a clone of the machine has too.
+    Unknown,
     /// The operator has given an address of another machine. It is translated, or outdated.
     Foreign,
     /// Only the data directory has the address, which is another machine's. The directory may be a copy.

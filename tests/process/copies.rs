@@ -32,6 +32,20 @@ async fn named_by(cluster: &Cluster, number: usize) -> Result<[Vec<String>; 2], 
 }
 
 #[tokio::test]
+async fn without_the_confirmation_a_member_moves_without_seeds() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    let moved = start_elsewhere(&mut cluster, 2, "confirm-moves: false\n");
+
+    let own = &cluster.nodes[moved].rpc_addr;
+    poll::until("it has moved", READY_LIMIT, async || {
+        let lists = named_by(&cluster, 0).await?;
+        ensure(lists.iter().all(|it| it.contains(own)), format!("{lists:?}"))
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_copy_without_seeds_names_only_itself_until_seeds_confirm_its_move() {
     let mut cluster = Cluster::start(3).await;
     cluster.wait_for_voters(&[0, 1, 2]).await;

@@ -216,6 +216,34 @@ async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address()
 }
 
 #[tokio::test]
+async fn a_member_without_seeds_stays_apart_while_its_name_is_only_that_of_debian() {
+    skip::unless!(own_network());
+    let machine = Machine::new();
+    let network = Network::new(&machine).await;
+    network.run("ip address add 10.0.0.2 dev lo");
+    network.set_names("127.0.1.1 kv\n");
+    let first = "--node-name n1 --data-dir n1 --bind-addr kv:8401 --listen-ip 0.0.0.0 --bootstrap";
+    let second = "--node-name n2 --data-dir n2 --bind-addr 10.0.0.2:9401 --rpc-port 9400 \
+                  --metrics-port 9000 --start-join-addrs kv:8401";
+    let both = [first, second].map(|flags| network.serve(flags));
+    until_ready(&both[1]).await;
+    network.run("\"$0\" set key value --timeout 30s");
+
+    // A clone of its machine would look the same.
+    drop(both);
+    let _first = network.serve(first);
+    let servers = poll::until("it answers", READY_LIMIT, async || {
+        let servers = network.run("\"$0\" servers 2>&1 || true");
+        if servers.contains("kv:8400") { Ok(servers) } else { Err(servers) }
+    })
+    .await;
+    assert!(!servers.contains("10.0.0.2"), "{servers}");
+
+    let _second = network.serve(second);
+    network.run("\"$0\" set key value --timeout 30s");
+}
+
+#[tokio::test]
 async fn a_running_member_follows_its_name_to_other_addresses() {
     skip::unless!(own_network());
     let machine = Machine::new();

@@ -40,6 +40,18 @@ fn members_without_flags_keep_their_addresses() {
 }
 
 #[test]
+fn members_behind_nat_find_each_other_without_seeds() {
+    let mut cluster = with_flags(Founding::Majority, PeerFlags::Translated);
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+    cluster.start(0);
+    cluster.run_for(10_000);
+    assert!(cluster.world.peers_of(0).is_empty(), "alone, it may be a copy");
+
+    cluster.switch_on(1);
+    keep_addresses(&mut cluster, &[0, 1]);
+}
+
+#[test]
 fn a_migration_and_a_force_keep_the_urls_of_etcd_also_for_a_member_that_missed_the_freeze() {
     for flags in [PeerFlags::Missing, PeerFlags::Outdated] {
         let mut cluster = with_flags(Founding::One, flags);

@@ -3,7 +3,7 @@
 
 use super::{Event, HUNG_LOOK_US, Phase, World};
 use crate::disk::{Answer, Dir, Submitted};
-use crate::host::{Asking, Host, Process, Start};
+use crate::host::{Asking, Host, PeerFlags, Process, Start};
 use crate::invariants::{Seen, of_copy};
 use crate::server::Input;
 use crate::violation::Property;
@@ -61,8 +61,10 @@ impl World {
         };
         let now_ms = host.clock.steady_ms(self.now_us);
         let (own, ip) = (host.peer_addr(), host.addr().ip());
+        let is_translated = host.peer_flags == PeerFlags::Translated;
         let is_own = |name: &str| {
-            host_and_port(&own).is_some_and(|it| it.0 == name.trim_end_matches(".lan"))
+            !is_translated
+                && host_and_port(&own).is_some_and(|it| it.0 == name.trim_end_matches(".lan"))
         };
         let lookup = |name: &str| Some(Vec::from_iter(is_own(name).then_some(ip)));
         let result = self.in_dir(at, |dir| asking.startup.advance(dir, &lookup, now_ms));

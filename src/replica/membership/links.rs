@@ -5,7 +5,9 @@
 //! Until its move is confirmed, it also names no other members to its clients, which would go on to call them.
 //!
 //! A copy may also keep the address of its original, if it listens on all addresses. A member behind NAT looks the
-//! same, so such a server counts as displaced only if it has no seeds. The members then find it by dialing it.
+//! same, and so does one whose name does not tell its address. Such a server counts as displaced only if it has no
+//! seeds. The members then find it by dialing it. If all of them wait so, each gets the questions that the others
+//! send to its address (`departure`). A copy gets none, since that address leads to its original.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +17,7 @@ use crate::raft::Raft;
 use crate::replica::config::{Config, Presence};
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
-use crate::types::{Capability, Configuration, NodeId};
+use crate::types::{Capability, Configuration, NodeId, StateRequest};
 
 /// The rule by which this server dials others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +33,9 @@ impl Links {
         let (own, configuration) = (&config.gossip.identity, raft.configuration());
         let is_away = match config.presence {
             Presence::Local => false,
-            Presence::Foreign => config.start_join_addrs.iter().all(|seed| *seed == own.peer_addr),
+            Presence::Foreign | Presence::Unknown => {
+                config.start_join_addrs.iter().all(|seed| *seed == own.peer_addr)
+            }
             Presence::Displaced => true,
         };
         let has_moved = is_away || configuration.has_elsewhere(own.id, &own.peer_addr);
@@ -39,6 +43,19 @@ impl Links {
 
         let may_be_copy = config.membership.confirm_moves && has_moved && has_others;
         if may_be_copy { Links::Displaced } else { Links::InPlace }
+    }
+
+    /// Notes the request of another server. A displaced member sends it to the address that the log has for this one.
+    pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &Scope<'_, R>) {
+        let (own, configuration) = (&cx.config.gossip.identity, cx.raft.configuration());
+        let is_to_logged_addr = request.former_addr.is_some()
+            && request.from.cluster() == cx.cluster
+            && request.from.id != own.id;
+        let has_moved = cx.config.presence == Presence::Displaced
+            || configuration.has_elsewhere(own.id, &own.peer_addr);
+        if is_to_logged_addr && !has_moved {
+            *self = Links::InPlace;
+        }
     }
 
     /// Returns whether this server may still be a copy that is apart from the real members.

@@ -256,6 +256,7 @@ impl Membership {
 
     /// Returns the reply to a server that asks for this one's state.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &mut Scope<'_, R>) -> StateReply {
+        self.links.asked(request, cx);
         self.neighbours.forget_replaced_by(&request.from);
         let has_removed_requester = self.departures.recall_removed(request, cx);
         StateReply { has_removed_requester, ..self.lifecycle.asked(request, cx) }
@@ -367,15 +368,14 @@ impl Membership {
         let is_apart = self.links == Links::Displaced
             && config.presence != Presence::Foreign
             && peers.links().next().is_none();
+        let is_elsewhere = matches!(config.presence, Presence::Foreign | Presence::Displaced);
         match reason {
             Unready::NoMajority if self.departures.is_reported_removed() => Some(Caveat::Removed),
             Unready::NoMajority | Unready::Restored if config.is_force_spent => {
                 Some(Caveat::SpentForce)
             }
             Unready::NoMajority | Unready::NoLeader if is_apart => Some(Caveat::Displaced),
-            Unready::NoMajority | Unready::NoLeader if config.presence != Presence::Local => {
-                Some(Caveat::ForeignAddress)
-            }
+            Unready::NoMajority | Unready::NoLeader if is_elsewhere => Some(Caveat::ForeignAddress),
             _ => None,
         }
     }

@@ -90,9 +90,11 @@ impl PeerSettings {
                 Seat { peer_urls, advertised, ..Seat::default() }.moved_to()
             });
             let addr = moved.unwrap_or_else(|| self.addr.clone());
-            let local = host_and_port(&addr).and_then(|(host, _)| lookup(host));
-            let is_foreign = local.is_some_and(|it| it.is_empty());
-            let presence = if is_foreign { Presence::Foreign } else { Presence::Local };
+            let presence = match host_and_port(&addr).map(|(host, _)| lookup(host)) {
+                Some(None) => Presence::Unknown,
+                Some(Some(local)) if local.is_empty() => Presence::Foreign,
+                _ => Presence::Local,
+            };
             let (urls, reach) = (self.urls.clone(), self.reach(&addr, lookup));
             Advertised { addr, urls, presence, listed, reach }
         })
@@ -120,8 +122,11 @@ impl PeerSettings {
         };
         let best = addresses(&urls).min_by_key(rank).filter(|it| !self.is_wider_than(it))?;
         let (reach, addr) = (self.reach(&best, lookup), as_last(&best).cloned().unwrap_or(best));
-        let presence =
-            if reach == Reach::Elsewhere { Presence::Displaced } else { Presence::Local };
+        let presence = match reach {
+            Reach::Elsewhere => Presence::Displaced,
+            Reach::Unknown => Presence::Unknown,
+            Reach::Here | Reach::Uncovered => Presence::Local,
+        };
         let listed = (urls.len() > 1).then(|| urls.clone());
         Some(Advertised { addr, urls, presence, listed, reach })
     }
@@ -217,7 +222,7 @@ fn is_local_only(addr: &str) -> bool {
 mod tests {
     use super::*;
     use Listing::{Dialed, Logged, Unproven};
-    use Presence::{Displaced, Foreign, Local};
+    use Presence::{Displaced, Foreign, Local, Unknown};
 
     /// The machine has loopback and 10.0.0.1, whose name is `here`.
     fn lookup(host: &str) -> Option<Vec<IpAddr>> {
@@ -262,7 +267,8 @@ mod tests {
             (ALL, None, logged("10.0.0.1:1"), "10.0.0.1:1", Local),
             (ALL, None, logged("10.0.0.2:1"), "10.0.0.2:1", Displaced),
             (ALL, None, logged("there:1"), "there:1", Displaced),
-            (ALL, None, logged("unknown:1"), "unknown:1", Local),
+            (ALL, None, logged("unknown:1"), "unknown:1", Unknown),
+            (ALL, Some("unknown:1"), logged("unknown:1"), "unknown:1", Unknown),
             (ALL, None, logged("here:2"), "127.0.0.1:1", Local),
             (ALL, None, updated("there:1", "here:1"), "here:1", Local),
             (ALL, None, Dialed(urls("127.0.0.1:1 there:1")), "there:1", Displaced),

@@ -47,7 +47,7 @@ pub(super) async fn follow_move(driver: Rc<Driver>, settings: PeerSettings, curr
         Timer::new(INTERVAL).await;
         // DNS may follow the move of a displaced server.
         let awaits_dns = match current.presence {
-            Presence::Local => false,
+            Presence::Local | Presence::Unknown => false,
             Presence::Foreign => driver.replica().may_be_copy(),
             Presence::Displaced => true,
         };
