@@ -92,7 +92,7 @@ fn a_port_of_all_addresses_serves_both_families_and_names() {
 }
 
 #[test]
-fn a_server_with_several_addresses_sends_from_the_nearest_that_it_still_has() {
+fn a_server_with_several_addresses_sends_from_that_of_the_route_while_it_has_it() {
     run_on_both(async || {
         let [first, second, near] =
             [[127, 0, 0, 1], [127, 9, 0, 1], [127, 9, 0, 2]].map(IpAddr::from);
@@ -109,7 +109,8 @@ fn a_server_with_several_addresses_sends_from_the_nearest_that_it_still_has() {
         };
 
         assert_eq!(source_at(&b).await, a.target());
-        assert_eq!(source_at(&c).await, further);
+        // The kernel routes to all of loopback from its first address, however near another one is.
+        assert_eq!(source_at(&c).await, a.target());
         c.transport.send_packet(further.clone(), "ack".into());
         until("the answer came", || !a.seen.packets.borrow().is_empty()).await;
         c.transport.push_pull(further.clone(), "hello".into());
