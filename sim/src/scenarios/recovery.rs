@@ -153,7 +153,8 @@ fn a_member_that_heals_is_not_forced_and_its_salvage_has_the_data() {
     assert_eq!(cluster.world.watch.counts[Seen::Salvage], 1);
     let model = cluster.world.watch.model();
     assert_eq!(model.revision() - model.compacted(), 3, "a write through each");
-    assert_eq!(cluster.served(at), SAVED);
+    let created = cluster.replica(at).store().get(b"k0").map(|key| key.item().created);
+    assert_eq!(created, SAVED, "the key is that of the salvage");
 }
 
 #[test]
