@@ -234,7 +234,7 @@ async fn a_member_without_seeds_stays_apart_while_its_name_is_only_that_of_debia
     let _first = network.serve(first);
     let servers = poll::until("it answers", READY_LIMIT, async || {
         let servers = network.run("\"$0\" servers 2>&1 || true");
-        if servers.contains("kv:8400") { Ok(servers) } else { Err(servers) }
+        if servers.starts_with("NAME") { Ok(servers) } else { Err(servers) }
     })
     .await;
     assert!(!servers.contains("10.0.0.2"), "{servers}");

@@ -300,7 +300,7 @@ mod tests {
             ("host-whitelist:\n  – a\n  – b", "line 3: \"–\" has a typographic dash"),
             ("data-dir: \"/d”", "line 2 has a curly quote (U+201D)"),
             ("node-name: kv–1", "U+2013"),
-            ("node-name:\u{a0}a", "line 2: \"node-name:\\u{a0}a\" has a non-breaking"),
+            ("node-name:\u{a0}a", "line 2: \"node-name:\u{a0}a\" has a non-breaking"),
             ("data-dir: /d\u{a0}# here", "U+00A0"),
             ("data-dir: /d\u{200b}", "U+200B"),
         ] {
@@ -434,7 +434,7 @@ mod tests {
         use std::os::unix::ffi::OsStringExt;
         let lookup = |name: &str| (name == "MOKV_DATA_DIR").then(|| OsString::from_vec(vec![0xff]));
         let error = resolve_with(&ServeArgs::default(), &lookup).expect_err("not UTF-8");
-        assert_eq!(error.to_string(), "MOKV_DATA_DIR: \"\\xFF\" is not UTF-8");
+        assert_eq!(error.to_string(), "MOKV_DATA_DIR: \"\\xff\" is not UTF-8");
     }
 
     #[test]
