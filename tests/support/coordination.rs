@@ -8,7 +8,8 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout;
 
-use crate::cli::{at, command};
+use crate::binary::mokv;
+use crate::cli::{at, command_of};
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
 
@@ -21,8 +22,10 @@ pub struct Running {
 impl Running {
     /// Starts `line` with one member as its endpoint, and with a shell script unless that is empty.
     pub fn start(cluster: &Cluster, member: usize, line: &str, script: &str) -> Running {
-        let mut command =
-            command(&format!("{line} --endpoints {}", cluster.nodes[member].rpc_addr));
+        // Under `nohup`, the command would inherit that SIGHUP is ignored.
+        let mut command = command_of("env".as_ref(), ["--default-signal"].iter());
+        command.arg(mokv()).args(line.split(' '));
+        command.args(["--endpoints", &cluster.nodes[member].rpc_addr]);
         if !script.is_empty() {
             command.args(["--", "/bin/sh", "-c", script]);
         }
