@@ -116,7 +116,7 @@ impl Mirror {
         Mirror { with_previous: true, ..self }
     }
 
-    /// Continues a copy that an earlier run has stored. It had these keys without a lease at `revision`.
+    /// Continues a stored copy of `revision`. `keys` are those of its keys that have no lease.
     /// The first update then puts all present keys, and deletes those of `keys` that are gone.
     #[must_use]
     pub fn after(mut self, revision: u64, keys: impl IntoIterator<Item = Bytes>) -> Mirror {

@@ -48,7 +48,7 @@ pub struct MemberSettings {
     pub has_data_in_member: bool,
     /// Bootstraps a cluster once every address to join has answered that it has none, if the data directory never had one.
     pub bootstrap: bool,
-    /// What the flags say about the cluster. Only etcd's flags change it.
+    /// etcd's `--initial-cluster-state`. `None` under mökv's own flags, or if only the members are listed.
     pub initial_state: Option<InitialState>,
     /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
     /// never.

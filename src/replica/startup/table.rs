@@ -49,7 +49,7 @@ pub struct Intent {
     pub seeds: Vec<String>,
     /// `bootstrap` is set.
     pub bootstrap: bool,
-    /// What etcd's flags say about its cluster.
+    /// etcd's `--initial-cluster-state`.
     pub initial_state: Option<InitialState>,
     /// `force-new-cluster` is set.
     pub force_new_cluster: bool,

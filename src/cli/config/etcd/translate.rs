@@ -351,7 +351,7 @@ impl Translation<'_> {
     }
 }
 
-/// Returns what the flags say about the cluster. A list of members without a state says nothing.
+/// Parses `--initial-cluster-state`. Returns `None` if it is missing although the members are listed.
 fn initial_state(flags: &Flags) -> Result<Option<InitialState>, String> {
     match flags.get(STATE).map(|given| &*given.text) {
         None => Ok(members(flags)?.is_empty().then_some(InitialState::Omitted)),
