@@ -85,6 +85,11 @@ pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot write in {} (TMPDIR): {error}", shown(dir)))
 }
 
+/// Returns a path that names the same file in any working directory, for a printed command.
+pub(super) fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
 /// Returns an error that names a file.
 pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
     CliError::Failed(format!("{}: {problem}", shown(path)))

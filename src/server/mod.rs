@@ -55,7 +55,7 @@ pub use crate::types::{ChangeRefusal, are_urls, overlap};
 pub use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, Release, host_and_port};
 pub use error::ServeError;
 pub use host::filter;
-pub use host::machine::{log_memory_limit, memory_limit_bytes, unix_ms};
+pub use host::machine::{log_memory_limit, memory_limit_bytes};
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};

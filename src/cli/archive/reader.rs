@@ -19,6 +19,7 @@ use crate::backup::archive::{
 };
 use crate::backup::{Backup, Progress};
 use crate::cli::exit::{CliError, tell};
+use crate::cli::file::absolute;
 use crate::cli::input::{moment, values};
 use crate::cli::output::progress;
 use crate::cli::quoting::shown;
@@ -120,7 +121,7 @@ impl Archive {
         if creates {
             super::location::check_new(&root)?;
         }
-        let location = Location(std::path::absolute(&root).unwrap_or_else(|_| root.clone()));
+        let location = Location(absolute(&root));
         let root = if creates { location.0.clone() } else { root };
         let name = shown(&root);
         let directory = Directory::new(root);

@@ -400,10 +400,10 @@ fn is_lasting(path: &Path) -> bool {
     path.is_file() && !["/dev/stdin", "/dev/fd", "/proc"].iter().any(|own| path.starts_with(own))
 }
 
-/// Returns a path that names the same file in any working directory.
+/// Returns the absolute path of an option, which may begin with `~`.
 fn absolute(path: &Path) -> OsString {
     let expanded = values::expand_home(path.to_owned()).unwrap_or_else(|_| path.to_owned());
-    std::path::absolute(&expanded).unwrap_or(expanded).into()
+    crate::cli::file::absolute(&expanded).into()
 }
 
 /// Returns the statuses of the servers at `addrs` that answer at once.

@@ -21,7 +21,7 @@ use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{Format, Printer, progress};
 use crate::cli::quoting::shown;
 use crate::server::backup::{self as files, Verifier};
-use crate::server::{memory_limit_bytes, unix_ms};
+use crate::server::memory_limit_bytes;
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
@@ -446,7 +446,7 @@ fn restore(
     // A damaged backup must leave the data directory empty.
     let (mut backup, _copy) = input.read(at)?;
     let memory_bytes = memory_limit_bytes(settings.max_memory_bytes);
-    let bump = Bump { least: least_bump, unix_ms: unix_ms() };
+    let bump = Bump { least: least_bump, unix_ms: moment::now_ms() };
     let target = Target { kind: Kind::Mokv, memory_bytes, bump, skips_oversized };
     input.check_plan(&mut backup, &target)?;
     let etcd = backup.summary.etcd.clone();

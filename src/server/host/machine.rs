@@ -108,8 +108,7 @@ fn directories(group: &str, root: &str, mount: &str) -> Vec<PathBuf> {
 }
 
 /// Returns the wall clock, in Unix milliseconds.
-#[must_use]
-pub fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
 }

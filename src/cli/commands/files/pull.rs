@@ -21,7 +21,7 @@ use super::target::{self, Target};
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::watch::check_command;
 use crate::cli::exit::{CliError, Exit, tell};
-use crate::cli::file::about;
+use crate::cli::file::{about, absolute};
 use crate::cli::output::{Format, Printer};
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
@@ -97,7 +97,7 @@ impl PullArgs {
         }
 
         // Here two dashes begin the command, so they cannot stand before the operands.
-        let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        let dir = absolute(&self.dir);
         let [prefix, dir] = [self.prefix.0.as_bytes(), dir.as_os_str().as_bytes()].map(shell_word);
         let rest = if self.command.is_empty() { "" } else { ", followed by -- and your command" };
         format!("`{advice} {prefix} {dir}`{rest}")

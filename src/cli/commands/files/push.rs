@@ -33,7 +33,7 @@ use crate::cli::commands::batch::{
 };
 use crate::cli::commands::undo;
 use crate::cli::exit::{CliError, tell};
-use crate::cli::file::about;
+use crate::cli::file::{about, absolute};
 use crate::cli::output::{Format, Printer, escape, json_value};
 use crate::cli::quoting::{Advice, shown};
 use crate::server::MAX_TXN_BYTES;
@@ -150,7 +150,7 @@ impl PushArgs {
 
     /// Returns this push as a command, with a value for `--max-delete`.
     fn command(&self, max_delete: Option<usize>) -> Advice {
-        let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        let dir = absolute(&self.dir);
         let mut push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
         push = push.flag_if(self.prune, "prune");
         if let Some(count) = max_delete {
