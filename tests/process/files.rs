@@ -18,6 +18,7 @@ use mokv_test_support::process::Process;
 use mokv_test_support::{auth, skip};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use tokio::net::TcpListener;
 use tokio::process::Command;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -98,6 +99,19 @@ impl Desk {
 
 async fn revision(client: &Client) -> u64 {
     client.range(RangeRequest::new("any")).await.unwrap().revision()
+}
+
+/// Starts a server that the desk's commands reach only through the listener. The caller relays its connections.
+async fn start_behind_relay() -> (Cluster, Desk, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoints = listener.local_addr().unwrap().to_string();
+    let mut cluster = Cluster::empty();
+    cluster.settings = format!("advertise-rpc-addr: {endpoints}\n");
+    cluster.options.discover = false;
+    let cluster = cluster.grow(1).await;
+
+    let desk = Desk { endpoints, ..Desk::new(&cluster) };
+    (cluster, desk, listener)
 }
 
 async fn set_leased(client: &Client, key: &str) {

@@ -143,7 +143,8 @@ async fn empty_endpoints_do_not_mean_this_machine() {
 async fn advice_names_the_cluster_and_an_error_is_short_and_without_controls() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
-    at(addr, "remove nobody").await.says(3, &format!("`mokv servers --endpoints={addr}`"));
+    let refused = at(addr, "remove unknown-member").await;
+    refused.says(3, &format!("`mokv servers --endpoints={addr}`"));
 
     let odd = format!("\x1b[2J{}", "x".repeat(100_000));
     for line in ["import ", "get k --cacert=", "remove ", "resume --data-dir=", "tls ca --dir="] {

@@ -8,9 +8,9 @@ use mokv_test_support::auth;
 use mokv_test_support::cli::{self, FAILED, Ran};
 use mokv_test_support::cluster::Cluster;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
-use super::{Desk, revision, set_leased};
+use super::{Desk, revision, set_leased, start_behind_relay};
 
 /// Returns all keys with their values.
 async fn contents(client: &Client) -> Vec<String> {
@@ -187,14 +187,9 @@ async fn relay(mut near: TcpStream, addr: String, direct: Client, has_lost: Arc<
 
 #[tokio::test]
 async fn the_printed_undo_covers_a_prune_whose_answer_was_lost() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoints = listener.local_addr().unwrap().to_string();
-    let mut cluster = Cluster::empty();
-    cluster.settings = format!("advertise-rpc-addr: {endpoints}\n");
-    cluster.options.discover = false;
-    let cluster = cluster.grow(1).await;
+    let (cluster, desk, listener) = start_behind_relay().await;
 
-    let (desk, client) = (Desk { endpoints, ..Desk::new(&cluster) }, cluster.client());
+    let client = cluster.client();
     client.set("app/old", "1").await.unwrap();
     desk.write("in/new", "lost");
 

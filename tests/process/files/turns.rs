@@ -3,10 +3,10 @@
 use mokv_client::Client;
 use mokv_test_support::cluster::Cluster;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Desk, revision, set_leased};
+use super::{Desk, revision, set_leased, start_behind_relay};
 
 /// The content of the file whose transactions wait in the relay.
 const HELD: &str = "held-back";
@@ -23,12 +23,7 @@ struct Site {
 
 impl Site {
     async fn start() -> Site {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoints = listener.local_addr().unwrap().to_string();
-        let mut cluster = Cluster::empty();
-        cluster.settings = format!("advertise-rpc-addr: {endpoints}\n");
-        cluster.options.discover = false;
-        let cluster = cluster.grow(1).await;
+        let (cluster, desk, listener) = start_behind_relay().await;
 
         let (addr, (holds, held)) = (cluster.nodes[0].rpc_addr.clone(), mpsc::unbounded_channel());
         tokio::spawn(async move {
@@ -36,7 +31,6 @@ impl Site {
                 tokio::spawn(relay(near, addr.clone(), holds.clone()));
             }
         });
-        let desk = Desk { endpoints, ..Desk::new(&cluster) };
         Site { desk, client: cluster.client(), held, _cluster: cluster }
     }
 
