@@ -1,5 +1,5 @@
 # The commands of this project; `make help-all` lists them. Targets that drive mökv with other programs
-# install these first (tests/tools.sh). Rust itself comes from https://rustup.rs.
+# install these first (tests/tools/install.sh). Rust itself comes from https://rustup.rs.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -51,11 +51,11 @@ test_programs = mkdir -p $(2) && $(CARGO) test $(1) $(addprefix --test ,$(3)) --
 built = $(if $(PREBUILT),,$(1))
 # These run tests with the arguments that follow, and fail if a pattern selects none. TIMED=1 prints the time of each test.
 # $(call run_tests,PROGRAM...)
-run_tests = tests/run-selected $(foreach program,$(1),"$(if $(TIMED),tests/run-timed )$(program)") --
+run_tests = tests/tools/run-selected $(foreach program,$(1),"$(if $(TIMED),tests/tools/run-timed )$(program)") --
 # $(call cargo_test,FLAGS)
-cargo_test = tests/run-selected "$(CARGO) test $(1)$(if $(TIMED), --config .cargo/timed.toml) --" --
-# Begins a command that calls the functions of tests/tools.sh.
-with_tools := tools=$(abspath $(TOOLS)); source tests/tools.sh;
+cargo_test = tests/tools/run-selected "$(CARGO) test $(1)$(if $(TIMED), --config .cargo/timed.toml) --" --
+# Begins a command that calls the functions of tests/tools/install.sh.
+with_tools := tools=$(abspath $(TOOLS)); source tests/tools/install.sh;
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
@@ -141,7 +141,7 @@ release-check: ## Run `make dist`, and the long suites on its binary; resumes; C
 	@packaging/release-check target/release-check $(FULL) chaos age power-loss kernels hosts nodes kubeadm ghz jepsen
 
 setup: ## Install the Debian packages without which `make test-all` skips tests
-	tests/setup $(TOOLS)
+	tests/tools/setup $(TOOLS)
 
 ##@ Static checks
 
@@ -174,7 +174,7 @@ package: ## Package the crates, and build the client from its package
 
 lower-bounds: ## Check that the client compiles with the oldest direct dependencies that its Cargo.toml allows
 	$(call step,$@)
-	tests/lower-bounds target/lower-bounds
+	tests/interop/lower-bounds target/lower-bounds
 
 ##@ Parts of `make test`
 
@@ -268,24 +268,24 @@ deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 
 lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
 	$(call step,$@)
-	tests/lint/run $(TOOLS)
+	tests/tools/lint/run $(TOOLS)
 
 scripts: ## Check the scripts of deploy/ and packaging/, with stand-ins for docker, kind, kubectl, helm and cargo
 	$(call step,$@)
 	@$(with_tools) install_programs python3:python3
-	tests/scripts/run
+	tests/deploy/scripts/run
 
 conformance: server ## Drive a cluster with stock gRPC clients: Python's grpcio, and ghz
 	$(call step,$@)
-	tests/python/run $(TOOLS) $(SERVER)
+	tests/interop/conformance/run $(TOOLS) $(SERVER)
 
 etcd-compat: server ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts; SUITES selects
 	$(call step,$@)
-	tests/etcd/run $(TOOLS) $(SERVER) '$(SUITES)'
+	tests/interop/etcd/run $(TOOLS) $(SERVER) '$(SUITES)'
 
 chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.1 must render the same
 	$(call step,$@)
-	tests/chart/run $(TOOLS) $(SERVER) $(OTHER_HELM)
+	tests/deploy/chart/run $(TOOLS) $(SERVER) $(OTHER_HELM)
 
 ##@ Further parts of `make interop-full`
 
@@ -302,30 +302,30 @@ process-matrix: server process-tests ## Run the process tests with the executors
 
 monitoring: server ## Check metrics, alerts and dashboard with promtool and a real cluster
 	$(call step,$@)
-	tests/monitoring/run $(TOOLS) $(SERVER)
+	tests/deploy/monitoring/run $(TOOLS) $(SERVER)
 
 chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time (some minutes)
 	$(call step,$@)
 	$(with_tools) install_unittest; "$$UNITTEST" deploy/mokv
 
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
-	tests/install/run $(TOOLS) target/dist
+	tests/deploy/install/run $(TOOLS) target/dist
 
 upgrade: server $(call built,process-tests) ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
-	tests/releases/run $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
+	tests/interop/upgrade $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl
 x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's crypto/x509
 	mkdir -p $(dir $(CHAINS))
-	$(with_tools) install_go; go -C tests/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
+	$(with_tools) install_go; go -C tests/interop/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
 	MOKV_CHAINS=$(CHAINS) $(call cargo_test,--locked --lib) verdicts_agree_with_go --ignored --nocapture
 	rm $(CHAINS)
 
 kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
-	tests/etcd/kubernetes/run $(TOOLS) $(SERVER)
+	tests/interop/etcd/kubernetes/run $(TOOLS) $(SERVER)
 
 envtest: server ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
-	tests/etcd/envtest/run $(TOOLS) $(SERVER)
+	tests/interop/etcd/envtest/run $(TOOLS) $(SERVER)
 
 control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
 migrate: ## Migrate clusters of etcd 3.4 to 3.7 in place, with TLS and users, and roll back in each way
@@ -345,11 +345,11 @@ production: ## Run the commands of docs/production.md, and those for users again
 control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
 	import-histories mixin-alerts patroni traefik large-puts curl recipes examples tutorial production: server
 	$(call step,$@)
-	tests/programs/run $(TOOLS) $(SERVER) $@
+	tests/interop/programs/run $(TOOLS) $(SERVER) $@
 
 proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
 	$(call step,$@)
-	tests/etcd/proxies $(TOOLS) $(BUILT)/long
+	tests/interop/etcd/proxies $(TOOLS) $(BUILT)/long
 
 MINIO_VERSION := 2025.01.20.14.49.07
 archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
@@ -364,10 +364,10 @@ azurite: server process-tests ## Archive to Azure's emulator with each kind of c
 
 publish-test: ## Publish the images and the chart to a registry on loopback, and read them back; needs root
 	$(call step,$@)
-	tests/publish $(TOOLS)
+	tests/deploy/publish $(TOOLS)
 
 console: server ## Use the console in headless Chromium against three members; screenshots in target/console
-	tests/console/run $(TOOLS) $(SERVER)
+	tests/interop/console/run $(TOOLS) $(SERVER)
 
 ##@ Longer searches for bugs
 
@@ -408,7 +408,7 @@ chaos: setup release-server process-tests ## Run clusters under faults for CHAOS
 	rm -rf target/chaos
 	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) \
 		CONCURRENT_CLUSTERS=1 $(ON_RELEASE) $(PROCESS) chaos::clusters --nocapture --test-threads 2
-	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
+	$(with_tools) install_go; cd tests/faults/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
 
 chaos-mutations: setup process-tests ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
 	$(MUTATIONS) --build
@@ -416,25 +416,25 @@ chaos-mutations: setup process-tests ## Check that the faults and checks of `mak
 
 AGE_ARGS ?=
 age: server ## Age a cluster by twelve months, and compare it with its fourth month and a restored twin; needs root
-	tests/age/run $(TOOLS) $(SERVER) $(AGE_ARGS)
+	tests/faults/age/run $(TOOLS) $(SERVER) $(AGE_ARGS)
 
 POWER_LOSS_ARGS ?=
 power-loss: release-server ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
-	tests/power-loss/run $(TOOLS) $(RELEASE_SERVER) $(POWER_LOSS_ARGS)
+	tests/faults/power-loss/run $(TOOLS) $(RELEASE_SERVER) $(POWER_LOSS_ARGS)
 
 kernels: release-server ## Kill members under load on Debian's Linux 6.1 and 6.12, in qemu
-	tests/kernels/run $(TOOLS) $(RELEASE_SERVER)
+	tests/faults/kernels/run $(TOOLS) $(RELEASE_SERVER)
 
 kernels-arm64: release-server ## The same, and on arm64 with the directories that x86-64 wrote; cross-compiles first
-	tests/kernels/build-arm64 $(TOOLS) target/arm64
-	tests/kernels/run $(TOOLS) $(RELEASE_SERVER) target/arm64/aarch64-unknown-linux-gnu/debug/mokv
+	tests/faults/kernels/build-arm64 $(TOOLS) target/arm64
+	tests/faults/kernels/run $(TOOLS) $(RELEASE_SERVER) target/arm64/aarch64-unknown-linux-gnu/debug/mokv
 
 HOSTS_ARGS ?=
 hosts: release-server ## Follow the production guide on three guests with systemd, in qemu, and fail them; HOSTS_ARGS selects parts; needs root
-	tests/hosts/run $(TOOLS) $(RELEASE_SERVER) $(HOSTS_ARGS)
+	tests/faults/hosts/run $(TOOLS) $(RELEASE_SERVER) $(HOSTS_ARGS)
 
 sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
-	tests/sanitizer/run target/sanitizer
+	tests/faults/sanitizer/run target/sanitizer
 
 JEPSEN_ARGS ?=
 jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (an hour)
@@ -477,22 +477,22 @@ seccomp: ## Write deploy/docker/seccomp.json: Docker's default profile and io_ur
 
 containers: ## Test the image: confined, and as three members that are cut off, killed and moved
 	$(call need,python3,Debian package python3)
-	tests/containers/run
+	tests/deploy/containers/run
 
 CONTROL_PLANE_ARGS ?=
 control-plane: release-server ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under leader kills, and beside etcd
-	tests/programs/run $(TOOLS) $(RELEASE_SERVER) $@ $(CONTROL_PLANE_ARGS)
+	tests/interop/programs/run $(TOOLS) $(RELEASE_SERVER) $@ $(CONTROL_PLANE_ARGS)
 
 NODES_ARGS ?=
 nodes: setup release-server ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
-	tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $(NODES_ARGS)
-	$(if $(NODES_ARGS),,tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) --secure passwords lost-majority)
+	tests/deploy/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $(NODES_ARGS)
+	$(if $(NODES_ARGS),,tests/deploy/kubernetes/run $(TOOLS) $(RELEASE_SERVER) --secure passwords lost-majority)
 
 kubeadm: ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
 migrate-kubeadm: ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
 migrate-statefulset: ## Migrate a StatefulSet of etcd on three real nodes, by the commands of the manual; needs root
 kubeadm migrate-kubeadm migrate-statefulset: setup release-server
-	tests/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $@
+	tests/deploy/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $@
 
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait
 	deploy/kind/local up

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/cache@v6
         with:
           path: ~/.cache/mokv-ci
-          key: ci-${{ hashFiles('**/Cargo.lock', '.cargo/*', 'tests/tools.sh', '**/requirements.txt', '**/package-lock.json') }}-${{ steps.rust.outputs.cachekey }}
+          key: ci-${{ hashFiles('**/Cargo.lock', '.cargo/*', 'tests/tools/install.sh', '**/requirements.txt', '**/package-lock.json') }}-${{ steps.rust.outputs.cachekey }}
           restore-keys: ci-
       # In a user namespace, root cannot enter a home that is closed to other users.
       - run: chmod o+x "$HOME"

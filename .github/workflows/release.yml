@@ -24,7 +24,7 @@ jobs:
       - name: Check that the static binary resolves names
         run: |
           tar -xzf target/dist/mokv-*-linux.tar.gz -C "$RUNNER_TEMP" --strip-components 1
-          sudo tests/install/names target/tools "$RUNNER_TEMP/mokv"
+          sudo tests/deploy/install/names target/tools "$RUNNER_TEMP/mokv"
       - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.runner }}

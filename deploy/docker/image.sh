@@ -4,8 +4,8 @@
 # Adds the files that only Dockerfile.etcd has: stage_etcd TOOLS_DIR ARCH DIRECTORY
 stage_etcd() {
     local tools=$1 arch=$2 tool program
-    # shellcheck source=tests/tools.sh
-    source tests/tools.sh
+    # shellcheck source=tests/tools/install.sh
+    source tests/tools/install.sh
     for tool in etcdctl etcdutl; do
         program=$tools/$tool-$ETCD_VERSION/$arch/$tool
         [[ -x $program ]] || CGO_ENABLED=0 GOARCH=$arch GOFLAGS='-trimpath -ldflags=-s' build_etcd_tool "$tool" "$program"

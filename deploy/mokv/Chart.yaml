@@ -6,7 +6,7 @@ type: application
 version: 0.10.0
 # The version in Cargo.toml, which is also the image's tag.
 appVersion: 0.10.0
-# The oldest whose schemas the objects are tested against; see tests/chart.
+# The oldest whose schemas the objects are tested against; see tests/deploy/chart.
 kubeVersion: ">=1.29.0-0"
 keywords: [database, key-value, raft, grpc]
 maintainers:

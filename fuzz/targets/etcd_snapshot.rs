@@ -11,7 +11,8 @@ use mokv::backup::{Backup, EtcdLog, Kind, StoredCluster, Target, load};
 
 /// The snapshot without its SHA-256, which would only take time.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let (packed, mut file) = (include_bytes!("../../tests/import/users-3.7.db.gz"), Vec::new());
+    let (packed, mut file) =
+        (include_bytes!("../../tests/fixtures/import/users-3.7.db.gz"), Vec::new());
     GzDecoder::new(&packed[..]).read_to_end(&mut file).expect("it is gzip");
     file.truncate(file.len() - 32);
     file

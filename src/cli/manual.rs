@@ -102,7 +102,7 @@ fn exit_codes() -> impl Iterator<Item = (i32, &'static str)> {
 /// Returns the Markdown files of the manual.
 fn pages() -> impl Iterator<Item = PathBuf> {
     let guides = ["", "docs", "deploy/docker", "deploy/mokv"];
-    let for_contributors = ["benches", "jepsen", "sim", "tests", "tests/kubernetes"];
+    let for_contributors = ["benches", "jepsen", "sim", "tests", "tests/deploy/kubernetes"];
     guides
         .into_iter()
         .chain(for_contributors)

@@ -11,7 +11,7 @@
 //! Large sizes depend on the allocator's page: 4 KiB on x86-64, and 64 KiB on arm64, whatever the
 //! kernel has. Members may thus count different memory for the same data.
 #![allow(unsafe_code, reason = "the pool hands out raw memory")]
-#![allow(unexpected_cfgs, reason = "tests/sanitizer/run sets `asan`")]
+#![allow(unexpected_cfgs, reason = "tests/faults/sanitizer/run sets `asan`")]
 
 use std::alloc::{self, Layout};
 use std::collections::BTreeSet;

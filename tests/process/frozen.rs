@@ -1,4 +1,5 @@
-//! Starts servers in the directories of a frozen etcd. `tests/import/record` describes those.
+//! Starts servers in the directories of a frozen etcd. `tests/fixtures/import/record` describes
+//! those.
 
 use std::fs;
 

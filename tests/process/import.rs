@@ -1,4 +1,5 @@
-//! Tests the import of etcd's snapshots. `tests/import/record` made them, and has etcd's answers.
+//! Tests the import of etcd's snapshots. `tests/fixtures/import/record` made them, and has etcd's
+//! answers.
 
 use std::fs::{self, File};
 use std::io::Cursor;
@@ -44,7 +45,7 @@ async fn a_file_may_be_gzipped_or_piped_and_is_restored_for_the_owner_of_the_dir
     use std::os::unix::fs::{MetadataExt, chown};
 
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let gzipped = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/users-3.4.db.gz");
+    let gzipped = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/import/users-3.4.db.gz");
     let status = snapshot(dir.path(), &format!("status {gzipped}")).await.ok();
     let packed = fs::read(gzipped).expect("it exists");
     for (input, why) in

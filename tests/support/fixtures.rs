@@ -1,4 +1,4 @@
-//! Unpacks the files of etcd that `tests/import/record` made.
+//! Unpacks the files of etcd that `tests/fixtures/import/record` made.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -13,14 +13,14 @@ use crate::site::Site;
 
 /// Puts the directories of one recorded state over those of the site.
 pub fn unpack_frozen(site: &Site, state: &str) {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/frozen.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/import/frozen.tar.gz");
     let mut tar = Command::new("tar");
     tar.args(["--strip-components=1", "-xozf", archive, state]).current_dir(site.machine.path());
     assert!(tar.status().expect("tar is installed").success());
 }
 
 pub fn fixture(name: &str) -> Vec<u8> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../import/{name}.gz"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/import/{name}.gz"));
     let mut bytes = Vec::new();
     GzDecoder::new(File::open(path).expect(name)).read_to_end(&mut bytes).expect(name);
     bytes

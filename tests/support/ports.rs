@@ -2,7 +2,7 @@
 //!
 //! A process locks a block of ports by binding an abstract Unix socket with the block's name. Like
 //! a port, that name belongs to the network namespace and needs no privilege, and the kernel frees
-//! it when the process ends. `tests/python/sandbox.py` locks its ports in the same way.
+//! it when the process ends. `tests/tools/python/sandbox.py` locks its ports in the same way.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -12,7 +12,7 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::{Mutex, PoisonError};
 
 /// The ports are below those that Linux gives to outgoing connections (32768 and up), so that they
-/// are still free when a server restarts. `tests/etcd/cluster` uses lower ones.
+/// are still free when a server restarts. `tests/interop/etcd/cluster` uses lower ones.
 const PORTS: Range<u16> = 16_000..32_700;
 /// The ports under one lock. A lock for each port would exceed the usual limit of open files.
 const BLOCK: u16 = 100;

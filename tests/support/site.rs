@@ -97,7 +97,7 @@ impl Site {
 
     /// Writes what `etcdutl` has restored for the members `a`, `b` and `c`, with its old times.
     pub fn unpack_etcdutl(&self) {
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../import/etcdutl.tar.gz");
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/import/etcdutl.tar.gz");
         let mut tar = std::process::Command::new("tar");
         let status = tar.args(["-xzf", archive]).current_dir(self.machine.path()).status();
         assert!(status.expect("tar is installed").success());

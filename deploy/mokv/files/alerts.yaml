@@ -1,6 +1,6 @@
 # Alert rules for mökv, as Prometheus takes them (rule_files). The chart installs them as a
 # PrometheusRule. Each says what it means, what to look at and what to do, and names its section of
-# docs/runbook.md. A cluster is what has one `namespace` and one `job`. tests/monitoring tries each.
+# docs/runbook.md. A cluster is what has one `namespace` and one `job`. tests/deploy/monitoring tries each.
 groups:
   - name: mokv
     rules:

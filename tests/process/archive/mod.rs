@@ -236,7 +236,7 @@ async fn an_archiver_follows_a_change_of_certificates() {
     archive.until_has(1, cluster.client().set("k", "v").await.expect("it serves")).await;
 }
 
-/// Returns a copy of `tests/archives/1`, an archive of format 1. Its revisions:
+/// Returns a copy of `tests/fixtures/archives/1`, an archive of format 1. Its revisions:
 ///
 /// | revision | change |
 /// |---|---|
@@ -254,7 +254,7 @@ fn fixture(cluster: &Cluster, format: u32) -> Archive {
     let mut command = std::process::Command::new("cp");
     command
         .arg("-r")
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../archives/{format}")))
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fixtures/archives/{format}")))
         .arg(&copy);
     assert!(command.status().expect("cp exists").success());
     Archive::at(&copy, cluster.directory())

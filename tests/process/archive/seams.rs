@@ -11,8 +11,8 @@ use mokv_test_support::poll::{self, ensure};
 
 use super::{Archive, fixture, stop};
 
-/// Returns `tests/archives/2`, whose seam precedes revision 4, and its base at revision 5. The name of that
-/// base now says that it has no history.
+/// Returns `tests/fixtures/archives/2`, whose seam precedes revision 4, and its base at revision 5.
+/// The name of that base now says that it has no history.
 fn compacted_after_a_seam(cluster: &Cluster) -> (Archive, PathBuf) {
     let archive = fixture(cluster, 2);
     let base = archive.objects("base").remove(1);

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{Archive, fixture, state, stop};
 
-/// `tests/archives/2` has a retention of 90 days, and these revisions:
+/// `tests/fixtures/archives/2` has a retention of 90 days, and these revisions:
 ///
 /// | revision | change |
 /// |---|---|

@@ -1,8 +1,8 @@
 //! Fails if a released command, flag, variable, JSON field, metric or Helm value is gone.
 //!
-//! `tests/releases/interfaces.txt` has one of them on each line, from all releases. Recording a
-//! release only adds lines. The functions that record a release also describe this build, which
-//! must have all lines of the file.
+//! `tests/fixtures/releases/interfaces.txt` has one of them on each line, from all releases.
+//! Recording a release only adds lines. The functions that record a release also describe this
+//! build, which must have all lines of the file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,8 +1,8 @@
 //! Tests that the data and the interfaces of each release keep working.
 //!
-//! `tests/releases/COMMIT/` has what the binary of that release wrote and answered. [`record`]
-//! makes these files once; they never change afterwards. It also adds the release's interfaces to
-//! `tests/releases/interfaces.txt`.
+//! `tests/fixtures/releases/COMMIT/` has what the binary of that release wrote and answered.
+//! [`record`] makes these files once; they never change afterwards. It also adds the release's
+//! interfaces to `tests/fixtures/releases/interfaces.txt`.
 
 mod contents;
 mod data;
@@ -82,10 +82,10 @@ fn has_way_back(release: &str) -> bool {
 }
 
 fn fixtures() -> PathBuf {
-    root().join("tests/releases")
+    root().join("tests/fixtures/releases")
 }
 
-/// Returns the executable that `tests/releases/run` has built of a commit.
+/// Returns the executable that `tests/interop/upgrade` has built of a commit.
 fn executable(release: &str) -> OsString {
     let dir = env::var_os("RELEASES_DIR").expect("RELEASES_DIR has the released executables");
     Path::new(&dir).join(format!("mokv-{release}")).into()

@@ -197,7 +197,7 @@ fn each_end_of_a_handshake_needs_the_key_of_its_certificate() {
     }
 }
 
-/// A line that `tests/x509` prints.
+/// A line that `tests/interop/x509` prints.
 #[derive(Debug, serde::Deserialize)]
 struct Case {
     kind: String,

@@ -1,0 +1,129 @@
+// Starts Chromium and three members for the tests of a file, and has their common steps.
+
+import assert from "node:assert/strict";
+import { after, before } from "node:test";
+import { fileURLToPath } from "node:url";
+import { chromium } from "playwright-core";
+
+import { eventually, PATIENCE_MS, startCluster, WORK } from "./cluster.js";
+
+/** @import { Browser, Page } from "playwright-core" */
+/** @import { TestContext } from "node:test" */
+/** @import { Process } from "./cluster.js" */
+
+/** A lease whose id a float cannot hold. */
+export const LEASE = { id: "9007199254740993", hex: "0020000000000001" };
+
+/** @type {Browser} */
+let browser;
+/** @type {Process[]} */
+export const members = [];
+/** The token of root, while authentication is on. */
+let token = "";
+
+export const first = () => members[0] ?? assert.fail("no members");
+/** @type {(path: string, request?: object) => Promise<any>} */
+export const call = (path, request) => eventually(() => first().call(path, request, token));
+/** @type {(key: string, value: string, lease?: string) => Promise<any>} */
+export const put = (key, value, lease) => call("kv/put", { key: btoa(key), value: btoa(value), lease });
+/** @param {string} key */
+export const get = async (key) => (await call("kv/range", { key: btoa(key) })).kvs?.[0];
+/** @param {string} key */
+export const valueOf = async (key) => atob((await get(key)).value ?? "");
+
+/** @type {(page: Page, selector: string, expected: RegExp | string[]) => Promise<void>} */
+export const shows = (page, selector, expected) =>
+  eventually(async () => {
+    const texts = await page.locator(selector).allTextContents();
+    if (expected instanceof RegExp) assert.match(texts.join("\n"), expected);
+    else assert.deepEqual(texts, expected);
+  });
+/** @type {(page: Page, name: string) => Promise<void>} */
+export const press = (page, name) => page.getByRole("button", { name, exact: true }).last().click();
+/** @type {(page: Page, name: string) => Promise<unknown>} */
+export const shoot = (page, name) => page.screenshot({ path: `${WORK}/${name}.png` });
+/** @param {Page} page */
+export const saved = (page) => page.locator("#editor").waitFor({ state: "hidden" });
+
+/**
+ * Opens the console. The test fails if the page throws, breaks its policy, or asks another server.
+ * @param {TestContext} t
+ * @param {string} hash
+ * @param {{ origin?: string, colorScheme?: "dark", height?: number, width?: number }} options
+ */
+export async function open(t, hash, { origin = first().url, colorScheme, width = 1280, height = 720 } = {}) {
+  const context = await browser.newContext({ viewport: { width, height }, colorScheme, ignoreHTTPSErrors: true });
+  context.setDefaultTimeout(PATIENCE_MS);
+  const page = await context.newPage();
+  /** @type {string[]} */
+  const faults = [];
+  page.on("pageerror", (error) => faults.push(String(error.stack)));
+  page.on("console", (line) => line.type() === "error" && !/^Failed to load/.test(line.text()) && faults.push(line.text()));
+  page.on("request", (it) => new URL(it.url()).origin === new URL(it.isNavigationRequest() ? it.url() : page.url()).origin || faults.push(it.url()));
+  if (process.env.FROM_DISK) {
+    const policy = (await context.request.get(`${origin}/ui/`)).headers()["content-security-policy"] ?? "";
+    await context.route("**/ui/*", (route) => {
+      const file = new URL(`../../../src/console/${route.request().url().split("/ui/")[1] || "index.html"}`, import.meta.url);
+      return route.fulfill({ path: fileURLToPath(file), headers: { "content-security-policy": policy } });
+    });
+  }
+  t.after(async () => {
+    await shoot(page, `end-${t.name.replace(/\W+/g, "-")}`);
+    await context.close();
+    assert.deepEqual(faults, []);
+  });
+  await page.goto(`${origin}/ui${process.env.FROM_DISK ? "/" : ""}#${hash}`);
+  return page;
+}
+
+/**
+ * Turns access control on until the test ends. Alice may write `team/a/`, and read that and `team/motd`.
+ * @param {TestContext} t
+ */
+export async function enableAccessControl(t) {
+  for (const name of ["root", "alice"]) {
+    await call("auth/user/add", { name, password: `${name} pässword` });
+    await call("auth/role/add", { name });
+    await call("auth/user/grant", { user: name, role: name });
+  }
+  await call("auth/role/grant", { name: "alice", perm: { permType: "READWRITE", key: btoa("team/a/"), range_end: btoa("team/a0") } });
+  await call("auth/role/grant", { name: "alice", perm: { permType: "READ", key: btoa("team/motd") } });
+  await call("auth/enable");
+  ({ token } = await call("auth/authenticate", { name: "root", password: "root pässword" }));
+  t.after(async () => {
+    await call("auth/disable");
+    token = "";
+    for (const name of ["root", "alice"]) await call("auth/user/delete", { name }).then(() => call("auth/role/delete", { role: name }));
+  });
+}
+
+/** @type {(page: Page, name: string, password?: string) => Promise<void>} */
+export async function signIn(page, name, password = `${name} pässword`) {
+  await page.locator("#login").getByLabel("User").fill(name);
+  await page.getByLabel("Password").fill(password);
+  await page.keyboard.press("Enter");
+}
+
+/**
+ * Takes a picture at the width of a phone, at which the page must not scroll sideways.
+ * @type {(page: Page, name: string) => Promise<void>}
+ */
+export async function shootNarrow(page, name) {
+  const wide = page.viewportSize() ?? assert.fail("no viewport");
+  await page.setViewportSize({ width: 400, height: 900 });
+  await shoot(page, `narrow-${name}`);
+  assert.ok(await page.evaluate(() => [...document.querySelectorAll("html, main")].every((it) => it.scrollWidth <= innerWidth)));
+  await page.setViewportSize(wide);
+}
+
+before(async () => {
+  const args = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
+  browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args });
+  members.push(...(await startCluster(["node-1", "node-2", "node-3"], "--max-memory-bytes=2Gi")));
+  await call("lease/grant", { ID: LEASE.id, TTL: 7200 });
+});
+
+after(async () => {
+  await browser?.close();
+  for (const member of members) await member.remove();
+});
