@@ -1,5 +1,5 @@
-# The commands of this project; `make help-all` lists them. Targets that drive mökv with other programs
-# install these first (tests/tools/install.sh). Rust itself comes from https://rustup.rs.
+# The commands that a newcomer needs; `make help` lists them. Rust itself comes from https://rustup.rs.
+# tests/suites.mk has their parts and the single suites, which `make help-all` lists too.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -7,28 +7,8 @@ SHELL := /bin/bash
 .NOTPARALLEL:
 
 CARGO ?= cargo
-# .ci/run keeps them in its cache.
+# .ci/run keeps the tools in its cache.
 TOOLS := $(or $(CI_TOOLS),target/tools)
-# The unoptimised build of `make test`. Any other selection of packages would change the features of dependencies.
-PLAIN := --locked --workspace
-QUICK := target/quick
-# The build for tests under load.
-CHECKED := $(PLAIN) --features mokv-sim/searches --config .cargo/checked.toml
-BUILT := target/checked
-# The server of the suites, and that of those which measure or run long. MOKV_BINARY replaces both.
-SERVER := $(or $(MOKV_BINARY),$(BUILT)/mokv)
-RELEASE_SERVER := $(or $(MOKV_BINARY),target/release/mokv)
-ON_RELEASE := MOKV_BINARY=$(abspath $(RELEASE_SERVER))
-# Tests that this machine cannot run add their reasons to this file (tests/support/skip.rs).
-export SKIPPED_TESTS := $(CURDIR)/target/skipped-tests
-# nft and tc are in /usr/sbin, which only root has in its PATH on Debian.
-ifeq ($(shell command -v nft),)
-export PATH := $(PATH):/usr/sbin
-endif
-
-CARGO_DENY_VERSION := 0.19.0
-CARGO_FUZZ_VERSION := 0.13.2
-CARGO_FUZZ := $(abspath $(TOOLS))/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
 
 # Starts a step of a suite, with the seconds since make began. .ci/run sets BEGAN, and reads these lines.
 BEGAN := $(shell date +%s)
@@ -39,38 +19,22 @@ define need_compilers
 $(call need,cc,Debian package build-essential)
 $(call need,git,Debian package git)
 endef
-# Cargo writes the programs of both builds to target/debug, so each keeps its own: $(call programs,FLAGS,DIRECTORY)
-programs = $(CARGO) build $(1) --bin mokv --bin sim --example quickstart && \
-	mkdir -p $(2) && cp --remove-destination target/debug/{mokv,sim} $(2)
-# The same for tests of real servers. They run without cargo, whose lock a build in the background may have:
-# $(call test_programs,FLAGS,DIRECTORY,TARGET...)
-test_programs = mkdir -p $(2) && $(CARGO) test $(1) $(addprefix --test ,$(3)) --no-run --message-format json-render-diagnostics | \
-	sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | while read -r file; do \
-	name=$${file\#\#*/}; cp --remove-destination "$$file" $(2)/$${name%-*}; done
-# With PREBUILT=1, the suites use the programs that are in target/checked, and wait for no cargo: $(call built,TARGET)
-built = $(if $(PREBUILT),,$(1))
-# These run tests with the arguments that follow, and fail if a pattern selects none. TIMED=1 prints the time of each test.
-# $(call run_tests,PROGRAM...)
-run_tests = tests/tools/run-selected $(foreach program,$(1),"$(if $(TIMED),tests/tools/run-timed )$(program)") --
-# $(call cargo_test,FLAGS)
-cargo_test = tests/tools/run-selected "$(CARGO) test $(1)$(if $(TIMED), --config .cargo/timed.toml) --" --
 # Begins a command that calls the functions of tests/tools/install.sh.
 with_tools := tools=$(abspath $(TOOLS)); source tests/tools/install.sh;
 
-.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
+include tests/suites.mk
+.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' $(MAKEFILE_LIST))
 
 ##@ Build and run
 
-FIRST_TARGETS := help-all dev build dist fmt clean check test test-all interop interop-full release-check bench image image-etcd kind kind-clean
-# Prints the targets whose names match a pattern, below their groups.
-list = @awk -F ':.*\#\# ' -v names='^($(1))$$' '/^\#\#@/ { group = "\n" substr($$0, 5) "\n" } \
-	/^[a-z0-9-]+:.*\#\# / && $$1 ~ names { printf "%s  make %-19s %s\n", group, $$1, $$2; group = "" }' $(MAKEFILE_LIST)
+# Prints the targets of some makefiles, below their groups.
+list = @awk -F ':.*\#\# ' '/^\#\#@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*\#\# / { printf "  make %-19s %s\n", $$1, $$2 }' $(1)
 
 help: ## List the targets that a newcomer needs
-	$(call list,$(subst $() ,|,$(FIRST_TARGETS)))
+	$(call list,Makefile)
 
 help-all: ## List all targets
-	$(call list,.*)
+	$(call list,$(MAKEFILE_LIST))
 
 # With an example, the dependencies get their features of `make test`, which reuses them. One of the client adds no crate.
 dev: ## Build target/debug/mokv, unoptimised, and run a three-node cluster on this machine
@@ -81,9 +45,6 @@ dev: ## Build target/debug/mokv, unoptimised, and run a three-node cluster on th
 build: ## Build target/release/mokv
 	$(need_compilers)
 	$(CARGO) build --release --locked --package mokv
-
-server: $(if $(MOKV_BINARY),,$(call built,binaries))
-release-server: $(if $(MOKV_BINARY),,build)
 
 # The tools of rustc's own LLVM; others may not read its profiles.
 LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin
@@ -103,11 +64,6 @@ clean: ## Remove everything that was built, the downloaded tools too
 check: format-check lint unit ## Before a commit: format, clippy, unit and tidy tests
 	$(call step,check passed)
 
-define list_skipped
-@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
-@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
-endef
-
 test: clear-skipped unit quick-sim quick-process ## Unit tests, a few seeds and real clusters, unoptimised; needs only Rust, git, make and cc
 	$(call step,test passed)
 	$(list_skipped)
@@ -116,352 +72,22 @@ test-all: test process process-long sim scenarios doc-tests ## The same, and the
 	$(call step,test-all passed)
 	$(list_skipped)
 
-clear-skipped:
-	@mkdir -p target && : >$(SKIPPED_TESTS)
-
 interop: tool-checks scripts clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
-	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite
-FULL += large-puts
-FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
-interop-full release-check: export SEEDS = 500
-interop-full release-check: export OTHER_HELM = v4.3.1
-interop-full release-check: export SUITES = .|e2e
-interop-full release-check: export E2E_TEST_MINIMAL = false
 interop-full: $(FULL) ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
-release-check: override export PGO = on
-release-check: override export CHAOS_MINUTES = 15
-release-check: override export JEPSEN_ARGS = test-all --only-mixed
 release-check: ## Run `make dist`, and the long suites on its binary; resumes; CHECKS selects; needs root (some hours)
 	@packaging/release-check target/release-check $(FULL) chaos age power-loss kernels hosts nodes kubeadm ghz jepsen
 
-setup: ## Install the Debian packages without which `make test-all` skips tests
-	tests/tools/setup $(TOOLS)
-
-##@ Static checks
-
-rust-checks: lint lint-fuzz doc ## Run clippy and rustdoc
-
-format-check: ## Check the formatting
-	$(call step,$@)
-	$(CARGO) fmt --all --check
-
-lint: ## Run clippy over every target; a warning is an error
-	$(call step,$@)
-	$(CARGO) clippy $(PLAIN) --features mokv-sim/searches --all-targets -- -D warnings
-
-# clippy links nothing, so CUSTOM_LIBFUZZER_PATH spares it the build of libFuzzer, which needs C++.
-lint-fuzz: ## Run clippy over the fuzz targets
-	$(call step,$@)
-	CUSTOM_LIBFUZZER_PATH=$(CURDIR)/fuzz/libunused.a \
-		$(CARGO) clippy --locked --manifest-path fuzz/Cargo.toml --target-dir target -- -D warnings
-
-# With an example, the dependencies are those of `make lint`.
-doc: ## Build the documentation; a warning is an error
-	$(call step,$@)
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc $(PLAIN) --features mokv-sim/searches --no-deps --document-private-items \
-		--lib --bin sim --bin mutations --example quickstart
-
-package: ## Package the crates, and build the client from its package
-	$(call step,$@)
-	$(CARGO) package --locked --package mokv --package mokv-client --allow-dirty --quiet --no-verify
-	$(CARGO) package --locked --package mokv-client --allow-dirty --quiet
-
-lower-bounds: ## Check that the client compiles with the oldest direct dependencies that its Cargo.toml allows
-	$(call step,$@)
-	tests/interop/lower-bounds target/lower-bounds
-
-##@ Parts of `make test`
-
-# The default members, and the checker.
-UNIT := $(PLAIN) $(addprefix --exclude mokv-,sim bench test-support smoke-tests process-tests long-tests)
-unit: ## Run unit, golden, property and tidy tests, and those of the checker, unoptimised; TESTS selects by name
-	$(call step,$@)
-	$(need_compilers)
-	$(call cargo_test,$(UNIT) --tests) $(TESTS)
-
-quick-binaries: ## Build the unoptimised server, simulator and smoke tests, in target/quick
-	$(call step,$@)
-	$(need_compilers)
-	$(call programs,$(PLAIN),$(QUICK))
-	$(call test_programs,$(PLAIN),$(QUICK),smoke)
-
-# `make sim` begins at seed 0.
-quick-sim: quick-binaries ## Run four seeds of the simulated cluster
-	$(call step,$@)
-	$(QUICK)/sim --start 1000 --seeds 4 --minutes 1
-
-quick-process: quick-binaries ## Run tests/smoke: real clusters serve, fail over, restart and restore
-	$(call step,$@)
-	MOKV_BINARY=$(CURDIR)/$(QUICK)/mokv $(call run_tests,$(QUICK)/smoke) --test-threads 1
-
-##@ Further parts of `make test-all`
-
-binaries: ## Build the optimised server and simulator, in target/checked
-	$(call step,$@)
-	$(need_compilers)
-	$(call programs,$(CHECKED),$(BUILT))
-
-doc-tests: ## Run the examples in the documentation
-	$(call step,$@)
-	$(CARGO) test $(CHECKED) --doc
-
-scenarios: ## Run the simulator's scenarios and tests, and the searches of Raft and membership; TESTS selects by name
-	$(call step,$@)
-	$(call cargo_test,$(CHECKED) $(addprefix --exclude ,mokv mokv-checker mokv-client mokv-test-support) --lib --bin sim --test searches) $(TESTS)
-
-SEEDS ?= 50
-sim: $(call built,binaries) ## Run SEEDS (50) seeds of the simulated cluster, with a minute of faults each
-	$(call step,$@)
-	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
-
-process-tests: ## Build tests/smoke, tests/process and tests/long, in target/checked
-	$(call step,$@)
-	$(call test_programs,$(CHECKED),$(BUILT),smoke process long)
-
-PROCESS := $(call run_tests,$(BUILT)/smoke $(BUILT)/process)
-LONG_TESTS := $(call run_tests,$(BUILT)/long)
-ANY_PROCESS := $(call run_tests,$(BUILT)/smoke $(BUILT)/process $(BUILT)/long)
-
-# These measure time or need all cores. The others mostly wait, so they share the machine.
-ALONE := back_end:: bad_input::scrapers clocks:: crash:: endpoints:: executors:: flood:: machine:: memory:: \
-	pause:: room::full serving:: shutdown::
-# Of the others, these give each server four executors on epoll. `make process-matrix` runs the other combinations.
-SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
-TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(addprefix --skip ,$(ALONE))
-# With more threads, the time of a test would include its wait for another's cluster.
-ONE_BY_ONE := $(PROCESS) --test-threads 1 $(ALONE)
-
-process: server $(call built,process-tests) ## Run tests/smoke and tests/process, on io_uring where it is allowed and on epoll; TESTS selects by name, also in tests/long
-ifdef TESTS
-	$(ANY_PROCESS) $(TESTS)
-else
-	$(call step,$@: together)
-	$(TOGETHER) $(addprefix --skip ,$(SHARDED))
-	$(call step,$@: four executors on epoll)
-	MOKV_SHARDS=4 MOKV_IO=epoll $(TOGETHER) $(SHARDED)
-	$(call step,$@: one by one)
-	$(ONE_BY_ONE)
-	$(call step,$@: crashes on epoll)
-	MOKV_IO=epoll $(PROCESS) --test-threads 1 crash::
-endif
-
-process-long: server $(call built,process-tests) ## Run tests/long: floods, full memory, fifty restarts and a million keys
-	$(call step,$@)
-	$(LONG_TESTS) --test-threads 1
-
-##@ Parts of `make interop`
-
-tool-checks: lint-scripts deny ## Run the static checks that need other programs than Rust
-
-clients: conformance etcd-compat chart ## Run the suites that need a server
-
-deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
-	$(call step,$@)
-	$(with_tools) install_conda cargo-deny $(CARGO_DENY_VERSION); \
-		cargo-deny --locked check --hide-inclusion-graph licenses bans sources
-
-lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
-	$(call step,$@)
-	tests/tools/lint/run $(TOOLS)
-
-scripts: ## Check the scripts of deploy/ and packaging/, with stand-ins for docker, kind, kubectl, helm and cargo
-	$(call step,$@)
-	@$(with_tools) install_programs python3:python3
-	tests/deploy/scripts/run
-
-conformance: server ## Drive a cluster with stock gRPC clients: Python's grpcio, and ghz
-	$(call step,$@)
-	tests/interop/conformance/run $(TOOLS) $(SERVER)
-
-etcd-compat: server ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts; SUITES selects
-	$(call step,$@)
-	tests/interop/etcd/run $(TOOLS) $(SERVER) '$(SUITES)'
-
-chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.1 must render the same
-	$(call step,$@)
-	tests/deploy/chart/run $(TOOLS) $(SERVER) $(OTHER_HELM)
-
-##@ Further parts of `make interop-full`
-
-LONGEST := chaos:: executors:: healing:: memory:: releases:: machine:: salvage:: typed_input::
-# Of two executors, the first also serves clients. Of four, it does not.
-process-matrix: server process-tests ## Run the process tests with the executors and the back end that `make process` does not give them
-	$(call step,$@)
-	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
-	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
-	MOKV_SHARDS=4 $(TOGETHER) $(addprefix --skip ,$(LONGEST))
-	MOKV_SHARDS=4 $(ONE_BY_ONE) $(addprefix --skip ,$(LONGEST))
-	MOKV_SHARDS=4 $(LONG_TESTS) --test-threads 1 $(addprefix --skip ,executors:: memory:: snapshot::)
-	MOKV_IO=epoll $(LONG_TESTS) snapshot::
-
-monitoring: server ## Check metrics, alerts and dashboard with promtool and a real cluster
-	$(call step,$@)
-	tests/deploy/monitoring/run $(TOOLS) $(SERVER)
-
-chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time (some minutes)
-	$(call step,$@)
-	$(with_tools) install_unittest; "$$UNITTEST" deploy/mokv
-
-install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
-	tests/deploy/install/run $(TOOLS) target/dist
-
-upgrade: server $(call built,process-tests) ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
-	tests/interop/upgrade $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
-
-CHAINS := $(CURDIR)/target/chains.jsonl
-x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's crypto/x509
-	mkdir -p $(dir $(CHAINS))
-	$(with_tools) install_go; go -C tests/interop/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
-	MOKV_CHAINS=$(CHAINS) $(call cargo_test,--locked --lib) verdicts_agree_with_go --ignored --nocapture
-	rm $(CHAINS)
-
-kubernetes-storage: server ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
-	tests/interop/etcd/kubernetes/run $(TOOLS) $(SERVER)
-
-envtest: server ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
-	tests/interop/etcd/envtest/run $(TOOLS) $(SERVER)
-
-control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
-migrate: ## Migrate clusters of etcd 3.4 to 3.7 in place, with TLS and users, and roll back in each way
-import-kubernetes: ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
-undo-kubernetes: ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
-import-keys: ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
-import-histories: ## Move random histories from etcd and back, and compare with an etcd that restored the same files
-mixin-alerts: ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
-patroni: ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
-traefik: ## Check that Traefik follows a changed key, also while a member is down
-large-puts: ## Send large puts from Java's HTTP client and grpc-java, and bursts of them through Traefik and HAProxy
-curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
-recipes: ## Run the programs of docs/recipes.md through crashes, compactions and restores
-examples: ## Run the programs in examples/ by the commands of the README
-tutorial: ## Run the commands of docs/tutorial.md, and compare their output
-production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
-control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
-	import-histories mixin-alerts patroni traefik large-puts curl recipes examples tutorial production: server
-	$(call step,$@)
-	tests/interop/programs/run $(TOOLS) $(SERVER) $@
-
-proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
-	$(call step,$@)
-	tests/interop/etcd/proxies $(TOOLS) $(BUILT)/long
-
-MINIO_VERSION := 2025.01.20.14.49.07
-archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
-	$(call step,$@)
-	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
-		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --skip azurite:: --ignored
-
-azurite: server process-tests ## Archive to Azure's emulator with each kind of credentials, in a namespace that reaches nothing else
-	$(call step,$@)
-	$(with_tools) install_azurite; install_programs curl:curl ip:iproute2; \
-		unshare --net --map-root-user sh -ec 'ip link set lo up; $(PROCESS) azurite:: --ignored'
-
-publish-test: ## Publish the images and the chart to a registry on loopback, and read them back; needs root
-	$(call step,$@)
-	tests/deploy/publish $(TOOLS)
-
-console: server ## Use the console in headless Chromium against three members; screenshots in target/console
-	tests/interop/console/run $(TOOLS) $(SERVER)
-
-##@ Longer searches for bugs
-
-advisories: ## Check the dependencies against RustSec's advisories, which it downloads
-	$(with_tools) install_conda cargo-deny $(CARGO_DENY_VERSION); cargo-deny --locked check advisories
-
-SOAK_MINUTES ?= 60
-soak: binaries ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 minutes of faults each
-	$(BUILT)/sim --soak $(SOAK_MINUTES)
-
-MUTATIONS := $(CARGO) build --locked --bin mutations --example quickstart && target/debug/mutations
-mutations: ## Check that the simulator finds each mistake of sim/mutations.toml, and write target/mutations.md (many minutes)
-	$(MUTATIONS)
-
-model: ## Explore Raft exhaustively within larger bounds than `make scenarios` does (some minutes)
-	$(call cargo_test,$(CHECKED) --test searches) model:: --include-ignored --nocapture
-
-FUZZ_SECONDS ?= 600
-# Begins with the inputs of fuzz/corpus.tar.gz, which earlier runs found, and adds to them in
-# target/fuzz-corpus. An input that crashes stays in fuzz/artifacts.
-fuzz: $(CARGO_FUZZ) ## Fuzz each decoder that reads the network or the disk for FUZZ_SECONDS (600)
-	$(call need,c++,Debian package build-essential)
-	mkdir -p target/fuzz-corpus
-	tar -xzf fuzz/corpus.tar.gz -C target/fuzz-corpus
-	for target in $$($(CARGO_FUZZ) list); do \
-		mkdir -p target/fuzz-corpus/$$target; \
-		$(CARGO_FUZZ) run --release --sanitizer none --target-dir target/fuzz $$target \
-			$(CURDIR)/target/fuzz-corpus/$$target -- -max_total_time=$(FUZZ_SECONDS) -timeout=90; \
-	done
-
-$(CARGO_FUZZ):
-	CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 $(CARGO) install cargo-fuzz --version $(CARGO_FUZZ_VERSION) --locked --debug \
-		--root $(dir $(@D)) --target-dir $(TOOLS)/build
-
-CHAOS_MINUTES ?= 60
-CHAOS_SEED ?= $(shell date +%s)
-chaos: setup release-server process-tests ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
-	rm -rf target/chaos
-	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) \
-		CONCURRENT_CLUSTERS=1 $(ON_RELEASE) $(PROCESS) chaos::clusters --nocapture --test-threads 2
-	$(with_tools) install_go; cd tests/faults/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
-
-chaos-mutations: setup process-tests ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
-	$(MUTATIONS) --build
-	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(PROCESS) chaos::mutations:: --ignored --nocapture
-
-AGE_ARGS ?=
-age: server ## Age a cluster by twelve months, and compare it with its fourth month and a restored twin; needs root
-	tests/faults/age/run $(TOOLS) $(SERVER) $(AGE_ARGS)
-
-POWER_LOSS_ARGS ?=
-power-loss: release-server ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
-	tests/faults/power-loss/run $(TOOLS) $(RELEASE_SERVER) $(POWER_LOSS_ARGS)
-
-kernels: release-server ## Kill members under load on Debian's Linux 6.1 and 6.12, in qemu
-	tests/faults/kernels/run $(TOOLS) $(RELEASE_SERVER)
-
-kernels-arm64: release-server ## The same, and on arm64 with the directories that x86-64 wrote; cross-compiles first
-	tests/faults/kernels/build-arm64 $(TOOLS) target/arm64
-	tests/faults/kernels/run $(TOOLS) $(RELEASE_SERVER) target/arm64/aarch64-unknown-linux-gnu/debug/mokv
-
-HOSTS_ARGS ?=
-hosts: release-server ## Follow the production guide on three guests with systemd, in qemu, and fail them; HOSTS_ARGS selects parts; needs root
-	tests/faults/hosts/run $(TOOLS) $(RELEASE_SERVER) $(HOSTS_ARGS)
-
-sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
-	tests/faults/sanitizer/run target/sanitizer
-
-JEPSEN_ARGS ?=
-jepsen: release-server ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (an hour)
-	jepsen/run $(RELEASE_SERVER) target/jepsen $(JEPSEN_ARGS)
-
 ##@ Measure
 
-BENCH := $(ON_RELEASE) $(CARGO) run --release --locked --package mokv-bench
-VALKEY_VERSION := 9.1.0
-BENCH_ARGS ?=
 bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(if $(filter slow-% cloud% overload%,$(PARTS)),$(with_tools) install_programs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs ss:iproute2)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		$(if $(filter ghz%,$(PARTS)),install_ghz;) $(if $(filter workloads%,$(PARTS)),install_go;) \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
-
-ghz: release-server ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
-	benches/ghz/run $(TOOLS) $(RELEASE_SERVER) target/ghz $(HOST)
-
-failover: release-server ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail (15 minutes)
-	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
-
-idle: release-server process-tests ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
-	$(ON_RELEASE) $(ANY_PROCESS) idle:: failover:: --ignored --nocapture --test-threads 1
-
-large: release-server process-tests ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
-	$(ON_RELEASE) $(LONG_TESTS) large:: --ignored --nocapture --test-threads 1
 
 ##@ Containers and Kubernetes
 
@@ -471,39 +97,8 @@ image: ## Build the container image for this machine, or with ARCH=arm64 for ano
 image-etcd: ## Build the image that takes the place of etcd's, with etcdctl and etcdutl
 	VARIANT=etcd deploy/docker/build
 
-seccomp: ## Write deploy/docker/seccomp.json: Docker's default profile and io_uring
-	$(call need,python3,Debian package python3)
-	deploy/docker/seccomp/generate
-
-containers: ## Test the image: confined, and as three members that are cut off, killed and moved
-	$(call need,python3,Debian package python3)
-	tests/deploy/containers/run
-
-CONTROL_PLANE_ARGS ?=
-control-plane: release-server ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under leader kills, and beside etcd
-	tests/interop/programs/run $(TOOLS) $(RELEASE_SERVER) $@ $(CONTROL_PLANE_ARGS)
-
-NODES_ARGS ?=
-nodes: setup release-server ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
-	tests/deploy/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $(NODES_ARGS)
-	$(if $(NODES_ARGS),,tests/deploy/kubernetes/run $(TOOLS) $(RELEASE_SERVER) --secure passwords lost-majority)
-
-kubeadm: ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
-migrate-kubeadm: ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
-migrate-statefulset: ## Migrate a StatefulSet of etcd on three real nodes, by the commands of the manual; needs root
-kubeadm migrate-kubeadm migrate-statefulset: setup release-server
-	tests/deploy/kubernetes/run $(TOOLS) $(RELEASE_SERVER) $@
-
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait
 	deploy/kind/local up
-
-redeploy: ## Build the image again and replace the pods of `make kind`
-	deploy/kind/local redeploy
-
-docker-build: image ## Build the image, as `make image` does
-
-kind-load: ## Load that image into the kind cluster; `kubectl rollout restart statefulset mokv` then runs it
-	deploy/kind/local load
 
 kind-clean: ## Remove the cluster of `make kind` and its data
 	deploy/kind/local clean

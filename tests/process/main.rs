@@ -2,8 +2,8 @@
 //!
 //! Each test starts its own cluster. No test sleeps for a fixed time to get a result: it polls a
 //! condition, and at the deadline it fails with the condition and the servers' logs. Clusters run
-//! one at a time, because some tests measure how long a failover takes. The Makefile names those,
-//! and runs the others concurrently.
+//! one at a time, because some tests measure how long a failover takes. `tests/suites.mk` names
+//! those, and runs the others concurrently.
 //!
 //! `make process` and CI run these tests. `tests/smoke` has the few that `make test` runs, and
 //! `tests/long` those that take too long for CI.
