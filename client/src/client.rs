@@ -271,7 +271,7 @@ impl Client {
     /// Returns what the leader knows of each member.
     ///
     /// # Errors
-    /// When no leader answered in time, or members still run release 0.1.
+    /// When no leader answered in time.
     pub async fn progress(&self) -> Result<Vec<MemberProgress>, Error> {
         self.call(Intent::Read, |this| async move {
             let request = this.request(ProgressRequest {});
@@ -284,34 +284,26 @@ impl Client {
     /// behind. Members count only while somebody asks, so call it about once a second.
     ///
     /// # Errors
-    /// When no member answered in time, or the user lacks the role `root`. [`Error::Invalid`] when all
-    /// members that answer run release 0.3.0 or an earlier one.
+    /// When no member answered in time, or the user lacks the role `root`. [`Error::Invalid`] when the
+    /// server lacks this call.
     pub async fn top(&self) -> Result<TopResponse, Error> {
-        let send = |this: Try| async move {
+        self.call(Intent::Read, |this| async move {
             let request = this.request(TopRequest {});
             let response = AdminClient::new(this.channel).top(request).await;
-            Ok(response
-                .map_err(if_older("this member runs an older release; upgrade it"))?
-                .into_inner())
-        };
-        self.read_from_upgraded(send, |answer| matches!(answer, Err(Error::Invalid { .. }))).await
+            let advice = "this member runs an older release; upgrade it";
+            Ok(response.map_err(if_older(advice))?.into_inner())
+        })
+        .await
     }
 
-    /// Returns a page of the folders and keys below a prefix, with their sizes. Their memory is 0 if all
-    /// members that answer run release 0.3.0.
+    /// Returns a page of the folders and keys below a prefix, with their sizes.
     ///
     /// # Errors
     /// When no member answered in time, or the user may not read these keys.
     pub async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Error> {
-        let send = |this: Try| {
+        self.call(Intent::Read, |this| {
             let request = this.request(request.clone());
             async move { Ok(AdminClient::new(this.channel).browse(request).await?.into_inner()) }
-        };
-        self.read_from_upgraded(send, |answer| match answer {
-            Ok(page) => {
-                page.history_bytes == 0 && page.entries.iter().all(|it| it.memory_bytes == 0)
-            }
-            Err(error) => matches!(error, Error::Other { code, .. } if code == "UNIMPLEMENTED"),
         })
         .await
     }
@@ -379,7 +371,7 @@ impl Client {
     /// member that is alive; [`Error::OutcomeUnknown`] when the member was not removed in time;
     /// [`Error::NotFound`] when no member has this name.
     pub async fn remove(&self, name: &str, force: bool) -> Result<(), Error> {
-        self.find_leader().await?;
+        self.require_leader().await?;
         let message = &RemoveRequest { name: name.to_owned(), force };
         self.try_until_answered(Intent::Write, |this| async move {
             let request = this.request(message.clone());
@@ -397,7 +389,7 @@ impl Client {
     /// [`Error::OutcomeUnknown`] when the voter did not take over in time; [`Error::NotFound`]
     /// when no member has this name.
     pub async fn transfer_leadership(&self, to: &str) -> Result<(), Error> {
-        self.find_leader().await?;
+        self.require_leader().await?;
         let message = &TransferLeadershipRequest { to: to.to_owned() };
         self.try_until_answered(Intent::Write, |this| async move {
             let request = this.request(message.clone());
@@ -415,7 +407,7 @@ impl Client {
     /// [`Error::Invalid`] when a member runs an older release or does not answer;
     /// [`Error::OutcomeUnknown`] when the upgrade was not committed in time.
     pub async fn finish_upgrade(&self) -> Result<u32, Error> {
-        self.find_leader().await?;
+        self.require_leader().await?;
         let finish = |this: Try| async move {
             let request = this.request(FinishUpgradeRequest {});
             let response = AdminClient::new(this.channel).finish_upgrade(request).await;
@@ -425,15 +417,11 @@ impl Client {
         self.try_until_answered(Intent::Write, finish).await
     }
 
-    /// Connects to the leader, if its address leads to it. Otherwise a follower must forward the
-    /// next request, which members of release 0.1 do only for writes of keys.
-    async fn find_leader(&self) -> Result<(), Error> {
+    /// Fails at once without a leader. A member forwards the request that follows, if it does not lead.
+    async fn require_leader(&self) -> Result<(), Error> {
         if !self.servers().await?.iter().any(|server| server.is_leader) {
             let message = "the cluster has no leader now; try again".to_owned();
             return Err(Error::Unavailable { message });
-        }
-        if let Some(leader) = self.pool.leader() {
-            self.verify(&leader).await;
         }
         Ok(())
     }
@@ -461,7 +449,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::fake::{self, Answer, Fake};
+    use crate::fake::{Answer, Fake};
 
     fn options() -> Options {
         Options { timeout: Duration::from_secs(10), ..Options::default() }
@@ -670,41 +658,5 @@ mod tests {
         }
         assert_eq!(count, 100);
         assert_eq!(list.next().await, Ok(None));
-    }
-
-    #[tokio::test]
-    async fn top_and_browse_pass_over_members_of_an_older_release() {
-        let member = |memory_bytes: u64| {
-            fake::serve(move |call| async move {
-                match call.uri().path() {
-                    "/mokv.v1.Admin/Top" if memory_bytes > 0 => {
-                        fake::unary(call, |()| TopResponse::default()).await
-                    }
-                    "/mokv.v1.Admin/Browse" => {
-                        let entries = vec![crate::BrowseEntry { memory_bytes, ..<_>::default() }];
-                        fake::unary(call, |()| BrowseResponse {
-                            entries: entries.clone(),
-                            ..<_>::default()
-                        })
-                        .await
-                    }
-                    _ => fake::unimplemented(),
-                }
-            })
-        };
-        let addrs = [member(0).await, member(0).await, member(7).await];
-        let memory = async |client: &Client| {
-            client.browse(BrowseRequest::default()).await.expect("served").entries[0].memory_bytes
-        };
-        let client = Client::new(&addrs, options()).expect("valid addresses");
-        for _ in 0..6 {
-            client.top().await.expect("one member is upgraded");
-        }
-        for _ in 0..6 {
-            assert_eq!(memory(&client).await, 7);
-        }
-        let client = Client::new(&addrs[..2], options()).expect("valid addresses");
-        assert!(matches!(client.top().await, Err(Error::Invalid { .. })));
-        assert_eq!(memory(&client).await, 0);
     }
 }

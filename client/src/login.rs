@@ -81,11 +81,7 @@ impl Credentials {
                 token.set_sensitive(true);
                 Ok(Session { token: Some(token) })
             }
-            // Release 0.1 may lack the call.
-            Err(status)
-                if Reason::of(&status) == Some(Reason::AuthNotEnabled)
-                    || status.code() == Code::Unimplemented =>
-            {
+            Err(status) if Reason::of(&status) == Some(Reason::AuthNotEnabled) => {
                 Ok(Session { token: None })
             }
             Err(status) => Err(status),

@@ -1,8 +1,7 @@
 //! The reasons of servers that the client acts on. No other module compares a server's text.
 //!
-//! A reason code decides wherever there is one. etcd sends none, nor does a cancelled watch, or
-//! the status of release 0.4.0. There the whole text must be in [`REASONS`], so that a key or a name
-//! in a message decides nothing.
+//! A reason code decides wherever there is one. etcd sends none, nor does a cancelled watch. There
+//! the whole text must be in [`REASONS`], so that a key or a name in a message decides nothing.
 
 use tonic::Status;
 
@@ -15,7 +14,6 @@ pub(crate) enum Reason {
     AuthNotEnabled,
     Compacted,
     InvalidAuthToken,
-    NoMajority,
     NotAdmin,
     OldAuthRevision,
     PermissionDenied,
@@ -23,7 +21,7 @@ pub(crate) enum Reason {
     UserEmpty,
 }
 
-/// Each reason with its code and its texts. etcd and released servers send these, so they never change.
+/// Each reason with its code and its texts. etcd sends all texts but the last, so they never change.
 #[rustfmt::skip]
 const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::AuthFailed,       "AUTH_FAILED",        &[
@@ -40,11 +38,6 @@ const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::NotAdmin,         "NOT_ADMIN",          &[
         "only members, and clients named in --tls-admin-names, may change the members or the leader; \
          use such a certificate",
-    ]),
-    (Reason::NoMajority,       "NO_MAJORITY",        &[
-        "it knows no leader, and reaches no majority of the voters; start the missing members, or \
-         repair the network; if they are lost for good, recover with --force-new-cluster (\"Recover \
-         from a lost majority\" in docs/backup.md)",
     ]),
 ];
 
@@ -91,7 +84,7 @@ impl DetailedStatus {
     /// Returns whether the member knows no leader, and reaches no majority of the voters.
     #[must_use]
     pub fn lacks_majority(&self) -> bool {
-        Reason::find(&self.unready_reason, &self.unready) == Some(Reason::NoMajority)
+        self.unready_reason == "NO_MAJORITY"
     }
 }
 

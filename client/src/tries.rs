@@ -123,39 +123,6 @@ impl Client {
         if intent == Intent::Write { timeout } else { try_timeout.min(timeout) }
     }
 
-    /// Makes a read. If its answer `is_old`, as from an older release, asks each member for a better one.
-    pub(crate) async fn read_from_upgraded<T, F, Fut>(
-        &self,
-        send: F,
-        is_old: fn(&Result<T, Error>) -> bool,
-    ) -> Result<T, Error>
-    where
-        F: Fn(Try) -> Fut,
-        Fut: Future<Output = Result<T, tonic::Status>>,
-    {
-        let Options { timeout, try_timeout, discover, .. } = *self.pool.options();
-        let deadline = Instant::now() + timeout;
-        let first = self.call(Intent::Read, &send).await;
-        if !is_old(&first) {
-            return first;
-        }
-        if discover && self.pool.leader().is_none() {
-            let _ = timeout_at(deadline, self.servers()).await;
-        }
-        for addr in self.pool.addresses() {
-            if Instant::now() >= deadline {
-                break;
-            }
-            let tried =
-                self.try_as_user(&addr, Target::Chosen, try_timeout, deadline, &send).await?;
-            let answer = tried.map_err(|failure| failure.into_error(Intent::Read));
-            if !is_old(&answer) && !answer.as_ref().is_err_and(Error::is_transient) {
-                return answer;
-            }
-        }
-        first
-    }
-
     /// Calls one given member, once.
     pub(crate) async fn call_one<T, F, Fut>(
         &self,

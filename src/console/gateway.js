@@ -53,7 +53,7 @@ import { toFields } from "./ranges.js";
  */
 
 /** The gRPC codes that the console tells apart. */
-export const Code = { UNKNOWN: 2, INVALID: 3, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNIMPLEMENTED: 12, UNAVAILABLE: 14, NO_LOGIN: 16 };
+export const Code = { UNKNOWN: 2, INVALID: 3, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNAVAILABLE: 14, NO_LOGIN: 16 };
 /** The other errors that a login cures. As in etcd, a JSON error has no reason code. */
 const NEEDS_LOGIN = ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
 

@@ -118,7 +118,7 @@ function showTables(top) {
   const watches = (top.watches ?? []).toSorted((a, b) => Number(b.behind_revisions ?? 0) - Number(a.behind_revisions ?? 0));
   showTable("watches", head, watches, watchCells, isCounting ? nothing : "There are no watches.");
   const missing = (top.missing_members ?? []).flatMap((name, at) => [at > 0 && ", ", nameLabel(name)]);
-  show("top-note", missing.length > 0 && h("span", {}, "The figures lack members that do not answer or run an older release: ", ...missing, "."));
+  show("top-note", missing.length > 0 && h("span", {}, "The figures lack members that do not answer: ", ...missing, "."));
   show("top-error");
   byId("top-tables", HTMLElement).hidden = false;
   byId("top-tables", Element).classList.remove("stale");
@@ -127,13 +127,11 @@ function showTables(top) {
 
 /** @param {unknown} error */
 function showFailure(error) {
-  const refusal = hasCode(error, Code.DENIED)
-    ? "Only users with the role root may see the load, because it names the keys and clients of all users."
-    : hasCode(error, Code.NOT_FOUND, Code.UNIMPLEMENTED) && "This member runs an older release, which does not count its load.";
-  show("top-error", refusal || describe(error));
+  const isDenied = hasCode(error, Code.DENIED);
+  show("top-error", isDenied ? "Only users with the role root may see the load, because it names the keys and clients of all users." : describe(error));
   show("top-note");
   byId("top-tables", Element).classList.add("stale");
-  if (refusal) byId("top-tables", HTMLElement).hidden = true;
+  if (isDenied) byId("top-tables", HTMLElement).hidden = true;
 }
 
 /**

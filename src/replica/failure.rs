@@ -10,11 +10,6 @@ pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the
     are lost for good, run `mokv recover` on a survivor's machine, or recover with --force-new-cluster \
     (docs/lost-majority.md)";
 
-/// The same in a member's status. `mokv` 0.4.0 recognizes that state by this text.
-const RELEASED_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
-    are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
-    docs/backup.md)";
-
 /// The advice for a server whose `force-new-cluster` has acted, or was refused.
 pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored; to use it again, \
     first start this server once without it, or delete its file `forced`";
@@ -72,9 +67,7 @@ pub enum Unready {
     CatchingUp = 6,
     #[error("it does not vote yet")]
     NotVoting = 7,
-    #[error(
-        "it knows no leader, and reaches no majority of the voters; {RELEASED_MAJORITY_REMEDY}"
-    )]
+    #[error("it knows no leader, and reaches no majority of the voters; {LOST_MAJORITY_REMEDY}")]
     NoMajority = 8,
     #[error(
         "it is restored and lacks a majority (start the other members, empty or with the same backup)"

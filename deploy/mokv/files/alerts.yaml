@@ -172,8 +172,7 @@ groups:
           runbook: docs/runbook.md#mokvdiskfilling
 
       - alert: MokvMemoryFilling
-        # Members of 0.8.0 have only the second series.
-        expr: (mokv_store_memory_occupied_bytes or mokv_store_memory_bytes) / mokv_store_memory_limit_bytes > 0.8
+        expr: mokv_store_memory_occupied_bytes / mokv_store_memory_limit_bytes > 0.8
         for: 10m
         labels:
           severity: warning
@@ -361,7 +360,7 @@ groups:
         annotations:
           summary: the archive of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} has a timeline without retention
           description: >-
-            Means: a timeline stores no retention, as after an upgrade from 0.4.0, so it is never pruned.
+            Means: a timeline stores no retention, so it is never pruned.
             Look at: `mokv archive status`.
             Do: give the archiver --retention. Delete an earlier timeline with `mokv archive prune`.
           runbook: docs/runbook.md#mokvarchivewithoutretention

@@ -81,10 +81,6 @@ async fn measure(
     let (mut folder, spinner) = (Folder::default(), ProgressBar::new_spinner());
     loop {
         let page = client.browse(request.clone()).await?;
-        if page.entries.iter().any(|entry| entry.memory_bytes == 0) {
-            let problem = "the members that answer run an older release, which reports no memory; upgrade them";
-            return Err(CliError::Failed(problem.to_owned()));
-        }
         page.entries.into_iter().for_each(|entry| folder.add(entry, limit));
         spinner.set_message(format!("{} keys", folder.total.keys));
         (request.from, folder.history_bytes) = (page.next, page.history_bytes);

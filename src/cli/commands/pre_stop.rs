@@ -213,8 +213,6 @@ impl Hook {
         for name in others.unhealthy.iter().filter(|name| others.leaving.contains(name)) {
             match self.client.remove(name, true).await {
                 Ok(()) => self.log(&format!("{name} was dead, and is removed from the cluster")),
-                // The leader runs an older version.
-                Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => {}
                 Err(error) => {
                     self.log_error(&format!("cannot remove {name} from the cluster"), error);
                     return false;

@@ -50,7 +50,7 @@ impl Damage {
     pub(in crate::server) fn inherited() -> Option<Damage> {
         let value = inherited(DAMAGE_ENV)?;
         let (kind, text) = value.split_once(' ')?;
-        let finding = inherited(FINDING_ENV).unwrap_or_else(|| text.to_owned());
+        let finding = inherited(FINDING_ENV)?;
         Some(Damage { is_on_disk: kind.parse().ok()?, finding, text: text.to_owned() })
     }
 

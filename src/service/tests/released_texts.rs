@@ -39,17 +39,6 @@ fn released_commands_recognize_a_certificate_of_no_administrator() {
 }
 
 #[test]
-fn released_commands_recognize_a_lost_majority() {
-    let end = "start the missing members, or repair the network; if they are lost for good, recover with \
-               --force-new-cluster (\"Recover from a lost majority\" in docs/backup.md)";
-    assert!(Unready::NoMajority.to_string().ends_with(end));
-    // Release 0.4.0 sends this text without a code.
-    let mut status = mokv_client::DetailedStatus::default();
-    status.unready = format!("it knows no leader, and reaches no majority of the voters; {end}");
-    assert!(status.lacks_majority());
-}
-
-#[test]
 fn an_unready_member_and_a_pipeline_have_their_released_reasons() {
     let names: Vec<&str> = (0..).map_while(Unready::from_repr).map(Into::into).collect();
     let released = "STOPPING NOT_ADMITTED NO_LEADER DISK_FULL STALLED UNDELIVERED CATCHING_UP \

@@ -146,7 +146,7 @@ test("top asks only while it is visible, and says why figures are missing", asyn
 
   const last = members[2] ?? assert.fail("no member");
   await last.kill();
-  await shows(page, "#top-note", /older release: node-3\.$/).then(() => shoot(page, "top-missing")).finally(() => last.start());
+  await shows(page, "#top-note", /do not answer: node-3\.$/).then(() => shoot(page, "top-missing")).finally(() => last.start());
   await shows(page, "#top-note", [""]);
 
   // Real members give this response only once.
@@ -154,8 +154,6 @@ test("top asks only while it is visible, and says why figures are missing", asyn
   await shows(page, "#top-clients tbody, #top-totals > :first-child dd", ["counting…", "counting…"]);
   await shoot(page, "top-counting");
   await shootNarrow(page, "top-counting");
-  await page.route("**/mokv/top", (route) => route.fulfill({ status: 404, json: { code: 5, message: "Not Found" } }));
-  await shows(page, "#top-error", /runs an older release/);
 });
 
 test("top needs the role root, and names users and their errors", async (t) => {
