@@ -17,9 +17,9 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
-    BrowseRequest, BrowseResponse, DetailedStatus, FinishUpgradeRequest, LeaveRequest,
-    MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse, TopRequest,
-    TopResponse, TransferLeadershipRequest,
+    BrowseRequest, BrowseResponse, FinishUpgradeRequest, LeaveRequest, MemberProgress,
+    ProgressRequest, RemoveRequest, StatusRequest, StatusResponse, TopRequest, TopResponse,
+    TransferLeadershipRequest,
 };
 use crate::request::{Try, connect_api};
 
@@ -308,20 +308,11 @@ impl Client {
         .await
     }
 
-    /// Returns the status of the member at `endpoint`.
+    /// Returns the status of the member at `endpoint`. A field that the member does not know is empty.
     ///
     /// # Errors
     /// When that member does not answer in time. The client asks no other member.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse, Error> {
-        let encoded = prost::Message::encode_to_vec(&self.detailed_status(endpoint).await?);
-        Ok(prost::Message::decode(&encoded[..]).expect("it has a part of the same fields"))
-    }
-
-    /// Returns the same with further fields, which an older member leaves empty.
-    ///
-    /// # Errors
-    /// As [`status`](Client::status).
-    pub async fn detailed_status(&self, endpoint: &str) -> Result<DetailedStatus, Error> {
         self.anonymous()
             .call_one(endpoint, Intent::Read, |this| async move {
                 let request = this.request(StatusRequest {});

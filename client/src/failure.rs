@@ -30,6 +30,7 @@ const HANDSHAKE_FAILED: &str = ": TLS handshake failed: ";
 
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The key has no value or, for a call that names a member, a lease or a lock, there is no such one.
     /// [`Client::with_specific_errors`](crate::Client::with_specific_errors) gives those their own messages.

@@ -108,8 +108,8 @@ pub use proto::mvccpb;
 pub use proto::mvccpb::{Event, KeyValue};
 pub use proto::v1::browse_request::Grouping;
 pub use proto::v1::{
-    BrowseEntry, BrowseRequest, BrowseResponse, DetailedStatus, MemberProgress, Rates,
-    StatusResponse as Status, TopCall, TopResponse as Top, TopRow, TopWatch,
+    BrowseEntry, BrowseRequest, BrowseResponse, MemberProgress, Rates, StatusResponse as Status,
+    TopCall, TopResponse as Top, TopRow, TopWatch,
 };
 pub use space::Space;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
@@ -121,13 +121,3 @@ pub use watch::{History, Watch, WatchError};
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
-
-/// Fails to compile if `Status` gains a field, which would break programs that construct or match it.
-#[cfg(test)]
-#[rustfmt::skip]
-fn _status_has_its_released_fields(status: Status) {
-    let Status {
-        version: _, name: _, node_id: _, cluster_id: _, role: _, leader: _, term: _, commit_index: _,
-        applied_index: _, last_index: _, snapshot_index: _, revision: _, keys: _,
-    } = status;
-}

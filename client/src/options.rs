@@ -12,6 +12,8 @@ const MAX_LIMIT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The options of a [`Client`](crate::Client). No time may be zero; [`Duration::MAX`] means no limit.
 /// `Debug` omits the certificates and the key.
+///
+/// A release may add options, so end a literal with `..Options::default()`.
 #[derive(Clone)]
 pub struct Options {
     /// The time limit of a call, over all its tries; for a list, the time to the next item.

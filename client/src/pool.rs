@@ -244,11 +244,6 @@ impl Pool {
         state.connections.retain(|addr, _| known.contains(addr));
     }
 
-    /// Returns the leader's address, if it is known.
-    pub(crate) fn leader(&self) -> Option<String> {
-        self.lock().leader.clone()
-    }
-
     /// Notes that the connection to `addr` failed.
     pub(crate) fn cool(&self, addr: &str) {
         let mut state = self.lock();

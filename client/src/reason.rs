@@ -6,7 +6,7 @@
 use tonic::Status;
 
 use crate::details::Details;
-use crate::proto::v1::DetailedStatus;
+use crate::proto::v1::StatusResponse;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
@@ -80,7 +80,7 @@ impl Reason {
     }
 }
 
-impl DetailedStatus {
+impl StatusResponse {
     /// Returns whether the member knows no leader, and reaches no majority of the voters.
     #[must_use]
     pub fn lacks_majority(&self) -> bool {

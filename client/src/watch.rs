@@ -68,6 +68,7 @@ pub struct History {
 
 /// The reason why a watch has no next events.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
     /// No member served the watch within [`Options::timeout`](crate::Options::timeout). The watch
     /// continues, and misses nothing.

@@ -164,10 +164,7 @@ fn hint(error: &ClientError) -> &'static str {
         ClientError::Unavailable { .. } | ClientError::DeadlineExceeded { .. } => {
             "; `mokv status` shows who answers"
         }
-        ClientError::NotFound
-        | ClientError::Invalid { .. }
-        | ClientError::OutcomeUnknown { .. }
-        | ClientError::Other { .. } => "",
+        _ => "",
     }
 }
 
@@ -198,7 +195,7 @@ impl From<&ClientError> for Exit {
             ClientError::Unavailable { .. }
             | ClientError::OutcomeUnknown { .. }
             | ClientError::DeadlineExceeded { .. } => Exit::Unavailable,
-            ClientError::Invalid { .. } | ClientError::Other { .. } => Exit::Failure,
+            _ => Exit::Failure,
         }
     }
 }

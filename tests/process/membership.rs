@@ -136,10 +136,8 @@ async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
 
     cluster.kill_all();
     cluster.start_node(0);
-    let status = poll::until("it answers", READY_LIMIT, async || {
-        cluster.client().detailed_status(&addr).await
-    })
-    .await;
+    let status =
+        poll::until("it answers", READY_LIMIT, async || cluster.client().status(&addr).await).await;
     assert!(status.recovering && status.last_index > 0, "{status:?}");
     let printed = exits_with(&["status", "--output", "json", "--endpoints", &addr], 1).await.stdout;
     let printed = String::from_utf8_lossy(&printed);

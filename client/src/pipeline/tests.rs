@@ -13,7 +13,7 @@ use crate::connection::Connection;
 use crate::failure::{Failure, Intent};
 use crate::proto::api::SetResponse;
 use crate::proto::v1::PipelineResult;
-use crate::{Client, DetailedStatus, Error, Options, fake};
+use crate::{Client, Error, Options, fake};
 
 const BURST: usize = 16;
 
@@ -84,7 +84,7 @@ async fn start(timeout: Duration) -> (Client, Streams) {
                 }
                 "/api.KV/Set" => fake::unary(call, |()| SetResponse::default()).await,
                 _ => {
-                    fake::unary(call, |()| DetailedStatus {
+                    fake::unary(call, |()| crate::Status {
                         cluster_id: "c".into(),
                         ..<_>::default()
                     })

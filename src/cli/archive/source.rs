@@ -127,6 +127,7 @@ async fn read_events(
         let mut response = Events(feed.next_encoded().await.map_err(|end| match end {
             WatchError::Compacted { .. } => Closed::Compacted,
             WatchError::Interrupted(error) | WatchError::Refused(error) => error.into(),
+            end => Closed::Failed(CliError::Failed(end.to_string())),
         })?);
         let time = now(clock);
         while let Some((revision, Events(bytes))) = response.take_revision() {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_client::{Client, Credentials, DetailedStatus, Options};
+use mokv_client::{Client, Credentials, Options, Status};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::Level;
@@ -407,10 +407,10 @@ fn absolute(path: &Path) -> OsString {
 }
 
 /// Returns the statuses of the servers at `addrs` that answer at once.
-async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<DetailedStatus> {
+async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
     let ask = |addr: String| {
         let client = client.clone();
-        async move { timeout(DIAGNOSIS_TIMEOUT, client.detailed_status(&addr)).await.ok()?.ok() }
+        async move { timeout(DIAGNOSIS_TIMEOUT, client.status(&addr)).await.ok()?.ok() }
     };
     addrs
         .into_iter()
@@ -425,14 +425,14 @@ async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<DetailedStatus> {
 
 /// Returns whether one of these members reaches no majority, and none knows a leader.
 pub(crate) fn has_lost_majority<'a>(
-    statuses: impl IntoIterator<Item = &'a DetailedStatus> + Clone,
+    statuses: impl IntoIterator<Item = &'a Status> + Clone,
 ) -> bool {
-    statuses.clone().into_iter().any(DetailedStatus::lacks_majority)
+    statuses.clone().into_iter().any(Status::lacks_majority)
         && statuses.into_iter().all(|it| it.leader.is_empty())
 }
 
 /// Returns the cause and the remedy for a cluster that [`has_lost_majority`].
-pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a DetailedStatus>) -> String {
+pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> String {
     let caveats: String = statuses
         .into_iter()
         .filter(|it| !it.unready_caveat.is_empty())

@@ -273,12 +273,13 @@ mod tests {
     use crate::cli::output::printed;
 
     fn servers() -> [Server; 3] {
-        let server = |id: &str, port, is_leader, is_voter| Server {
-            id: id.to_owned(),
-            rpc_addr: format!("127.0.0.1:{port}"),
-            is_leader,
-            node_id: "00000000000000a1".to_owned(),
-            is_voter,
+        let server = |id: &str, port, is_leader, is_voter| {
+            let mut server = Server::default();
+            server.id = id.to_owned();
+            server.rpc_addr = format!("127.0.0.1:{port}");
+            server.node_id = "00000000000000a1".to_owned();
+            (server.is_leader, server.is_voter) = (is_leader, is_voter);
+            server
         };
         [
             server("node-1", 8400, false, true),

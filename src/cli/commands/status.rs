@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use mokv_client::{Client, DetailedStatus as Status, Error, MemberProgress, Server};
+use mokv_client::{Client, Error, MemberProgress, Server, Status};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -199,7 +199,7 @@ fn tell_remarks(status: &Status) {
 async fn ask(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<Answer> {
     let ask_one = |addr: String| {
         let client = client.clone();
-        async move { (addr.clone(), client.detailed_status(&addr).await) }
+        async move { (addr.clone(), client.status(&addr).await) }
     };
     let mut answers = addrs.map(ask_one).collect::<JoinSet<_>>().join_all().await;
     answers.sort_by(|a, b| a.0.cmp(&b.0));
@@ -272,7 +272,7 @@ fn follows(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
 
 /// Requests the status at an advertised address. Fails if another server answers there.
 async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
-    let status = client.detailed_status(&member.rpc_addr).await?;
+    let status = client.status(&member.rpc_addr).await?;
     let other = match status.cluster_id == cluster {
         true if status.node_id == member.node_id => return Ok(status),
         true => "another server",
@@ -599,7 +599,8 @@ mod tests {
     fn a_member_beyond_a_tunnel_must_answer_the_leader_and_have_its_log() {
         for (match_index, silent_ms, expected) in [(10, 40, true), (9, 40, false), (10, 990, false)]
         {
-            let member = MemberProgress { match_index, silent_ms, ..MemberProgress::default() };
+            let mut member = MemberProgress::default();
+            (member.match_index, member.silent_ms) = (match_index, silent_ms);
             assert_eq!(follows(&member, 10, SETTLE_LIMIT), expected, "{member:?}");
         }
     }

@@ -89,6 +89,7 @@ async fn each_event(
             Err(WatchError::Interrupted(error) | WatchError::Refused(error)) => {
                 return Err(error.into());
             }
+            Err(end) => return Err(CliError::Failed(end.to_string())),
         }
     }
 }

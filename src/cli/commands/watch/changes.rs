@@ -83,9 +83,7 @@ async fn next_of_watch(watch: &mut Watch) -> Result<Vec<Event>, CliError> {
             Ok(events) => return Ok(events),
             Err(WatchError::Interrupted(error)) => tell(&format!("mokv: {error}; retrying")),
             Err(WatchError::Refused(error)) => return Err(error.into()),
-            Err(end @ WatchError::Compacted { .. }) => {
-                return Err(CliError::Failed(end.to_string()));
-            }
+            Err(end) => return Err(CliError::Failed(end.to_string())),
         }
     }
 }
