@@ -95,7 +95,7 @@ impl Client {
                 loop {
                     let open = |this| client.open_if_current(this, Arc::clone(&turn));
                     match client.try_at(&addr, deadline, open).await {
-                        Err(Error::Unavailable { message }) => {
+                        Err(Error::Unavailable { message, .. }) => {
                             refusals.send_replace(format!(": {message}"));
                         }
                         Err(error) if error.is_transient() => {}
@@ -117,7 +117,7 @@ impl Client {
             }
         }
         let message = format!("{UNCONFIRMED}{}", *last_refusal.borrow());
-        Err(error.unwrap_or(Error::Unavailable { message }))
+        Err(error.unwrap_or(Error::Unavailable { message, is_tls_failure: false }))
     }
 
     /// Begins a backup after a linearizable read. Only the holder of `turn` begins one.

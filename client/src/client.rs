@@ -412,7 +412,7 @@ impl Client {
     async fn require_leader(&self) -> Result<(), Error> {
         if !self.servers().await?.iter().any(|server| server.is_leader) {
             let message = "the cluster has no leader now; try again".to_owned();
-            return Err(Error::Unavailable { message });
+            return Err(Error::Unavailable { message, is_tls_failure: false });
         }
         Ok(())
     }
@@ -582,7 +582,7 @@ mod tests {
         let options = Options { timeout: Duration::from_millis(100), ..options() };
         let client = Client::new([addr.clone()], options).expect("a valid address");
         let error = client.set("k", "v").await.expect_err("nobody listens");
-        let Error::Unavailable { message } = &error else { panic!("{error:?}") };
+        let Error::Unavailable { message, .. } = &error else { panic!("{error:?}") };
         assert!(message.contains(&addr) && message.contains("refused"), "{message}");
     }
 

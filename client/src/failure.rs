@@ -25,9 +25,6 @@ use crate::details::Details;
 use crate::handshake;
 use crate::reason::Reason;
 
-/// Follows the address in the message of a failed TLS handshake.
-const HANDSHAKE_FAILED: &str = ": TLS handshake failed: ";
-
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -47,6 +44,8 @@ pub enum Error {
     Unavailable {
         /// The error of the last member that was tried.
         message: String,
+        /// True if that member failed in the TLS handshake, which may need another certificate.
+        is_tls_failure: bool,
     },
     /// The write may or may not have happened, now or a little later.
     #[error("outcome unknown, it may have happened: {message}")]
@@ -104,12 +103,19 @@ impl Error {
         matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::Compacted))
     }
 
+    /// Returns whether a member or a reservation already has a peer URL of the call.
+    #[must_use]
+    pub fn is_url_taken(&self) -> bool {
+        matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::UrlExists))
+    }
+
     /// Returns whether two errors need the same remedy. Each retry may name another member or another
     /// symptom of one outage, so a program that logs each cause once cannot compare the messages.
     /// An outage, a failed TLS handshake, a wrong password and a missing permission are four kinds.
     #[must_use]
     pub fn is_same_kind(&self, other: &Error) -> bool {
-        let is_of_tls = |error: &Error| error.to_string().contains(HANDSHAKE_FAILED);
+        let is_of_tls =
+            |error: &Error| matches!(error, Error::Unavailable { is_tls_failure: true, .. });
         match (self, other) {
             (Error::Other { code, .. }, Error::Other { code: other, .. }) => code == other,
             _ if self.is_transient() && other.is_transient() => is_of_tls(self) == is_of_tls(other),
@@ -179,6 +185,8 @@ pub(crate) struct Failure {
     message: String,
     outcome: Outcome,
     transient: bool,
+    /// The TLS handshake failed.
+    is_tls_failure: bool,
     /// The outcome of an earlier try of the call is unknown.
     follows_unknown: bool,
     /// The last error with which a member answered an earlier try.
@@ -219,6 +227,7 @@ impl Failure {
             message,
             outcome,
             transient,
+            is_tls_failure: false,
             follows_unknown: false,
             earlier_answer: None,
             connection_lost: local,
@@ -231,7 +240,8 @@ impl Failure {
         if let Some(advice) = handshake::advice(chain(status)) {
             let cause = chain(status).find_map(handshake::reason_of_verifier);
             let cause = cause.unwrap_or_else(|| root_cause(status));
-            failure.message = format!("{addr}{HANDSHAKE_FAILED}{advice} ({cause})");
+            failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
+            failure.is_tls_failure = true;
         } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             // The connection may close before the server's alert is read.
             failure.message += match has_tls {
@@ -286,6 +296,7 @@ impl Failure {
             message: format!("{addr} did not answer"),
             outcome: Outcome::Unknown,
             transient: true,
+            is_tls_failure: false,
             follows_unknown: false,
             earlier_answer: None,
             connection_lost: true,
@@ -312,15 +323,19 @@ impl Failure {
         if intent != Intent::Read && self.outcome == Outcome::Unknown || was_repeated {
             return Error::OutcomeUnknown { message };
         }
+
+        let is_tls_failure = self.is_tls_failure;
         match self.code {
             Code::NotFound => Error::NotFound,
             // An unfinished upgrade, in the code that etcd has for it.
-            Code::FailedPrecondition if self.transient => Error::Unavailable { message },
+            Code::FailedPrecondition if self.transient => {
+                Error::Unavailable { message, is_tls_failure }
+            }
             Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
                 Error::Invalid { message }
             }
             Code::DeadlineExceeded => Error::DeadlineExceeded { message },
-            _ if self.transient => Error::Unavailable { message },
+            _ if self.transient => Error::Unavailable { message, is_tls_failure },
             code => Error::Other { code: code_name(code), message },
         }
     }
@@ -480,7 +495,7 @@ mod tests {
         };
         let kinds = [
             [
-                of("a:1", tonic::Status::unavailable("no leader")),
+                of("a:1", tonic::Status::unavailable("b:2: TLS handshake failed: at a peer")),
                 Failure::timed_out("b:1").into_error(Intent::Read),
             ],
             ["a:1", "b:1"].map(handshake),

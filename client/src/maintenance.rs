@@ -26,7 +26,7 @@ impl Client {
     /// Reserves a member id for the server with these peer URLs, which may then join.
     ///
     /// # Errors
-    /// [`Error::Invalid`] when a URL is invalid, or a member or a reservation has it;
+    /// [`Error::Invalid`] when a URL is invalid, or [is taken](Error::is_url_taken);
     /// [`Error::OutcomeUnknown`] when the id may have been reserved.
     pub async fn member_add(&self, peer_urls: &[String]) -> Result<MemberAddResponse, Error> {
         self.call(Intent::Write, |this| async move {

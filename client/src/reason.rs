@@ -18,6 +18,7 @@ pub(crate) enum Reason {
     OldAuthRevision,
     PermissionDenied,
     RangeTooLarge,
+    UrlExists,
     UserEmpty,
 }
 
@@ -34,6 +35,7 @@ const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old"]),
     (Reason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
     (Reason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
+    (Reason::UrlExists,        "URL_EXISTS",         &["etcdserver: Peer URLs already exists"]),
     (Reason::UserEmpty,        "USER_EMPTY",         &["etcdserver: user name is empty"]),
     (Reason::NotAdmin,         "NOT_ADMIN",          &[
         "only members, and clients named in --tls-admin-names, may change the members or the leader; \
@@ -107,6 +109,8 @@ mod tests {
         assert!(!refused(Code::OutOfRange, "FUTURE_REVISION").is_compacted());
         assert!(refused(Code::PermissionDenied, "NOT_ADMIN").is_not_admin());
         assert!(!refused(Code::PermissionDenied, "PERMISSION_DENIED").is_not_admin());
+        assert!(refused(Code::FailedPrecondition, "URL_EXISTS").is_url_taken());
+        assert!(!refused(Code::FailedPrecondition, "TOO_MANY_MEMBERS").is_url_taken());
         assert!(refused(Code::InvalidArgument, "USER_EMPTY").is_unauthenticated());
     }
 

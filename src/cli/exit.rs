@@ -225,7 +225,10 @@ mod tests {
             (refusal("PERMISSION_DENIED", not_admin), Exit::Failure),
             (refusal("PERMISSION_DENIED", "a--tls-admin-names:1: no role"), Exit::Denied),
             (ClientError::NotFound, Exit::NotFound),
-            (ClientError::Unavailable { message: message() }, Exit::Unavailable),
+            (
+                ClientError::Unavailable { message: message(), is_tls_failure: false },
+                Exit::Unavailable,
+            ),
             (ClientError::OutcomeUnknown { message: message() }, Exit::Unavailable),
             (ClientError::DeadlineExceeded { message: message() }, Exit::Unavailable),
             (ClientError::Invalid { message: message() }, Exit::Failure),

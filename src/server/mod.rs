@@ -51,8 +51,8 @@ pub use crate::rpc::tls::{
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
 pub use crate::store::{LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
-pub use crate::types::{ChangeRefusal, are_urls, overlap};
 pub use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, Release, host_and_port};
+pub use crate::types::{are_urls, overlap};
 pub use error::ServeError;
 pub use host::filter;
 pub use host::machine::{log_memory_limit, memory_limit_bytes};
@@ -97,7 +97,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         .needs_own_address()
         .then(|| names::wait_for_own_address(&settings, &shared));
     let Some(own) = own.map_or(Some(None), |found| found.map(Some)) else { return Ok(()) };
-    let checks = preflight::run_at(&settings, own.clone());
+    let checks = preflight::run_at(preflight::Occasion::Start, &settings, own.clone());
     report(&checks)?;
     let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
     recovery::respond(&settings, reread, Arc::clone(&shared)).map_err(runtime_failed)?;

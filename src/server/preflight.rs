@@ -71,20 +71,37 @@ pub enum Outcome {
     Fail,
 }
 
+/// The kind of start that the checks precede.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Start,
+    /// This process runs the server, and holds the lock of its data directory until it starts again.
+    Restart,
+}
+
 /// Runs all checks for a server with these settings. This takes milliseconds, unless a lookup is slow.
 pub fn run(settings: &Settings) -> Vec<Check> {
-    run_at(settings, settings.network.needs_own_address().then(|| names::own_address(settings)))
+    run_before(Occasion::Start, settings)
+}
+
+fn run_before(occasion: Occasion, settings: &Settings) -> Vec<Check> {
+    let own = settings.network.needs_own_address().then(|| names::own_address(settings));
+    run_at(occasion, settings, own)
 }
 
 /// Does the same, given the server's own host if it listens there. The ports are not checked if that host
 /// has no usable address.
-pub(super) fn run_at(settings: &Settings, own: Option<Result<OwnHost, String>>) -> Vec<Check> {
+pub(super) fn run_at(
+    occasion: Occasion,
+    settings: &Settings,
+    own: Option<Result<OwnHost, String>>,
+) -> Vec<Check> {
     let mut checks = check_io(settings);
     checks.push(network::check_address(settings, own.as_ref()));
     if let Some(unset) = check_data_dir_is_set(settings) {
         checks.push(unset);
     } else {
-        checks.extend(data_dir::check(&settings.data_dir));
+        checks.extend(data_dir::check(&settings.data_dir, occasion));
         checks.extend(data_dir::check_inodes(&settings.data_dir));
         checks.extend(life_cycle::check_for_etcd(settings));
         checks.extend(life_cycle::check_for_other_data(settings));

@@ -70,6 +70,8 @@ async fn a_new_server_gets_no_keys_until_root_adds_it() {
     let (addr, peer) = (cluster.nodes[0].rpc_addr.clone(), cluster.nodes[new].gossip_addr.clone());
     let (add, cancel) = (format!("member add {peer}"), format!("member add {peer} --cancel"));
 
+    // A script may repeat the command.
+    as_root(&addr, &add).await.ok();
     as_root(&addr, &add).await.ok();
     as_root(&addr, &cancel).await.ok();
     as_root(&addr, &cancel).await.says(FAILED, "no `member add` has named");

@@ -11,7 +11,7 @@ use crate::cli::client::{ClientArgs, check_credentials};
 use crate::cli::exit::CliError;
 use crate::cli::output::{self, Format, Printer, escape};
 use crate::cli::quoting::{quote, shown};
-use crate::server::{ChangeRefusal, are_urls, overlap};
+use crate::server::{are_urls, overlap};
 
 const SERVERS_HELP: &str = "\
 Output:
@@ -132,7 +132,7 @@ pub(crate) fn member(MemberCommand::Add(args): MemberCommand) -> Result<(), CliE
         if args.cancel {
             cancel_add(&client, urls).await?;
         } else if let Err(error) = client.member_add(urls).await
-            && !error.to_string().contains(&ChangeRefusal::UrlExists.to_string())
+            && !error.is_url_taken()
         {
             return Err(error.into());
         }

@@ -279,7 +279,7 @@ async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<S
         false => "a server outside this cluster",
     };
     let message = format!("{other} answers at {}, the address of {}", member.rpc_addr, member.id);
-    Err(Error::Unavailable { message })
+    Err(Error::Unavailable { message, is_tls_failure: false })
 }
 
 /// Asks the members again until they show no fault, or have had the time to settle. Returns the
@@ -537,7 +537,10 @@ mod tests {
             (it.commit_index, it.applied_index, it.last_index) = (10, 9, 12);
             (it.snapshot_index, it.revision, it.keys) = (4, 8, 5);
         });
-        let silent = mokv_client::Error::Unavailable { message: "it is down".to_owned() };
+        let silent = mokv_client::Error::Unavailable {
+            message: "it is down".to_owned(),
+            is_tls_failure: false,
+        };
         [("a:1".to_owned(), Ok(status)), ("b:1".to_owned(), Err(silent))]
     }
 

@@ -106,9 +106,9 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
                 output::print(&screen)?;
             }
             // `Invalid` means that only members of an older release answer just now.
-            Err(Unavailable { message } | DeadlineExceeded { message } | Invalid { message }) => {
-                tell(&format!("mokv: {message}"))
-            }
+            Err(
+                Unavailable { message, .. } | DeadlineExceeded { message } | Invalid { message },
+            ) => tell(&format!("mokv: {message}")),
             Err(error) => return Err(error.into()),
         }
         sleep(INTERVAL).await;

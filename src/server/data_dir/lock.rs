@@ -18,9 +18,6 @@ use crate::server::retry::retry;
 /// the lock of a killed server only after it has torn down the process.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The advice if a server holds the lock.
-pub(in crate::server) const IN_USE_FIX: &str = "stop that server or choose another --data-dir";
-
 /// Locked files, by their folders.
 #[derive(Debug, Default)]
 pub(in crate::server) struct Lock(Vec<(PathBuf, File)>);
@@ -31,6 +28,8 @@ pub(in crate::server) struct Lock(Vec<(PathBuf, File)>);
 pub(in crate::server) struct LockError {
     pub(in crate::server) problem: String,
     pub(in crate::server) fix: &'static str,
+    /// True if a server holds the lock.
+    pub(in crate::server) is_in_use: bool,
 }
 
 impl LockError {
@@ -40,6 +39,7 @@ impl LockError {
             fix: remedy(path, error).unwrap_or(
                 "give the user that runs mokv the permission to, or choose another --data-dir",
             ),
+            is_in_use: false,
         }
     }
 }
@@ -69,7 +69,8 @@ impl Lock {
             let holder = holder.map_or("another process".to_owned(), |id| format!("process {id}"));
             LockError {
                 problem: format!("{} is in use by {}", dir.display(), holder.trim()),
-                fix: IN_USE_FIX,
+                fix: "stop that server or choose another --data-dir",
+                is_in_use: true,
             }
         })?;
         self.0.push((home.to_owned(), file));

@@ -14,7 +14,7 @@ use std::path::Path;
 pub(super) use announcer::Announcer;
 pub(super) use files::StdFiles;
 pub use files::{LOCK_FILE, home_of};
-pub(super) use lock::{IN_USE_FIX, Lock, LockError, lock, lock_to_read};
+pub(super) use lock::{Lock, LockError, lock, lock_to_read};
 pub(super) use restart::{
     Damage, inherited_recovery, inherited_rejoin, restart, restart_to_recover, restart_to_rejoin,
 };

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::fs::{Access, access, statfs};
 
-use super::Check;
+use super::{Check, Occasion};
 use crate::server::data_dir::{LOCK_FILE, LockError, has_data, home_of, lock, was_member};
 use crate::server::disk::{self, FREE_INODES, closest_existing};
 use crate::server::settings::Settings;
@@ -51,9 +51,9 @@ pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
 }
 
 /// Checks `dir` without creating it: the right user could not use a directory of the wrong user.
-pub(super) fn check(dir: &Path) -> [Check; 2] {
+pub(super) fn check(dir: &Path, occasion: Occasion) -> [Check; 2] {
     let existing = closest_existing(dir);
-    [check_usable(dir, existing), check_room(existing)]
+    [check_usable(dir, existing, occasion), check_room(existing)]
 }
 
 /// Warns if few files can be created in `dir`. `df` then still shows free space.
@@ -63,7 +63,7 @@ pub(super) fn check_inodes(dir: &Path) -> Option<Check> {
 }
 
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
-fn check_usable(dir: &Path, existing: &Path) -> Check {
+fn check_usable(dir: &Path, existing: &Path, occasion: Occasion) -> Check {
     let home = home_of(dir);
     let may_create_in = |folder: &Path| {
         let allowed = access(folder, Access::WRITE_OK | Access::EXEC_OK);
@@ -71,7 +71,10 @@ fn check_usable(dir: &Path, existing: &Path) -> Check {
     };
     let usable = if home.join(LOCK_FILE).exists() {
         // A server that could only overwrite its files would stop at the end of its segment.
-        lock(dir, &home).and_then(|_lock| may_create_in(&home))
+        match lock(dir, &home) {
+            Err(error) if !(error.is_in_use && occasion == Occasion::Restart) => Err(error),
+            _ => may_create_in(&home),
+        }
     } else {
         may_create_in(existing)
     };
@@ -80,7 +83,7 @@ fn check_usable(dir: &Path, existing: &Path) -> Check {
             Check::ok(NAME, format!("{} is writable and not in use", dir.display()))
         }
         Ok(()) => Check::ok(NAME, format!("{} can be made", dir.display())),
-        Err(LockError { problem, fix }) => Check::fail(NAME, problem, fix),
+        Err(LockError { problem, fix, .. }) => Check::fail(NAME, problem, fix),
     }
 }
 

@@ -4,11 +4,10 @@
 
 use std::path::PathBuf;
 
-use super::{Check, Outcome, check_decision, data_format, network};
+use super::{Check, Occasion, Outcome, check_decision, data_format, network};
 use crate::replica::startup::Step;
 use crate::runtime::Address;
 use crate::server::audit;
-use crate::server::data_dir::IN_USE_FIX;
 use crate::server::network::{ListenAddr, Network};
 use crate::server::plan::Start;
 use crate::server::settings::Settings;
@@ -26,8 +25,8 @@ pub(in crate::server) fn check_restart(
     }
 
     let network = without_ports_of(running.network.clone(), settings.network.clone());
-    let mut checks = super::run(&Settings { network, ..settings.clone() });
-    checks.retain(|check| check.fix.as_deref() != Some(IN_USE_FIX));
+    let mut checks =
+        super::run_before(Occasion::Restart, &Settings { network, ..settings.clone() });
     let is_unbound = |check: &Check| check.name == network::NAME && check.outcome == Outcome::Fail;
     let lacks_address = checks.iter().any(is_unbound);
 

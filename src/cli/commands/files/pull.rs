@@ -431,7 +431,11 @@ mod tests {
 
     #[test]
     fn each_kind_of_error_is_reported_once_and_no_outage_hides_a_refusal() {
-        let down = |message: &str| Error::Unavailable { message: message.to_owned() };
+        let unavailable = |message: &str, is_tls_failure| Error::Unavailable {
+            message: message.to_owned(),
+            is_tls_failure,
+        };
+        let down = |message| unavailable(message, false);
         let refused = |code: &str| Error::Other { code: code.to_owned(), message: String::new() };
 
         let mut told = Vec::new();
@@ -440,7 +444,7 @@ mod tests {
             (refused("UNAUTHENTICATED"), false),
             (down("a:1: Connection refused"), true),
             (down("b:1: no leader"), false),
-            (down("a:1: TLS handshake failed: the certificate has expired"), true),
+            (unavailable("a:1: the certificate has expired", true), true),
             (down("b:1: Connection refused"), false),
             (refused("UNAUTHENTICATED"), true),
             (refused("PERMISSION_DENIED"), true),

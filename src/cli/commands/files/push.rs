@@ -378,7 +378,7 @@ impl Push<'_> {
                     Ok(Sent::Accepted)
                 }
                 Err(Error::OutcomeUnknown { message }) if is_probe => {
-                    Err(Error::Unavailable { message })
+                    Err(Error::Unavailable { message, is_tls_failure: false })
                 }
                 Err(error) => Err(error),
             };

@@ -244,9 +244,9 @@ fn ids(header: Option<ResponseHeader>) -> (u64, u64) {
 /// Returns the text of an error, without the claim that nothing was changed.
 pub(super) fn cause(error: &CliError) -> String {
     let text = match error {
-        CliError::Client(Error::Unavailable { message } | Error::DeadlineExceeded { message }) => {
-            message.clone()
-        }
+        CliError::Client(
+            Error::Unavailable { message, .. } | Error::DeadlineExceeded { message },
+        ) => message.clone(),
         other => other.to_string(),
     };
     escape(text.as_bytes()).into_owned()
