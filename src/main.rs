@@ -12,6 +12,7 @@ use std::{panic, thread};
 
 use mokv::server::journal;
 use mokv::{backup, duration, escape, server, text};
+use nix::sys::signal::{SigHandler, Signal, signal};
 use tikv_jemallocator::Jemalloc;
 use tracing::Level;
 
@@ -32,8 +33,17 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn main() -> ExitCode {
     abort_on_panic();
+    keep_exit_statuses();
     mokv::rpc::nss::use_built_in_services();
     cli::main().into()
+}
+
+/// Restores the default action of SIGCHLD. If the parent ignores that signal, this process inherits it. The kernel
+/// then discards the exit status of each child, and every wait for one fails.
+#[allow(unsafe_code, reason = "no safe function sets the action of a signal")]
+fn keep_exit_statuses() {
+    // SAFETY: this installs no handler, and the previous action is not used. It fails only under a filter.
+    let _ = unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) };
 }
 
 /// Aborts the process when any thread panics: a server must not run on with a broken invariant.

@@ -211,6 +211,34 @@ async fn a_filter_costs_only_the_calls_that_it_forbids() {
 }
 
 #[tokio::test]
+async fn the_filter_is_blamed_only_if_it_ends_the_probe() {
+    skip::unless!(skip::io_uring());
+    let cluster = one_node("");
+    let node = &cluster.nodes[0];
+    let doctor = |signals| {
+        let mut command = Command::new("env");
+        command.arg(signals).arg(mokv()).args(["doctor", "--io=auto"]);
+        command.env("MOKV_CONFIG_FILE", &node.config).env("INVOCATION_ID", "1");
+        command
+    };
+
+    for (forbidden, finding) in [
+        (libc::SYS_setpriority, "io_uring: usable"),
+        (libc::SYS_io_uring_setup, "SystemCallFilter= forbids it"),
+    ] {
+        let mut command = doctor("--ignore-signal=CHLD");
+        let report = ends_with(0, start_filtered(&[forbidden], &mut command, &node.log)).await;
+        assert!(report.contains(finding), "{report}");
+    }
+
+    let mut command = doctor("--default-signal=CHLD");
+    let process = seccomp::failing(&[libc::SYS_wait4], || start(&mut command, &node.log));
+    let report = ends_with(0, process).await;
+    assert!(report.contains("cannot tell") && report.contains("using epoll"), "{report}");
+    assert!(report.contains("EPERM") && !report.contains("forbids"), "{report}");
+}
+
+#[tokio::test]
 async fn each_line_for_the_journal_has_its_level() {
     let cluster = one_node("log-level: debug\n");
     let node = &cluster.nodes[0];

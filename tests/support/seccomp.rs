@@ -13,8 +13,12 @@ const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
 /// Calls `work` on a thread where io_uring fails, as under the default profiles of Docker and containerd.
 /// Processes that it starts inherit that.
 pub fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let denial = SeccompAction::Errno(Errno::PERM.raw_os_error().unsigned_abs());
-    filtered(&IO_URING_CALLS, denial, work)
+    failing(&IO_URING_CALLS, work)
+}
+
+/// Calls `work` on a thread where `calls` fail with EPERM, also in its children.
+pub fn failing<T: Send>(calls: &[i64], work: impl FnOnce() -> T + Send) -> T {
+    filtered(calls, SeccompAction::Errno(Errno::PERM.raw_os_error().unsigned_abs()), work)
 }
 
 /// Calls `work` on a thread whose children are killed by any of `calls`, as under systemd's `SystemCallFilter=`.

@@ -6,7 +6,9 @@
 
 use std::{env, fs};
 
+use nix::errno::Errno;
 use nix::libc::{self, c_long};
+use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
@@ -22,22 +24,24 @@ pub(crate) fn may_kill() -> bool {
     env::var_os("INVOCATION_ID").is_some() && exists()
 }
 
-/// Returns whether one of the system calls with these numbers would end this process, or that is unknown.
+/// Returns whether this process survives the system calls with these numbers.
 ///
 /// A process cannot read its filter, so a child tries them. Each must refuse the arguments -1, 0, 0 and so on.
 /// The kernel logs the end of that child.
-#[must_use]
+///
+/// # Errors
+/// When the child cannot be started, as under `TasksMax=`, or ends for another reason. The calls may then be fatal.
 #[allow(unsafe_code, reason = "only a process of its own can try a call that may be fatal")]
-pub fn kills(calls: &[c_long]) -> bool {
+pub fn survives(calls: &[c_long]) -> nix::Result<bool> {
     if !may_kill() {
-        return false;
+        return Ok(true);
     }
 
     let (invalid, null): (c_long, c_long) = (-1, 0);
     // SAFETY: the child only makes system calls, so it needs no lock that another thread has held.
-    match unsafe { fork() } {
+    let child = match unsafe { fork() }? {
         // SAFETY: no call gets a pointer to memory, and `_exit` runs no code of this program.
-        Ok(ForkResult::Child) => unsafe {
+        ForkResult::Child => unsafe {
             // SIGSYS would otherwise dump a core.
             libc::prctl(libc::PR_SET_DUMPABLE, null);
             for call in calls {
@@ -45,9 +49,12 @@ pub fn kills(calls: &[c_long]) -> bool {
             }
             libc::_exit(0)
         },
-        Ok(ForkResult::Parent { child }) => {
-            !matches!(waitpid(child, None), Ok(WaitStatus::Exited(..)))
-        }
-        Err(_) => true,
+        ForkResult::Parent { child } => child,
+    };
+
+    match waitpid(child, None)? {
+        WaitStatus::Exited(..) => Ok(true),
+        WaitStatus::Signaled(_, Signal::SIGSYS, _) => Ok(false),
+        _ => Err(Errno::EINTR),
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     if cores.len() != executors {
         return Ok(());
     }
-    if filter::kills(&[SYS_sched_setaffinity]) {
+    if !filter::survives(&[SYS_sched_setaffinity])? {
         return Err(Errno::EPERM);
     }
     runtime::pin(cores[executor])

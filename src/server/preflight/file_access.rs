@@ -145,7 +145,7 @@ impl User {
     /// Runs `work` on a thread that has the ids of this user. Returns `None` if this process may not do that.
     #[allow(unsafe_code, reason = "the C library's functions would change the ids of all threads")]
     fn run(&self, work: impl FnOnce() + Send) -> Option<()> {
-        if filter::kills(&[SYS_setgroups, SYS_setresgid, SYS_setresuid]) {
+        if filter::survives(&[SYS_setgroups, SYS_setresgid, SYS_setresuid]) != Ok(true) {
             return None;
         }
 

@@ -2,6 +2,7 @@
 
 use std::fs::read_to_string;
 use std::io;
+use std::sync::OnceLock;
 
 use nix::libc::{SYS_io_uring_enter, SYS_io_uring_register, SYS_io_uring_setup};
 use rustix::io::Errno;
@@ -21,8 +22,16 @@ pub(super) fn check() -> Check {
         let fix = format!("run Linux {major}.{minor} or newer");
         return Check::fail(NAME, format!("Linux {release} is too old"), fix);
     }
-    if filter::kills(&[SYS_io_uring_setup, SYS_io_uring_enter, SYS_io_uring_register]) {
-        return Check::fail(NAME, "the unit's SystemCallFilter= forbids it", "allow @aio there");
+    match passes_filter() {
+        Ok(true) => {}
+        Ok(false) => {
+            return Check::fail(NAME, "the unit's SystemCallFilter= forbids it", "allow @aio there");
+        }
+        Err(error) => {
+            let cause =
+                format!("cannot tell whether the unit's filter of system calls allows it: {error}");
+            return Check::fail(NAME, cause, "let the server run a child process; see TasksMax=");
+        }
     }
     let Err(error) = runtime::probe_uring() else {
         return Check::ok(NAME, format!("usable, Linux {release}"));
@@ -31,6 +40,19 @@ pub(super) fn check() -> Check {
     let disabled = read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let (cause, fix) = explain(&error, disabled.trim(), filter::exists());
     Check::fail(NAME, cause, fix)
+}
+
+/// Returns whether the process survives the calls of io_uring. The answer is kept, because `mokv recover` checks
+/// again, and a fork would then stall a server with all its data in memory.
+fn passes_filter() -> nix::Result<bool> {
+    static PASSES: OnceLock<bool> = OnceLock::new();
+    if let Some(passes) = PASSES.get() {
+        return Ok(*passes);
+    }
+
+    let passes =
+        filter::survives(&[SYS_io_uring_setup, SYS_io_uring_enter, SYS_io_uring_register])?;
+    Ok(*PASSES.get_or_init(|| passes))
 }
 
 /// Returns whether `release`, as `uname -r` prints it, is older than [`NEEDED_KERNEL`].

@@ -170,7 +170,7 @@ impl Target {
     /// Makes the home pass a group on to all new files. This fails for a user outside the group, often
     /// without an error, so [`Target::check_group`] looks at the result.
     fn pass_on_group(&self, group: u32) {
-        if filter::kills(&[SYS_fchownat]) {
+        if filter::survives(&[SYS_fchownat]) != Ok(true) {
             return;
         }
         let _checked_later = chown(&self.home, None, Some(group)).and_then(|()| {
