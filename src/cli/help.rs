@@ -40,7 +40,8 @@ const SYNONYMS: [(&str, &[&str]); 5] = [
 
 const USE_ETCDCTL: &str = "etcdctl has this, and works with mökv";
 
-/// Words of etcdctl, the commands that they follow (empty for any), and the tip. The first match counts.
+/// Words of etcdctl and removed flags, the commands that they follow (empty for any), and the tip. The first match
+/// counts.
 #[rustfmt::skip]
 const ETCDCTL: &[(&str, &str, &str)] = &[
     ("list remove", "member", "`mokv servers` lists members, and `mokv leave` or `mokv remove` removes one"),
@@ -67,6 +68,8 @@ const ETCDCTL: &[(&str, &str, &str)] = &[
     ("--command-timeout --dial-timeout", "", "use --timeout"),
     ("--insecure-skip-tls-verify --insecure-transport", "", "give --cacert for TLS, and --tls-server-name if the certificate lacks the host"),
     ("--keepalive-time --keepalive-timeout --discovery-srv --debug", "", USE_ETCDCTL),
+    // The bare command would remove the member at each restart of its pod.
+    ("--if-scaled-down", "leave", "use `mokv pre-stop` as the hook of a pod"),
 ];
 
 /// Replaces the list of commands by [`GROUPS`]. clap has headings only for flags. `-h` omits the

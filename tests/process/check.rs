@@ -41,14 +41,14 @@ async fn a_member_that_does_not_serve_is_named_though_the_others_do() {
 async fn a_value_is_overwritten_only_if_an_earlier_check_left_it() {
     let cluster = Cluster::start(1).await;
     let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
-    for line in ["check k", "check --key k"] {
-        client.set("k", "written through the night").await.expect("the server serves");
-        at(addr, line).await.says(1, "did not write");
-        assert_eq!(client.get("k").await.expect("it stays").value, "written through the night");
-        client.set("k", "written through old:8400").await.expect("the server serves");
-        at(addr, line).await.ok();
-        assert_eq!(client.get("k").await, Err(Error::NotFound));
-    }
+    client.set("k", "written through the night").await.expect("the server serves");
+    at(addr, "check k").await.says(1, "did not write");
+    assert_eq!(client.get("k").await.expect("it stays").value, "written through the night");
+
+    client.set("k", "written through old:8400").await.expect("the server serves");
+    at(addr, "check --key k").await.says(2, "`mokv check KEY`");
+    at(addr, "check k").await.ok();
+    assert_eq!(client.get("k").await, Err(Error::NotFound));
 }
 
 async fn check(cluster: &Cluster) -> Output {

@@ -243,13 +243,6 @@ impl ClientArgs {
         Ok(self.output == Some(Format::Json))
     }
 
-    /// Removes and returns the value of the flag `--key`, if there is no certificate for it.
-    pub(crate) fn take_lone_key(&mut self) -> Option<String> {
-        let of_variable = std::env::var_os(KEY_ENV).map(PathBuf::from);
-        let is_lone = self.cert.is_none() && self.key_file != of_variable;
-        self.key_file.take_if(|_| is_lone).map(|key| key.to_string_lossy().into_owned())
-    }
-
     /// Runs `work` with a client. All tasks run on this thread.
     pub(crate) fn run<F, Fut>(&self, work: F) -> Result<(), CliError>
     where
@@ -292,7 +285,10 @@ impl ClientArgs {
         without_password(&self.endpoints_text())
             .map_err(|problem| CliError::Usage(format!("ETCDCTL_ENDPOINTS: {problem}")))?;
 
-        let lone = || CliError::Usage("--key needs its certificate; give --cert".to_owned());
+        let lone = || {
+            let problem = "--key needs its certificate; give --cert, or name a key of the store as in `mokv check KEY`";
+            CliError::Usage(problem.to_owned())
+        };
         let pair = match self.key_file.as_deref() {
             Some(key) => Some([self.cert.as_deref().ok_or_else(lone)?, key]),
             None => None,

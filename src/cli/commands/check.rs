@@ -15,8 +15,7 @@ use crate::cli::quoting::quote;
 
 const CHECK_HELP: &str = "\
 Writes the key through each endpoint, reads it through all, and finally removes it. \
-Refuses a key with a value that it did not write. \
-Without --cert, --key KEY also names the key.
+Refuses a key with a value that it did not write.
 
 Output:
   table  ENDPOINT, WRITTEN IN, READ IN; a line an endpoint (the default)
@@ -50,9 +49,8 @@ struct Checked<'a> {
     read_in_ms: f64,
 }
 
-pub(crate) fn run(mut args: CheckArgs) -> Result<(), CliError> {
-    let key = args.key.or_else(|| args.client.take_lone_key());
-    let key = key.as_deref().unwrap_or(DEFAULT_KEY);
+pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
+    let key = args.key.as_deref().unwrap_or(DEFAULT_KEY);
     let format = args.client.output.unwrap_or(Format::Table);
     args.client.run_at_each(|clients| async move {
         // The endpoints may belong to different clusters.

@@ -251,30 +251,6 @@ mod tests {
     }
 
     #[test]
-    fn leave_if_scaled_down_leaves_only_if_the_api_says_so() {
-        for (status, body, expected) in [
-            ("200 OK", r#"{"metadata": {}, "spec": {"replicas": 3}}"#, Some(true)),
-            ("200 OK", r#"{"metadata": {}, "spec": {"replicas": 4}}"#, Some(false)),
-            ("200 OK", r#"{"metadata": {}, "spec": {"replicas": 0}}"#, Some(false)),
-            (
-                "200 OK",
-                r#"{"metadata": {}, "spec": {"replicas": 3, "ordinals": {"start": 1}}}"#,
-                Some(false),
-            ),
-            ("404 Not Found", "{}", Some(false)),
-            ("403 Forbidden", "{}", None),
-        ] {
-            let dir = tempfile::tempdir().expect("a directory");
-            let pod = api(status, body, dir.path());
-            assert_eq!(
-                crate::cli::commands::pre_stop::is_scaled_down(&pod).ok(),
-                expected,
-                "{body}"
-            );
-        }
-    }
-
-    #[test]
     fn refuses_an_api_with_a_certificate_of_another_authority() {
         let (dir, other) = (tempfile::tempdir().expect("one"), tempfile::tempdir().expect("two"));
         let pod = api("200 OK", "{}", dir.path());

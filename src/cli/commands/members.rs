@@ -6,7 +6,6 @@ use mokv_client::etcdserverpb::{Member, RangeRequest};
 use mokv_client::{Client, Server};
 use serde::Serialize;
 
-use super::kubernetes::Pod;
 use crate::cli::client::{ClientArgs, check_credentials};
 use crate::cli::exit::CliError;
 use crate::cli::output::{self, Format, Printer, escape};
@@ -67,10 +66,6 @@ pub(crate) struct LeaveArgs {
     /// Leave even if fewer voters remain than the servers' --min-voters
     #[arg(long)]
     force: bool,
-    /// Leave only if this pod's StatefulSet was scaled down below it; implies --yes and --force.
-    /// `mokv pre-stop` also waits for the other members
-    #[arg(long)]
-    if_scaled_down: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -176,14 +171,11 @@ pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
         let problem = "name the one member that shall leave: --endpoints HOST:PORT";
         return Err(CliError::Usage(problem.to_owned()));
     };
-    if args.if_scaled_down && !super::pre_stop::is_scaled_down(&Pod::from_env()?)? {
-        return output::print(b"not scaled down: this member stays one\n");
-    }
     args.client.run(async |client| {
-        if !args.yes && !args.if_scaled_down {
+        if !args.yes {
             confirm_leave(&client, endpoint, &args).await?;
         }
-        client.leave(endpoint, args.force || args.if_scaled_down).await?;
+        client.leave(endpoint, args.force).await?;
         output::print(b"OK\n")
     })
 }

@@ -125,17 +125,6 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
     })
 }
 
-/// Returns whether the StatefulSet no longer includes this pod, for `mokv leave --if-scaled-down`.
-pub(super) fn is_scaled_down(pod: &Pod) -> Result<bool, CliError> {
-    match pod.stateful_set()? {
-        Answer::Found(set) => Ok(fate(pod.ordinal, &set) == Fate::Removed),
-        Answer::Deleted => Ok(false),
-        Answer::Forbidden => {
-            Err(CliError::Failed("this pod may not read its StatefulSet; not leaving".to_owned()))
-        }
-    }
-}
-
 impl Hook {
     /// Prepares the cluster for the end of the pod, as far as possible now. Returns whether it may
     /// stop.
@@ -357,12 +346,15 @@ mod tests {
     fn a_smaller_stateful_set_removes_the_pods_of_the_highest_ordinals() {
         let of_three = r#"{"metadata": {}, "spec": {"replicas": 3}}"#;
         let of_one = r#"{"metadata": {}, "spec": {}}"#;
+        let from_one = r#"{"metadata": {}, "spec": {"replicas": 3, "ordinals": {"start": 1}}}"#;
         for (ordinal, set, expected) in [
             (2, of_three, Fate::Restarted),
             (3, of_three, Fate::Removed),
             (10, of_three, Fate::Removed),
             (0, of_one, Fate::Restarted),
             (1, of_one, Fate::Removed),
+            (3, from_one, Fate::Restarted),
+            (4, from_one, Fate::Removed),
         ] {
             assert_eq!(fate_in(ordinal, set), expected, "{ordinal} of {set}");
         }

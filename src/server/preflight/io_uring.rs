@@ -25,7 +25,11 @@ pub(super) fn check() -> Check {
     match passes_filter() {
         Ok(true) => {}
         Ok(false) => {
-            return Check::fail(NAME, "the unit's SystemCallFilter= forbids it", "allow @aio there");
+            return Check::fail(
+                NAME,
+                "the unit's SystemCallFilter= forbids it",
+                "allow @aio there",
+            );
         }
         Err(error) => {
             let cause =
