@@ -270,13 +270,24 @@ fn a_whole_number_in_a_file_counts_in_any_notation() {
 }
 
 #[test]
-fn a_quota_that_is_no_size_is_reported() {
-    for (quota, reports) in [("1.5", 1), (".inf", 1), ("1e30", 1), ("much", 1), ("-1", 0), ("0", 0)]
-    {
-        let plan = with_file("--config-file f.yaml", &format!("quota-backend-bytes: {quota}"));
-        let Plan { settings, ignored, .. } = plan.expect(quota);
-        assert_eq!((settings.member.quota_bytes, ignored.len()), (0, reports), "{quota}");
+fn a_mistyped_quota_or_keepalive_is_refused() {
+    for (key, wrong, off) in [
+        ("quota-backend-bytes", &["1.5", ".inf", "1e30", "much"][..], ["0", "-1"]),
+        ("grpc-keepalive-interval", &["often"], ["0s", "-1s"]),
+        ("grpc-keepalive-timeout", &["20z"], ["0", "-1"]),
+    ] {
+        let plan = |value: &str| with_file("--config-file f.yaml", &format!("{key}: {value}"));
+        for value in wrong {
+            assert!(plan(value).is_err_and(|problem| problem.contains(key)), "{key}: {value}");
+        }
+        for value in off {
+            assert!(plan(value).expect(key).ignored.is_empty(), "{key}: {value}");
+        }
     }
+
+    let interval_ms =
+        |time| planned(&format!("--grpc-keepalive-interval={time}")).0.keepalive_interval_ms;
+    assert_eq!(["0", "-1s", "2h"].map(interval_ms), [0, 0, 7_200_000]);
 }
 
 #[test]

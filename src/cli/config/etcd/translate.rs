@@ -108,7 +108,6 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             _ => drop(it.layer.insert(setting, given.clone())),
         }
     }
-    it.ignored.extend(unreadable_quota(flags));
     it.clients()?;
     let listed = it.peers(name)?;
     let defaults = Settings {
@@ -124,7 +123,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             initial_state: initial_state(flags)?,
             is_managed: true,
             flag_names: FLAG_NAMES,
-            quota_bytes: given_quota(flags).unwrap_or(0),
+            quota_bytes: given_quota(flags)?.unwrap_or(0),
             retention: retention(flags)?,
             membership: MembershipPolicy {
                 // etcd removes a member only on request, and down to the last.
@@ -311,14 +310,12 @@ impl Translation<'_> {
             }
         }
 
-        // For these, etcd takes 0 for off, and not for its default.
+        // For these, etcd takes 0 or less for off, and not for its default.
         for name in ["grpc-keepalive-interval", "grpc-keepalive-timeout"] {
             let Some(given) = self.flags.get(name) else { continue };
-            match milliseconds(self.flags, name, "") {
-                Ok(ms) => self.set(name, name, format!("{}ms", ms.unwrap_or(0))),
-                // Earlier releases start with any value.
-                Err(_) => self.ignored.push(given.origin.clone()),
-            }
+            let is_negative = given.text.starts_with('-');
+            let ms = if is_negative { None } else { milliseconds(self.flags, name, "")? };
+            self.set(name, name, format!("{}ms", ms.unwrap_or(0)));
         }
         Ok(())
     }
@@ -376,15 +373,13 @@ fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, St
 }
 
 /// Returns `--quota-backend-bytes` if it is positive.
-fn given_quota(flags: &Flags) -> Option<usize> {
-    values::size(&flags.get("quota-backend-bytes")?.text).ok().filter(|bytes| *bytes > 0)
-}
-
-/// Describes a quota that is no size. Earlier releases start with it, so it is not an error.
-fn unreadable_quota(flags: &Flags) -> Option<String> {
-    let Given { text, origin, .. } = flags.get("quota-backend-bytes")?;
-    let problem = values::size(text.trim_start_matches('-')).err()?;
-    Some(format!("{origin} ({problem})"))
+fn given_quota(flags: &Flags) -> Result<Option<usize>, String> {
+    const QUOTA: &str = "quota-backend-bytes";
+    let Some(Given { text, .. }) = flags.get(QUOTA) else { return Ok(None) };
+    let magnitude = text.strip_prefix('-');
+    let bytes =
+        values::size(magnitude.unwrap_or(text)).map_err(|problem| flags.fault(QUOTA, problem))?;
+    Ok((bytes > 0 && magnitude.is_none()).then_some(bytes))
 }
 
 fn retention(flags: &Flags) -> Result<Retention, String> {
@@ -407,7 +402,7 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
     let spare_bytes = match text("quota-backend-bytes") {
         // A negative quota is none.
         Some(quota) if quota.starts_with('-') => usize::MAX,
-        _ => given_quota(flags).unwrap_or(QUOTA_BYTES),
+        _ => given_quota(flags)?.unwrap_or(QUOTA_BYTES),
     };
     Ok(Retention { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
 }
