@@ -5,13 +5,11 @@
 use strum::VariantArray;
 
 /// Gives a quirk to each client that matches.
-const CLIENTS: [(Pattern, Quirk); 9] = [
+const CLIENTS: [(Pattern, Quirk); 8] = [
     (Pattern::Product("grpc-go/"), Quirk::DropsCancelReasons),
     (Pattern::Product("grpc-go/"), Quirk::FailsOverByText),
     (Pattern::Product("grpc-go/"), Quirk::KeepsServerList),
     (Pattern::Product("tonic/"), Quirk::ShowsErrorText),
-    // Up to release 0.3.0, mökv's client sends only the name of its library.
-    (Pattern::Start("tonic/"), Quirk::ReadsOwnBackups),
     (Pattern::Anywhere("tonic/"), Quirk::LimitsSmallFrames),
     (Pattern::Anywhere("grpc"), Quirk::AcceptsDetails),
     (Pattern::Anywhere("connect-"), Quirk::AcceptsDetails),
@@ -30,8 +28,6 @@ pub enum Quirk {
     KeepsServerList,
     /// The client shows the text of an error, and does not compare it with etcd's.
     ShowsErrorText,
-    /// The client expects a backup in mökv's format, unless it states another.
-    ReadsOwnBackups,
     /// The client ends the connection if many small frames are unread.
     LimitsSmallFrames,
     /// The client accepts the details of an error in the trailers.
@@ -42,8 +38,6 @@ const _: () = assert!(Quirk::VARIANTS.len() <= u8::BITS as usize);
 
 #[derive(Clone, Copy)]
 enum Pattern {
-    /// The header is ASCII, and begins with this text.
-    Start(&'static str),
     /// A word of the kept part begins with this text.
     Product(&'static str),
     /// The kept part has this text, in any case.
@@ -96,7 +90,6 @@ impl Pattern {
     fn matches(self, header: &[u8]) -> bool {
         let kept = kept_part(header);
         match self {
-            Pattern::Start(text) => header.starts_with(text.as_bytes()) && header.is_ascii(),
             Pattern::Product(text) => {
                 kept.split(|byte| *byte == b' ').any(|word| word.starts_with(text.as_bytes()))
             }
@@ -131,9 +124,8 @@ mod tests {
             ("gRPC-Go/1", &[AcceptsDetails]),
             ("grpc-python/1.76.0 grpc-c/51.0.0 (linux; chttp2)", &[AcceptsDetails]),
             ("connect-go/1.19.0", &[AcceptsDetails]),
-            ("tonic/0.14.2", &[ShowsErrorText, ReadsOwnBackups, LimitsSmallFrames]),
+            ("tonic/0.14.2", &[ShowsErrorText, LimitsSmallFrames]),
             ("app/1 tonic/0.14.2", &[ShowsErrorText, LimitsSmallFrames]),
-            ("tonic/0.14.2 mökv", &[ShowsErrorText, LimitsSmallFrames]),
             ("Tectonic/1", &[LimitsSmallFrames]),
             (&long[1..], &[]),
             (&long, &[AcceptsDetails]),

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{TRANSFER_ENCODING, USER_AGENT};
+use http::header::TRANSFER_ENCODING;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method as Verb, Response, StatusCode, Version};
 
@@ -19,10 +19,9 @@ use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
 use crate::service::{
-    Api, Code, Credential, Error, KeyCall, Limits, Method, Page, Quirk, Source, TxnLimits,
-    UserAgent,
+    Api, Code, Credential, Error, KeyCall, Limits, Method, Page, Source, TxnLimits,
 };
-use crate::types::{Format, Release};
+use crate::types::Format;
 
 /// What a request asks for.
 pub(super) enum Route {
@@ -136,28 +135,26 @@ fn of_grpc(
         requires_leader: metadata.has_leader.is_some_and(|value| value == "true"),
         credential: credentials.read(metadata),
         backup_format: match method {
-            Method::Snapshot => backup_format(headers, reads_own_backups(headers))?,
+            Method::Snapshot => backup_format(headers)?,
             _ => None,
         },
     })
 }
 
 /// Returns the latest store format of mökv's backups that a client reads, or `None` for etcd's format.
-/// A client that states none gets what release 0.3.0 would send it.
-fn backup_format(headers: &HeaderMap, may_be_own: bool) -> Result<Option<Format>, Error> {
-    if !headers.get("mokv-backup-format").map_or(may_be_own, |format| format == "mokv") {
+fn backup_format(headers: &HeaderMap) -> Result<Option<Format>, Error> {
+    // The default stays when a format is added: a client that states none cannot read that.
+    const DEFAULT: Format = Format(4);
+    const OLDEST: Format = Format(3);
+
+    if headers.get("mokv-backup-format").is_none_or(|format| format != "mokv") {
         return Ok(None);
     }
-    let oldest = Release::V0_3.format;
-    let Some(stated) = headers.get("mokv-store-format") else { return Ok(Some(oldest)) };
+    let Some(stated) = headers.get("mokv-store-format") else { return Ok(Some(DEFAULT)) };
     let format = stated.to_str().ok().and_then(|text| text.parse().ok()).map(Format);
-    format.filter(|format| *format >= oldest).map(Some).ok_or_else(|| {
+    format.filter(|format| *format >= OLDEST).map(Some).ok_or_else(|| {
         Error::MalformedHeader(format!("mokv-store-format is {stated:?}; give 3 to 255"))
     })
-}
-
-fn reads_own_backups(headers: &HeaderMap) -> bool {
-    headers.get(USER_AGENT).is_some_and(|agent| UserAgent::new(agent).has(Quirk::ReadsOwnBackups))
 }
 
 #[cold]
@@ -279,7 +276,7 @@ fn gateway_options(
         timeout: timeout(headers.get("grpc-timeout"))?.filter(|it| !it.is_zero()),
         requires_leader: headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
         credential,
-        backup_format: backup_format(headers, false)?,
+        backup_format: backup_format(headers)?,
     })
 }
 

@@ -66,16 +66,15 @@ async fn a_restored_cluster_has_the_format_of_its_backup_and_a_new_one_the_lates
 }
 
 #[tokio::test]
-async fn a_client_gets_the_backup_format_that_it_states_or_that_of_release_0_3() {
+async fn a_client_gets_the_backup_format_that_it_states_or_that_of_etcd() {
     let cluster = Cluster::start(1).await;
     let (own, stated) = (("mokv-backup-format", "mokv"), |format| ("mokv-store-format", format));
-    let released = ("user-agent", "tonic/0.14.2");
     for (headers, expected) in [
         (&[][..], Ok(None)),
-        (&[released], Ok(Some(Release::V0_3.format))),
-        (&[released, ("mokv-backup-format", "etcd")], Ok(None)),
-        (&[own], Ok(Some(Release::V0_3.format))),
-        (&[own, stated("3")], Ok(Some(Release::V0_3.format))),
+        (&[("user-agent", "tonic/0.14.2")], Ok(None)),
+        (&[("mokv-backup-format", "etcd")], Ok(None)),
+        (&[own], Ok(Some(Format(4)))),
+        (&[own, stated("3")], Ok(Some(Format(3)))),
         (&[own, stated("255")], Ok(Some(Format::LATEST))),
         (&[own, stated("2")], Err(())),
         (&[own, stated("new")], Err(())),
