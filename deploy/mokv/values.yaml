@@ -73,8 +73,6 @@ finishUpgradeAfter: ""
 # Whether a pod reads its StatefulSet before it stops: to leave the cluster after a scale-down, and else
 # to wait until the other members are healthy.
 preStopHook: true
-# The earlier name of preStopHook. The hook runs unless one of the two is false.
-leaveOnScaleDown: true
 
 # More settings of the server, by their names in docs/configuration.md: {max-txn-ops: 1024}.
 config: {}

@@ -7,6 +7,9 @@ statefulset.yaml, which every release renders.
 {{- include "mokv.checkSettings" . }}
 {{- include "mokv.checkInstalled" . }}
 {{- include "mokv.checkUsers" (.Values.auth | default dict) }}
+{{- if and (eq (toString .Values.leaveOnScaleDown) "false") (include "mokv.hasPreStopHook" .) }}
+{{- fail "leaveOnScaleDown: this no longer turns the hook off. Set preStopHook=false. To run the hook, remove leaveOnScaleDown, or set it to true." }}
+{{- end }}
 {{- if and .Values.image.digest (contains "@" .Values.image.tag) }}
 {{- fail "image.digest: image.tag has a digest too. Remove one." }}
 {{- end }}

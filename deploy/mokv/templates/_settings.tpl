@@ -41,9 +41,9 @@ resolve, so a pod that starts before DNS has the others cannot create a second o
 {{- printf "%s:%v" $loopback .Values.rpcPort }}
 {{- end }}
 
-{{/* Returns "true" or "". After helm upgrade --reuse-values, either value may be missing. */}}
+{{/* Returns "true" or "". After helm upgrade --reuse-values, the value may be missing. */}}
 {{- define "mokv.hasPreStopHook" -}}
-{{- if not (has false (list .Values.preStopHook .Values.leaveOnScaleDown)) }}true{{ end }}
+{{- if ne (toString .Values.preStopHook) "false" }}true{{ end }}
 {{- end }}
 
 {{/* The time for the preStop hook: the grace period without the time to drain, and a margin. */}}

@@ -62,10 +62,7 @@ spec:
             {{- with include "mokv.shards" . }}
             - --shards={{ . }}
             {{- end }}
-            {{- /* Older images have no such flag. */}}
-            {{- if ne (.Values.io | default "auto") "auto" }}
-            - --io={{ .Values.io }}
-            {{- end }}
+            - --io={{ .Values.io | default "auto" }}
             - --log-level={{ .Values.logLevel }}
             - --log-format={{ .Values.logFormat }}
             {{- if .Values.tls.enabled }}
@@ -98,9 +95,7 @@ spec:
                 configMapKeyRef:
                   name: {{ include "mokv.fullname" . }}
                   key: restore-expect
-                  # A rollback of the chart removes the key before it replaces the pods.
-                  optional: true
-            {{- /* Older images ignore these variables, and would refuse the flags. */}}
+            {{- /* The image of the previous release ignores a variable that it lacks, and would refuse a flag. */}}
             - name: MOKV_CONFIRM_MOVES
               value: "true"
             {{- /* Without the policy, the leader expects a new pod because the seeds resolve to it. */}}

@@ -23,11 +23,12 @@ tests:
             - --dead-server-timeout-ms=600000
             - --drain-timeout-ms=10000
             - --shards=1
+            - --io=auto
             - --log-level=info
             - --log-format=text
       - notExists: {path: spec.template.spec.initContainers}
 
-  - it: sets the end of an upgrade by a variable, which older images ignore
+  - it: sets the end of an upgrade by a variable
     template: statefulset.yaml
     set:
       finishUpgradeAfter: 0
@@ -66,6 +67,7 @@ tests:
             - --dead-server-timeout-ms=1000000
             - --drain-timeout-ms=20000
             - --shards=4
+            - --io=auto
             - --log-level=debug
             - --log-format=json
       - contains:
@@ -99,7 +101,7 @@ tests:
           path: spec.template.spec.containers[0].env
           content:
             name: MOKV_RESTORE_EXPECT
-            valueFrom: {configMapKeyRef: {name: kv-mokv, key: restore-expect, optional: true}}
+            valueFrom: {configMapKeyRef: {name: kv-mokv, key: restore-expect}}
 
   - it: has the replicas in the ConfigMap, as text
     template: configmap.yaml

@@ -8,23 +8,11 @@ from pathlib import Path
 
 import yaml
 
-from rendering import render
+from rendering import Refused, render
 from values import CHART
 
-COMMITS = (
-    "45b0ea4",
-    "4694981",
-    "576a86a",
-    "b2ae629",
-    "c201b82",
-    "12db46f",
-    "33c8625a",
-    "7f0ce54f",
-    "90579c84",
-    "ef673f15",
-    "24fbe96c",
-)
-RELEASED = [CHART / "tests" / "released" / f"{commit}.yaml" for commit in COMMITS]
+# The oldest chart, whose gaps `--reuse-values` carries through every upgrade, and the last one.
+RELEASED = sorted((CHART / "tests" / "released").iterdir())
 
 
 def member(objects):
@@ -61,7 +49,13 @@ class Released(unittest.TestCase):
                 auth = {"auth": {"existingSecret": "root"} | applies}
                 self.assertEqual(render_reusing(file, auth), render(yaml.safe_load(file.read_text()) | auth))
 
-    def test_leave_on_scale_down_switches_the_hook_off(self):
-        objects = render({"leaveOnScaleDown": False})
-        self.assertNotIn("lifecycle", member(objects))
-        self.assertEqual(objects, render({"preStopHook": False}))
+    def test_leave_on_scale_down_is_refused_only_if_ignoring_it_would_turn_the_hook_on(self):
+        without_hook = member(render({"preStopHook": False}))
+        self.assertNotIn("lifecycle", without_hook)
+        for file in [*RELEASED, CHART / "values.yaml"]:
+            with self.subTest(file.stem):
+                self.assertIn("lifecycle", member(render_reusing(file, {"leaveOnScaleDown": True})))
+                with self.assertRaisesRegex(Refused, "Set preStopHook=false"):
+                    render_reusing(file, {"leaveOnScaleDown": False})
+                advised = {"leaveOnScaleDown": False, "preStopHook": False}
+                self.assertEqual(member(render_reusing(file, advised)), without_hook)

@@ -16,7 +16,7 @@ ALL_STEPS = slice(None)
 
 
 def released() -> list[str]:
-    """Unpacks the chart of each release from the history. Returns their paths, the oldest first."""
+    """Unpacks the charts of the oldest and the last release from the history. Returns their paths, the oldest first."""
     git = ["git", "-C", str(ROOT)]
     commits = [file.stem for file in (ROOT / "deploy/mokv/tests/released").iterdir()]
     paths = []

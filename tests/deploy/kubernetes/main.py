@@ -206,11 +206,11 @@ def upgrade_twice(release: Release) -> None:
 
 def upgrade_without_hook(release: Release) -> None:
     """The same without the preStop hook. Kubernetes stops a second member, and the observer must see that."""
-    with release.step("the same without the hook", most_down=None), pod_0_down(release, leaveOnScaleDown="false"):
+    with release.step("the same without the hook", most_down=None), pod_0_down(release, preStopHook="false"):
         release.upgrade(podAnnotations_change="second")
         until("two members are down at once", lambda: len(release.watch.most_down) >= 2, SETTLE_LIMIT_S)
     with release.step("the hook returns"):
-        release.upgrade(leaveOnScaleDown="true")
+        release.upgrade(preStopHook="true")
 
 
 def upgrade_badly(release: Release) -> None:
