@@ -233,7 +233,7 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/deploy/install/run $(TOOLS) target/dist
 
-upgrade: server $(call built,process-tests) ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
+upgrade: server $(call built,process-tests) ## Upgrade clusters of the previous release and go back, and refuse older ones; builds three releases the first time (some minutes)
 	tests/interop/upgrade $(TOOLS) $(PROCESS) releases:: archive::released --ignored --skip record --nocapture
 
 CHAINS := $(CURDIR)/target/chains.jsonl

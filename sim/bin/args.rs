@@ -163,7 +163,6 @@ impl Overrides {
         Plan {
             seed: drawn.seed,
             duration_ms: drawn.duration_ms,
-            old_format: drawn.old_format,
             finish_after_ms: drawn.finish_after_ms,
             servers: self.servers.unwrap_or(drawn.servers),
             faults: self.faults.clone().unwrap_or(drawn.faults),
@@ -332,10 +331,8 @@ mod tests {
         };
         let none = Plan { faults: BTreeSet::new(), ..shrunk.clone() };
         // These have no option, and follow from the seed.
-        let Plan { seed, check_interval_ms, old_format, finish_after_ms, .. } =
-            Plan::draw(78, 600_000);
-        let other_seed =
-            Plan { seed, check_interval_ms, old_format, finish_after_ms, ..shrunk.clone() };
+        let Plan { seed, check_interval_ms, finish_after_ms, .. } = Plan::draw(78, 600_000);
+        let other_seed = Plan { seed, check_interval_ms, finish_after_ms, ..shrunk.clone() };
         for plan in [shrunk, none, other_seed] {
             let options = options_for(&plan);
             assert_eq!(parsed(&options).plan(plan.seed), plan, "{options}");

@@ -19,6 +19,7 @@ use super::disk::{Answer, Holding, SimDisk};
 use super::plan::{Fault, Founding, MIN_VOTERS, Plan};
 use super::server::Server;
 use super::workload::RequestId;
+use crate::plan::OLD_FORMAT;
 use mokv::prng::Prng;
 use mokv::raft;
 use mokv::replica::startup::{
@@ -28,7 +29,7 @@ use mokv::replica::startup::{
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, RecoveryError};
-use mokv::types::{Format, NodeId, Profile, Release, Revision, Seat, SnapshotMeta, Timing};
+use mokv::types::{Format, NodeId, Profile, Revision, Seat, SnapshotMeta, Timing};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
 const HEAL_TIMEOUT_MS: u64 = 10_000;
@@ -380,7 +381,7 @@ impl Host {
             cluster_name: self.cluster_name.to_owned(),
             advertise_rpc_addr: format!("{}:8400", self.name()),
             start_join_addrs: self.join_addrs.clone(),
-            has_data_in_member: plan.is_managed() && self.latest_format >= Release::V0_4.format,
+            has_data_in_member: plan.is_managed(),
             bootstrap,
             initial_state: None,
             bootstrap_expect,
@@ -528,6 +529,7 @@ impl Host {
             apply_work: 1 << (derived.hash_seed >> 61),
             trim_steps: 1 + self.prng.below(8) as usize,
             latest_format: self.latest_format,
+            automatic_format: if plan.has(Fault::Upgrade) { OLD_FORMAT } else { Format::AUTOMATIC },
             hash_seed: 1,
             traces: true,
             ..derived

@@ -119,7 +119,7 @@ impl Nemesis {
         self.strike(fault, host, world);
         // After a wipe, the other servers may have to stay up (`take_volume`).
         if fault != Fault::Wipe {
-            if world.plan.can_go_back() {
+            if world.plan.has(Fault::Upgrade) {
                 self.roll_out(world);
             }
             self.delay_log(host, world);

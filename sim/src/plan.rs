@@ -10,7 +10,10 @@ use std::fmt;
 
 use crate::speeds::Speeds;
 use mokv::prng::Prng;
-use mokv::types::{Format, Release};
+use mokv::types::Format;
+
+/// The latest format of the release with which [`Fault::Upgrade`] begins.
+pub(crate) const OLD_FORMAT: Format = Format::SERVED;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
@@ -242,8 +245,6 @@ pub struct Plan {
     pub work_us: u64,
     /// The interval at which servers verify their files and compare their stores, in ms.
     pub check_interval_ms: u64,
-    /// The latest format of the release with which [`Fault::Upgrade`] begins.
-    pub old_format: Format,
     /// The time after which a leader finishes an upgrade, in ms; `None`: never.
     pub finish_after_ms: Option<u64>,
     /// The number of non-voters that start beside the servers.
@@ -403,7 +404,6 @@ impl Plan {
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
             check_interval_ms: 5_000,
-            old_format: Format([1, 0, Release::WAY_BACK.format.0, 2, 3][(seed % 5) as usize]),
             finish_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
             non_voters: [0, 0, 0, 0, 0, 1, 1, 2][(seed / 3 % 8) as usize],
             has_priorities: seed % 13 > 9,
@@ -458,12 +458,6 @@ impl Plan {
         self.founding == Founding::Majority
     }
 
-    /// Returns whether the servers begin with the release to which they can go back.
-    #[must_use]
-    pub fn can_go_back(&self) -> bool {
-        self.has(Fault::Upgrade) && self.old_format >= Format::AUTOMATIC
-    }
-
     /// Returns whether `fault` is enabled.
     #[must_use]
     pub fn has(&self, fault: Fault) -> bool {
@@ -501,8 +495,7 @@ impl fmt::Display for Plan {
         writeln!(f, "{} non-voters; priorities: {}", self.non_voters, self.has_priorities)?;
         writeln!(f, "{:?}", self.speeds)?;
         if self.has(Fault::Upgrade) {
-            let Plan { old_format, finish_after_ms, .. } = self;
-            writeln!(f, "upgrade from {old_format:?}, finished after {finish_after_ms:?} ms")?;
+            writeln!(f, "upgrade, finished after {:?} ms", self.finish_after_ms)?;
         }
         let dead_after_ms = self.dead_after_ms;
         writeln!(

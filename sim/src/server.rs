@@ -480,7 +480,7 @@ impl Server {
     fn send(&self, to: NodeId, message: &PeerMessage, turn: &mut Turn<'_>) {
         turn.watch.sends(self.id, to, message, self.service.replica());
         let kind = match message {
-            _ if self.service.replica().is_urgent(message) => Kind::Urgent,
+            _ if message.is_urgent() => Kind::Urgent,
             PeerMessage::Raft(_) => Kind::Consensus,
             PeerMessage::Propose(_) => Kind::Proposal,
             _ => Kind::Ordered,

@@ -212,6 +212,8 @@ pub(super) struct World {
     pub(super) is_fragile: bool,
     /// True during an unattended outage: a server that exits after its removal stays down.
     pub(super) lacks_operator: bool,
+    /// The second connection of a busy link never comes up, so no message overtakes another.
+    pub(super) lacks_second_links: bool,
 }
 
 impl World {
@@ -235,6 +237,7 @@ impl World {
             kept_down: BTreeSet::new(),
             is_fragile: false,
             lacks_operator: false,
+            lacks_second_links: false,
             rollout: plan.finish_after_ms.map_or(Rollout::Open, |_| Rollout::MayFinish),
             plan,
         };

@@ -10,7 +10,6 @@
 use super::error::Error;
 use super::source::Kind;
 use super::survey::Survey;
-use crate::store::TxnLimits;
 use crate::types::{Bump, Format, Lease, Revision};
 
 /// The member or the file that a backup becomes.
@@ -134,15 +133,12 @@ pub fn recommended_memory_bytes(min_bytes: usize) -> usize {
     (2 * min_bytes + (64 << 20)).next_multiple_of(96 << 20)
 }
 
-/// Returns the store format. A restore never finishes an upgrade, which would prevent a downgrade.
+/// Returns the store format. A restore never finishes an upgrade, which would prevent a rollback.
 fn format(survey: &Survey) -> Format {
-    let Some(base) = survey.format else { return Format::LATEST };
-    // The cluster may have raised its format after the base.
-    let needs = [
-        (Format::VERSIONED, true),
-        (Format::LEASED, survey.leases > 0),
-        (Format::LARGE, survey.sizes.max_value_bytes > TxnLimits::DEFAULT.bytes),
-    ];
-    let needed = needs.into_iter().filter(|(_, is_needed)| *is_needed && survey.is_replayed);
-    needed.map(|(format, _)| format).fold(base, Format::max)
+    match survey.format {
+        // The cluster may have raised its format after the base.
+        Some(base) if survey.is_replayed => base.max(Format::AUTOMATIC),
+        Some(base) => base,
+        None => Format::LATEST,
+    }
 }

@@ -123,8 +123,8 @@ fn the_source_decides_the_format_and_the_time_of_leases() {
     let expected = store_of(source(Kind::Mokv, None, &items)).state_hash();
     for (kind, logged, format, left_ms) in [
         (Kind::Mokv, None, Format(3), LEASE.left_ms),
-        (Kind::Mokv, Some(0), Format(3), None),
-        (Kind::Mokv, Some(2), Format(3), None),
+        (Kind::Mokv, Some(0), Format::AUTOMATIC, None),
+        (Kind::Mokv, Some(2), Format::AUTOMATIC, None),
         (Kind::Etcd, None, Format::LATEST, None),
         (Kind::Etcd, Some(0), Format::LATEST, None),
         (Kind::Etcd, Some(2), Format::LATEST, None),
@@ -140,15 +140,15 @@ fn the_source_decides_the_format_and_the_time_of_leases() {
 }
 
 #[test]
-fn a_log_raises_the_format_only_as_far_as_its_events_need() {
-    for (base, lease, value_bytes, expected) in
-        [(0, 0, 1, 1), (1, 0, 1, 1), (1, 9, 1, 2), (2, 0, 2 << 20, 3), (4, 9, 1, 4)]
-    {
-        let mut items = history(&[("a", 1), ("b", value_bytes)]);
-        items[1].lease = lease;
+fn a_log_keeps_leases_and_large_values_after_a_base_of_any_format() {
+    for base in 0..=Format::AUTOMATIC.0 {
+        let mut items = history(&[("a", 1), ("b", 2 << 20)]);
+        items[1].lease = 9;
         let file = file(Kind::Mokv, base, SnapshotPart::Leases(Vec::new()), &items[..1]);
         assert_eq!(store_of(open(file.clone())).format(), Format(base));
-        assert_eq!(store_of(replay(open(file), &items[1..], &[])).format(), Format(expected));
+
+        let store = store_of(replay(open(file), &items[1..], &[]));
+        assert_eq!((store.format(), store.leased_keys(9).count()), (Format::AUTOMATIC, 1));
     }
 }
 

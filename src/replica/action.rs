@@ -330,6 +330,8 @@ pub enum Event {
     },
     /// The room left in the log changed.
     LogRoom(LogRoom),
+    /// The server with this name runs a release before the previous one, and is refused.
+    Outdated(String),
     /// A server cannot join, because it does not know the cluster's format.
     TooOld {
         /// Its name.

@@ -163,10 +163,6 @@ impl Waiting {
                  start the restored non-voter with --force-new-cluster"
                 )
             }
-            Waiting::EarlierVoters => String::from(
-                "a non-voter joins only once all voters run a release after 0.6.0, because earlier ones would give it \
-                 a vote; upgrade the voters, and start or remove those that are down",
-            ),
             Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
             _ => self.admission_advice(flags),
         }
@@ -222,9 +218,6 @@ impl Waiting {
                  remove bootstrap from this one"
             ),
             Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
-            Waiting::EarlierRelease(other) => {
-                format!("{other:?} runs an earlier release; found a cluster with one release on all servers")
-            }
             Waiting::AbsentFounders(names) => format!(
                 "a cluster may have been founded with {names:?}; start them, or if they are lost, begin again with a \
                  new --data-dir on all servers"

@@ -268,7 +268,7 @@ impl<R> Applier<R> {
             };
             let Some(applied) = applied else { break };
             if let Some((_, waiter)) = waiters.pop_front_if(|(at, _)| at == done) {
-                written.extend(requests.applied(waiter, applied, self.store.format(), output));
+                written.extend(requests.applied(waiter, applied, output));
             }
             *done += 1;
         }

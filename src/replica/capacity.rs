@@ -15,7 +15,7 @@ use super::context::{Context, Leadership};
 use super::message::PeerMessage;
 use super::status::Alarms;
 use crate::store::Store;
-use crate::types::{Format, LogRoom};
+use crate::types::LogRoom;
 use memory::Memory;
 
 /// The interval at which the leader repeats a raised alarm, and a member reports its full disk.
@@ -93,10 +93,7 @@ impl Capacity {
         }
         self.tell_alarms_at_ms = now_ms + TELL_INTERVAL_MS;
         // A leader that is full alone hands over, and its alarm would outlast its term.
-        if cx.leadership.is_local()
-            && store.format() >= Format::METERED
-            && !self.is_full_alone(&rooms)
-        {
+        if cx.leadership.is_local() && !self.is_full_alone(&rooms) {
             for to in cx.peers.connected() {
                 cx.output.send(to, PeerMessage::Alarms(alarms));
             }

@@ -99,8 +99,6 @@ pub struct Config {
     pub quota_bytes: Option<usize>,
     /// An earlier process has enforced a quota, so it applies whatever the size of the store.
     pub was_quota_enforced: bool,
-    /// The files are in `member/mokv`, where release 0.3.0 does not find them.
-    pub is_in_member_dir: bool,
     /// The memory of overwritten versions that is kept at any age.
     pub history_bytes: usize,
     /// The time for which more history is kept, up to a quarter of the memory.
@@ -115,6 +113,8 @@ pub struct Config {
     pub trim_steps: usize,
     /// The latest format that this server knows.
     pub latest_format: Format,
+    /// The format that every member must know, and to which a leader raises the store at once.
+    pub automatic_format: Format,
     /// The time for which all members must run this release before the leader finishes the upgrade; `None`: never.
     pub finish_upgrade_after_ms: Option<u64>,
     /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.

@@ -3,7 +3,7 @@
 use strum::{IntoStaticStr, VariantArray};
 use thiserror::Error;
 
-use crate::types::HUNG_DISK_MS;
+use crate::types::{HUNG_DISK_MS, PREVIOUS_RELEASE};
 
 /// The advice for a cluster that has lost its majority.
 pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
@@ -38,8 +38,6 @@ pub enum Failure {
     NotJoined = 5,
     /// This server is shutting down. The request had no effect.
     ShuttingDown = 6,
-    /// Not all members know this request yet. It had no effect.
-    NotUpgraded = 7,
     /// The store needs as much memory as it may have. The write had no effect.
     MemoryFull = 8,
     /// The log has gone on without the write, which had no effect. Peers never send this.
@@ -75,6 +73,13 @@ pub enum Unready {
     Restored = 9,
     #[error("its disk has not completed a write for {} s", HUNG_DISK_MS / 1_000)]
     DiskHung = 10,
+    #[error("it refuses the other members, whose release is too old")]
+    Outdated = 11,
+    #[error(
+        "the leader keeps the store in a format of a release before {PREVIOUS_RELEASE}; remove the member that is down \
+         with `mokv remove`, or stop all members and upgrade them together"
+    )]
+    OldFormat = 12,
 }
 
 impl Unready {

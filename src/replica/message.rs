@@ -6,8 +6,7 @@
 //!  +-----+------------------------------------------------------------+
 //!   0      a Raft message, in its own encoding
 //!   1      id u64, commands ...               Forward
-//!   2      id u64, failure u8, revision u64   ForwardReply; failure 0: committed, to members of
-//!                                             release 0.1
+//!   2      id u64, failure u8, 0 u64          ForwardReply
 //!   3      is_forced u8                       Leave
 //!   4                                         Removed
 //!   5                                         Stay
@@ -16,35 +15,33 @@
 //!          position u32
 //!   8      term u64, id u64, is_forced u8     Remove
 //!   9      term u64, to u64                   Transfer; to 0: any voter
-//!   10     memory u8, disk u8                 Alarms, from format 2 on; memory is 2 for a quota
-//!   11     id u64, command ...                Delegate, from format 2 on
+//!   10     memory u8, disk u8                 Alarms; memory is 2 for a quota
+//!   11     id u64, command ...                Delegate
 //!   12     id u64, revision u64, result u8,   Outcome; result 0: a transaction's response follows
 //!          response ...
-//!   13                                        AskProgress, from format 2 on
+//!   13                                        AskProgress
 //!   14     (id u64, index u64, ms u64) ...    Progress
-//!   15     is_patient u8                      Patient, from format 2 on
-//!   16                                        AskReport, from format 2 on
+//!   15     is_patient u8                      Patient
+//!   16                                        AskReport
 //!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
 //!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
-//!   18     a `Receipt`                        Received, from format 3 on
-//!   19     a `Proposal`                       Propose, from format 3 on
-//!   20     a `Profile`                        Profile, from format 3 on
-//!   21     a `MemberChange`                   Change, from format 3 on
-//!   22                                        Expelled, from format 3 on
-//!   24     a `google.protobuf.UInt64Value`    AskHash, from format 3 on
+//!   18     a `Receipt`                        Received
+//!   19     a `Proposal`                       Propose
+//!   20     a `Profile`                        Profile
+//!   21     a `MemberChange`                   Change
+//!   22                                        Expelled
+//!   24     a `google.protobuf.UInt64Value`    AskHash
 //!   25     a `StoreHash`                      Hash
 //!   26     a `HashVerdict`                    Verdict
-//!   27     a `Condition`                      Condition, from format 3 on
-//!   28     a `google.protobuf.UInt64Value`    Poll, to members that know format 4
+//!   27     a `Condition`                      Condition
+//!   28     a `google.protobuf.UInt64Value`    Poll
 //!   29     a `google.protobuf.UInt64Value`    PollReply
-//!   30     a `google.protobuf.UInt64Value`    Finish, to members that know format 4
-//!   31                                        AskUsage, to members that know format 4
+//!   30     a `google.protobuf.UInt64Value`    Finish
+//!   31                                        AskUsage
 //!   32     a `mokv.v1.TopResponse`            Usage
-//!   33                                        TimedOut, to servers of generation 2
-//!   34     a `google.protobuf.Empty`          Replaced, to servers of generation 3
+//!   33                                        TimedOut
+//!   34     a `google.protobuf.Empty`          Replaced
 //! ```
-//!
-//! Tags 8 and 9 are not sent to members of release 0.1.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use prost::Message;
@@ -95,7 +92,7 @@ pub struct Receipt {
     /// The number of the proposal.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// The bytes of the follower's writes that the leader should hold at once. Releases up to 0.7.0 set no limit.
+    /// The bytes of the follower's writes that the leader should hold at once.
     #[prost(uint32, optional, tag = "2")]
     pub share_bytes: Option<u32>,
 }
@@ -127,13 +124,13 @@ pub struct Condition {
     /// The number of the [reason](super::Unready) why the member is not ready, if there is one.
     #[prost(uint32, optional, tag = "8")]
     pub unready: Option<u32>,
-    /// The member's Unix time when it sent this. Release 0.4.0 and earlier ones set neither this nor the next.
+    /// The member's Unix time when it sent this.
     #[prost(uint64, optional, tag = "9")]
     pub unix_ms: Option<u64>,
     /// The least time by which the member has found the receiver's clock ahead of its own.
     #[prost(uint64, tag = "10")]
     pub receiver_ahead_ms: u64,
-    /// The faults of the member's certificates. Release 0.7.0 and earlier ones do not set this.
+    /// The faults of the member's certificates.
     #[prost(message, optional, tag = "15")]
     pub certificate_warnings: Option<CertificateWarnings>,
 }
@@ -152,12 +149,12 @@ pub enum PeerMessage {
     },
     /// The same, but the follower learns the outcome from the log.
     Propose(Proposal),
-    /// The leader's answer to [`PeerMessage::Forward`], or its refusal of a proposal.
+    /// The leader has refused a batch, or has lost track of it.
     ForwardReply {
         /// The number of the batch.
         id: u64,
-        /// The revision of the first command, if they are committed. The others have the next ones.
-        outcome: Result<Revision, Failure>,
+        /// The cause.
+        failure: Failure,
     },
     /// The leader has proposed a batch. The follower answers its clients when it applies the entry.
     Placed {
@@ -330,6 +327,12 @@ const RESULTS: [(u8, Result<Effect, StoreError>); 10] = [
 const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
 
 impl PeerMessage {
+    /// Returns whether this message should overtake others.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        matches!(self, PeerMessage::Raft(message) if message.is_urgent())
+    }
+
     /// Appends the message to `out` without the entries of an append, and returns those. Their records
     /// must follow.
     pub fn encode_head(&self, out: &mut BytesMut) -> &[Entry] {
@@ -353,11 +356,11 @@ impl PeerMessage {
                 out.put_u64_le(*id);
                 out.put_slice(commands);
             }
-            PeerMessage::ForwardReply { id, outcome } => {
+            PeerMessage::ForwardReply { id, failure } => {
                 out.put_u8(FORWARD_REPLY);
                 out.put_u64_le(*id);
-                out.put_u8(outcome.map_or_else(|failure| failure as u8, |_| 0));
-                out.put_u64_le(outcome.map_or(0, |revision| revision.0));
+                out.put_u8(*failure as u8);
+                out.put_u64_le(0);
             }
             PeerMessage::Placed { id, place } => encode_place(*id, place, out),
             PeerMessage::Received(receipt) => encode_protobuf(RECEIVED, receipt, out),
@@ -427,12 +430,9 @@ impl PeerMessage {
             }
             FORWARD_REPLY => {
                 let (id, code) = (bytes.try_get_u64_le()?, bytes.try_get_u8()?);
-                let revision = Revision(bytes.try_get_u64_le()?);
-                let outcome = match code {
-                    0 => Ok(revision),
-                    _ => Err(Failure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?),
-                };
-                PeerMessage::ForwardReply { id, outcome }
+                bytes.try_get_u64_le()?;
+                let failure = Failure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?;
+                PeerMessage::ForwardReply { id, failure }
             }
             PLACED => {
                 let id = bytes.try_get_u64_le()?;
@@ -610,16 +610,12 @@ mod tests {
     }
 
     fn any_message() -> impl Strategy<Value = PeerMessage> {
-        let outcome = prop_oneof![
-            any::<u64>().prop_map(|revision| Ok(Revision(revision))),
-            proptest::sample::select(Failure::VARIANTS).prop_map(Err),
-        ];
         prop_oneof![
             (any::<u64>(), proptest::collection::vec(any::<u8>(), 0..64)).prop_map(
                 |(id, bytes)| { PeerMessage::Forward { id, commands: Bytes::from(bytes) } }
             ),
-            (any::<u64>(), outcome)
-                .prop_map(|(id, outcome)| PeerMessage::ForwardReply { id, outcome }),
+            (any::<u64>(), proptest::sample::select(Failure::VARIANTS))
+                .prop_map(|(id, failure)| PeerMessage::ForwardReply { id, failure }),
             any::<(u64, u64, u64, u32)>().prop_map(|(id, index, term, position)| {
                 let place = Place { index: Index(index), term: Term(term), position };
                 PeerMessage::Placed { id, place }

@@ -95,7 +95,7 @@ impl<R> Replica<R> {
             requests,
             applier,
             leadership: Leadership::new(id),
-            peers: Peers::new(id, config.latest_format, config.profile.generation),
+            peers: Peers::new(id),
             persistence: Persistence::new(storage, config.snapshots, id, now_ms),
             capacity: Capacity::new(&config),
             deferral: deferral::Deferral::default(),
@@ -104,15 +104,15 @@ impl<R> Replica<R> {
             output: Output::new(config.traces),
             config,
         };
-        replica.started(now_ms)
+        replica.started()
     }
 
-    fn started(mut self, now_ms: u64) -> Replica<R> {
+    fn started(mut self) -> Replica<R> {
         self.applier.begin_replay(&self.raft, &self.config);
         if self.applier.applied().index > Index(0) {
             self.load_snapshot(self.applier.applied().index);
         }
-        self.notice_first_upgrade(now_ms);
+        self.requests.notice_format(self.store().format());
         self
     }
 
@@ -176,8 +176,9 @@ impl<R> Replica<R> {
 
         // The links are current now, and a peer without one may be a stranger.
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());
+        self.peers.forget_outdated(now_ms);
         let configuration = self.raft.configuration();
-        self.peers.poll_reports(configuration, self.store().format(), &mut self.output, now_ms);
+        self.peers.poll_reports(configuration, &mut self.output, now_ms);
         self.peers.report_skews(configuration, &mut self.output);
         self.peers.report_blocked_udp(&mut self.gossip, &mut self.output, now_ms);
 
@@ -236,7 +237,7 @@ impl<R> Replica<R> {
         // Read rounds of a former leader end before the change is noticed, so they prove nothing about the new one.
         self.take_readies(now_ms);
         self.notice_leadership(now_ms);
-        self.notice_first_upgrade(now_ms);
+        self.requests.notice_format(self.store().format());
         self.requests.serve_reads(self.applier.applied().index, context!(self));
 
         // New requests take the place of those that have just ended. The compaction of a replay precedes them.
@@ -245,7 +246,7 @@ impl<R> Replica<R> {
         }
         if !self.applier.is_replaying() {
             let delivered = self.applier.delivered();
-            self.requests.start_writes(delivered, self.store().format(), context!(self), now_ms);
+            self.requests.start_writes(delivered, context!(self), now_ms);
             self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
         }
         self.requests.report_patience(self.applier.store(), context!(self), now_ms);
@@ -270,7 +271,7 @@ impl<R> Replica<R> {
 
     /// Returns the next action to execute.
     pub fn poll(&mut self) -> Option<Action> {
-        self.output.next_action()
+        std::iter::from_fn(|| self.output.next_action()).find(|action| self.peers.allows(action))
     }
 
     /// Returns the next answer to requests.

@@ -3,6 +3,10 @@
 //! A peer names its format once, when it connects. That may be before gossip knows the peer, and its
 //! connection may outlast gossip's memory of it. So the record of a *stranger*, which has no link and
 //! is unknown to gossip, is dropped only when there are too many.
+//!
+//! A release forms a cluster only with the one before it. A peer is *outdated* once it has named an older format or
+//! generation. It then counts as disconnected, and only profiles pass, so it gets no entry and no vote. An upgraded
+//! process keeps its id, and its first profile ends the refusal. A missing profile proves nothing.
 
 mod address_book;
 mod clocks;
@@ -19,12 +23,12 @@ pub use clocks::MAX_SKEW_MS;
 
 use super::action::Action;
 use super::config::{Config, MAX_MEMBERS};
-use super::message::Condition;
+use super::message::{Condition, PeerMessage};
 use super::output::Output;
 use super::report::Report;
 use crate::raft::Fitness;
 use crate::types::{
-    Capability, CertificateWarnings, Configuration, Format, LogRoom, NodeId, Profile, addresses,
+    CertificateWarnings, Configuration, Format, LogRoom, NodeId, Profile, addresses,
 };
 use reports::Questions;
 use udp::UdpWarning;
@@ -34,6 +38,8 @@ use usage::Usage;
 const MAX_STRANGERS: usize = MAX_MEMBERS;
 /// The time within which the profile of a displaced peer follows its link.
 const INTRODUCTION_MS: u64 = 1_500;
+/// The time after which an outdated peer without a link counts as stopped. A running one dials more often.
+const OUTDATED_MS: u64 = 30_000;
 
 /// The knowledge about one peer.
 #[derive(Debug, Default)]
@@ -41,7 +47,9 @@ struct Peer {
     /// The address at which the driver keeps a link to it.
     addr: Option<String>,
     /// That link is up.
-    is_connected: bool,
+    is_link_up: bool,
+    /// It has named a release that is too old.
+    is_outdated: bool,
     /// The latest format that it knows.
     format: Option<Format>,
     /// The time at which it last made a link to this server.
@@ -70,14 +78,16 @@ struct Peer {
     usage: Option<(Bytes, u64)>,
 }
 
+impl Peer {
+    fn is_connected(&self) -> bool {
+        self.is_link_up && !self.is_outdated
+    }
+}
+
 /// The records of all peers.
 #[derive(Debug)]
 pub(crate) struct Peers {
     local: NodeId,
-    /// The latest format that this server knows.
-    latest_format: Format,
-    /// The generation of this server.
-    generation: u32,
     records: BTreeMap<NodeId, Peer>,
     /// A record may have a `room`. Otherwise the admission of a write looks up none.
     has_full_logs: bool,
@@ -91,12 +101,10 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(local: NodeId, latest_format: Format, generation: u32) -> Peers {
+    pub(crate) fn new(local: NodeId) -> Peers {
         let (records, questions, usage) = Default::default();
         Peers {
             local,
-            latest_format,
-            generation,
             records,
             has_full_logs: false,
             epoch_ms: None,
@@ -124,7 +132,7 @@ impl Peers {
         for (id, peer) in &mut self.records {
             if peer.addr.take_if(|_| !wanted.contains_key(id)).is_some() {
                 output.push(Action::RemovePeer { id: *id });
-                (peer.is_connected, peer.profile) = (false, None);
+                (peer.is_link_up, peer.profile) = (false, None);
             }
         }
         for (&&id, &addr) in wanted {
@@ -167,21 +175,21 @@ impl Peers {
 
     /// Notes that the link to a peer is up, or down.
     pub(crate) fn set_connected(&mut self, id: NodeId, is_connected: bool) {
-        self.record(id).is_connected = is_connected;
+        self.record(id).is_link_up = is_connected;
     }
 
     pub(crate) fn is_connected(&self, id: NodeId) -> bool {
-        self.records.get(&id).is_some_and(|peer| peer.is_connected)
+        self.records.get(&id).is_some_and(Peer::is_connected)
     }
 
     /// Returns the address at which the link to a peer is up.
     pub(crate) fn connected_addr(&self, id: NodeId) -> Option<&str> {
-        self.records.get(&id).filter(|peer| peer.is_connected)?.addr.as_deref()
+        self.records.get(&id).filter(|peer| peer.is_connected())?.addr.as_deref()
     }
 
     /// Returns the peers whose link is up.
     pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> {
-        self.ids(|peer| peer.is_connected)
+        self.ids(Peer::is_connected)
     }
 
     /// Notes that a peer has made a link to this server. It may be a new process, with other settings.
@@ -222,28 +230,35 @@ impl Peers {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.format?)))
     }
 
-    /// Returns whether a peer has named a release with a capability, and this server has it too.
-    ///
-    /// This is also false for a new peer whose link or profile has not arrived yet.
-    pub(crate) fn knows(&self, id: NodeId, capability: Capability) -> bool {
-        let format = self.format_of(id).unwrap_or(Format::FIRST);
-        let generation = self.profile_of(id).map_or(0, |profile| profile.generation);
-
-        capability.is_in(format.min(self.latest_format), generation.min(self.generation))
+    /// Notes that a peer runs a release that is too old. Returns false if that was known.
+    pub(crate) fn mark_outdated(&mut self, id: NodeId) -> bool {
+        !std::mem::replace(&mut self.record(id).is_outdated, true)
     }
 
-    /// Returns whether [`knows`](Peers::knows) is final for a peer: its profile has arrived, or its release sends none.
-    pub(crate) fn has_named_release(&self, id: NodeId) -> bool {
-        let sends_no_profile =
-            self.format_of(id).is_some() && !self.knows(id, Capability::Profiles);
-        sends_no_profile || self.profile_of(id).is_some()
+    pub(crate) fn is_outdated(&self, id: NodeId) -> bool {
+        self.records.get(&id).is_some_and(|peer| peer.is_outdated)
     }
 
-    /// Returns the latest format that all members know. Those that have not said count as `silent`.
-    pub(crate) fn common_format(&self, configuration: &Configuration, silent: Format) -> Format {
-        let known =
-            self.other_members(configuration).map(|id| self.format_of(id).unwrap_or(silent));
-        known.fold(self.latest_format, Format::min)
+    pub(crate) fn outdated(&self) -> impl Iterator<Item = NodeId> {
+        self.ids(|peer| peer.is_outdated)
+    }
+
+    /// Stops naming the outdated peers that have stopped. If one returns, it names its release again.
+    pub(crate) fn forget_outdated(&mut self, now_ms: u64) {
+        for peer in self.records.values_mut() {
+            peer.is_outdated &= peer.is_link_up || now_ms < peer.linked_ms + OUTDATED_MS;
+        }
+    }
+
+    /// Returns false for a message that its receiver must not get.
+    pub(crate) fn allows(&self, action: &Action) -> bool {
+        let Action::Send { to, message } = action else { return true };
+        matches!(message, PeerMessage::Profile(_)) || !self.is_outdated(*to)
+    }
+
+    /// Returns whether the link to a peer is up, even if the peer is outdated.
+    pub(crate) fn is_link_up(&self, id: NodeId) -> bool {
+        self.records.get(&id).is_some_and(|peer| peer.is_link_up)
     }
 
     /// Returns the members of a configuration, without this server.
@@ -256,6 +271,7 @@ impl Peers {
 
     pub(crate) fn profile_received(&mut self, from: NodeId, profile: Profile) {
         let peer = self.record(from);
+        peer.is_outdated = false;
         peer.is_non_voter = profile.is_non_voter;
         peer.profile = Some(profile);
     }
@@ -297,15 +313,6 @@ impl Peers {
     /// Returns the profiles of all peers that have sent one.
     pub(crate) fn profiles(&self) -> impl Iterator<Item = (NodeId, &Profile)> {
         self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
-    }
-
-    /// Returns whether a peer is connected, and runs release 0.6.0 or an earlier one.
-    ///
-    /// A peer that is down does not count, because only some members would remember its release.
-    pub(crate) fn is_of_generation_0(&self, id: NodeId) -> bool {
-        let sends_no_profile = self.format_of(id).is_some_and(|format| format < Format::SEATED);
-        let has_said_so = self.profile_of(id).is_some_and(|profile| profile.generation == 0);
-        self.is_connected(id) && (sends_no_profile || has_said_so)
     }
 
     /// Returns whether a connected peer has said that new values must wait.
@@ -360,63 +367,37 @@ mod tests {
 
     #[test]
     fn a_format_that_precedes_gossip_is_kept_across_links() {
-        let (mut peers, id) =
-            (Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION), NodeId(2));
-        peers.linked(id, Format::SEATED, 0);
+        let (mut peers, id) = (Peers::new(NodeId(1)), NodeId(2));
+        peers.linked(id, Format::LATEST, 0);
         for links in [&[][..], &[id], &[]] {
             set_links(&mut peers, links);
             peers.forget_strangers(|_| false);
-            assert_eq!(peers.format_of(id), Some(Format::SEATED));
+            assert_eq!(peers.format_of(id), Some(Format::LATEST));
         }
     }
 
     #[test]
-    fn only_a_connected_peer_counts_as_an_earlier_release() {
-        let (mut peers, id) =
-            (Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION), NodeId(2));
-        peers.set_connected(id, true);
-        peers.linked(id, Format::METERED, 0);
-        assert!(peers.is_of_generation_0(id), "it is too old to send a profile");
-
-        peers.linked(id, Format::LATEST, 0);
-        peers.profile_received(id, Profile::default());
-        assert!(peers.is_of_generation_0(id));
-
-        peers.set_connected(id, false);
-        assert!(!peers.is_of_generation_0(id), "a restarted member would not know it");
-
-        peers.set_connected(id, true);
-        peers.linked(id, Format::LATEST, 0);
-        peers.profile_received(
-            id,
-            Profile { generation: Profile::GENERATION, ..Profile::default() },
-        );
-        assert!(!peers.is_of_generation_0(id));
-    }
-
-    #[test]
-    fn a_capability_of_a_generation_is_known_from_the_profile_until_the_next_link() {
-        let (mut peers, id) =
-            (Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION), NodeId(2));
-        let known = |peers: &Peers| {
-            [Capability::Usage, Capability::Rejoining].map(|it| peers.knows(id, it))
+    fn an_outdated_peer_gets_only_profiles_until_it_sends_a_new_one() {
+        let (mut peers, id) = (Peers::new(NodeId(1)), NodeId(2));
+        let allowed = |peers: &Peers| {
+            [PeerMessage::Profile(Profile::default()), PeerMessage::AskReport]
+                .map(|message| peers.allows(&Action::Send { to: id, message }))
         };
-        assert_eq!(known(&peers), [false, false]);
+        peers.set_connected(id, true);
+        assert_eq!(allowed(&peers), [true, true], "a missing profile proves nothing");
 
+        assert!(peers.mark_outdated(id));
         peers.linked(id, Format::LATEST, 0);
-        assert_eq!(known(&peers), [true, false]);
+        peers.forget_outdated(OUTDATED_MS);
+        assert_eq!((allowed(&peers), peers.is_connected(id)), ([true, false], false));
 
-        peers.profile_received(id, Profile { generation: 2, ..Profile::default() });
-        assert_eq!(known(&peers), [true, true]);
-
-        // The peer has gone back to an earlier release.
-        peers.linked(id, Format::SEATED, 0);
-        assert_eq!(known(&peers), [false, false]);
+        peers.profile_received(id, Profile::default());
+        assert_eq!((allowed(&peers), peers.is_connected(id)), ([true, true], true));
     }
 
     #[test]
     fn only_the_latest_strangers_keep_their_records() {
-        let mut peers = Peers::new(NodeId(1), Format::LATEST, Profile::GENERATION);
+        let mut peers = Peers::new(NodeId(1));
         let (member, gossiping) = (NodeId(2), NodeId(3));
         [member, gossiping].into_iter().for_each(|id| peers.linked(id, Format::LATEST, 0));
         set_links(&mut peers, &[member]);

@@ -41,14 +41,14 @@ const MAX_ELECTION_MS: u64 = 20_000;
 /// The time after a stale read in which a follower takes entries and commit notices at once.
 const STALE_READER_MS: u64 = 10_000;
 
-/// The requests that this server has admitted and not answered. Each `format` is that of the store.
+/// The requests that this server has admitted and not answered.
 #[derive(Debug)]
 pub(crate) struct Requests<R> {
     writes: Writes<R>,
     reads: Reads<R>,
     forwarding: Forwarding,
     serving: Serving,
-    /// Requests wait for the first upgrade of a new cluster.
+    /// Requests wait, because the format of the store is below [`Format::SERVED`].
     awaits_upgrade: bool,
     /// A command of this server itself is queued or in flight.
     has_own_command: bool,
@@ -138,9 +138,9 @@ impl<R> Requests<R> {
         self.awaits_upgrade
     }
 
-    /// Holds all requests back until the first upgrade, or ceases to. Returns true if that ends a wait.
-    pub(crate) fn await_upgrade(&mut self, awaits: bool) -> bool {
-        std::mem::replace(&mut self.awaits_upgrade, awaits) && !awaits
+    /// Holds all requests back while the store's `format` is too old for them.
+    pub(crate) fn notice_format(&mut self, format: Format) {
+        self.awaits_upgrade = format < Format::SERVED;
     }
 
     pub(crate) fn has_own_command(&self) -> bool {
@@ -183,31 +183,24 @@ impl<R> Requests<R> {
     }
 
     /// Proposes the queued writes, or forwards them to the leader. The entries up to `delivered` are committed.
-    pub(crate) fn start_writes(
-        &mut self,
-        delivered: Index,
-        format: Format,
-        cx: &mut Context<'_, R>,
-        now_ms: u64,
-    ) {
+    pub(crate) fn start_writes(&mut self, delivered: Index, cx: &mut Context<'_, R>, now_ms: u64) {
         self.writes.flow.uncommitted.arrived(delivered.0, now_ms);
-        self.propose_renewals(false, format, cx, now_ms);
+        self.propose_renewals(false, cx, now_ms);
 
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
         while cx.raft.accepts_proposals()
             && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_upkeep))
             && let Some(batch) = self.writes.next_batch(Route::Log, now_ms)
         {
-            self.propose(batch, format, cx, now_ms);
+            self.propose(batch, cx, now_ms);
         }
-        self.forward_writes(format, cx, now_ms);
+        self.forward_writes(cx, now_ms);
     }
 
     /// Proposes all queued renewals, or those that are due. Returns whether all of them are in the log.
     pub(crate) fn propose_renewals(
         &mut self,
         takes_all: bool,
-        format: Format,
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) -> bool {
@@ -216,7 +209,7 @@ impl<R> Requests<R> {
             && !self.awaits_upgrade
             && let Some(batch) = self.writes.next_renewals(Route::Log, takes_all, now_ms)
         {
-            is_accepted &= self.propose(batch, format, cx, now_ms);
+            is_accepted &= self.propose(batch, cx, now_ms);
         }
         is_accepted && self.writes.queued_bytes(true) == 0
     }
@@ -225,7 +218,6 @@ impl<R> Requests<R> {
     fn propose(
         &mut self,
         Batch { builder, mut waiters, since_ms, class, copied_bytes, .. }: Batch<R>,
-        format: Format,
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) -> bool {
@@ -236,7 +228,7 @@ impl<R> Requests<R> {
             return false;
         };
         let place = Place { index, term, position: 0 };
-        forwarding::tell_places(&mut waiters, place, format, cx);
+        forwarding::tell_places(&mut waiters, place, cx);
         self.writes.appended(
             Proposed { place, len_bytes, waiters, since_ms, sent_ms: now_ms, class, copied_bytes },
             now_ms,
@@ -264,20 +256,10 @@ impl<R> Requests<R> {
         &mut self,
         waiter: Waiter<R>,
         applied: Applied,
-        format: Format,
         output: &mut Output<R>,
     ) -> Option<(R, Applied)> {
         match waiter {
             Waiter::Local(reply) => return Some((reply, applied)),
-            Waiter::Forwarded { from, id, placement: Placement::Untold, .. } => {
-                // The follower numbers the commands from this revision on. That is wrong after
-                // the upgrade, which does not wait for a member that was removed.
-                let outcome = match format {
-                    Format::FIRST => Ok(applied.revision),
-                    _ => Err(Failure::OutcomeUnknown),
-                };
-                output.send(from, PeerMessage::ForwardReply { id, outcome });
-            }
             Waiter::Delegated { from, id } => self.send_outcome(from, id, applied, output),
             Waiter::Upkeep => self.has_own_command = false,
             Waiter::Forwarded { .. } => {}
@@ -328,8 +310,7 @@ impl<R> Requests<R> {
     /// Tells the leader whether entries and commit notices may wait, if that has changed.
     pub(crate) fn report_patience(&mut self, store: &Store, cx: &mut Context<'_, R>, now_ms: u64) {
         // Watchers and stale reads see a write only once the leader has sent it unasked.
-        let is_observed = store.is_watched() || now_ms < self.stale_readers_until_ms;
-        let is_patient = store.format() >= Format::METERED && !is_observed;
+        let is_patient = !store.is_watched() && now_ms >= self.stale_readers_until_ms;
 
         if is_patient != (self.patient_in == Some(cx.leadership.epoch()))
             && let Some(leader) = cx.leadership.connected_leader(cx.peers)
@@ -487,7 +468,7 @@ impl<R> Requests<R> {
                 Waiter::Forwarded { from, id, .. } | Waiter::Delegated { from, id } => {
                     let failure =
                         if failure == Failure::Superseded { Failure::NoLeader } else { failure };
-                    output.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
+                    output.send(from, PeerMessage::ForwardReply { id, failure });
                 }
                 Waiter::Upkeep => self.has_own_command = false,
             }

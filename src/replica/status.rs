@@ -24,7 +24,7 @@ pub enum Role {
     Removed = 5,
     /// Has a restored copy, and waits for a majority of the servers that its settings expect.
     Restored = 6,
-    /// Is a learner by its setting `non-voter`. Earlier releases refuse this number, so a report has `Learner`.
+    /// Is a learner by its setting `non-voter`. A report has `Learner` in its place.
     #[strum(serialize = "non-voter")]
     NonVoter = 7,
 }
@@ -140,7 +140,7 @@ impl Alarms {
         self.memory || self.disk
     }
 
-    /// Encodes the alarms for peers. Earlier releases take any first byte but 0 for `memory`.
+    /// Encodes the alarms for peers.
     pub(super) fn to_bytes(self) -> [u8; 2] {
         [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }

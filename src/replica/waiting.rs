@@ -29,8 +29,6 @@ pub enum Waiting {
     DataAway,
     /// It is a non-voter, and none of its seeds has a cluster. Start the voters.
     NonVoter,
-    /// It is a non-voter, and not all voters are known to support that. Start and upgrade them.
-    EarlierVoters,
     /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
     FormerMember,
     /// Its data directory contains that of an etcd, as this text says. Use the inner directory, or rename it.
@@ -56,8 +54,6 @@ pub enum Waiting {
     OtherFounder(String),
     /// Several founders have this name. Give each its own.
     Namesakes(String),
-    /// The server with this name runs an earlier release. Upgrade it.
-    EarlierRelease(String),
     /// The servers with these names may have founded a cluster with it. Start them, or empty the directories of
     /// all founders.
     AbsentFounders(Vec<String>),

@@ -6,7 +6,9 @@ use crate::raft::StepDown;
 use crate::replica::{
     Alarms, Event, FlagNames, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready,
 };
-use crate::types::{ClusterId, Configuration, Corruption, Format, LogRoom, NodeId, Revision};
+use crate::types::{
+    ClusterId, Configuration, Corruption, Format, LogRoom, NodeId, Revision, outdated_advice,
+};
 
 /// Logs `event` as one line.
 pub(super) fn record(event: &Event, flags: &FlagNames) {
@@ -70,6 +72,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::UdpBlocked { name, addr } => record_blocked_udp(name, addr),
         Event::Integrity(event) => record_integrity(*event),
         Event::LogRoom(room) => record_room(*room),
+        Event::Outdated(name) => error!("{}", outdated_advice(std::slice::from_ref(name))),
         Event::TooOld { name, known, required } => record_too_old(name, *known, *required),
         Event::UnfinishedUpgrade { after_ms } => record_unfinished_upgrade(*after_ms),
         Event::FinishingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),

@@ -103,7 +103,7 @@ impl Hosts {
     }
 }
 
-/// Returns the form of `addr` to which members of release 0.2 send their gossip. They take no name.
+/// Returns `addr` with an IP address, which gossip carries beside the name.
 pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> SocketAddr {
     let (host, port) = host_and_port(addr).unwrap_or(("127.0.0.1", 0));
     let known = own.or_else(|| hosts.resolve(host)?.first().copied());

@@ -93,7 +93,7 @@ pub(super) fn prepare(
         unix_ms(),
     )
     .after(decision);
-    let tunnel_from = settings.network.tunnels_gossip.then_some((name, addr));
+    let tunnel_from = settings.network.tunnels_gossip.then_some(name);
     let (node, host) = (startup.asker(), shared.own_addresses.clone());
     let mut peers = PeerConfig { listeners, host, node, seed: random_u64(), tls, tunnel_from };
     let (launch, announcer) =
@@ -110,15 +110,12 @@ pub(super) fn prepare(
     } else if name != given.addr {
         tracing::info!(addr = name, "advertising the address that `member update` has set");
     }
-    peers.tunnel_from = peers.tunnel_from.and(Some((name, addr)));
+    peers.tunnel_from = peers.tunnel_from.and(Some(name));
     let config = settings.effective().config(&launch, addr, unix_ms(), random_u64);
 
     let files = StdFiles::new(settings);
     if let Some(copies) = data_dir::describe_quarantine(&files, launch.home) {
         tracing::info!(copies, "the data directory has quarantined data");
-    }
-    if let Err(error) = files.keep_downgrade_open() {
-        tracing::warn!(%error, "cannot touch `identity`; do that before a downgrade to 0.3.0");
     }
     if launch.home == Home::Member
         && let Err(error) = files.guard_wal_dir()

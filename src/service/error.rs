@@ -66,7 +66,9 @@ pub enum Error {
     )]
     #[strum(serialize = "NOT_SERVING")]
     NoMajority,
-    #[error("some members run an older version; nothing was done. Finish the upgrade, and retry")]
+    #[error(
+        "the store has an old format until a leader upgrades it; nothing was done. Retry later"
+    )]
     NotUpgraded,
     #[error(
         "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
@@ -416,7 +418,6 @@ impl From<Failure> for Error {
             Failure::DiskFull => Error::DiskFull,
             Failure::NotJoined => Error::NotAMember,
             Failure::ShuttingDown => Error::ShuttingDown,
-            Failure::NotUpgraded => Error::NotUpgraded,
             Failure::MemoryFull => Error::MemoryFull,
         }
     }

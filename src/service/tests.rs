@@ -417,7 +417,7 @@ fn the_fields_of_maintenance_are_filled_as_in_etcd() {
     let compaction = pb::CompactionRequest { revision: 2, physical: false };
     solo.call::<()>(Request::Compact(compaction)).unwrap();
     let filled: pb::HashKvResponse = solo.call(hash_kv()).unwrap();
-    // Release 0.6.0 answers with the same hash.
+    // Release 0.10.0 answers with the same hash.
     assert_eq!((filled.hash, filled.compact_revision), (1_848_274_107, 2));
 
     let defragmented = solo.call(Request::Defragment(pb::DefragmentRequest {}));

@@ -10,8 +10,7 @@
 //!  +--------+--------+--------+----------+
 //! ```
 //!
-//! The file counts only while the identity has a promise and the same node. So release 0.3.0, which
-//! ignores it, may run in between.
+//! The file counts only while the identity has a promise and the same node.
 
 use bytes::{Buf, BufMut};
 
@@ -30,12 +29,6 @@ impl Storage {
     #[must_use]
     pub fn acceptor(&self) -> &Acceptor {
         &self.acceptor
-    }
-
-    /// Returns whether release 0.3.0 has stored a pledge, which no ballot has replaced. It has no effect.
-    #[must_use]
-    pub fn has_pledge(&self) -> bool {
-        matches!(self.promise, Some(Promise::Pledge(_)))
     }
 
     /// Replaces the state. A crash may keep the new promise without the new entry.

@@ -168,7 +168,7 @@ impl Storage {
         self.identity
     }
 
-    /// Returns the format that a reader of the log must know, if that is above [`Format::AUTOMATIC`]. The
+    /// Returns the format that a reader of the log must know, if that is above 3. The
     /// upgrade to it may not be committed.
     #[must_use]
     pub fn log_format(&self) -> Option<Format> {

@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, request_bytes};
+use crate::types::{Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
 
 /// An end of a range that is beyond every key.
 static BEYOND: [u8; MAX_KEY_BYTES + 1] = [u8::MAX; MAX_KEY_BYTES + 1];
@@ -88,48 +88,6 @@ pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
     let is_known = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
     if is_known { Ok(()) } else { Err(StoreError::InvalidSort) }
-}
-
-/// Returns whether members of this format can apply a command that a client sent.
-#[must_use]
-pub fn is_known_in(format: Format, command: &Command) -> bool {
-    let is_large = |txn: &TxnRequest| {
-        let (limits, mut left) = (TxnLimits::DEFAULT, TxnLimits::DEFAULT.all_operations());
-        request_bytes(txn) > limits.bytes
-            || check_operations(txn, limits.operations, &mut left)
-                == Err(StoreError::TooManyOperations)
-    };
-    match command {
-        Command::Set { .. } | Command::Delete { .. } => true,
-        _ if format < Format::LARGE && command.txn().is_some_and(is_large) => false,
-        Command::Txn(request) => {
-            format >= first_format(request)
-                && (format >= Format::METERED || longest_start(request) <= MAX_KEY_BYTES)
-        }
-        Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
-        Command::Claim(_) | Command::Withdraw(_) | Command::Batch(_) => format >= Format::CLAIMED,
-        Command::Lease(_) => format >= Format::LEASED,
-        Command::Auth(_) | Command::SetBy { .. } => format >= Format::GUARDED,
-        Command::By(_, command) => format >= Format::GUARDED && is_known_in(format, command),
-    }
-}
-
-/// Returns the first format that has all operations of a transaction and of those in it.
-///
-/// An older member would decode a new kind of operation as an empty one, and decide differently. So the match has no
-/// wildcard: a new kind must name its format here.
-fn first_format(request: &TxnRequest) -> Format {
-    let operations = request.success.iter().chain(&request.failure);
-    let formats =
-        operations.filter_map(|operation| operation.request.as_ref()).map(
-            |request| match request {
-                Request::RequestRange(_)
-                | Request::RequestPut(_)
-                | Request::RequestDeleteRange(_) => Format::VERSIONED,
-                Request::RequestTxn(txn) => first_format(txn),
-            },
-        );
-    formats.fold(Format::VERSIONED, Format::max)
 }
 
 /// Returns the length of the longest key at which a range of a transaction begins.

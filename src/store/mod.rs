@@ -74,7 +74,7 @@ pub use auth::{
     check_change, check_role_size,
 };
 pub use changes::Changes;
-pub use check::{Deleted, TxnLimits, check_range, check_txn, is_known_in};
+pub use check::{Deleted, TxnLimits, check_range, check_txn};
 pub use decide::MAX_TXN_VISITS;
 pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};

@@ -24,8 +24,7 @@
 //! ```
 //!
 //! Kinds from 3 on are logged only once all members know them. An upgrade is the first command of its
-//! entry, and keeps its encoding in all later formats: a server finds there that it is too old. Release
-//! 0.3.0 would apply kind 5 with any format, but refuses an entry with kind 14 from a leader.
+//! entry, and keeps its encoding in all later formats: a server finds there that it is too old.
 
 mod reader;
 
@@ -35,10 +34,13 @@ use thiserror::Error;
 
 use super::{
     AuthChange, Claim, Entry, EntryBuilder, EntryKind, Format, HEADER_BYTES, MAX_AUTH_CHANGE_BYTES,
-    Release, Revision, UserId, Withdrawal,
+    Revision, UserId, Withdrawal,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 pub use reader::{Commands, RawCommand, RawCommands, check_commands, inspect_commands};
+
+/// The latest format whose upgrade has kind 5.
+const LAST_UPGRADE_FORMAT: Format = Format(3);
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
@@ -319,7 +321,7 @@ impl EntryBuilder {
             }
             Command::Upgrade(to) => {
                 format = [to.0];
-                (if *to > Release::V0_3.format { FINISH } else { UPGRADE }, &[][..], &format[..])
+                (if *to > LAST_UPGRADE_FORMAT { FINISH } else { UPGRADE }, &[][..], &format[..])
             }
             Command::Lease(command) => {
                 let (kind, numbers) = command.encoding();

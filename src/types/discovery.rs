@@ -75,19 +75,19 @@ pub enum ServerState {
 pub struct SearchState {
     /// Its data. An empty server has none.
     pub copy: Option<RestoredCopy>,
-    /// Its state in the ballots. A server of release 0.3.0 has none.
+    /// Its state in the ballots. A server that takes no part in them has none.
     pub acceptor: Option<Acceptor>,
     /// Enough servers answer it for a ballot.
     pub is_candidate: bool,
     /// All its seeds answer it.
     pub hears_all_seeds: bool,
-    /// The clusters of which those seeds have data. Release 0.6.0 and earlier ones state none.
+    /// The clusters of which those seeds have data.
     pub surviving: BTreeSet<ClusterId>,
-    /// The addresses of its seeds. Release 0.6.0 and earlier ones state none.
+    /// The addresses of its seeds.
     pub seeds: Vec<String>,
     /// It will not vote, so it counts for no ballot.
     pub is_non_voter: bool,
-    /// It has `bootstrap`, and may use it. Release 0.10.0 and earlier ones do not state this.
+    /// It has `bootstrap`, and may use it. Release 0.10.0 does not state this.
     pub bootstraps_alone: bool,
 }
 
@@ -123,11 +123,9 @@ pub struct MemberState {
     pub replaces: Vec<ClusterId>,
     /// The log from which it is about to force a new cluster.
     pub forcing: Option<Predecessor>,
-    /// The members and reservations of the cluster. Release 0.5.0 and earlier ones state none.
+    /// The members and reservations of the cluster.
     pub members: Vec<ListedMember>,
-    /// The voters have announced that they would not promote a non-voter.
-    pub admits_non_voters: bool,
-    /// The end of its log, unless it has a leader. Release 0.8.0 and earlier ones state none.
+    /// The end of its log, unless it has a leader.
     pub log_end: Option<LogEnd>,
 }
 
@@ -156,7 +154,7 @@ pub struct ListedMember {
     /// It counts for the quorum.
     #[prost(bool, tag = "3")]
     pub is_voter: bool,
-    /// No server has taken it yet. Release 0.6.0 does not state this.
+    /// No server has taken it yet.
     #[prost(bool, tag = "4")]
     pub is_reservation: bool,
 }
@@ -322,7 +320,6 @@ impl MemberState {
             seeds_lack_data: false,
             replaces: predecessors.map(|predecessor| ClusterId(predecessor.cluster)).collect(),
             forcing: None,
-            admits_non_voters: false,
             log_end: None,
             members: ListedMember::all(configuration),
         }

@@ -7,8 +7,7 @@ use prost::{Enumeration, Message};
 
 use super::Member;
 
-/// Tells a [`HealRequest`] from the gossip that shares its connections. Servers of earlier releases
-/// close the connection.
+/// Tells a [`HealRequest`] from the gossip that shares its connections.
 const REQUEST_PREFIX: &[u8] = b"mokv-heal";
 
 /// The request of a server with damaged data to return as a new member.
@@ -38,7 +37,7 @@ pub struct HealRequest {
     /// The node id of the damaged files, if they still name it.
     #[prost(fixed64, optional, tag = "8")]
     pub old_node: Option<u64>,
-    /// Those files list the server at `peer_addr`, so they were not copied there. Releases up to 0.5.0 ignore this.
+    /// Those files list the server at `peer_addr`, so they were not copied there.
     #[prost(bool, tag = "9")]
     pub is_in_place: bool,
     /// Those files list the server at another address. Both fields are false if the files do not tell.

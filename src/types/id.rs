@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use super::Release;
-
 /// A server's id: random, created at its first start, kept in its data directory. Never zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
@@ -42,22 +40,17 @@ impl Format {
     pub const GUARDED: Format = Format(2);
     /// Calls for a lock log claims on its key.
     pub const CLAIMED: Format = Format(3);
-    /// A configuration may have a [`Roster`](super::Roster).
-    pub const SEATED: Format = Format(3);
     /// A transaction may exceed etcd's default limits.
     pub const LARGE: Format = Format(3);
     /// Apply limits the bytes that a transaction compares to sort by value.
     pub const SORTS_METERED: Format = Format(4);
-    /// A member stops when a forced cluster answers that it has replaced the member's own.
-    pub const SUCCEEDED: Format = Format(4);
-    /// The latest format to which a leader raises a cluster at once. Each later one closes a way back, so it
-    /// waits until the upgrade is finished.
-    ///
-    /// This does not rise with a new format. An operator who has left an earlier upgrade unfinished would
-    /// otherwise lose that way back at the first restart.
-    pub const AUTOMATIC: Format = Release::V0_3.format;
+    /// The oldest format in which a member serves clients. Earlier ones are only replayed from stored data.
+    pub const SERVED: Format = Format(3);
+    /// The format to which a leader raises a cluster at once. The previous release knows it, so a rollback stays
+    /// possible. A later format waits until the upgrade is finished.
+    pub const AUTOMATIC: Format = Format(4);
     /// The latest format that this release knows.
-    pub const LATEST: Format = Release::LATEST.format;
+    pub const LATEST: Format = Format(4);
 }
 
 /// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.

@@ -42,7 +42,7 @@ pub use entry::{
 pub use founding::{Acceptor, Ballot, CopyState, FirstEntry};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, MAX_BUMPED_REVISION, NodeId, Revision, Term};
-pub use release::{Capability, Release};
+pub use release::{PREVIOUS_RELEASE, outdated_advice};
 pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
     addresses, are_urls, host_and_port, overlap,
@@ -137,7 +137,7 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// Returns the header of a backup. No restore needs the predecessors, and release 0.3.0 may refuse them.
+    /// Returns the header of a backup. No restore needs the predecessors.
     #[must_use]
     pub fn for_backup(&self) -> SnapshotMeta {
         let mut meta = self.clone();

@@ -25,9 +25,6 @@ const MAX_ADDRESS_BYTES: usize = 248;
 const MAX_EXPELLED: usize = 256;
 /// The most predecessors that are kept.
 const MAX_PREDECESSORS: usize = 8;
-/// The id of no node. A forced cluster lists it as expelled, because release 0.3.0 refuses a roster that
-/// has only fields which it does not know.
-const PADDING: u64 = 0;
 
 /// The seats of a cluster, and who may not return to it. Field numbers are a format on disk.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
@@ -121,16 +118,16 @@ pub struct Profile {
     /// It stays out of the cluster after `MemberRemove`, and does not join again by itself.
     #[prost(bool, tag = "3")]
     pub is_managed: bool,
-    /// It shuts down, so a leader picks another successor. Releases up to 0.5.0 ignore this.
+    /// It shuts down, so a leader picks another successor.
     #[prost(bool, tag = "4")]
     pub is_draining: bool,
-    /// The memory that its snapshot or backup keeps, for which a leader shortens the history. They ignore this too.
+    /// The memory that its snapshot or backup keeps, for which a leader shortens the history.
     #[prost(uint64, tag = "5")]
     pub spared_bytes: u64,
-    /// Tells apart releases that have the same formats. Those up to 0.6.0 send none, which reads as 0.
+    /// Tells releases apart. Each release raises it.
     #[prost(uint32, tag = "6")]
     pub generation: u32,
-    /// Its setting `non-voter`. Generation 0 ignores this field, and the following ones.
+    /// Its setting `non-voter`.
     #[prost(bool, tag = "7")]
     pub is_non_voter: bool,
     /// Its setting `leader-priority`.
@@ -139,7 +136,7 @@ pub struct Profile {
     /// It has a priority, is ready, and has no slow disk.
     #[prost(bool, tag = "9")]
     pub wants_leadership: bool,
-    /// New values must wait for a snapshot. Releases up to 0.7.0 ignore this field, and the following ones.
+    /// New values must wait for a snapshot.
     #[prost(bool, tag = "10")]
     pub holds_values: bool,
     /// Its setting `election-timeout`.
@@ -148,8 +145,8 @@ pub struct Profile {
     /// It has started again by itself after its removal for silence, so it must replace no member.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
-    /// The node ids of the servers that it refuses as the leader, because it does not expect them. Releases up to
-    /// 0.10.0 ignore this field.
+    /// The node ids of the servers that it refuses as the leader, because it does not expect them. Release 0.10.0
+    /// ignores this field.
     #[prost(fixed64, repeated, tag = "13")]
     pub unexpected: Vec<u64>,
 }
@@ -219,7 +216,7 @@ pub enum ChangeRefusal {
 }
 
 impl Roster {
-    /// Returns whether a configuration of release 0.2 could say the same.
+    /// Returns whether a configuration without a roster says the same.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Roster::default()
@@ -279,8 +276,7 @@ impl Roster {
         self.barred.drain(..self.barred.len().saturating_sub(MAX_EXPELLED));
     }
 
-    /// Notes the removal of a node for its silence. The mark is its inverted id, which earlier releases keep in their
-    /// snapshots and take for no server.
+    /// Notes the removal of a node for its silence. The mark is its inverted id, which belongs to no server.
     pub fn time_out(&mut self, node: NodeId) {
         self.expel(NodeId(!node.0), &[]);
     }
@@ -295,14 +291,6 @@ impl Roster {
     pub fn succeed(&mut self, predecessor: Predecessor) {
         self.predecessors.push(predecessor);
         self.predecessors.drain(..self.predecessors.len().saturating_sub(MAX_PREDECESSORS));
-        self.expel(NodeId(PADDING), &[]);
-    }
-
-    /// Returns whether release 0.3.0 decodes this roster, whatever seats it has had. That is false in a
-    /// cluster that 0.4.0 has forced.
-    #[must_use]
-    pub fn allows_downgrade(&self) -> bool {
-        self.predecessors.is_empty() || self.expelled.contains(&PADDING)
     }
 
     /// Returns whether one of these URLs stays out.
@@ -348,7 +336,9 @@ impl Seat {
 
 impl Profile {
     /// The [`generation`](Profile::generation) of this release.
-    pub const GENERATION: u32 = super::Release::LATEST.generation;
+    pub const GENERATION: u32 = 4;
+    /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no message with an older one.
+    pub const OLDEST_GENERATION: u32 = 3;
 
     /// Returns whether a roster can hold the URLs.
     #[must_use]

@@ -1,7 +1,7 @@
 //! Defines what a member of a forced cluster and a member of the cluster that it replaced tell each
 //! other in the handshake of a link. `replica/membership/succession.rs` explains the protocol.
 
-use super::{ClusterId, Format, NodeId, Predecessor};
+use super::{ClusterId, NodeId, Predecessor};
 
 /// A dial for a link from a member of another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,8 +12,6 @@ pub struct ForeignDial {
     pub from: NodeId,
     /// The member that the dialer expects at this address.
     pub to: NodeId,
-    /// The latest format that the dialer knows.
-    pub latest: Format,
     /// The host from which the dial came, for people.
     pub host: String,
 }

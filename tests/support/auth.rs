@@ -106,14 +106,6 @@ pub async fn enable(addr: &str) {
     send(addr, Method::AuthEnable, "", ()).await;
 }
 
-/// Asserts that access control cannot be turned on, because a member is too old.
-pub async fn assert_not_capable(addr: &str) {
-    assert_eq!(
-        call(addr, Method::AuthEnable, "", &[]).await,
-        Err("etcdserver: not capable".into())
-    );
-}
-
 pub async fn disable(addr: &str) {
     send(addr, Method::AuthDisable, &login(addr, "root").await, ()).await;
 }

@@ -7,7 +7,7 @@ use crate::history::{Call, Key, OperationId, Return};
 use crate::speeds::Speeds;
 use crate::violation::{Property, Violation};
 use crate::world::World;
-use mokv::types::{Format, NodeId};
+use mokv::types::NodeId;
 
 /// The limit for calls after a kill, in µs, on fast machines: less than an election timeout.
 const QUICK_US: u64 = 250_000;
@@ -26,8 +26,7 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
         others.filter_map(|host| Some((host.number, host.server()?.id))).unzip();
     let server = world.hosts[leader].server().expect("the leader runs");
     let (id, in_play) = (server.id, world.watch.configurations_in_play());
-    if server.service.replica().store().format() < Format::CLAIMED
-        || !in_play.iter().all(|configuration| core::decides(configuration, &ids))
+    if !in_play.iter().all(|configuration| core::decides(configuration, &ids))
         || world.plan.limits_memory()
     {
         return Ok(());

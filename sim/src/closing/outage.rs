@@ -4,7 +4,6 @@
 use super::{hung, whole};
 use crate::violation::{Property, Violation};
 use crate::world::World;
-use mokv::types::Format;
 
 /// The check runs for one seed in this many.
 const ONE_IN: u64 = 2;
@@ -12,11 +11,7 @@ const ONE_IN: u64 = 2;
 const REMOVAL_US: u64 = 15_000_000;
 
 pub(super) fn ends_well(world: &mut World) -> Result<(), Violation> {
-    let Some(leader) = world.leader().and_then(|at| world.hosts[at].server()) else {
-        return Ok(());
-    };
-    let format = leader.service.replica().store().format();
-    if world.plan.dead_after_ms == 0 || format < Format::SEATED || world.prng.below(ONE_IN) > 0 {
+    if world.leader().is_none() || world.plan.dead_after_ms == 0 || world.prng.below(ONE_IN) > 0 {
         return Ok(());
     }
 

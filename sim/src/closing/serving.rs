@@ -10,7 +10,7 @@ use crate::rpc::Rpc;
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
 use crate::world::World;
-use mokv::types::{Format, NodeId};
+use mokv::types::NodeId;
 
 /// The check runs for one seed in this many.
 const ONE_IN: u64 = 4;
@@ -33,14 +33,12 @@ pub(super) fn ready_voters_serve(world: &mut World) -> Result<(), Violation> {
     let running = world.hosts.iter().filter_map(|host| Some((host.number, host.server()?.id)));
     let voters: BTreeMap<usize, NodeId> =
         running.filter(|(_, id)| replica.raft().configuration().is_voter(*id)).collect();
-    let is_upgraded = replica.store().format() >= Format::CLAIMED;
     let mut hosts = Vec::from_iter(voters.keys().copied());
     world.prng.shuffle(&mut hosts);
     let victim = if world.prng.below(3) == 0 { leader } else { hosts[0] };
     let others = Vec::from_iter(hosts.iter().copied().filter(|at| *at != victim));
     let ids: BTreeSet<NodeId> = others.iter().map(|at| voters[at]).collect();
     if world.prng.below(ONE_IN) > 0
-        || !is_upgraded
         || world.plan.limits_memory()
         || world.plan.speeds.patience() > 1
         || !world.watch.configurations_in_play().iter().all(|it| core::decides(it, &ids))

@@ -1,5 +1,6 @@
 //! Checks that an upgrade stays open until it is finished, and that a healthy cluster finishes it.
 
+use crate::plan::Fault;
 use crate::violation::{Property, Violation};
 use crate::world::{Rollout, World};
 use mokv::types::{Configuration, Format};
@@ -11,7 +12,7 @@ const REPEAT_US: u64 = 50_000;
 
 /// Checks each disk, and ends the starts of the previous release.
 pub(super) fn end_rollout(world: &mut World) {
-    if world.plan.can_go_back() {
+    if world.plan.has(Fault::Upgrade) {
         (0..world.hosts.len()).for_each(|at| _ = world.may_go_back(at));
     }
     world.rollout = Rollout::Over;
@@ -19,7 +20,7 @@ pub(super) fn end_rollout(world: &mut World) {
 
 /// Asks any member to finish the upgrade, and waits until all have the latest format.
 pub(super) fn is_finished(world: &mut World) -> Result<(), Violation> {
-    if !world.plan.can_go_back() {
+    if !world.plan.has(Fault::Upgrade) {
         return Ok(());
     }
     let members = Vec::from_iter((0..world.hosts.len()).filter(|at| !world.hosts[*at].is_retired));

@@ -10,7 +10,7 @@ use crate::workload::RequestId;
 use mokv::replica::Replica;
 use mokv::service::{Error, Request};
 use mokv::store::Version;
-use mokv::types::{Format, NodeId, Revision};
+use mokv::types::{NodeId, Revision};
 
 impl Watch {
     /// Notes that server `id` begins a turn. The following checks are those of its cluster.
@@ -40,7 +40,7 @@ impl Watch {
         self.own.answers.asks(id, self.own.state_machine.last());
         let has_leader = replica.raft().leadership().1.is_some();
         self.own.access.opens(id, rpc, has_leader, &self.own.answers.model);
-        self.own.locks.opens(id, &rpc.request, replica.store().format() >= Format::CLAIMED);
+        self.own.locks.opens(id, &rpc.request);
     }
 
     /// Notes that a server received a further message of a call.

@@ -30,8 +30,6 @@ pub(super) struct Locks {
     leaving: BTreeMap<NodeId, Vec<RequestId>>,
     /// The keys of all calls whose leases may exist, with the leases.
     keys: BTreeMap<Bytes, i64>,
-    /// Calls from before the format with claims.
-    unclaimed: BTreeSet<RequestId>,
     /// Keys and the revisions that created them, for which a client got the lock.
     granted: BTreeSet<(Bytes, i64)>,
     /// Those that a withdrawal deleted.
@@ -46,13 +44,12 @@ struct Grant {
 }
 
 impl Locks {
-    pub(super) fn opens(&mut self, id: RequestId, request: &Request, has_claims: bool) {
+    pub(super) fn opens(&mut self, id: RequestId, request: &Request) {
         if let Request::Lock(LockRequest { name, lease })
         | Request::Campaign(CampaignRequest { name, lease, .. }) = request
         {
             self.calls.insert(id, lock_key(name, *lease));
             self.keys.insert(lock_key(name, *lease), *lease);
-            self.unclaimed.extend((!has_claims).then_some(id));
         }
     }
 
@@ -73,7 +70,7 @@ impl Locks {
 
     /// Notes the end of a call on server `member`.
     pub(super) fn ends(&mut self, member: NodeId, id: RequestId) {
-        if self.calls.contains_key(&id) && !self.unclaimed.contains(&id) {
+        if self.calls.contains_key(&id) {
             self.leaving.entry(member).or_default().push(id);
         }
     }

@@ -8,7 +8,6 @@ mod access;
 mod ahead;
 mod answers;
 mod calls;
-mod capabilities;
 mod clusters;
 mod completeness;
 mod copies;
@@ -35,7 +34,6 @@ use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
 use access::Access;
 use answers::Answers;
-use capabilities::Capabilities;
 use clusters::{Directory, Genesis};
 pub(crate) use clusters::{Point, of_copy};
 use durability::Durability;
@@ -50,8 +48,7 @@ use mokv::raft::{Message, Outline, ReadyNumber, RoleName};
 use mokv::replica::{PeerMessage, Persist, Replica};
 use mokv::store::StateHash;
 use mokv::types::{
-    ClusterId, Configuration, Entry, EntryKind, Format, HardState, Index, NodeId, Revision,
-    SnapshotMeta,
+    ClusterId, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision, SnapshotMeta,
 };
 use monotonic::Monotonic;
 use removed::Removed;
@@ -114,7 +111,6 @@ pub(super) struct Watch {
     directories: BTreeMap<NodeId, Directory>,
     /// The directories of all servers that have joined a cluster.
     used: BTreeSet<Directory>,
-    capabilities: Capabilities,
 }
 
 /// The records of one cluster.
@@ -247,11 +243,6 @@ impl Watch {
         self.own.configurations.starts(id, meta, &[]);
     }
 
-    /// Notes the release of server `id`, which makes a link.
-    pub(super) fn links(&mut self, id: NodeId, format: Format, generation: u32) {
-        self.capabilities.links(id, format, generation);
-    }
-
     /// Checks a message of server `id` to `to`.
     pub(super) fn sends<R>(
         &mut self,
@@ -260,8 +251,6 @@ impl Watch {
         message: &PeerMessage,
         replica: &Replica<R>,
     ) {
-        self.hold(Property::Messages, self.capabilities.sends(to, message));
-
         let PeerMessage::Raft(message) = message else { return };
         let kept = match message {
             Message::Appended { match_index, term } => {

@@ -19,7 +19,7 @@ use crate::violation::{Property, Violation};
 use crate::world::{Backup, World};
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Unready, Waiting};
-use mokv::types::{Format, Index, NodeId};
+use mokv::types::{Index, NodeId};
 
 /// The limit for a member to stop once it can reach its successor, in µs.
 const SUCCESSION_US: u64 = 15_000_000;
@@ -284,6 +284,5 @@ fn superseded(world: &World) -> Option<usize> {
             })
         })
     };
-    let can_stop = |host: &Host| host.latest_format >= Format::SUCCEEDED;
-    world.hosts.iter().position(|host| can_stop(host) && host.server().is_some_and(is_superseded))
+    world.hosts.iter().position(|host| host.server().is_some_and(is_superseded))
 }

@@ -6,7 +6,7 @@ use crate::history::{Call, Key, Return};
 use crate::plan::Plan;
 use mokv::proto::etcdserverpb::CompactionRequest;
 use mokv::service::Request;
-use mokv::types::{Format, Index, LogRoom, Release, Revision};
+use mokv::types::{Format, Index, LogRoom, Revision};
 
 /// The memory for the recent log, which limits the lead over the disk.
 const LOG_MEMORY_BYTES: usize = 64 << 10;
@@ -143,7 +143,7 @@ fn an_upgrade_waits_for_the_own_disk() {
             finish_without_waiting(cluster, (at + 1) % 3);
             cluster.ask(at, Call::Get { key: Key(0) });
             cluster.run_for(100);
-            assert_eq!(cluster.replica(at).store().format(), Release::WAY_BACK.format);
+            assert_eq!(cluster.replica(at).store().format(), crate::plan::OLD_FORMAT);
 
             cluster.crash_and_find(at, revision);
             assert_eq!(cluster.replica(at).store().format(), Format::LATEST);

@@ -35,7 +35,6 @@ fn a_force_acts_once_and_keeps_the_old_files() {
         assert_eq!(cluster.served(0), SAVED);
         let roster = &cluster.replica(0).raft().configuration().roster;
         assert_eq!(Vec::from_iter(roster.predecessors.iter().map(|it| it.node)), [old.0]);
-        assert!(roster.allows_downgrade());
         assert!(cluster.has_file(0, &format!("left-{old}/wal-")));
     });
 }

@@ -1,12 +1,8 @@
 //! Scenarios with writes that followers pass to the leader.
 
-use std::collections::BTreeSet;
-
 use super::cluster::Cluster;
 use super::snapshots::with_short_logs;
 use crate::history::{OperationId, Return};
-use crate::plan::{Fault, Founding};
-use mokv::types::Format;
 
 #[test]
 fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
@@ -18,29 +14,6 @@ fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
     let answer = cluster.answer(write);
     assert!(matches!(answer, Return::Written(_)), "the write is {answer}");
     assert_eq!(cluster.leader(), leader);
-}
-
-#[test]
-fn unnamed_batches_of_two_followers_in_one_entry_get_their_own_results() {
-    let mut cluster = Cluster::planned(3, |plan| {
-        (plan.faults, plan.founding) = ([Fault::Upgrade].into(), Founding::Together);
-        plan.old_format = Format::VERSIONED;
-    })
-    .settle();
-    cluster.run_for(1_000);
-    let mut writes = Vec::new();
-    for _ in 0..20 {
-        for at in cluster.followers().repeat(3) {
-            writes.push(cluster.set(at, 0));
-        }
-        cluster.run_for(1);
-    }
-    let revision = |write| match cluster.answer(write) {
-        Return::Written(revision) => revision,
-        answer => panic!("a write is {answer}"),
-    };
-    let count = writes.len();
-    assert_eq!(BTreeSet::from_iter(writes.into_iter().map(revision)).len(), count);
 }
 
 #[test]

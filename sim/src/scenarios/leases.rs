@@ -1,11 +1,12 @@
 //! Scenarios in which clients renew leases at all members.
 
 use super::cluster::Cluster;
-use crate::rpc::Rpc;
+use crate::rpc::{Reply, Rpc};
 use crate::server::Input;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb as pb;
 use mokv::service::Request;
+use prost::Message;
 
 const MEMBERS: usize = 5;
 /// The clients of the fleet. One of them renews every 5 ms.
@@ -64,4 +65,34 @@ fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_a
         waits += usize::from(cluster.world.now_us - began_us > 25_000);
     }
     assert!(waits <= MEMBERS, "{waits} of its renewals have waited");
+}
+
+#[test]
+fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
+    let mut cluster = Cluster::settled(3);
+    let followers = cluster.followers();
+
+    // Lease N lives for N hundred seconds.
+    let renewal = |id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
+    let mut streams = Vec::new();
+    for (id, at) in (1..=6).zip(followers.repeat(3)) {
+        cluster.call(at, Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 100 * id }));
+        streams.push((id, (at, cluster.world.open(at, Rpc::new(id as u8, renewal(id))))));
+    }
+
+    for round in 1..=20 {
+        for &(id, (at, call)) in &streams {
+            cluster.world.tell(at, Input::Continue(call, Some(Box::new(renewal(id)))));
+        }
+        cluster.run_until("all are answered", |cluster| {
+            streams.iter().all(|(_, stream)| cluster.answers(*stream) == round)
+        });
+    }
+    for (id, (_, call)) in streams {
+        for response in &cluster.world.sessions.scripted[&call] {
+            let Reply::Message(message) = response else { panic!("the stream has ended") };
+            let renewed = pb::LeaseKeepAliveResponse::decode(message.clone()).expect("it decodes");
+            assert_eq!((renewed.id, renewed.ttl), (id, 100 * id));
+        }
+    }
 }

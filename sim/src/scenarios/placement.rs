@@ -7,7 +7,7 @@ use crate::plan::Founding;
 use crate::speeds::Speeds;
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Role, Waiting};
-use mokv::types::{ELECTION_TIMEOUT_MS, Profile};
+use mokv::types::ELECTION_TIMEOUT_MS;
 
 /// Returns three voters with key 0, and two non-voters at this distance. All five are the seeds of each.
 fn regions(round_trip_ms: u64) -> Cluster {
@@ -96,23 +96,7 @@ fn a_forced_standby_fences_the_others_and_gives_its_vote_back_once_three_have_jo
 }
 
 #[test]
-fn a_non_voter_waits_outside_gossip_until_all_voters_support_it() {
-    let mut cluster = Cluster::new(3);
-    cluster.world.hosts[2].generation = 0;
-    let mut cluster = cluster.settle();
-    let added = cluster.world.add_host().expect("there is room for a machine");
-    cluster.world.hosts[added].is_non_voter = true;
-    cluster.run_for(20_000);
-    assert_eq!(cluster.replica(added).waiting(), Some(&Waiting::EarlierVoters));
-    assert!(cluster.replica(0).gossip().member(cluster.id(added)).is_none());
-
-    cluster.world.hosts[2].generation = Profile::GENERATION;
-    cluster.restart(2);
-    assert_eq!(cluster.served(added), None);
-}
-
-#[test]
-fn a_dead_voter_of_an_unknown_release_keeps_no_non_voter_out() {
+fn a_dead_voter_keeps_no_non_voter_out() {
     let mut cluster = Cluster::planned(3, |plan| plan.dead_after_ms = 0).settle();
     cluster.stop(2);
     (0..2).for_each(|at| cluster.restart(at));

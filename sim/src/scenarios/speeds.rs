@@ -169,12 +169,9 @@ fn a_leader_that_often_falls_silent_is_given_more_time() {
 }
 
 #[test]
-fn a_large_value_deposes_no_leader_of_an_earlier_format() {
-    let mut cluster = Cluster::planned(3, |plan| {
-        (plan.speeds, plan.founding) = (THIN_LINKS, Founding::Together);
-        plan.faults = [crate::plan::Fault::Upgrade].into();
-    })
-    .settle();
+fn a_large_value_deposes_no_leader_without_a_second_link() {
+    let mut cluster = settled(3, THIN_LINKS);
+    cluster.world.lacks_second_links = true;
     let (leader, before) = (cluster.leader(), term(&cluster));
     let set = mokv::proto::api::SetRequest { key: "large".into(), value: vec![0; 30_000].into() };
     cluster.call(leader, mokv::service::Request::Set(set));

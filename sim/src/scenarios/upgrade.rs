@@ -2,10 +2,10 @@
 
 use super::cluster::Cluster;
 use crate::plan::{Fault, Founding, Plan};
-use mokv::replica::Finishing;
-use mokv::types::{Format, Release};
+use mokv::replica::{Finishing, Unready};
+use mokv::types::{Format, Profile};
 
-const OLD: Format = Release::WAY_BACK.format;
+const OLD: Format = crate::plan::OLD_FORMAT;
 const NEW: Format = Format::LATEST;
 /// The time after which the leader finishes the upgrade, where it does.
 const DAY_MS: u64 = 200_000;
@@ -27,23 +27,21 @@ fn members_go_back_and_old_servers_join_until_the_upgrade_is_finished() {
 }
 
 #[test]
-fn each_member_reports_the_way_back_that_its_disk_has() {
-    let assert_reports = |cluster: &mut Cluster, is_open: bool| {
+fn the_way_back_stays_open_until_a_log_has_the_upgrade() {
+    let assert_open = |cluster: &mut Cluster, is_open: bool| {
         for at in 0..3 {
-            let oldest = cluster.replica(at).oldest_release();
-            assert_eq!(Release::WAY_BACK.opens(oldest), is_open, "n{} names {oldest}", at + 1);
             assert_eq!(cluster.world.may_go_back(at), is_open);
         }
     };
     let mut cluster = upgraded(None);
-    assert_reports(&mut cluster, true);
+    assert_open(&mut cluster, true);
 
     // Each member goes back, and then forward again.
     for (format, at) in [OLD, NEW].into_iter().flat_map(|format| (0..3).map(move |at| (format, at)))
     {
         install(&mut cluster, at, format);
         cluster.write(at, 0);
-        assert_reports(&mut cluster, true);
+        assert_open(&mut cluster, true);
     }
 
     // An upgrade in the log closes the way back before it is committed.
@@ -56,11 +54,10 @@ fn each_member_reports_the_way_back_that_its_disk_has() {
     cluster.run_for(100);
     assert_eq!(cluster.replica(leader).store().format(), OLD);
     assert!(!cluster.world.may_go_back(leader));
-    assert!(!Release::WAY_BACK.opens(cluster.replica(leader).oldest_release()));
 
     cluster.cut_off(leader, false);
     finish(&mut cluster, leader);
-    assert_reports(&mut cluster, false);
+    assert_open(&mut cluster, false);
 }
 
 #[test]
@@ -152,6 +149,51 @@ fn a_member_that_goes_back_after_its_reply_stops_before_it_stores_the_new_format
     }
 }
 
+#[test]
+fn an_outdated_member_gets_no_entry_and_no_vote_until_it_is_upgraded() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, old) = (cluster.leader(), cluster.followers()[0]);
+    restart_in_generation(&mut cluster, old, Profile::OLDEST_GENERATION - 1);
+    let stored = cluster.replica(old).status().last_index;
+
+    // It is alive, so the leader does not remove it.
+    cluster.write(leader, 0);
+    cluster.run_for(60_000);
+    assert_eq!(cluster.replica(old).status().last_index, stored);
+    assert_eq!((cluster.leader(), cluster.voter_count()), (leader, 3));
+    assert_eq!(cluster.replica(leader).outdated_servers(), [format!("n{}", old + 1)]);
+
+    // The remaining member has no majority, and must not advise a recovery.
+    let other = 3 - leader - old;
+    cluster.stop(leader);
+    cluster.run_for(20_000);
+    assert_eq!(cluster.replica(other).sends_away(), Some(Unready::Outdated));
+    assert_eq!(cluster.replica(old).status().leader, None);
+
+    restart_in_generation(&mut cluster, old, Profile::OLDEST_GENERATION);
+    cluster.run_until("it serves", |cluster| cluster.replica(old).is_serving());
+    cluster.write(old, 0);
+    assert!(cluster.replica(other).outdated_servers().is_empty());
+}
+
+#[test]
+fn an_outdated_server_joins_once_it_is_upgraded() {
+    let mut cluster = Cluster::settled(3);
+    let added = cluster.world.add_host().expect("there is room for a machine");
+    cluster.world.hosts[added].generation = Profile::OLDEST_GENERATION - 1;
+    cluster.run_for(20_000);
+    assert_eq!(cluster.replica(0).raft().configuration().members.len(), 3);
+
+    restart_in_generation(&mut cluster, added, Profile::GENERATION);
+    cluster.run_until("it votes", |cluster| cluster.voters().contains(&added));
+}
+
+fn restart_in_generation(cluster: &mut Cluster, at: usize, generation: u32) {
+    cluster.world.hosts[at].generation = generation;
+    cluster.restart(at);
+    cluster.run_for(3_000);
+}
+
 /// Returns three members that the previous release has founded, and that all run the new one.
 fn upgraded(finish_after_ms: Option<u64>) -> Cluster {
     upgraded_with(finish_after_ms, |_| {})
@@ -161,7 +203,7 @@ fn upgraded(finish_after_ms: Option<u64>) -> Cluster {
 pub(super) fn upgraded_with(finish_after_ms: Option<u64>, change: fn(&mut Plan)) -> Cluster {
     let mut cluster = Cluster::planned(3, |plan| {
         (plan.faults, plan.founding) = ([Fault::Upgrade].into(), Founding::Together);
-        (plan.old_format, plan.finish_after_ms, plan.dead_after_ms) = (OLD, finish_after_ms, 0);
+        (plan.finish_after_ms, plan.dead_after_ms) = (finish_after_ms, 0);
         (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 0);
         plan.segment_bytes = 32 << 10;
         change(plan);

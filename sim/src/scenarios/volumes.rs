@@ -173,21 +173,3 @@ fn a_member_whose_replacement_had_another_address_stays_down() {
     cluster.stop(heir);
     assert!(!cluster.returns_with(2, volume));
 }
-
-#[test]
-fn a_member_stays_down_as_before_if_it_or_the_leader_has_the_previous_release() {
-    for (earlier, returns) in [(2, false), (0, false), (1, true)] {
-        let mut cluster = Cluster::planned(3, |plan| plan.founding = Founding::Together);
-        cluster.world.hosts[earlier].generation = 2;
-        let mut cluster = cluster.settle();
-        cluster.world.lacks_operator = true;
-        cluster.write(0, 0);
-
-        let volume = cluster.boot_without_volume(2);
-        if cluster.leader() != 0 {
-            cluster.transfer(cluster.leader(), 0);
-        }
-        cluster.unmount(2);
-        assert_eq!(cluster.returns_with(2, volume), returns, "n{} is earlier", earlier + 1);
-    }
-}

@@ -16,7 +16,7 @@ use mokv::service::{
     self, CallId, Encode, Envelope, Error, Message, Method, Occasion, Output, Record, Request,
     Response, SERVICE_EXECUTOR, Shape, TxnLimits, Verdict,
 };
-use mokv::types::{ClusterId, Format, LogRoom};
+use mokv::types::{ClusterId, LogRoom};
 
 /// The longest time that the job of a call takes, such as the hash of a password, in µs.
 const JOB_US: u64 = 200_000;
@@ -173,12 +173,11 @@ impl Server {
         self.pass(id, input.unwrap_or(service::Input::Credit), turn.now_ms);
     }
 
-    /// Notes that the open writes may end with an unknown outcome: the cluster has an old format, or this
+    /// Notes that the open writes may end with an unknown outcome: this
     /// server stops, was removed, installs a snapshot, or cannot store the log.
     pub(super) fn excuse_unknown_outcomes(&mut self) {
         let replica = self.service.replica();
-        if replica.store().format() < Format::CLAIMED
-            || self.is_stopping
+        if self.is_stopping
             || replica.unready() == Some(Unready::Stopping)
             || replica.raft().is_installing()
             || replica.storage().log_room() < LogRoom::Deletes

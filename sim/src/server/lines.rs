@@ -46,6 +46,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::SlowLink(_)
         | Event::ClockSkew(..)
         | Event::UdpBlocked { .. }
+        | Event::Outdated(_)
         | Event::TooOld { .. }
         | Event::UnfinishedUpgrade { .. }
         | Event::FinishingUpgrade(_)

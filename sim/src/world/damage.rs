@@ -4,7 +4,6 @@ use super::World;
 use crate::disk::{Answer, Lie};
 use crate::host::Process;
 use crate::invariants::Seen;
-use mokv::types::Format;
 
 impl World {
     /// Kills the process of a machine, and corrupts its disk.
@@ -20,12 +19,11 @@ impl World {
     }
 
     /// Flips a bit in the store of a running server. Its answers may be wrong from now on, so it gets
-    /// no more calls. Returns false if it has no value, or if the members compare no stores yet.
+    /// no more calls. Returns false if it has no value.
     pub(crate) fn flip_memory(&mut self, at: usize) -> bool {
         let host = &mut self.hosts[at];
         let Process::Running(server) = &mut host.process else { return false };
-        let is_compared = server.service.replica().store().format() >= Format::CLAIMED;
-        if !is_compared || !server.flip_bit(&mut self.prng, host.clock.steady_ms(self.now_us)) {
+        if !server.flip_bit(&mut self.prng, host.clock.steady_ms(self.now_us)) {
             return false;
         }
         host.lied = Some(Answer::Either);

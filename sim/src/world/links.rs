@@ -106,7 +106,6 @@ impl World {
                 self.plan_event(round_trip_us, Event::Arrive { host, life: Some(life), input });
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
                 let format = self.hosts[host].latest_format;
-                self.watch.links(from, format, self.hosts[host].generation);
                 let input = Input::Replica(replica::Input::PeerLinked(from, format));
                 let (host, life) = (to.host, Some(to.life));
                 self.plan_event(round_trip_us, Event::Arrive { host, life, input });
@@ -164,9 +163,8 @@ impl World {
         }
         let (mut answer, mut foreign) = (replica::Input::DialFailed(peer), None);
         if let Some(cluster) = dialer.cluster().filter(|it| Some(*it) != acceptor.cluster()) {
-            let (latest, name) = (self.hosts[host].latest_format, self.hosts[host].addr().ip());
-            let dial =
-                ForeignDial { cluster, from: dialer.id, to: peer, latest, host: name.to_string() };
+            let name = self.hosts[host].addr().ip();
+            let dial = ForeignDial { cluster, from: dialer.id, to: peer, host: name.to_string() };
             if let Some((predecessor, ours)) =
                 acceptor.service.replica().predecessor_for(&dial).zip(acceptor.cluster())
             {
@@ -257,7 +255,8 @@ impl World {
         let from = from.expect("only a running process sends");
         for delivery in deliveries {
             let mut at_us = self.now_us + delivery.after_us + self.network.distance_us(path);
-            let overtakes = kind == Kind::Urgent && last_us > at_us + BUSY_US;
+            let overtakes =
+                kind == Kind::Urgent && !self.lacks_second_links && last_us > at_us + BUSY_US;
             if !delivery.is_loose && !overtakes {
                 at_us = at_us.max(last_us + 1);
                 for since_us in (RECEIVING_US..transmit_us).step_by(RECEIVING_US as usize) {

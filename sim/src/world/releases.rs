@@ -1,11 +1,11 @@
 //! Chooses the release of each process, as an operator does who upgrades, goes back and finishes.
 //!
-//! Servers of format 3 or a later one found their cluster. Each later start has either release, until the faults end. A disk
-//! in the new format gets the new one. Earlier formats have no way back: their founders
-//! are upgraded at their first restart.
+//! The formats of this release and the previous one are the same. So [`Fault::Upgrade`] plays the last change of the
+//! format: servers of [`OLD_FORMAT`] found the cluster, and each later start has either release, until the faults end.
+//! A disk in the new format gets the new release.
 
 use super::World;
-use crate::plan::{Fault, Founding};
+use crate::plan::{Fault, OLD_FORMAT};
 use crate::server::Input;
 use crate::violation::Property;
 use mokv::storage::{Disk, FileName, SNAPSHOT_VERSION, WAL_VERSION, file_versions};
@@ -28,24 +28,18 @@ pub(crate) enum Rollout {
 impl World {
     /// Chooses the release of a process that is about to start.
     pub(super) fn install(&mut self, at: usize) {
-        let (host, old) = (&self.hosts[at], self.plan.old_format);
-        let is_old = if self.plan.can_go_back() {
-            self.rollout < Rollout::Over
-                && self.may_go_back(at)
-                && (self.watch.upgrade().is_none() || self.prng.below(ROLLBACK_ONE_IN) == 0)
-        } else {
-            // Such a server cannot join after the upgrade, so only founders have it.
-            let is_founder = self.plan.founding == Founding::Together && at < self.plan.servers;
-            self.plan.has(Fault::Upgrade) && is_founder && host.life == 0
-        };
+        let is_old = self.plan.has(Fault::Upgrade)
+            && self.rollout < Rollout::Over
+            && self.may_go_back(at)
+            && (self.watch.upgrade().is_none() || self.prng.below(ROLLBACK_ONE_IN) == 0);
         let host = &mut self.hosts[at];
         host.latest_format =
-            host.pinned_format.unwrap_or(if is_old { old } else { Format::LATEST });
+            host.pinned_format.unwrap_or(if is_old { OLD_FORMAT } else { Format::LATEST });
     }
 
     /// Returns whether the previous release opens a disk. It must, until the upgrade may be finished.
     pub(crate) fn may_go_back(&mut self, at: usize) -> bool {
-        let opens = opens_in(self.plan.old_format, self.hosts[at].disk.files());
+        let opens = opens_in(OLD_FORMAT, self.hosts[at].disk.files());
         if !opens && self.rollout == Rollout::Open {
             let detail = format!("n{} cannot go back, and no upgrade was finished", at + 1);
             self.report(Property::Recovery, detail);
@@ -61,7 +55,7 @@ impl World {
 
     /// Returns whether the process of a machine has the previous release, to which others can go back.
     pub(crate) fn has_previous_release(&self, at: usize) -> bool {
-        self.plan.can_go_back() && self.hosts[at].latest_format < Format::LATEST
+        self.plan.has(Fault::Upgrade) && self.hosts[at].latest_format < Format::LATEST
     }
 }
 

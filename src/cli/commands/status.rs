@@ -10,7 +10,6 @@ use tokio::task::JoinSet;
 use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_majority};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{Format, Printer, escape};
-use crate::server::Release;
 
 /// The least time in which a healthy member applies what is committed, and an election ends.
 const SETTLE_LIMIT: Duration = Duration::from_secs(1);
@@ -22,27 +21,21 @@ const NON_VOTER: &str = "non-voter";
 /// The share of the memory limit at which the alert `MokvMemoryFilling` fires.
 const FILLING_PERCENT: u64 = 80;
 
-fn status_help() -> String {
-    let (way_back, always) =
-        (Release::WAY_BACK.version, Release::first_with(Release::LATEST.format).version);
-    format!("\
+const STATUS_HELP: &str = "\
 Asks every endpoint, and every member those know of. Through a tunnel or port-forward, an \
 unreachable member counts as healthy if it answers the leader and has stored the committed log.
 
 Output:
   table  a line a member; one that does not answer says so (the default)
-  plain  the same, tab-separated, without header and last column
-  json   a list of {{\"endpoint\", \"error\", \"status\"}}, where either error or status is null; status
+  plain  the same, tab-separated, without the header
+  json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
-         snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format,
-         can_go_back and clock_skew_ms; revision and keys are null during a recovery;
-         slow_disk_ms and slow_link_ms are null unless the member is slow; store_format and
-         can_go_back are null if unknown; clock_skew_ms is how far another member's clock is
+         snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format
+         and clock_skew_ms; revision and keys are null during a recovery;
+         slow_disk_ms and slow_link_ms are null unless the member is slow; store_format
+         is null if unknown; clock_skew_ms is how far another member's clock is
          ahead (negative if behind), and null below one second; certificate_warnings is a list,
          and absent if it is empty; lacks_inodes is true, or absent
-
-WAY BACK is open while a member can be downgraded to {way_back}; `mokv upgrade finish` closes it.
-A rollback to {always} or later is always possible.
 
 Slow disks or links, clock skew, expiring certificates and waiting restored members are only warnings on stderr. The lag of each non-voter is there too.
 
@@ -50,12 +43,11 @@ Exits with 4 when no member answers. Exits with 1, and names the cause, when a m
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
 NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need. \
 The same holds while members of a cluster that --force-new-cluster has replaced keep running, \
-or a second cluster answers at the address of a seed or a member.")
-}
+or a second cluster answers at the address of a seed or a member.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
-#[command(after_help = status_help())]
+#[command(after_help = STATUS_HELP)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -87,7 +79,6 @@ struct StatusFields<'a> {
     slow_disk_ms: Option<u64>,
     slow_link_ms: Option<u64>,
     store_format: Option<u32>,
-    can_go_back: Option<bool>,
     clock_skew_ms: Option<i64>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     certificate_warnings: &'a [String],
@@ -429,10 +420,7 @@ fn print_status(
     let lines: Vec<_> = answers.iter().map(status_line).collect();
     let mut rows = answers.iter().map(status_row);
     match format {
-        // Scripts read the version as the rest of the line.
-        Format::Plain => {
-            rows.try_for_each(|[row @ .., _]| printer.line(format_args!("{}", row.join("\t"))))
-        }
+        Format::Plain => rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t")))),
         Format::Table | Format::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
     }
 }
@@ -440,26 +428,13 @@ fn print_status(
 /// Returns the format of a member's store, if the member knows it.
 fn store_format(status: &Status) -> Option<u32> {
     let may_be_higher = status.recovering && status.store_format < status.latest_store_format;
-    (status.latest_store_format > 0 && !may_be_higher).then_some(status.store_format)
+    (!may_be_higher).then_some(status.store_format)
 }
 
-/// Returns whether a release opens a member's data directory, if the member knows that.
-fn can_go_back_to(release: Release, status: &Status) -> Option<bool> {
-    let (stored, known) = (store_format(status)?, u32::from(release.format.0));
-    match &*status.oldest_release {
-        // A member of 0.4.0 reports only its formats. They do not show all that keeps an earlier release out.
-        "" if stored > known => Some(false),
-        "" => (status.latest_store_format <= known).then_some(true),
-        oldest => Some(release.opens(oldest)),
-    }
-}
+const STATUS_HEADER: [&str; 9] =
+    ["ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION"];
 
-const STATUS_HEADER: [&str; 10] = [
-    "ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION",
-    "WAY BACK",
-];
-
-fn status_row((endpoint, answer): &Answer) -> [String; 10] {
+fn status_row((endpoint, answer): &Answer) -> [String; 9] {
     let dash = || "-".to_owned();
     match answer {
         Ok(s) => [
@@ -472,12 +447,9 @@ fn status_row((endpoint, answer): &Answer) -> [String; 10] {
             s.applied_index.to_string(),
             if s.recovering { dash() } else { s.keys.to_string() },
             escape(s.version.as_bytes()).into_owned(),
-            can_go_back_to(Release::WAY_BACK, s)
-                .map_or("-", |is_open| if is_open { "open" } else { "closed" })
-                .to_owned(),
         ],
         Err(_) => {
-            let mut row: [String; 10] = std::array::from_fn(|_| dash());
+            let mut row: [String; 9] = std::array::from_fn(|_| dash());
             row[0] = escape(endpoint.as_bytes()).into_owned();
             row[2] = "unreachable".to_owned();
             row
@@ -506,7 +478,6 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 clock_skew_ms: Some(s.clock_skew_ms).filter(|ms| *ms != 0),
                 slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
                 store_format: store_format(s),
-                can_go_back: can_go_back_to(Release::WAY_BACK, s),
                 certificate_warnings: &s.certificate_warnings,
                 lacks_inodes: s.lacks_inodes,
             };
@@ -609,47 +580,6 @@ mod tests {
     }
 
     #[test]
-    fn the_way_back_is_judged_for_members_of_any_release() {
-        let (open, closed) = (Some(true), Some(false));
-        for (formats, oldest, recovering, expected) in [
-            ((3, 4), "0.3.0", false, [open, open]),
-            ((3, 4), "0.4.0", false, [closed, open]),
-            ((4, 4), "0.4.0", true, [closed, open]),
-            ((0, 4), "0.3.0", true, [None, None]),
-            ((4, 4), "", false, [closed, open]),
-            ((3, 4), "", false, [None, open]),
-            ((0, 0), "", false, [None, None]),
-            ((4, 99), "0.4.0", false, [closed, open]),
-            ((99, 99), "99.0.0", false, [closed, closed]),
-        ] {
-            let status = status(|it| {
-                it.oldest_release = oldest.to_owned();
-                ((it.store_format, it.latest_store_format), it.recovering) = (formats, recovering);
-            });
-            let found =
-                [Release::V0_3, Release::V0_4].map(|release| can_go_back_to(release, &status));
-            assert_eq!(found, expected, "{formats:?}, {oldest}");
-        }
-    }
-
-    #[test]
-    fn the_table_says_whether_the_way_back_is_open() {
-        for (oldest, recovering, expected) in [
-            (Release::WAY_BACK, false, "open"),
-            (Release::LATEST, false, "closed"),
-            (Release::WAY_BACK, true, "-"),
-        ] {
-            let status = status(|it| {
-                it.oldest_release = oldest.version.to_owned();
-                it.store_format = oldest.format.0.into();
-                it.latest_store_format = Release::LATEST.format.0.into();
-                it.recovering = recovering;
-            });
-            assert_eq!(status_row(&("a:1".to_owned(), Ok(status)))[9], expected);
-        }
-    }
-
-    #[test]
     fn a_silent_member_has_a_line_of_its_own() {
         assert_eq!(
             printed(|p| print_status(p, Format::Plain, &answers())),
@@ -662,7 +592,7 @@ mod tests {
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
              \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null,\
-             \"store_format\":null,\"can_go_back\":null,\"clock_skew_ms\":null}},\
+             \"store_format\":null,\"clock_skew_ms\":null}},\
              {\"endpoint\":\"b:1\",\
              \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
         );

@@ -99,7 +99,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "corrupt-check-time" => server.member.corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
     "finish-upgrade-after" => server.member.finish_upgrade_after_ms: TIME_OR_NEVER,
-        "Finalize an upgrade, which rules out a rollback to 0.3.0, once all members have run it this long; 0 is \
+        "Finalize a new store format, which rules out a rollback, once all members have run it this long; 0 is \
          at once, and never leaves it to `mokv upgrade finish`";
     "max-memory-bytes" => server.max_memory_bytes: SIZE,
         "Refuse puts once the process needs this much memory, such as 2Gi; 0 is \

@@ -25,7 +25,7 @@ use crate::replica::message::PeerMessage;
 use crate::replica::output::Output;
 use crate::replica::requests::Requests;
 use crate::store::{StateHash, View};
-use crate::types::{Corruption, Format, HashVerdict, Index, NodeId, StoreHash};
+use crate::types::{Corruption, HashVerdict, Index, NodeId, StoreHash};
 
 /// The payload of one page of the view. Hashing it takes some tenths of a millisecond.
 const PAGE_BYTES: usize = 128 << 10;
@@ -108,10 +108,9 @@ impl<R> Applier<R> {
         self.comparison.alarm != Corruption::None || self.store.is_damaged()
     }
 
-    /// Returns whether the hashes of a majority have agreed recently. Earlier formats have none.
+    /// Returns whether the hashes of a majority have agreed recently.
     pub(crate) fn has_agreed(&self, now_ms: u64) -> bool {
-        let is_recent = self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_MS);
-        is_recent || self.store.format() < Format::CLAIMED
+        self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_MS)
     }
 
     /// Asks for a comparison, unless one is under way.
@@ -142,10 +141,9 @@ impl<R> Applier<R> {
             cx.output.integrity(own.unwrap_or(Integrity::Alarm(self.comparison.alarm)));
         }
         self.hash_if_applied(requests, cx);
-        let is_known = self.store.format() >= Format::CLAIMED;
         if !cx.leadership.is_local() {
             (self.comparison.round, self.comparison.agreed_ms) = (None, None);
-            if let Some(leader) = cx.leadership.leader.filter(|_| is_known)
+            if let Some(leader) = cx.leadership.leader
                 && self.store.is_damaged()
                 && now_ms >= self.comparison.report_at_ms
             {
@@ -165,7 +163,7 @@ impl<R> Applier<R> {
                     cx.output.send(to, PeerMessage::AskHash(index.0));
                 }
             }
-        } else if is_known && requests.is_current(cx.leadership) && self.is_round_due(cx, now_ms) {
+        } else if requests.is_current(cx.leadership) && self.is_round_due(cx, now_ms) {
             self.begin_round(requests, cx, now_ms);
         }
         None

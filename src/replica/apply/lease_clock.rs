@@ -67,7 +67,7 @@ impl<R> Applier<R> {
             && self.is_tick_due(cx, now_ms)
             && has_room
             // No lease expires while its renewal waits here.
-            && requests.propose_renewals(true, self.store.format(), cx, now_ms)
+            && requests.propose_renewals(true, cx, now_ms)
         {
             // The tick skips the queue: a renewal that overtook it there would start too early.
             let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));

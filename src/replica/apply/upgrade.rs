@@ -1,8 +1,8 @@
 //! Raises the format of the store, and keeps the way back to the previous release open until then.
 //!
-//! The leader logs an upgrade once each member has said that it knows the format. Up to
-//! [`Format::AUTOMATIC`], and in a new cluster, it does so at once. A later format waits until the
-//! upgrade is finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::Config::finish_upgrade_after_ms).
+//! Every member knows [`Format::AUTOMATIC`], so the leader logs that at once. A later format waits until each member
+//! has said that it knows it, and the upgrade is
+//! finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::Config::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
@@ -118,10 +118,9 @@ impl<R> Applier<R> {
         requests.write_own(&Command::Upgrade(format), now_ms);
     }
 
-    /// Returns the latest format that this server has proposed, or that a leader logs without being asked.
-    pub(crate) fn expected_format(&self, requests: &Requests<R>) -> Format {
-        let at_once = if requests.awaits_upgrade() { Format::LATEST } else { Format::AUTOMATIC };
-        self.upgrade.proposed.max(at_once)
+    /// Returns the latest format that this server has proposed.
+    pub(crate) fn proposed_format(&self) -> Format {
+        self.upgrade.proposed
     }
 
     /// Finishes the upgrade once all members have run the new release for long enough under this leader.
@@ -132,12 +131,13 @@ impl<R> Applier<R> {
         now_ms: u64,
     ) {
         let (latest, term) = (cx.config.latest_format, cx.leadership.term);
+        let knows_latest = |id| cx.peers.format_of(id) >= Some(latest);
         let are_silent = || {
             let followers = cx.raft.status().progress;
             followers.values().any(|it| now_ms >= it.last_contact_ms + MAX_SILENCE_MS)
         };
         if self.store.format() >= latest
-            || cx.peers.common_format(cx.raft.configuration(), Format::FIRST) < latest
+            || !cx.peers.other_members(cx.raft.configuration()).all(knows_latest)
             || are_silent()
         {
             self.upgrade.counted = None;

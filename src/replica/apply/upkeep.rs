@@ -8,7 +8,8 @@
 //!
 //! The memory limit is that of the smallest voter, because a follower cannot compact.
 //!
-//! A new cluster answers no request before its first [upgrade](super::upgrade).
+//! A store begins in the first format, and stored data may be in any. Below [format 3](crate::types::Format::SERVED), requests wait for the
+//! [upgrade](super::upgrade), because apply would treat them by the old rules and ignore leases and users.
 
 use std::collections::VecDeque;
 
@@ -18,17 +19,12 @@ use crate::replica::config::Config;
 use crate::replica::context::{Context, Leadership};
 use crate::replica::requests::Requests;
 use crate::store::Reader;
-use crate::types::{Command, Format, LogRoom, Revision, Timing};
+use crate::types::{Command, LogRoom, Revision};
 
 /// The age of a revision is known to this part of the time for which history is kept.
 const AGE_PARTS: u64 = 60;
 /// The interval at which all but the last `history_revisions` expire, as in etcd.
 const COUNT_INTERVAL_MS: u64 = 300_000;
-/// The least time for which the leader of a new cluster waits to learn the formats of the other founders.
-/// Those that stay silent must know the leader's format, like any server that joins later.
-const FOUNDERS_WAIT_MS: u64 = 1_000;
-/// A follower waits this many times as long for that upgrade. The leader may know of an older founder.
-const UPGRADE_WAITS: u64 = 3;
 /// The least interval between two steps of trimming the store. The rest of the time is for clients.
 const TRIM_INTERVAL_MS: u64 = 2;
 
@@ -72,14 +68,8 @@ impl<R> Applier<R> {
         if !self.may_maintain(requests, cx.leadership) {
             return;
         }
-        let is_first = requests.awaits_upgrade();
-        let is_overdue =
-            is_first && now_ms >= cx.leadership.since_ms + founders_wait_ms(cx.raft.timing());
-        let silent = if is_overdue { Format::LATEST } else { Format::FIRST };
-        let format = cx.peers.common_format(cx.raft.configuration(), silent);
-        let format = if is_first { format } else { format.min(Format::AUTOMATIC) };
-        if format > self.store.format() {
-            return self.propose_upgrade(format, requests, now_ms);
+        if self.store.format() < cx.config.automatic_format {
+            return self.propose_upgrade(cx.config.automatic_format, requests, now_ms);
         }
         self.finish_upgrade_if_due(requests, cx, now_ms);
         let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
@@ -96,15 +86,6 @@ impl<R> Applier<R> {
     pub(super) fn may_maintain(&self, requests: &Requests<R>, leadership: &Leadership) -> bool {
         // The store of a new leader may be far behind its log.
         leadership.is_local() && !requests.has_own_command() && self.applied.term >= leadership.term
-    }
-
-    /// Returns whether requests must wait for the first upgrade.
-    pub(crate) fn awaits_first_upgrade(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
-        let follows = cx.leadership.leader.is_some() && !cx.leadership.is_local();
-        let wait_ms = || UPGRADE_WAITS * founders_wait_ms(cx.raft.timing());
-        self.store.revision() == Revision(0)
-            && cx.peers.common_format(cx.raft.configuration(), Format::LATEST) > Format::FIRST
-            && !(follows && now_ms >= cx.leadership.since_ms + wait_ms())
     }
 
     /// Gives up the events of a compacted delete if their room is needed.
@@ -190,8 +171,4 @@ impl<R> Applier<R> {
     pub(crate) fn begin_defragmentation(&mut self) {
         self.upkeep.defragment_from = Some(Vec::new());
     }
-}
-
-fn founders_wait_ms(timing: &Timing) -> u64 {
-    FOUNDERS_WAIT_MS.max(timing.settle_ms())
 }

@@ -6,7 +6,7 @@
 //!      +───────────> Enforced <────────────+  or the leader enforces its own
 //! ```
 //!
-//! Earlier releases had no quota, so a store may be far above it at its upgrade. The quota therefore
+//! A store may be far above a new quota, or above that of the server that restores it. The quota therefore
 //! applies once the store has been within it. The driver keeps that fact across restarts.
 //!
 //! The quota only refuses writes before they are proposed, as the memory limit does, and raises the

@@ -43,7 +43,7 @@ use window::{FIRST_BYTES, MIN_DELAY_MS, Window};
 /// The pause of a follower after the leader refused a forwarded batch.
 pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
 /// The size of the queue at which deletes wait, and at which a leader refuses forwarded writes. Shares do not bound
-/// that queue: each of 31 followers has its own, and releases before 0.8.0 know none.
+/// that queue: each of 31 followers has its own.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The same for the queue of renewals. It has room for a renewal of the most leases, each in a command of its own.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
@@ -241,7 +241,7 @@ impl Flow {
         self.is_overdue = is_overdue;
     }
 
-    /// Notes the share in a receipt of the leader. Leaders before release 0.8.0 name none.
+    /// Notes the share in a receipt of the leader.
     pub(crate) fn granted(&mut self, share_bytes: Option<u32>) {
         self.granted_bytes = share_bytes.map_or(MAX_WINDOW_BYTES, |bytes| bytes as usize);
     }

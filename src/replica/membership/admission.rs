@@ -20,8 +20,8 @@
 //!   keeps its data, and votes again if it returns.
 //! - If no voter is dead, the learner becomes an additional voter, which may enlarge the quorum. It waits while a
 //!   voter is failing, since it may have come to replace that one. It also waits if the quorum would depend on it.
-//! - A leader of an older release would promote any learner. So a server with the setting `non-voter` gets the seat of
-//!   a learner that waits for `MemberPromote`, and that call is refused while the server has the setting.
+//! - A new leader may not have heard from a server with the setting `non-voter`. So that server gets the seat of a
+//!   learner that waits for `MemberPromote`, and that call is refused while the server has the setting.
 //! - A voter that restarts with `non-voter` is demoted on the conditions of a removal.
 //!
 //! # Replacing
@@ -101,6 +101,8 @@ pub(crate) enum Refusal {
     NoRoom { needed_mib: u64, free_mib: u64 },
     #[error("this server is too old for the cluster")]
     TooOld { known: Format, required: Format },
+    #[error("this server's release is too old for the cluster")]
+    Outdated,
     #[error("the member {0} is alive")]
     NameTaken(String),
     #[error("a tool has removed the member at this address; add it again")]
@@ -284,17 +286,11 @@ fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
     }
 
     let target = with_learner(view, id, member, known, managed_urls)?;
-    let roster = &view.configuration.roster;
-    let needs_urls = !roster.barred.is_empty() || roster.reservations().next().is_some();
     let awaits_lookup = view
         .unmatched_addrs(id, &member.peer_addr)
         .iter()
         .any(|addr| view.addresses.is_pending(addr));
-    if known.is_none()
-        || !view.is_introduced(id)
-        || needs_urls && profile.is_none()
-        || awaits_lookup
-    {
+    if known.is_none() || profile.is_none() || awaits_lookup {
         return Err(Refusal::Unintroduced);
     }
 
@@ -373,6 +369,8 @@ fn with_learner(
     let required = view.required_format();
     if view.configuration.has_removed(id) {
         return Err(Refusal::RemovedId);
+    } else if view.outdated.contains(&id) {
+        return Err(Refusal::Outdated);
     } else if let Some(known) = known.filter(|known| *known < required) {
         return Err(Refusal::TooOld { known, required });
     } else if view.namesakes(&member.name, id).any(|old| view.may_be_alive(old)) {
@@ -419,9 +417,9 @@ fn take_reservation(view: &View<'_>, id: NodeId, member: &Member, target: &mut C
     }
 }
 
-/// Marks the seat of a non-voter, so that no leader of any release promotes it by itself.
+/// Marks the seat of a non-voter, so that no leader promotes it by itself.
 fn hold_non_voter(view: &View<'_>, id: NodeId, target: &mut Configuration) {
-    if !view.wants_no_vote(id) || view.format < Format::SEATED {
+    if !view.wants_no_vote(id) {
         return;
     }
 
@@ -469,7 +467,7 @@ fn with_voter(view: &View<'_>, id: NodeId) -> Result<Configuration, Refusal> {
     let name = view.name(id);
     if view.wants_no_vote(id) {
         return Err(Refusal::Invalid(ChangeRefusal::NonVoter));
-    } else if !view.caught_up(id) || !view.is_introduced(id) {
+    } else if !view.caught_up(id) || !view.profiles.contains_key(&id) {
         return Err(Refusal::Behind);
     } else if view.namesakes(name, id).any(|old| view.may_be_alive(old)) {
         return Err(Refusal::NameTaken(name.to_owned()));
@@ -540,9 +538,7 @@ fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
         }
         Cause::Leaves { .. } => format!("{name} leaves"),
         Cause::Dead => {
-            if view.format >= Format::SEATED {
-                target.roster.time_out(id);
-            }
+            target.roster.time_out(id);
             format!("{name} has been dead for {} ms", view.silent_ms(id))
         }
         Cause::Returned => format!("{name} has returned with its data"),

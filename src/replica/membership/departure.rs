@@ -42,7 +42,7 @@ use crate::replica::action::{Action, AfterRemoval, Ending, Event};
 use crate::replica::advice::Caveat;
 use crate::replica::config::{MAX_MEMBERS, Rejoin};
 use crate::replica::message::PeerMessage;
-use crate::types::{Capability, NodeId, ServerInfo, StateRequest};
+use crate::types::{NodeId, ServerInfo, StateRequest};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
 /// lost its connections.
@@ -98,11 +98,9 @@ pub(super) enum Removal {
 
 impl Removal {
     fn of<R>(id: NodeId, cx: &Scope<'_, R>) -> Removal {
-        let knows_replacement = id == cx.id() || cx.peers.knows(id, Capability::Replacement);
         if cx.applied.roster.has_timed_out(id) && !has_namesake(id, cx) {
             Removal::TimedOut
-        } else if knows_replacement && heir_in_place(id, cx).is_some_and(|heir| !answers(heir, cx))
-        {
+        } else if heir_in_place(id, cx).is_some_and(|heir| !answers(heir, cx)) {
             Removal::Replaced
         } else if cx.applied.roster.expelled.contains(&id.0) {
             Removal::Expelled
@@ -187,11 +185,6 @@ impl Departures {
     pub(super) fn rank_voters<R>(&self, cx: &mut Scope<'_, R>) {
         let voters = &cx.raft.configuration().voters;
         let profile_of = |id| cx.peers.profile_or_own(id, cx.config);
-        let election_ms = |id| profile_of(id)?.election_timeout_ms;
-
-        // Earlier releases break ties by id. With two orders, each of three rivals could yield to another.
-        let all_rank =
-            voters.iter().all(|id| !cx.peers.is_connected(*id) || election_ms(*id).is_some());
         let rank = |id: NodeId| Rank {
             fitness: if self.leaving.contains_key(&id) {
                 Fitness::Leaving
@@ -199,7 +192,7 @@ impl Departures {
                 cx.peers.fitness_of(id)
             },
             priority: profile_of(id).map_or(0, |profile| profile.leader_priority),
-            election_ms: if all_rank { election_ms(id) } else { None },
+            election_ms: profile_of(id).and_then(|profile| profile.election_timeout_ms),
         };
         let ranks = voters.iter().map(|id| (*id, rank(*id))).collect();
         cx.raft.set_ranks(ranks);
@@ -211,8 +204,7 @@ impl Departures {
         to: Option<NodeId>,
         cx: &mut Scope<'_, R>,
     ) -> Result<NodeId, TransferError> {
-        let leader =
-            cx.admin_leader().ok_or(TransferError::NotLeader { leader: cx.leadership.leader })?;
+        let leader = cx.leadership.leader.ok_or(TransferError::NotLeader { leader: None })?;
         match to {
             Some(to) if to == leader => {}
             _ if cx.is_leader() => _ = self.transfer(to, cx)?,
@@ -269,7 +261,7 @@ impl Departures {
         is_forced: bool,
         cx: &mut Scope<'_, R>,
     ) -> Result<bool, LeaveError> {
-        let leader = cx.admin_leader().ok_or(LeaveError::NotLeader)?;
+        let leader = cx.leadership.leader.ok_or(LeaveError::NotLeader)?;
         if is_gone(id, cx.raft) {
             return Ok(true);
         } else if id == leader || id == cx.id() || is_alive(id, cx.gossip, cx.raft, cx.now_ms) {
@@ -499,19 +491,11 @@ fn is_replaced<R>(id: NodeId, cx: &Scope<'_, R>) -> bool {
 }
 
 fn send_removal_notice<R>(to: NodeId, cx: &mut Scope<'_, R>) {
-    // A plain notice would stop a server for good that is to return. The notice is repeated.
-    let removal = Removal::of(to, cx);
-    if (removal == Removal::TimedOut || heir_in_place(to, cx).is_some())
-        && !cx.peers.has_named_release(to)
-    {
-        return;
-    }
-
-    let notice = match removal {
-        Removal::Expelled if cx.peers.knows(to, Capability::Expulsion) => PeerMessage::Expelled,
-        Removal::TimedOut if cx.peers.knows(to, Capability::Rejoining) => PeerMessage::TimedOut,
+    let notice = match Removal::of(to, cx) {
+        Removal::Deliberate => PeerMessage::Removed,
+        Removal::Expelled => PeerMessage::Expelled,
+        Removal::TimedOut => PeerMessage::TimedOut,
         Removal::Replaced => PeerMessage::Replaced,
-        _ => PeerMessage::Removed,
     };
     cx.output.send(to, notice);
 }

@@ -454,12 +454,6 @@ impl Founding {
             return Some(Waiting::OtherList(other.name.clone()));
         }
 
-        let mut earlier =
-            servers.filter(|server| server.cluster().is_none() && server.acceptor().is_none());
-        if let Some(other) = earlier.find(|server| is_counted || server.origin() != 0) {
-            return Some(Waiting::EarlierRelease(other.name.clone()));
-        }
-
         // Neither of two namesakes could replace a lost disk later.
         let mut names = BTreeSet::new();
         let twin = present.values().find(|server| !names.insert(&server.name))?;

@@ -17,7 +17,7 @@
 //! | 12 | expects other founders | | founds one with them |
 //! | 13 | has `bootstrap` | all its seeds answer, and none of them goes first | founds one alone |
 //!
-//! A non-voter founds nothing, and joins only once a seed reports that all voters support it.
+//! A non-voter founds nothing.
 //!
 //! Another server may take over an address. So only its seeds invite a server, or a cluster that dials it by its id.
 //! Without seeds, any cluster that contacts it does. `newcomer` filters both, and `founding` runs the ballots.
@@ -149,13 +149,11 @@ impl Situation<'_> {
 
     /// Narrows a verdict if this server is a non-voter.
     fn for_non_voter(&self, verdict: Verdict) -> Verdict {
-        let admits = |cluster| {
-            self.members().any(|member| member.cluster == cluster && member.admits_non_voters)
-        };
         match verdict {
             _ if !self.own.is_non_voter() => verdict,
-            Verdict::Join(found) if admits(found.cluster) => Verdict::Join(found),
-            Verdict::Join(_) if self.discovery.has_seeds() => Verdict::Wait(Waiting::EarlierVoters),
+            Verdict::Join(found) if self.known_clusters().contains(&found.cluster) => {
+                Verdict::Join(found)
+            }
             Verdict::Join(_) | Verdict::FoundWith(_) | Verdict::Wait(Waiting::NoBootstrap) => {
                 Verdict::Wait(Waiting::NonVoter)
             }

@@ -15,8 +15,8 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::store::Store;
 use crate::types::{
-    Acceptor, ClusterId, Entry, Format, HardState, Index, LogEnd, Member, MemberState, NodeId,
-    ServerInfo, ServerState, StateReply, StateRequest, Term,
+    Acceptor, ClusterId, Entry, HardState, Index, LogEnd, Member, MemberState, NodeId, ServerInfo,
+    ServerState, StateReply, StateRequest, Term,
 };
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
@@ -114,7 +114,6 @@ impl Lifecycle {
             Phase::Member { cluster, .. } => self.own.in_state(ServerState::Member(MemberState {
                 has_leader: raft.leadership().1.is_some(),
                 is_blank: is_blank(raft),
-                admits_non_voters: admits_non_voters(cx),
                 log_end: leaderless_log_end(raft),
                 seeds_lack_data: self.discovery.all_answer(|seed| !seed.has_data_of(cluster)),
                 ..MemberState::new(cluster, raft.configuration())
@@ -341,22 +340,6 @@ fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
     }
     let request = LogRequest::Enter(found.cluster, first.map(|entry| (entry, hard_state)));
     cx.effects.push(Effect::Store(request.into()));
-}
-
-/// Returns whether the log can hold the seat of a non-voter, and no voter would promote one as its leader.
-///
-/// A dead voter may never announce its release. It does not count while the leader can log the seat, which earlier
-/// releases respect.
-fn admits_non_voters<R>(cx: &Scope<'_, R>) -> bool {
-    let supports =
-        |id| cx.peers.profile_or_own(id, cx.config).map(|profile| profile.generation > 0);
-    let is_dead = |id| cx.gossip.member(id).is_none_or(|member| !member.state.is_live());
-    let leader_supports = cx.leadership.leader.and_then(supports) == Some(true);
-
-    let configuration = cx.raft.configuration();
-    let mut voters = configuration.voters.iter().chain(&configuration.outgoing);
-    cx.format >= Format::SEATED
-        && voters.all(|id| supports(*id).unwrap_or_else(|| leader_supports && is_dead(*id)))
 }
 
 /// Returns the end of the log of a member that has no leader. Under a leader, it would change with each answer.

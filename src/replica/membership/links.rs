@@ -17,7 +17,7 @@ use crate::raft::Raft;
 use crate::replica::config::{Config, Presence};
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
-use crate::types::{Capability, Configuration, NodeId, StateRequest};
+use crate::types::{Configuration, NodeId, StateRequest};
 
 /// The rule by which this server dials others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,22 +119,19 @@ impl Links {
         wanted.remove(&cx.id());
         cx.peers.set_links(&wanted, cx.output);
     }
+}
 
-    /// Sends this server's changed profile to all connected peers.
-    pub(crate) fn announce_profile<R>(self, cx: &mut Scope<'_, R>) {
-        for peer in Vec::from_iter(cx.peers.connected()) {
-            self.introduce(peer, cx);
-        }
+/// Sends this server's changed profile to all connected peers.
+pub(crate) fn announce_profile<R>(cx: &mut Scope<'_, R>) {
+    for peer in Vec::from_iter(cx.peers.connected()) {
+        introduce(peer, cx);
     }
+}
 
-    /// Sends this server's profile to a peer, once both links are up and the peer can read it.
-    pub(crate) fn introduce<R>(self, peer: NodeId, cx: &mut Scope<'_, R>) {
-        // Another copy must not take this one for its original, and dial that.
-        let is_urgent = self == Links::Displaced && cx.peers.format_of(peer).is_none();
-        if cx.peers.is_connected(peer) && (is_urgent || cx.peers.knows(peer, Capability::Profiles))
-        {
-            cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
-        }
+/// Sends this server's profile to a peer, if the link to it is up.
+pub(crate) fn introduce<R>(peer: NodeId, cx: &mut Scope<'_, R>) {
+    if cx.peers.is_link_up(peer) {
+        cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
     }
 }
 

@@ -172,7 +172,7 @@ impl Neighbours {
 mod tests {
     use super::*;
     use crate::replica::membership::testing::{empty, member};
-    use crate::types::{Format, Predecessor};
+    use crate::types::Predecessor;
 
     #[test]
     fn a_neighbour_lasts_only_while_it_keeps_answering() {
@@ -226,7 +226,7 @@ mod tests {
             (6, 7_000 + PATIENCE_MS, false, false),
         ] {
             let (cluster, from, host) = (ClusterId(cluster), NodeId(1), "h".to_owned());
-            let dial = ForeignDial { cluster, from, to: NodeId(3), latest: Format::SEATED, host };
+            let dial = ForeignDial { cluster, from, to: NodeId(3), host };
             let event = neighbours.dialed(dial, &roster, now_ms);
             let listed = Vec::from_iter(neighbours.former_members(now_ms));
             assert_eq!(

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | has a member or a reservation at the server's address | may join |
 //! | has no member with its name, and only voters that the server lists, as when a chart scales | may join |
-//! | states no list, as in release 0.5.0 | may join |
+//! | states no list, since that member has no entry yet | may join |
 //! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
 //! | is any other | treats that seed as silent |
 //!
@@ -16,8 +16,7 @@
 //! An initial member that has never started has only a reservation. Its name counts as free, so that it can
 //! still join from another address.
 //!
-//! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster. So does a
-//! non-voter, which an earlier release would admit and promote.
+//! Gossip has neither lists nor names, so a server that depends on them gossips only once it has a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,7 +30,7 @@ use crate::types::{
 
 /// The time for which a server without seeds listens before it founds a cluster. Members dial and ask every second.
 pub(crate) const LISTEN_MS: u64 = 2_000;
-/// The time within which a member asks at each address of its list. Release 0.5.0 does so every 10 s.
+/// The longest time for which it listens after a cluster has dialed it. That cluster then asks at its address.
 const CALL_MS: u64 = 15_000;
 
 /// The settings of a server without data, and the clusters that it has met.
@@ -43,7 +42,6 @@ pub(super) struct Newcomer {
     listed: Vec<Seat>,
     confirm_joins: bool,
     bootstraps_alone: bool,
-    is_non_voter: bool,
     /// Other machines can dial it.
     is_reachable: bool,
     /// The time of its first step, when members can reach it.
@@ -96,7 +94,6 @@ impl Newcomer {
             bootstraps_alone: config.bootstrap == Bootstrap::Alone
                 && is_empty
                 && config.bootstrap_ban.is_none(),
-            is_non_voter: config.profile.is_non_voter,
             is_reachable,
             ..Newcomer::default()
         }
@@ -104,7 +101,7 @@ impl Newcomer {
 
     /// Returns whether this server gossips only once it has a cluster.
     pub(super) fn is_quiet(&self, discovery: &Discovery) -> bool {
-        self.needs_listing(discovery) || !self.cluster_name.is_empty() || self.is_non_voter
+        self.needs_listing(discovery) || !self.cluster_name.is_empty()
     }
 
     /// Returns whether a request invites this server only if the sender lists it.
@@ -168,8 +165,8 @@ impl Newcomer {
         }
     }
 
-    /// Returns whether a cluster has this server's name at its address. Earlier releases ask all their seeds, and
-    /// state no list, so only their dials tell.
+    /// Returns whether a cluster has this server's name at its address. A member without an entry states no
+    /// list, so only the dials of its cluster tell.
     fn is_listed_by(&self, member: &MemberState, book: &AddressBook) -> bool {
         if member.members.is_empty() {
             return self.dialers.contains(&member.cluster);
@@ -339,7 +336,7 @@ mod tests {
             ("a lost disk", "c=z a=x", "a=x b=y c=z", None),
             ("member add", "d=w a=x", "a=x b=y c=z ?=w", None),
             ("a chart scales", "d=w a=x b=y e=v", "a=x b=y C=z", None),
-            ("an earlier release", "d=w a=x", "", None),
+            ("a member without a list", "d=w a=x", "", None),
             ("a namesake", "c=w a=x b=y", "a=x b=y c=z", unlisted),
             ("a namesake of a learner", "c=w a=x b=y", "a=x b=y C=z", unlisted),
             ("a founder that has moved", "c=w a=x b=y", "a=x b=y C?=z", None),

@@ -24,7 +24,7 @@ use super::view::{HEALING_SILENCE_MS, View, to_member};
 use crate::gossip;
 use crate::replica::action::Event;
 use crate::replica::config::MAX_MEMBERS;
-use crate::types::{Configuration, Format, NodeId, Profile};
+use crate::types::{Configuration, NodeId, Profile};
 
 impl View<'_> {
     /// Returns the next change to propose, if one is due.
@@ -63,9 +63,7 @@ impl View<'_> {
     /// Returns the members that have the setting `non-voter`, but not its seat.
     fn unseated_non_voters(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { members, roster, .. } = self.configuration;
-        let is_due = |id: &NodeId| {
-            self.wants_no_vote(*id) && !roster.holds(*id) && self.format >= Format::SEATED
-        };
+        let is_due = |id: &NodeId| self.wants_no_vote(*id) && !roster.holds(*id);
         members.keys().copied().filter(is_due)
     }
 
@@ -202,7 +200,7 @@ impl View<'_> {
             urls != (&seat.advertised, &seat.client_urls)
         };
         let mut target = None;
-        for (node, profile) in self.profiles.iter().filter(|_| self.format >= Format::SEATED) {
+        for (node, profile) in &self.profiles {
             if members.contains_key(node) && self.keeps_up(*node) && is_new(node, profile) {
                 let target = target.get_or_insert_with(|| self.configuration.clone());
                 let seat = target.roster.seat_mut(roster.member_id(*node));
@@ -232,8 +230,8 @@ mod tests {
     use crate::replica::membership::view::{Gate, VACANCY_MS, derived};
     use crate::replica::peers::AddressBook;
     use crate::types::{
-        ChangeKind, ChangeRefusal, ClusterId, HealRequest, Index, Member, MemberChange, Seat,
-        Timing,
+        ChangeKind, ChangeRefusal, ClusterId, Format, HealRequest, Index, Member, MemberChange,
+        Seat, Timing,
     };
 
     const CLUSTER: ClusterId = ClusterId(9);
@@ -338,7 +336,7 @@ mod tests {
                 leaving: &self.leaving,
                 format: self.format,
                 reachable_format: Format::LATEST,
-                latest_format: Format::LATEST,
+                outdated: Default::default(),
                 formats: self.formats.clone(),
                 profiles: self.profiles.iter().map(|(id, it)| (*id, it)).collect(),
             }
@@ -877,15 +875,15 @@ mod tests {
     }
 
     #[test]
-    fn an_old_server_joins_only_while_an_old_member_prevents_the_upgrade() {
+    fn a_server_of_the_previous_format_joins_only_while_a_member_prevents_the_upgrade() {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
-        scene.format = Format::FIRST;
+        scene.format = Format::SERVED;
         scene.hear_of(4, "n4", gossip::State::Alive);
-        scene.formats.insert(NodeId(4), Format::FIRST);
+        scene.formats.insert(NodeId(4), Format::SERVED);
         assert_eq!(scene.change(), None, "the upgrade may be in the log");
         scene.formats.remove(&NodeId(3));
         assert_eq!(scene.change(), None, "an earlier leader may have logged it");
-        scene.formats.insert(NodeId(3), Format::FIRST);
+        scene.formats.insert(NodeId(3), Format::SERVED);
         assert_eq!(ids(&scene.change().expect("a change is due").learners), [4]);
         scene.format = Format::LATEST;
         assert_eq!(scene.change(), None, "a member was downgraded after the upgrade");

@@ -13,7 +13,7 @@ use super::scope::Scope;
 use super::view::View;
 use crate::raft::Fitness;
 use crate::replica::message::PeerMessage;
-use crate::types::{Capability, NodeId, Term};
+use crate::types::{NodeId, Term};
 
 /// The time for which a preferred voter must stay healthy, by the number of its recent terms.
 const PROBATION_MS: [u64; 6] = [30_000, 35_000, 45_000, 90_000, 180_000, 360_000];
@@ -34,15 +34,11 @@ pub(crate) struct Priorities {
 }
 
 impl Priorities {
-    /// Notes an operator's transfer in `term`. The leader tells all peers, of which earlier releases ignore that.
+    /// Notes an operator's transfer in `term`. The leader tells all peers.
     pub(super) fn pin<R>(&mut self, term: Term, cx: &mut Scope<'_, R>) {
         self.pinned = Some((term, cx.now_ms));
         if cx.is_leader() && cx.leadership.term == term {
-            for peer in cx
-                .peers
-                .connected()
-                .filter(|peer| cx.peers.knows(*peer, Capability::TransferNotices))
-            {
+            for peer in cx.peers.connected() {
                 cx.output.send(peer, PeerMessage::Transfer { term, to: None });
             }
         }

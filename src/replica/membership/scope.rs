@@ -33,8 +33,8 @@ pub(crate) struct Scope<'a, R> {
     pub(crate) has_access_control: bool,
     /// The latest format to which the log may have an upgrade.
     pub(crate) reachable_format: Format,
-    /// The server still applies the log that it has started with.
-    pub(crate) is_replaying: bool,
+    /// The server has applied the log that it has started with, and does not await the upgrade of its store.
+    pub(crate) may_propose: bool,
     /// The server has caught up with some leader since its start.
     pub(crate) has_caught_up: bool,
     /// The server has caught up with the present leader.
@@ -78,12 +78,6 @@ impl<R> Scope<'_, R> {
         self.has_caught_up && (self.applied.voters.contains(&self.id()) || is_non_voter)
     }
 
-    /// Returns the leader, unless it is of release 0.1, which takes no forwarded request of an operator.
-    pub(super) fn admin_leader(&self) -> Option<NodeId> {
-        let is_new = |id| self.peers.format_of(id).is_some_and(|format| format > Format::VERSIONED);
-        self.leadership.leader.filter(|leader| *leader == self.id() || is_new(*leader))
-    }
-
     /// Returns the inputs of the policy, or `None` without a cluster.
     pub(super) fn view<'a>(
         &'a self,
@@ -108,19 +102,19 @@ impl<R> Scope<'_, R> {
             leaving,
             format: self.format,
             reachable_format: self.reachable_format,
-            latest_format: self.config.latest_format,
             formats: self.peers.formats().collect(),
+            outdated: self.peers.outdated().collect(),
             profiles: self.peers.profiles().chain([(self.id(), &self.config.profile)]).collect(),
         })
     }
 
-    /// Returns the rule for unexpected servers. Earlier formats lack `MemberAdd`, which is the remedy for a refusal.
+    /// Returns the rule for unexpected servers.
     fn gate(&self) -> Gate {
         if self.config.membership.open_joins {
             Gate::Open
         } else if !self.is_current {
             Gate::Undecided
-        } else if self.has_access_control && self.format >= Format::SEATED {
+        } else if self.has_access_control {
             Gate::Closed
         } else {
             Gate::Open
@@ -130,7 +124,7 @@ impl<R> Scope<'_, R> {
     /// Proposes a change of the members. Raft refuses it during another one, and until the term's first
     /// entry is committed, so the caller must try again.
     pub(super) fn propose(&mut self, Change { target, reason }: Change) {
-        if !self.is_replaying && self.raft.propose_configuration(target.clone()).is_ok() {
+        if self.may_propose && self.raft.propose_configuration(target.clone()).is_ok() {
             self.output.event(Event::Proposed { target, reason });
         }
     }

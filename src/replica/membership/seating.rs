@@ -18,7 +18,7 @@ use crate::prng::Prng;
 use crate::replica::config::Config;
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
-use crate::types::{ChangeRefusal, Configuration, Format, MemberChange, NodeId, Profile, Seat};
+use crate::types::{ChangeRefusal, Configuration, MemberChange, NodeId, Profile, Seat};
 
 /// The most refusals that wait for their calls.
 const MAX_REFUSALS: usize = 64;
@@ -49,9 +49,7 @@ impl Seating {
         cx: &mut Scope<'_, R>,
     ) {
         change.number = self.prng.next_u64();
-        if let Some(leader) = cx.leadership.leader
-            && cx.format >= Format::SEATED
-        {
+        if let Some(leader) = cx.leadership.leader {
             self.send(leader, change.clone(), departures, cx);
         }
     }
@@ -77,7 +75,7 @@ impl Seating {
 
         let status = cx.raft.status();
         let is_free = cx.is_leader() && cx.is_current && !status.has_pending_change;
-        let is_known = status.configuration.contains(from) && cx.format >= Format::SEATED;
+        let is_known = status.configuration.contains(from);
         if !is_free || !is_known || status.configuration.has_done(&change) {
             return;
         }

@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 use super::blank::is_blank;
 use crate::raft::{Position, Raft};
 use crate::types::{
-    ClusterId, ForeignDial, Format, Index, NodeId, Predecessor, Roster, ServerInfo, StateReply,
-    Successor, Term,
+    ClusterId, ForeignDial, Index, NodeId, Predecessor, Roster, ServerInfo, StateReply, Successor,
+    Term,
 };
 
 /// The time for a first dial of a non-voter, with TLS. It may have been forced, and may be on another continent.
@@ -75,10 +75,10 @@ impl Succession {
     }
 }
 
-/// Returns the predecessor that a dialer wants to reach, if the dialer can read the answer.
+/// Returns the predecessor that a dialer wants to reach.
 pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Predecessor> {
     let is_wanted = |it: &Predecessor| (it.cluster, it.node) == (dial.cluster.0, dial.to.0);
-    roster.predecessors.iter().copied().find(is_wanted).filter(|_| dial.latest >= Format::SUCCEEDED)
+    roster.predecessors.iter().copied().find(is_wanted)
 }
 
 /// Returns whether a member of `cluster` must stop for the server `other`.
@@ -175,8 +175,8 @@ mod tests {
         raft.outline().role == RoleName::PreCandidate
     }
 
-    fn dial(cluster: u64, to: NodeId, latest: Format) -> ForeignDial {
-        ForeignDial { cluster: ClusterId(cluster), from: A, to, latest, host: "h".to_owned() }
+    fn dial(cluster: u64, to: NodeId) -> ForeignDial {
+        ForeignDial { cluster: ClusterId(cluster), from: A, to, host: "h".to_owned() }
     }
 
     fn roster() -> Roster {
@@ -270,11 +270,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_server_that_dials_the_forced_member_gets_the_answer() {
-        let answer = |cluster, to, latest| predecessor_for(&dial(cluster, to, latest), &roster());
-        assert_eq!(answer(7, C, Format::LATEST), Some(FORCED));
-        assert_eq!(answer(7, B, Format::LATEST), None, "the forced data was a copy");
-        assert_eq!(answer(6, C, Format::LATEST), None);
-        assert_eq!(answer(7, C, Format::SEATED), None, "release 0.3.0 cannot read it");
+    fn only_a_server_that_dials_the_forced_member_gets_the_answer() {
+        let answer = |cluster, to| predecessor_for(&dial(cluster, to), &roster());
+        assert_eq!(answer(7, C), Some(FORCED));
+        assert_eq!(answer(7, B), None, "the forced data was a copy");
+        assert_eq!(answer(6, C), None);
     }
 }

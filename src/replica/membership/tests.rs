@@ -185,17 +185,6 @@ fn a_majority_of_a_list_waits_for_the_others_and_reserves_their_seats() {
 }
 
 #[test]
-fn founders_wait_for_a_server_of_an_earlier_release() {
-    let earlier =
-        StateReply { consents: false, ..empty(3) }.with_search(|search| search.acceptor = None);
-    let mut search = Search::new(founder(Bootstrap::Majority(3)), &[2, 3]);
-    assert_eq!(
-        search.run(20_000, &[empty(2), earlier]),
-        Err(Waiting::EarlierRelease("n3".to_owned()))
-    );
-}
-
-#[test]
 fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
     search.view.clusters.insert(ClusterId(7));

@@ -1,6 +1,6 @@
 //! Holds what a server knows about the members, for decisions on their changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::gossip;
 use crate::raft::PeerStatus;
@@ -70,10 +70,10 @@ pub(crate) struct View<'a> {
     pub(crate) format: Format,
     /// The latest format to which the log may have an upgrade.
     pub(crate) reachable_format: Format,
-    /// The latest format that this server knows.
-    pub(crate) latest_format: Format,
     /// The latest format of each server that has made a link to the leader.
     pub(crate) formats: BTreeMap<NodeId, Format>,
+    /// The servers whose release is too old.
+    pub(crate) outdated: BTreeSet<NodeId>,
     /// The profile of the leader, and of those servers that have sent one.
     pub(crate) profiles: BTreeMap<NodeId, &'a Profile>,
 }
@@ -82,10 +82,9 @@ impl View<'_> {
     /// Returns the format that a new member must know. The log may already have an upgrade to any
     /// reachable format that no member is known to lack.
     pub(super) fn required_format(&self) -> Format {
-        let known = self.configuration.members.keys().filter_map(|id| self.formats.get(id));
-        let of_roster =
-            if self.configuration.roster.is_empty() { Format::FIRST } else { Format::SEATED };
-        known.copied().fold(self.reachable_format, Format::min).max(self.format).max(of_roster)
+        let members = self.configuration.members.keys().filter(|id| !self.outdated.contains(id));
+        let known = members.filter_map(|id| self.formats.get(id).copied());
+        known.fold(self.reachable_format, Format::min).max(self.format)
     }
 
     /// Returns whether a majority of the voters keeps up with the leader, with `id` and without it.
@@ -169,12 +168,6 @@ impl View<'_> {
     /// Returns whether a server has the setting `non-voter`.
     pub(super) fn wants_no_vote(&self, id: NodeId) -> bool {
         self.profiles.get(&id).is_some_and(|profile| profile.is_non_voter)
-    }
-
-    /// Returns whether a server has sent its profile, or never will. Without one, it may be a non-voter.
-    pub(super) fn is_introduced(&self, id: NodeId) -> bool {
-        let sends_none = |known: &Format| (*known).min(self.latest_format) < Format::SEATED;
-        self.profiles.contains_key(&id) || self.formats.get(&id).is_some_and(sends_none)
     }
 
     /// Returns whether a member or a reservation has this address, in any spelling.

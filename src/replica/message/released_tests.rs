@@ -102,8 +102,7 @@ fn each_peer_message_has_its_released_bytes() {
     let rows = each_variant! { PeerMessage:
         Raft(raft::Message::TimeoutNow { term }) => "00 0d #2",
         Forward { id, commands: "c".into() } => "01 #1 'c",
-        ForwardReply { id, outcome: Ok(revision) } => "02 #1 00 #4",
-        ForwardReply { id, outcome: Err(Failure::DiskFull) } => "02 #1 03 #0",
+        ForwardReply { id, failure: Failure::DiskFull } => "02 #1 03 #0",
         Leave { is_forced: true } => "03 01",
         Removed => "04",
         Stay => "05",
@@ -183,11 +182,12 @@ fn each_enum_has_its_released_numbers() {
     }
     check_numbers! { Failure:
         NoLeader => 1, OutcomeUnknown => 2, DiskFull => 3, Overloaded => 4, NotJoined => 5,
-        ShuttingDown => 6, NotUpgraded => 7, MemoryFull => 8, Superseded => 9,
+        ShuttingDown => 6, MemoryFull => 8, Superseded => 9,
     }
     check_numbers! { Unready:
         Stopping => 0, NotAdmitted => 1, NoLeader => 2, DiskFull => 3, Stalled => 4, Undelivered => 5,
-        CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9, DiskHung => 10,
+        CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9, DiskHung => 10, Outdated => 11,
+        OldFormat => 12,
     }
     check_numbers! { Role:
         Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6, NonVoter => 7,
@@ -266,14 +266,21 @@ fn in_cluster(cluster: u64, change: impl FnOnce(&mut MemberState)) -> ServerInfo
     ServerInfo::new(NodeId(1), member()).in_state(ServerState::Member(state))
 }
 
+/// Adds the fields that all senders have. Each member also says that it admits non-voters.
+fn with_sender(from: &ServerInfo, pin: &str) -> String {
+    format!("{SENDER} {pin} {}", if from.cluster().is_some() { "900201" } else { "" })
+}
+
 fn check_request(request: StateRequest, pin: &str) {
     let encode = |request: &StateRequest| request.clone().into_bytes();
-    check(request, &format!("{SENDER} {pin}"), encode, StateRequest::from_bytes);
+    let pin = with_sender(&request.from, pin);
+    check(request, &pin, encode, StateRequest::from_bytes);
 }
 
 fn check_reply(reply: StateReply, pin: &str) {
     let encode = |reply: &StateReply| reply.clone().into_bytes();
-    check(reply, &format!("{SENDER} {pin}"), encode, StateReply::from_bytes);
+    let pin = with_sender(&reply.from, pin);
+    check(reply, &pin, encode, StateReply::from_bytes);
 }
 
 #[test]
@@ -304,7 +311,7 @@ fn each_state_of_a_server_has_its_released_bytes() {
         (ServerInfo { cluster_name: "k".into(), ..searching(empty()) }, "6201 'c fa0101 'k"),
         (searching(SearchState { seeds: texts("s"), ..empty() }), "6201 'c 820201 's"),
         (searching(SearchState { is_non_voter: true, ..empty() }), "6201 'c 880201"),
-        (in_cluster(3, |member| member.admits_non_voters = true), "31 #3 6201 'c 900201"),
+        (in_cluster(3, |_| {}), "31 #3 6201 'c"),
         (searching(empty()).in_state(ServerState::Unfrozen(4)), "6201 'c d101 #4"),
         (in_cluster(3, |member| member.origin = 2), "29 #2 31 #3 6201 'c"),
         (in_cluster(3, |member| member.has_leader = true), "31 #3 3801 6201 'c"),

@@ -2,11 +2,13 @@
 
 use super::Replica;
 use crate::raft::{self, ImpossibleMessage};
+use crate::replica::action::Event;
 use crate::replica::apply::refuses_format;
 use crate::replica::capacity::room_received;
 use crate::replica::input::Input;
+use crate::replica::membership::links::introduce;
 use crate::replica::message::PeerMessage;
-use crate::types::{Index, NodeId};
+use crate::types::{Index, NodeId, Profile};
 
 impl<R> Replica<R> {
     /// Handles an event. [`advance`](Replica::advance) works out what follows from it.
@@ -15,6 +17,8 @@ impl<R> Replica<R> {
             Input::Message(from, body) => {
                 self.notice_pause(now_ms);
                 match PeerMessage::decode(body) {
+                    Ok(PeerMessage::Profile(profile)) => self.profile_received(from, profile),
+                    _ if self.peers.is_outdated(from) => {}
                     Ok(message) => self.message(from, message, now_ms),
                     Err(error) => self.output.refuse_message(from, &error, now_ms),
                 }
@@ -37,7 +41,7 @@ impl<R> Replica<R> {
             Input::LinkUp(peer) => {
                 self.membership.succession.dialed(peer, &mut self.raft);
                 self.peers.set_connected(peer, true);
-                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
+                self.with_membership(now_ms, |_, cx| introduce(peer, cx));
             }
             Input::LinkDown(peer) => {
                 self.peers.set_connected(peer, false);
@@ -49,8 +53,11 @@ impl<R> Replica<R> {
             }
             Input::PeerLinked(peer, latest) => {
                 self.peers.linked(peer, latest, now_ms);
+                if latest < self.config.automatic_format {
+                    return self.refuse_release(peer);
+                }
                 self.applier.format_received(peer, latest, context!(&self));
-                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
+                self.with_membership(now_ms, |_, cx| introduce(peer, cx));
                 self.messages_lost(peer);
             }
             Input::NamedBy(cluster) => self.membership.lifecycle.named_by(cluster),
@@ -84,8 +91,8 @@ impl<R> Replica<R> {
                     self.forward_received(from, it.number, Some(it.origin), &it.commands, now_ms);
                 }
             }
-            PeerMessage::ForwardReply { id, outcome } => {
-                self.forward_answered(from, id, outcome, now_ms)
+            PeerMessage::ForwardReply { id, failure } => {
+                self.forward_refused(from, id, failure, now_ms)
             }
             PeerMessage::Placed { id, place } => {
                 let delivered = self.applier.delivered();
@@ -124,7 +131,6 @@ impl<R> Replica<R> {
             | PeerMessage::Change(_) => {
                 self.with_membership(now_ms, |membership, cx| membership.message(from, message, cx))
             }
-            PeerMessage::Profile(profile) => self.peers.profile_received(from, profile),
             PeerMessage::LogRoom(room) => room_received(&mut self.peers, from, room, now_ms),
             PeerMessage::Alarms(it) if is_from_leader => self.capacity.alarms_received(it, now_ms),
             PeerMessage::AskProgress if is_leader => {
@@ -177,7 +183,24 @@ impl<R> Replica<R> {
             | PeerMessage::Placed { .. }
             | PeerMessage::Received(_)
             | PeerMessage::Delegate { .. }
-            | PeerMessage::Outcome { .. } => unreachable!("`message` handles it"),
+            | PeerMessage::Outcome { .. }
+            | PeerMessage::Profile(_) => unreachable!("a caller handles it"),
+        }
+    }
+
+    fn profile_received(&mut self, from: NodeId, profile: Profile) {
+        if profile.generation < Profile::OLDEST_GENERATION {
+            self.refuse_release(from);
+        } else {
+            self.peers.profile_received(from, profile);
+        }
+    }
+
+    /// Ends the exchange with a peer whose release is too old, and logs that once.
+    fn refuse_release(&mut self, peer: NodeId) {
+        if self.peers.mark_outdated(peer) {
+            self.event(Event::Outdated(self.name_of(peer)));
+            self.messages_lost(peer);
         }
     }
 

@@ -13,10 +13,10 @@ use crate::replica::membership::recovery::{Objection, RecoveryPlan};
 use crate::replica::membership::scope::{Effect, Scope};
 use crate::replica::membership::seating::seats;
 use crate::replica::membership::succession::predecessor_for;
-use crate::replica::membership::{Membership, role_caveat};
+use crate::replica::membership::{Membership, links, role_caveat};
 use crate::replica::waiting::Waiting;
 use crate::types::{
-    ChangeRefusal, ClusterId, ForeignDial, MemberChange, NodeId, Predecessor, Seat,
+    ChangeRefusal, ClusterId, ForeignDial, MemberChange, NodeId, Predecessor, Seat, outdated_advice,
 };
 
 impl<R> Replica<R> {
@@ -31,7 +31,7 @@ impl<R> Replica<R> {
             format: self.store().format(),
             has_access_control: self.store().auth().is_enabled(),
             reachable_format: self.reachable_format(),
-            is_replaying: self.applier.is_replaying(),
+            may_propose: !self.applier.is_replaying() && !self.requests.awaits_upgrade(),
             has_caught_up: self.has_caught_up(),
             is_current: self.is_current(),
             lacks_majority: self.requests.lacks_majority(),
@@ -91,11 +91,14 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the text of that caveat, or else of the reason why this server waits.
+    /// Names the servers whose release is too old. Without any, returns the text of that caveat, or else of the reason
+    /// why this server waits.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
         let flags = &self.config.flag_names;
+        let outdated = self.outdated_servers();
         match self.caveat() {
+            _ if !outdated.is_empty() => Some(outdated_advice(&outdated)),
             Some(caveat) => Some(caveat.advice(flags)),
             None => self.waiting().map(|reason| reason.advice(flags)),
         }
@@ -190,9 +193,7 @@ impl<R> Replica<R> {
 
     /// Sends this server's changed profile to all connected peers.
     pub(crate) fn announce_profile(&mut self) {
-        self.with_membership(self.pace.now_ms(), |membership, cx| {
-            membership.links.announce_profile(cx)
-        });
+        self.with_membership(self.pace.now_ms(), |_, cx| links::announce_profile(cx));
     }
 
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.

@@ -8,8 +8,7 @@ use crate::replica::failure::{Failure, Unready};
 use crate::replica::flow::{Backpressure, Conditions, REFUSED_PAUSE_MS, WriteKind};
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{Batch, Waiter};
-use crate::store::is_known_in;
-use crate::types::{Command, EncodedTxn, Format, LogRoom, NodeId, Revision, UserId, are_renewals};
+use crate::types::{Command, EncodedTxn, LogRoom, NodeId, UserId, are_renewals};
 
 impl<R> Replica<R> {
     /// Decides whether a client's write may be requested now, beside `admitted_bytes` of unanswered ones like it.
@@ -59,11 +58,8 @@ impl<R> Replica<R> {
         } else if let Some(reason) = self.sends_away() {
             return self.output.send_away(vec![reply], reason);
         }
-        let is_known =
-            self.requests.awaits_upgrade() || is_known_in(self.store().format(), &command);
-        let is_old = || (!is_known).then_some(Failure::NotUpgraded);
         let needed = || needed_room(self.store(), &command);
-        match self.refuses_write(needed, now_ms).or_else(is_old) {
+        match self.refuses_write(needed, now_ms) {
             None => self.requests.write(reply, &command, now_ms),
             // This server still takes deletes, and the others take new values.
             Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
@@ -97,8 +93,7 @@ impl<R> Replica<R> {
     /// Returns whether a requested write would be queued here, whatever its command.
     #[must_use]
     pub fn takes_any_write(&self, now_ms: u64) -> bool {
-        self.store().format() == Format::LATEST
-            && self.storage().log_room() >= LogRoom::Deletes
+        self.storage().log_room() >= LogRoom::Deletes
             && self.sends_away().is_none()
             && self.refuses_write(|| LogRoom::Short, now_ms).is_none()
     }
@@ -184,9 +179,7 @@ impl<R> Replica<R> {
         now_ms: u64,
     ) {
         match self.refuses_batch(origin.is_none() && are_renewals(commands), commands, now_ms) {
-            Some(failure) => {
-                self.output.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) })
-            }
+            Some(failure) => self.output.send(from, PeerMessage::ForwardReply { id, failure }),
             None => self.requests.write_forwarded(
                 (from, id),
                 origin,
@@ -203,17 +196,11 @@ impl<R> Replica<R> {
         self.requests.write_delegated((from, id), command, failure, &mut self.output, now_ms);
     }
 
-    /// Handles the answer to a forwarded batch. A full leader may still accept those of its writes that
+    /// Handles the refusal of a forwarded batch. A full leader may still accept those of its writes that
     /// need less room.
-    pub(super) fn forward_answered(
-        &mut self,
-        from: NodeId,
-        id: u64,
-        outcome: Result<Revision, Failure>,
-        now_ms: u64,
-    ) {
-        let refused = self.requests.forward_answered(from, id, outcome, context!(self), now_ms);
-        let Some((batch, failure)) = refused else { return };
+    pub(super) fn forward_refused(&mut self, from: NodeId, id: u64, failure: Failure, now_ms: u64) {
+        let refused = self.requests.forward_refused(from, id, failure, context!(self), now_ms);
+        let Some(batch) = refused else { return };
         if failure == Failure::MemoryFull {
             self.capacity.leader_lacks_memory(now_ms + REFUSED_PAUSE_MS);
         } else if failure == Failure::DiskFull {
@@ -227,15 +214,6 @@ impl<R> Replica<R> {
             room_received(&mut self.peers, from, room, now_ms);
         }
         self.request_again(batch, failure, now_ms);
-    }
-
-    /// Decides whether requests wait for the first upgrade.
-    pub(super) fn notice_first_upgrade(&mut self, now_ms: u64) {
-        let awaits = self.applier.awaits_first_upgrade(context!(&self), now_ms);
-        if self.requests.await_upgrade(awaits) && self.store().format() < Format::LATEST {
-            // These were admitted without a check of the format.
-            self.request_queued_again(now_ms);
-        }
     }
 
     /// Admits the queued writes of this server's clients again, and refuses those of others.

@@ -14,7 +14,7 @@ use crate::replica::report::{MemberProgress, Report};
 use crate::replica::status::{Alarms, Contents, Role, ServerView, Slowness, Status};
 use crate::storage::Storage;
 use crate::store::{Store, StoreReads, Version};
-use crate::types::{Configuration, Format, Lease, Member, NodeId, QuotaState, Release, Timing};
+use crate::types::{Configuration, Format, Lease, Member, NodeId, QuotaState, Timing};
 use crate::{gossip, raft};
 
 /// The size of the unapplied writes that cannot change the cost of a transaction by much.
@@ -190,13 +190,6 @@ impl<R> Replica<R> {
         self.pace.slowness()
     }
 
-    /// Returns whether `message` should overtake others. Older members have no link for that.
-    #[must_use]
-    pub fn is_urgent(&self, message: &PeerMessage) -> bool {
-        matches!(message, PeerMessage::Raft(message) if message.is_urgent())
-            && self.store().format() >= Format::CLAIMED
-    }
-
     /// Returns a positive id for a new lease or claim. Each process counts up from a random number.
     pub fn choose_id(&mut self) -> i64 {
         self.applier.choose_id(self.config.raft.seed)
@@ -222,17 +215,6 @@ impl<R> Replica<R> {
         self.store().format().max(self.storage().log_format().unwrap_or(Format::FIRST))
     }
 
-    /// Returns the oldest release, from 0.3.0 on, that is sure to open this server's data directory.
-    #[must_use]
-    pub fn oldest_release(&self) -> &'static str {
-        let configurations = [self.raft.snapshot_configuration(), self.raft.configuration()];
-        let suits_0_3 = !self.config.is_in_member_dir
-            && configurations.iter().all(|it| it.roster.allows_downgrade());
-        let oldest = if suits_0_3 { Release::V0_3 } else { Release::V0_4 };
-
-        Release::first_with(self.stored_format().max(oldest.format)).version
-    }
-
     /// Returns the latest format that this server knows.
     #[must_use]
     pub fn latest_format(&self) -> Format {
@@ -245,17 +227,25 @@ impl<R> Replica<R> {
         members.map(|id| (id, self.peers.is_connected(id)))
     }
 
-    /// Returns whether a reachable member runs release 0.6.0 or an earlier one.
+    /// Returns the names of the servers whose release is too old for this one. Once this server is a member, only
+    /// other members count.
     #[must_use]
-    pub fn has_member_of_generation_0(&self) -> bool {
-        let mut members = self.peers.other_members(self.raft.configuration());
-        members.any(|id| self.peers.is_of_generation_0(id))
+    pub fn outdated_servers(&self) -> Vec<String> {
+        let configuration = self.raft.configuration();
+        let counts = |id: &NodeId| configuration.contains(*id) || !configuration.contains(self.id);
+        self.peers.outdated().filter(counts).map(|id| self.name_of(id)).collect()
+    }
+
+    /// Returns the name of a server, or its id if neither the log nor gossip has it.
+    pub(super) fn name_of(&self, id: NodeId) -> String {
+        let logged = self.raft.configuration().members.get(&id).map(|member| &member.name);
+        let name = logged.or_else(|| Some(&self.gossip.member(id)?.name));
+        name.cloned().unwrap_or_else(|| format!("the server {id}"))
     }
 
     /// Returns the latest format to which the log may have an upgrade.
     pub(super) fn reachable_format(&self) -> Format {
-        let expected = self.applier.expected_format(&self.requests);
-        self.stored_format().max(expected).min(self.config.latest_format)
+        self.stored_format().max(self.applier.proposed_format()).max(self.config.automatic_format)
     }
 }
 
@@ -377,20 +367,18 @@ impl<R> Replica<R> {
         if self.is_leader() {
             return Some(self.peers.led_progress(&self.raft, now_ms));
         }
-        let leader = self.leadership.leader.filter(|_| self.store().format() >= Format::METERED);
-        self.peers.ask_for_progress(leader, &mut self.output, now_ms)
+        self.peers.ask_for_progress(self.leadership.leader, &mut self.output, now_ms)
     }
 
     /// Asks the other members for their reports, unless that was just done.
     pub fn ask_for_reports(&mut self, now_ms: u64) {
-        let (configuration, format) = (self.raft.configuration(), self.store().format());
-        self.peers.ask_for_reports(configuration, format, &mut self.output, now_ms);
+        self.peers.ask_for_reports(self.raft.configuration(), &mut self.output, now_ms);
     }
 
     /// Returns whether all members that can answer have done so since the question at `asked_ms`.
     #[must_use]
     pub fn has_reports(&self, asked_ms: u64) -> bool {
-        self.peers.has_reports(self.raft.configuration(), self.store().format(), asked_ms)
+        self.peers.has_reports(self.raft.configuration(), asked_ms)
     }
 
     /// Returns the report of a member, or `None` if it has not answered recently.
@@ -456,10 +444,8 @@ impl<R> Replica<R> {
     }
 
     pub(super) fn report_asked(&mut self, from: NodeId, now_ms: u64) {
-        if self.store().format() >= Format::CLAIMED {
-            let condition = Box::new(self.peers.stamp(self.condition_of(self.id), from, now_ms));
-            self.output.send(from, PeerMessage::Condition(condition));
-        }
+        let condition = Box::new(self.peers.stamp(self.condition_of(self.id), from, now_ms));
+        self.output.send(from, PeerMessage::Condition(condition));
         self.output.send(from, PeerMessage::Report(Box::new(self.report())));
     }
 

@@ -16,7 +16,7 @@ pub const MAX_SKEW_MS: u64 = 1_000;
 impl Peer {
     /// Returns the least time by which its clock is ahead of this server's; negative if it is behind.
     fn skew_ms(&self) -> Option<i64> {
-        let (ahead_ms, behind_ms) = self.clock.filter(|_| self.is_connected)?;
+        let (ahead_ms, behind_ms) = self.clock.filter(|_| self.is_connected())?;
         let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
         Some(if ahead_ms > 0 { signed(ahead_ms) } else { -signed(behind_ms) })
     }
@@ -70,12 +70,12 @@ impl Peers {
 mod tests {
     use super::*;
     use crate::replica::action::Action;
-    use crate::types::{Format, Member};
+    use crate::types::Member;
 
     const OTHER: NodeId = NodeId(2);
 
     fn peers(unix_ms: u64) -> Peers {
-        let mut peers = Peers::new(NodeId(1), Format::LATEST, 0);
+        let mut peers = Peers::new(NodeId(1));
         peers.set_connected(OTHER, true);
         peers.set_wall_clock(unix_ms, 0);
         peers

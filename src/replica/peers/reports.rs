@@ -16,7 +16,7 @@ use crate::replica::action::Event;
 use crate::replica::message::{Condition, PeerMessage};
 use crate::replica::output::Output;
 use crate::replica::report::{MemberProgress, Report};
-use crate::types::{Configuration, Format, NodeId};
+use crate::types::{Configuration, NodeId};
 
 /// The time for which an answer counts as new. A question is asked at most once in this time.
 const FRESH_MS: u64 = 100;
@@ -37,11 +37,10 @@ pub(super) struct Questions {
 }
 
 impl Peers {
-    /// Asks the other members for their reports, unless that was just done. `format` is the store's.
+    /// Asks the other members for their reports, unless that was just done.
     pub(crate) fn ask_for_reports<R>(
         &mut self,
         configuration: &Configuration,
-        format: Format,
         output: &mut Output<R>,
         now_ms: u64,
     ) {
@@ -50,7 +49,7 @@ impl Peers {
         }
         self.questions.ask_reports_at_ms = now_ms + FRESH_MS;
         for (id, peer) in &mut self.records {
-            if peer.is_connected && can_report(*id, configuration, format) {
+            if peer.is_connected() && configuration.contains(*id) {
                 output.send(*id, PeerMessage::AskReport);
             } else {
                 (peer.report, peer.condition) = (None, None);
@@ -62,13 +61,12 @@ impl Peers {
     pub(crate) fn poll_reports<R>(
         &mut self,
         configuration: &Configuration,
-        format: Format,
         output: &mut Output<R>,
         now_ms: u64,
     ) {
         for (id, peer) in &mut self.records {
-            let is_due = peer.is_connected && now_ms >= peer.poll_at_ms;
-            if is_due && can_report(*id, configuration, format) {
+            let is_due = peer.is_connected() && now_ms >= peer.poll_at_ms;
+            if is_due && configuration.contains(*id) {
                 peer.poll_at_ms = now_ms + POLL_RETRY_MS;
                 output.send(*id, PeerMessage::AskReport);
             }
@@ -104,14 +102,9 @@ impl Peers {
     }
 
     /// Returns whether all members that can answer have done so since the question at `asked_ms`.
-    pub(crate) fn has_reports(
-        &self,
-        configuration: &Configuration,
-        format: Format,
-        asked_ms: u64,
-    ) -> bool {
+    pub(crate) fn has_reports(&self, configuration: &Configuration, asked_ms: u64) -> bool {
         let is_new = |(_, at_ms): &(Report, u64)| at_ms + FRESH_MS > asked_ms;
-        let mut asked = self.connected().filter(|id| can_report(*id, configuration, format));
+        let mut asked = self.connected().filter(|id| configuration.contains(*id));
         asked.all(|id| self.records[&id].report.as_ref().is_some_and(is_new))
     }
 
@@ -175,9 +168,4 @@ impl Peers {
     pub(crate) fn progress_received(&mut self, members: Vec<MemberProgress>, now_ms: u64) {
         self.questions.progress = Some((members, now_ms));
     }
-}
-
-/// Returns whether a peer is a member that knows the question.
-fn can_report(id: NodeId, configuration: &Configuration, format: Format) -> bool {
-    format >= Format::METERED && configuration.contains(id)
 }

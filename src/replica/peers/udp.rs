@@ -53,7 +53,7 @@ impl UdpWarning {
 impl Peer {
     fn answers_over_link(&self, now_ms: u64) -> bool {
         let has_proof = self.report.as_ref().is_some_and(|(_, at_ms)| now_ms < at_ms + PROOF_MS);
-        self.is_connected && has_proof
+        self.is_connected() && has_proof
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
     use crate::replica::action::Action;
     use crate::replica::report::{Report, Traffic};
     use crate::replica::{Alarms, Role};
-    use crate::types::{Format, Index, NodeId};
+    use crate::types::{Index, NodeId};
 
     const PEER: NodeId = NodeId(2);
     const STEP_MS: u64 = 50;
@@ -151,7 +151,7 @@ mod tests {
         let mut remote = node(PEER.0, is_tunnelled);
         local.join(&["10.0.0.2:8401".to_owned()], 0);
 
-        let mut peers = Peers::new(NodeId(1), Format::LATEST, 0);
+        let mut peers = Peers::new(NodeId(1));
         let mut output = Output::<()>::new(false);
         let mut seconds = Vec::new();
         let steps = phases

@@ -13,7 +13,7 @@ use super::Peers;
 use super::reports::KEEP_MS;
 use crate::replica::message::PeerMessage;
 use crate::replica::output::Output;
-use crate::types::{Capability, Configuration, NodeId};
+use crate::types::{Configuration, NodeId};
 
 /// The time for which an answer counts as new. A report changes once a second.
 const FRESH_MS: u64 = 500;
@@ -82,7 +82,6 @@ impl Peers {
 
     /// Returns the connected members that know the question.
     fn counting(&self, configuration: &Configuration) -> impl Iterator<Item = NodeId> {
-        self.connected()
-            .filter(|id| configuration.contains(*id) && self.knows(*id, Capability::Usage))
+        self.connected().filter(|id| configuration.contains(*id))
     }
 }

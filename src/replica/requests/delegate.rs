@@ -16,10 +16,9 @@ use crate::replica::failure::Failure;
 use crate::replica::message::PeerMessage;
 use crate::replica::output::Output;
 use crate::replica::peers::Peers;
-use crate::store::{Applied, Effect, Store, is_known_in};
+use crate::store::{Applied, Effect, Store};
 use crate::types::{
-    Command, CommandError, Commands, Format, LeaseCommand, LogRoom, MAX_TXN_BYTES, NodeId,
-    response_bytes,
+    Command, CommandError, Commands, LeaseCommand, LogRoom, MAX_TXN_BYTES, NodeId, response_bytes,
 };
 
 /// The most delegated commands in flight.
@@ -43,11 +42,8 @@ impl<R> Requests<R> {
         }
         let leader = leadership.connected_leader(peers)?;
         let has_room = needed_room(store, command) <= peers.room_of(leader).min(LogRoom::Deletes);
-        let is_open =
-            store.format() >= Format::METERED && self.writes.forwarded.len() < MAX_DELEGATED;
-
-        // The leader does not check the format of a delegated command.
-        (has_room && is_open && is_known_in(store.format(), command)).then_some(leader)
+        let is_open = !self.awaits_upgrade && self.writes.forwarded.len() < MAX_DELEGATED;
+        (has_room && is_open).then_some(leader)
     }
 
     /// Sends the command of a client to the leader.

@@ -13,9 +13,8 @@
 //! unknown; only a snapshot in place of those entries does. If a batch may be lost, the follower sends an
 //! empty one after it.
 //!
-//! Renewals of leases overtake other batches, and may be applied twice. They go as `Forward`, as all
-//! writes do before format 3: the leader answers with their place, and a lost answer leaves the outcome
-//! unknown.
+//! Renewals of leases overtake other batches, and may be applied twice. They go as `Forward`: the leader
+//! answers with their place, and a lost answer leaves the outcome unknown.
 
 use std::collections::VecDeque;
 
@@ -28,8 +27,7 @@ use crate::replica::failure::Failure;
 use crate::replica::flow::Route;
 use crate::replica::message::{PeerMessage, Place, Proposal, Receipt};
 use crate::replica::output::Output;
-use crate::store::{Applied, Effect};
-use crate::types::{BatchId, Capability, Format, Index, NodeId, Revision};
+use crate::types::{BatchId, Index, NodeId};
 
 /// The most origins that a leader remembers: many processes of each member.
 const MAX_ORIGINS: usize = 256;
@@ -64,7 +62,7 @@ impl Forwarding {
 /// The follower's side.
 impl<R> Requests<R> {
     /// Forwards the queued writes, if the leader can be reached.
-    pub(super) fn forward_writes(&mut self, format: Format, cx: &mut Context<'_, R>, now_ms: u64) {
+    pub(super) fn forward_writes(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
         let Some(leader) = cx.leadership.connected_leader(cx.peers) else {
             return;
         };
@@ -76,7 +74,7 @@ impl<R> Requests<R> {
         while !self.awaits_upgrade
             && let Some(mut batch) = self.next_to_forward(now_ms)
         {
-            let is_named = batch.class != Class::Renewals && format >= Format::CLAIMED;
+            let is_named = batch.class != Class::Renewals;
             batch.term = is_named.then_some(term);
             let (id, commands) = self.writes.forward(leader, batch, now_ms);
             match is_named {
@@ -164,27 +162,22 @@ impl<R> Requests<R> {
         Some(batch)
     }
 
-    /// Handles the answer to a forwarded batch. Returns the batch if the leader has no disk space or no
+    /// Handles the refusal of a forwarded batch. Returns the batch if the leader has no disk space or no
     /// memory for it, or holds values back.
-    pub(crate) fn forward_answered(
+    pub(crate) fn forward_refused(
         &mut self,
         from: NodeId,
         id: u64,
-        outcome: Result<Revision, Failure>,
+        failure: Failure,
         cx: &mut Context<'_, R>,
         now_ms: u64,
-    ) -> Option<(Batch<R>, Failure)> {
+    ) -> Option<Batch<R>> {
         let batch = self.take_answered(from, id, now_ms)?;
-        match outcome {
-            Ok(first_revision) => cx.output.written(numbered(batch.waiters, first_revision)),
-            Err(failure @ (Failure::DiskFull | Failure::MemoryFull)) => {
-                return Some((batch, failure));
-            }
-            Err(failure @ Failure::Overloaded) if cx.peers.holds_values(from) => {
-                return Some((batch, failure));
-            }
-            Err(failure @ Failure::OutcomeUnknown) => self.fail(batch.waiters, failure, cx.output),
-            Err(_) => {
+        match failure {
+            Failure::DiskFull | Failure::MemoryFull => return Some(batch),
+            Failure::Overloaded if cx.peers.holds_values(from) => return Some(batch),
+            Failure::OutcomeUnknown => self.fail(batch.waiters, failure, cx.output),
+            _ => {
                 if cx.leadership.leader == Some(from) {
                     self.writes.flow.refused(batch.class == Class::Renewals, now_ms);
                 }
@@ -194,21 +187,6 @@ impl<R> Requests<R> {
         }
         None
     }
-}
-
-/// Returns the results of a batch that a leader of the first format committed. There, every
-/// command has a revision of its own, and only single keys are written.
-fn numbered<R>(waiters: Vec<Waiter<R>>, first_revision: Revision) -> Vec<(R, Applied)> {
-    let mut next = first_revision;
-    let mut written = Vec::with_capacity(waiters.len());
-    for waiter in waiters {
-        let revision = next;
-        next.0 += u64::from(waiter.count());
-        if let Waiter::Local(reply) = waiter {
-            written.push((reply, Applied { revision, result: Ok(Effect::Changed) }));
-        }
-    }
-    written
 }
 
 /// The leader's side.
@@ -241,21 +219,11 @@ impl<R> Requests<R> {
     }
 }
 
-/// Tells followers the places of their unnamed batches in a new entry. Members of release 0.1 do
-/// not know that message, and get the first revision once the entry is committed.
-pub(super) fn tell_places<R>(
-    waiters: &mut [Waiter<R>],
-    mut place: Place,
-    format: Format,
-    cx: &mut Context<'_, R>,
-) {
+/// Tells followers the places of their unnamed batches in a new entry.
+pub(super) fn tell_places<R>(waiters: &mut [Waiter<R>], mut place: Place, cx: &mut Context<'_, R>) {
     for waiter in waiters {
         let count = waiter.count();
-        if let Waiter::Forwarded { from, id, placement, .. } = waiter
-            && (*placement == Placement::Named
-                || format >= Format::VERSIONED
-                || cx.peers.knows(*from, Capability::Places))
-        {
+        if let Waiter::Forwarded { from, id, placement, .. } = waiter {
             cx.raft.await_commit(*from, place.index);
             if std::mem::replace(placement, Placement::Known) == Placement::Untold {
                 cx.output.send(*from, PeerMessage::Placed { id: *id, place });

@@ -154,6 +154,8 @@ impl<R> Requests<R> {
         let (configuration, has_leader) = (raft.configuration(), leadership.leader.is_some());
         if let Some(missing) =
             serving.majority.observe(configuration, is_reachable, has_leader, raft.timing(), now_ms)
+            // The advice to recover would make a second cluster beside the outdated members.
+            && !cx.peers.outdated().any(|id| configuration.contains(id))
         {
             cx.output.event(Event::NoMajority(missing));
         }

@@ -6,9 +6,10 @@ use std::io;
 use super::address::{Advertised, Listing, Lookup};
 use super::files::{Durable, EtcdMember, Files, Folder, join};
 use super::layout::{Home, is_data};
+use super::legacy;
 use super::refusal::Refusal;
 use super::state::Directory;
-use super::table::{Intent, Step, next};
+use super::table::{self, Intent, Step};
 use crate::storage::{BLOCK_BYTES, Recovered, RecoveryError, Storage, remains};
 use crate::types::{Configuration, StoredLog};
 
@@ -40,7 +41,8 @@ impl Decision {
     /// When a folder, a mark or a file of etcd cannot be read.
     pub fn read(files: &impl Files, intent: &Intent, lookup: Lookup<'_>) -> io::Result<Decision> {
         let state = Directory::read(files, intent.home)?;
-        let (step, mut log) = (next(&state, intent), Ok(None));
+        let step = next(&state, intent);
+        let mut log = Ok(None);
         let listing = match step {
             Step::Open | Step::Force => {
                 log = Storage::open(&Folder(files, state.home.dir()), intent.segment_bytes);
@@ -54,6 +56,12 @@ impl Decision {
         let advertised = intent.peers.advertise(listing.as_ref(), lookup);
         Ok(Decision { state, step, listing, advertised, log })
     }
+}
+
+/// Returns the next step of a start.
+#[must_use]
+pub fn next(dir: &Directory, intent: &Intent) -> Step {
+    legacy::step(dir, intent).unwrap_or_else(|| table::next(dir, intent))
 }
 
 /// Returns the entry of a server in its own files, or else in those that it replaces.

@@ -38,9 +38,9 @@ pub(super) fn remember_etcd(
     // A `member` that seems empty may be one that this user cannot read.
     let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
     let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
-    if state.legacy.has_imported || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
+    if state.traces.has_imported || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
         files.replace(layout::IMPORTED, import_record(state))?;
-        switch::mark_taken_over(files, Home::Top)?;
+        switch::mark_taken_over(files)?;
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 //!  DATA_DIR
 //!  +-- member/             etcd's folder, which its tools delete, copy and replace
 //!  |   +-- snap/, wal/     etcd's files, the guard, and the mark of a restore that was taken over
-//!  |   +-- imported        for release 0.3.0: the restore in this folder was taken over
+//!  |   +-- imported        release 0.3.0 has taken the restore in this folder over
 //!  |   +-- removed         a tool has removed the member
 //!  |   +-- mokv/           the home of a member that began under etcd's flags
 //!  +-- ...                 the home of any other member
@@ -47,10 +47,9 @@ pub(super) const QUOTA_ENFORCED: &str = "quota-enforced";
 pub(super) const EXPELLED: &str = "member/removed";
 /// Tells a restore that was taken over from a second one of the same backup, which replaces this folder.
 pub(super) const TAKEN_OVER: &str = "member/snap/imported";
-/// Does the same for release 0.3.0, which leaves this file empty.
+/// The same mark of release 0.3.0. It counts only while it is empty.
 pub(super) const TAKEN_OVER_EARLIER: &str = "member/imported";
-/// A file with the name of a log of etcd. It makes etcd and releases up to 0.3.0 refuse a directory
-/// whose data they would not find.
+/// A file with the name of a log of etcd. It makes etcd refuse a directory whose data it would not find.
 pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";
 /// One whole frame of 48 bytes that does not decode. etcd would repair a frame that is cut short.
 pub const GUARD_TEXT: &str = "0\0\0\0\0\0\0\0This is no log of etcd: the data is in ../mokv.\n";

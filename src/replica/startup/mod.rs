@@ -15,7 +15,8 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `layout`, `state`, `legacy` | name the files, and read their state, also as release 0.3.0 leaves it |
+//! | `layout`, `state` | name the files, and read their state |
+//! | `legacy` | judges what release 0.3.0 has left, before the table |
 //! | `marks` | updates the marks before the replica runs |
 //! | `foreign` | recognizes the data of other programs |
 //! | `settings` | derives the intent and the configuration of the replica |
@@ -56,7 +57,7 @@ mod table;
 pub use super::action::{AfterRemoval, Ending, Founded};
 pub use super::config::{Rejoin, Restored};
 pub use address::{Advertised, Listing, Lookup, PeerSettings};
-pub use decision::{Decision, import_bytes};
+pub use decision::{Decision, import_bytes, next};
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
 pub use foreign::Foreign;
@@ -71,4 +72,4 @@ pub use sequence::Startup;
 pub use settings::{EffectiveSettings, MemberSettings, Retention};
 pub use stage::{guard, snapshot_bytes};
 pub use state::{Directory, awaited_quarantines, find_home, quarantined};
-pub use table::{InitialState, Intent, Step, next};
+pub use table::{InitialState, Intent, Step};

@@ -24,7 +24,7 @@ pub fn restore(
     switch::settle(files)?;
     let state = Directory::read(files, intent.home)?;
     if state.has_data
-        || state.legacy.has_forced_backup
+        || state.traces.has_forced_backup
         || matches!(state.staged, Staged::Complete(_))
     {
         let dir = &intent.data_dir;

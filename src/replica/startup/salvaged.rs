@@ -10,7 +10,7 @@ use super::rebuilt::{RebuildError, Rebuilt};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::storage::{Finding, SnapshotPart};
-use crate::store::{Store, is_known_in};
+use crate::store::Store;
 use crate::types::{
     AuthChange, ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId,
 };
@@ -107,8 +107,8 @@ impl Repairs {
         self.has_gap = true;
         self.known_leases = store.lease_ids().collect();
 
-        // The lost entries may have had the upgrade that begins the history, and renewals.
-        store.replay(Command::Upgrade(Format::VERSIONED));
+        // The lost entries may have had an upgrade, without which apply ignores leases and users, and renewals.
+        store.replay(Command::Upgrade(Format::AUTOMATIC));
         let replaced = BTreeSet::from_iter(self.replaced_leases.iter().copied());
         renew(store, self.known_leases.difference(&replaced).copied().collect());
     }
@@ -116,14 +116,6 @@ impl Repairs {
     /// Applies a command of the entry at `index`, which follows a gap.
     fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
         let command = if let Command::By(_, command) = command { *command } else { command };
-
-        // The lowest format that suffices keeps the way back to the release that wrote the log.
-        let mut formats = (store.format().0..=Format::LATEST.0).map(Format);
-        if let Some(needed) = formats.find(|format| is_known_in(*format, &command))
-            && needed > store.format()
-        {
-            store.replay(Command::Upgrade(needed));
-        }
 
         match &command {
             Command::Lease(LeaseCommand::Grant { id, .. }) => _ = self.known_leases.insert(*id),
@@ -162,7 +154,6 @@ impl Repairs {
         }
 
         // Its real time to live may be longer, so the ticks in the log must not end it.
-        store.replay(Command::Upgrade(Format::LEASED));
         store.load_leases(&[Lease { id, ttl_s: REPLACED_TTL_S, left_ms: Some(u64::MAX) }]);
         self.replaced_leases.push(id);
     }
@@ -219,7 +210,7 @@ mod tests {
         assert_eq!(store.leased_keys(7).count(), 1);
         assert_eq!(store.lease(7).unwrap().ttl_s, 60);
         assert!(store.auth().user("alice").is_some());
-        assert_eq!((store.format(), findings), (Format::GUARDED, vec![]));
+        assert_eq!((store.format(), findings), (Format::AUTOMATIC, vec![]));
     }
 
     #[test]

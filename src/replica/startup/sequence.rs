@@ -22,7 +22,7 @@ use super::restore::{draw, draw_cluster};
 use super::stage::{Source, StageError, Successor, guard};
 use super::state::{DirState, Directory, find_home};
 use super::switch::{self, unused_quarantine};
-use super::table::{Intent, Step};
+use super::table::{Conversion, Intent, Step};
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::action::Founded;
@@ -201,19 +201,14 @@ impl Startup {
                     self.inquiry =
                         Some(Inquiry::Seat(member, advertised.addr.clone(), None, refusal));
                 }
-                Step::IgnoreRestore => {
+                Step::Convert(Conversion::IgnoreRestore) => {
                     files.set(layout::TAKEN_OVER_EARLIER)?;
                     self.notes.push_back(Note::RestoreIgnored);
                 }
-                Step::FinishForce => {
-                    let old = state.identity.unwrap_or(self.new).node;
-                    let revision = force::stage_backup(
-                        files,
-                        (state.home, old),
-                        advertised,
-                        &self.intent,
-                        &mut self.prng,
-                    )?;
+                Step::Convert(Conversion::FinishForce) => {
+                    let old = (state.home, state.identity.unwrap_or(self.new).node);
+                    let revision =
+                        force::stage_backup(files, old, advertised, &self.intent, &mut self.prng)?;
                     self.note_forced(revision);
                 }
                 Step::Force => match ForceCheck::new(files, decision, &self.intent)? {

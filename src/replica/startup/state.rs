@@ -17,10 +17,9 @@ use std::io;
 use super::files::{Durable, EtcdFiles, EtcdMember, Files, Folder, join};
 use super::foreign::Foreign;
 use super::layout::{self, Home, Quarantine};
-use super::legacy::{Legacy, RestoreAge};
 use crate::replica::action::Founded;
 use crate::replica::config::Restored;
-use crate::storage::{Identity, read_identity, remains};
+use crate::storage::{FileName, Identity, read_identity, remains};
 use crate::types::ClusterId;
 
 /// The state of a data directory. If several apply, the first one counts.
@@ -32,15 +31,13 @@ pub(super) enum DirState {
     InterruptedSwitch(Home),
     /// Both homes have data.
     TwoMembers,
-    RestoredByEtcdutl(RestoreAge),
+    RestoredByEtcdutl,
     FrozenEtcd,
     UsedByEtcd(EtcdFiles),
     /// A tool has removed the member.
     Removed,
     /// A forced cluster has replaced the member's, as this text explains.
     Superseded(String),
-    /// Release 0.3.0 has begun to force a cluster.
-    InterruptedForce,
     /// The description of a restored copy cannot be read, for this reason.
     DamagedRestore(String),
     /// A copy for so many members, and the cluster that it has founded or found.
@@ -89,7 +86,20 @@ pub struct Directory {
     pub(super) is_forced: bool,
     /// The description of a restored copy, or the reason why it cannot be read.
     pub(super) restored: Option<Result<Restored, String>>,
-    pub(super) legacy: Legacy,
+    /// The top of the directory has a file that a server would recover.
+    pub(super) has_data_at_top: bool,
+    pub(super) traces: Traces,
+}
+
+/// The traces of release 0.3.0, which `legacy` judges.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Traces {
+    /// It has taken the restore of `etcdutl` over, or ignored it.
+    pub(super) has_imported: bool,
+    /// It has begun to force a cluster, and left a backup for that.
+    pub(super) has_forced_backup: bool,
+    /// A later release has recorded an import, or marked the end of the log.
+    pub(super) is_upgraded: bool,
 }
 
 /// The progress of the files of the next server.
@@ -111,7 +121,15 @@ impl Directory {
         let home = find_home(files, preferred)?;
         let names = files.names(home.dir())?;
         let etcd = files.etcd()?;
-        let legacy = Legacy::read(files, &names, etcd)?;
+        let record = files.read_mark(&home.path(layout::IMPORTED))?;
+        let record = record
+            .and_then(|text| u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok());
+        let traces = Traces {
+            has_imported: etcd.is_some_and(|etcd| etcd.is_restored)
+                && files.read_mark(layout::TAKEN_OVER_EARLIER)?.is_some_and(|text| text.is_empty()),
+            has_forced_backup: names.iter().any(|name| name == layout::FORCED_BACKUP),
+            is_upgraded: record.is_some() || names.contains(&FileName::LogEnd.to_string()),
+        };
 
         let has_data = names.iter().any(|name| layout::is_data(name));
         let identity = if has_data { read_identity(&Folder(files, home.dir()))? } else { None };
@@ -136,14 +154,12 @@ impl Directory {
             joining: read_joining(files, home)?,
             is_forced: names.iter().any(|name| name == layout::FORCED),
             restored,
-            legacy,
+            has_data_at_top: files.names("")?.iter().any(|name| layout::is_data(name)),
+            traces,
         };
 
-        let record = files.read_mark(&home.path(layout::IMPORTED))?;
-        let record = record
-            .and_then(|text| u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok());
         dir.is_imported = dir.has_imported(record, files.has(layout::TAKEN_OVER)?);
-        dir.state = dir.classify(files, record.is_some())?;
+        dir.state = dir.classify(files)?;
         Ok(dir)
     }
 
@@ -153,36 +169,31 @@ impl Directory {
         match record {
             // A fingerprint covers only a part of the log, so it may miss a thaw.
             _ if self.frozen_copy().is_some() && !self.is_frozen() => false,
-            _ if self.legacy.has_imported => true,
+            _ if self.traces.has_imported => true,
             Some(record) => etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored),
             None if etcd.is_restored => is_taken_over && self.has_data,
+            // Release 0.3.0 has imported or ignored the files that precede its last start.
             None => {
-                self.home == Home::Top
-                    && (self.has_data || self.is_former_member)
-                    && Legacy::has_seen(etcd)
+                self.home == Home::Top && (self.has_data || self.is_former_member) && !etcd.is_newer
             }
         }
     }
 
-    fn classify(&self, files: &impl Files, has_import_record: bool) -> io::Result<DirState> {
+    fn classify(&self, files: &impl Files) -> io::Result<DirState> {
         let superseded = files.read_mark(&self.home.path(layout::SUPERSEDED))?;
         let founded = files.read_mark(&self.home.path(layout::FOUNDED))?;
-        let has_data_at_top = files.names("")?.iter().any(|name| layout::is_data(name));
 
         Ok(if let Some((home, path)) = unfinished_quarantine(files)? {
             DirState::InterruptedQuarantine(home, path)
         } else if let Staged::Complete(home) = self.staged {
             DirState::InterruptedSwitch(home)
-        } else if self.home == Home::Member && self.has_data && has_data_at_top {
+        } else if self.home == Home::Member && self.has_data && self.has_data_at_top {
             DirState::TwoMembers
         } else if let Some(etcd) = self.etcd
             && !self.is_imported
         {
             match etcd.is_restored {
-                true if has_data_at_top => {
-                    DirState::RestoredByEtcdutl(self.legacy.restore_age(etcd, has_import_record))
-                }
-                true => DirState::RestoredByEtcdutl(RestoreAge::New),
+                true => DirState::RestoredByEtcdutl,
                 false if self.is_frozen() => DirState::FrozenEtcd,
                 false => DirState::UsedByEtcd(etcd),
             }
@@ -190,11 +201,29 @@ impl Directory {
             DirState::Removed
         } else if let Some(text) = superseded {
             DirState::Superseded(String::from_utf8_lossy(&text).into())
-        } else if self.legacy.has_forced_backup {
-            DirState::InterruptedForce
         } else {
             self.classify_data(founded.and_then(|bytes| Founded::decode(&bytes)))
         })
+    }
+
+    /// Returns whether a force of release 0.3.0 is unfinished, and no mark or file of etcd comes before that.
+    pub(super) fn has_interrupted_force(&self) -> bool {
+        use DirState::{
+            FrozenEtcd, InterruptedQuarantine, InterruptedSwitch, Removed, RestoredByEtcdutl,
+            Superseded, TwoMembers, UsedByEtcd,
+        };
+        let is_preceded = matches!(
+            self.state,
+            InterruptedQuarantine(..)
+                | InterruptedSwitch(_)
+                | TwoMembers
+                | RestoredByEtcdutl
+                | FrozenEtcd
+                | UsedByEtcd(_)
+                | Removed
+                | Superseded(_)
+        );
+        self.traces.has_forced_backup && !is_preceded
     }
 
     /// Names the state of a directory in which only the member's own data counts.
@@ -247,11 +276,10 @@ impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.state {
             DirState::InterruptedQuarantine(..) => "interrupted while it set files aside",
-            DirState::InterruptedSwitch(_) | DirState::InterruptedForce => {
-                "interrupted while it replaced its data"
-            }
+            DirState::InterruptedSwitch(_) => "interrupted while it replaced its data",
+            _ if self.has_interrupted_force() => "interrupted while it replaced its data",
             DirState::TwoMembers => "two members",
-            DirState::RestoredByEtcdutl(_) => "restored by etcdutl",
+            DirState::RestoredByEtcdutl => "restored by etcdutl",
             DirState::FrozenEtcd => "used by etcd, frozen",
             DirState::UsedByEtcd(_) => "used by etcd",
             DirState::Removed => "removed from its cluster",

@@ -94,7 +94,7 @@ pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<St
             files.clear(layout::IMPORTED)?;
         }
         if files.has(&join(&staged, layout::IMPORTED))? {
-            mark_taken_over(files, home)?;
+            mark_taken_over(files)?;
         }
         files.clear(layout::EXPELLED)?;
         files.execute(&FileOp::Rename { from: ready, to: moving })?;
@@ -105,11 +105,12 @@ pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<St
     Ok(quarantined)
 }
 
-/// Notes that the member in `home` has what `etcdutl` has restored, if there is such a restore.
-pub(super) fn mark_taken_over(files: &mut impl Files, home: Home) -> io::Result<()> {
+/// Notes that the member has what `etcdutl` has restored, if there is such a restore.
+pub(super) fn mark_taken_over(files: &mut impl Files) -> io::Result<()> {
     if files.etcd()?.is_some_and(|etcd| etcd.is_restored) {
         files.set(layout::TAKEN_OVER)?;
-        if home == Home::Top {
+        // An empty mark would also cover any later restore.
+        if files.has(layout::TAKEN_OVER_EARLIER)? {
             files.replace(layout::TAKEN_OVER_EARLIER, "see snap/imported\n")?;
         }
     }

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use super::address::PeerSettings;
 use super::files::EtcdFiles;
 use super::layout::{self, Home};
-use super::legacy::RestoreAge;
 use super::refusal::Refusal;
 use super::state::{DirState, Directory, Staged};
 use crate::replica::config::{Rejoin, Restored};
@@ -108,10 +107,8 @@ pub enum Step {
     Import,
     /// Ask whether the other members have moved from etcd, and join them. Otherwise this refusal follows.
     AskForSeat(Refusal),
-    /// Record that release 0.3.0 has ignored that restore.
-    IgnoreRestore,
-    /// Stage the backup with which release 0.3.0 has begun to force a cluster.
-    FinishForce,
+    /// Give a directory of release 0.3.0 the marks of this one. Only `legacy` chooses this step.
+    Convert(Conversion),
     /// Ask whether the cluster has a leader. If not, stage the data as that of a new one.
     Force,
     /// Stage a restored copy as a member of the cluster that it has founded or found.
@@ -122,9 +119,17 @@ pub enum Step {
     Refuse(Refusal),
 }
 
+/// The change of a [`Step::Convert`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conversion {
+    /// Record that the restore of `etcdutl` beside the data was ignored.
+    IgnoreRestore,
+    /// Stage the backup with which a force has begun.
+    FinishForce,
+}
+
 /// Returns the next step. The first rule that matches wins.
-#[must_use]
-pub fn next(dir: &Directory, intent: &Intent) -> Step {
+pub(super) fn next(dir: &Directory, intent: &Intent) -> Step {
     let path = &intent.data_dir;
     let forces = intent.force_new_cluster && !dir.is_forced;
     if let Staged::Unfinished(home) = dir.staged
@@ -141,11 +146,7 @@ pub fn next(dir: &Directory, intent: &Intent) -> Step {
         DirState::TwoMembers => Step::Refuse(Refusal::two_members(path)),
         _ if dir.is_misplaced => Step::Refuse(Refusal::misplaced(path)),
 
-        DirState::RestoredByEtcdutl(RestoreAge::New) | DirState::FrozenEtcd => Step::Import,
-        DirState::RestoredByEtcdutl(RestoreAge::Ignored) => Step::IgnoreRestore,
-        DirState::RestoredByEtcdutl(RestoreAge::Unknown) => {
-            Step::Refuse(Refusal::ambiguous_restore(path))
-        }
+        DirState::RestoredByEtcdutl | DirState::FrozenEtcd => Step::Import,
         DirState::UsedByEtcd(etcd) if may_have_seat(dir, *etcd, intent) => {
             Step::AskForSeat(Refusal::used_by_etcd(path))
         }
@@ -156,7 +157,6 @@ pub fn next(dir: &Directory, intent: &Intent) -> Step {
 
         DirState::Removed => Step::Refuse(Refusal::expelled(path)),
         DirState::Superseded(text) => Step::Refuse(Refusal::superseded(text)),
-        DirState::InterruptedForce => Step::FinishForce,
 
         DirState::DamagedRestore(cause) => {
             let mark = format!("{path}/{}", dir.home.path(layout::RESTORED));
@@ -192,8 +192,15 @@ impl Step {
     /// Returns whether the step only finishes earlier work, and reads no stored address.
     #[must_use]
     pub fn is_preliminary(&self) -> bool {
-        use Step::{Adopt, DropStaged, FinishQuarantine, IgnoreRestore, Switch};
-        matches!(self, FinishQuarantine(..) | DropStaged(_) | Switch(_) | IgnoreRestore | Adopt)
+        use Step::{Adopt, Convert, DropStaged, FinishQuarantine, Switch};
+        matches!(
+            self,
+            FinishQuarantine(..)
+                | DropStaged(_)
+                | Switch(_)
+                | Convert(Conversion::IgnoreRestore)
+                | Adopt
+        )
     }
 }
 
@@ -252,10 +259,15 @@ impl fmt::Display for Step {
         f.write_str(match self {
             Step::FinishQuarantine(..) => "finishes setting its files aside",
             Step::DropStaged(_) => "deletes the files of an unfinished restore or force",
-            Step::Switch(_) | Step::FinishForce => "finishes replacing its data",
+            Step::Switch(_) => "finishes replacing its data",
             Step::Import => "takes the restored data over, and sets any other data aside",
             Step::AskForSeat(_) => "is refused, unless the other members have moved and serve",
-            Step::IgnoreRestore => "keeps its data and ignores the older restore, as 0.3.0 does",
+            Step::Convert(Conversion::IgnoreRestore) => {
+                "keeps its data and ignores the older restore, as 0.3.0 does"
+            }
+            Step::Convert(Conversion::FinishForce) => {
+                "finishes the interrupted force of release 0.3.0"
+            }
             Step::Force => "forces a new cluster of this data, unless another member has a leader",
             Step::Adopt => "makes the restored data that of its new cluster",
             Step::Open => "runs",

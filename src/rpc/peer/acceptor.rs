@@ -23,7 +23,9 @@ use futures_lite::future::{or, yield_now};
 
 use super::connection::{Broken, PeerConnection};
 use super::frame::{self, MAX_FRAME_BYTES};
-use super::hello::{Answer, Hello, HelloError, PROTOCOL_VERSION, Purpose, Refusal};
+use super::hello::{
+    Answer, Hello, HelloError, PROTOCOL_VERSION, Purpose, Refusal, VERSION_FOR_OUTDATED,
+};
 use super::links::Links;
 use super::local::LocalNode;
 use super::push_pull;
@@ -174,7 +176,7 @@ impl Acceptor {
         let hello = match Hello::decode(&came.ok_or(Broken::TimedOut(timeout))??) {
             Ok(hello) => hello,
             Err(error @ HelloError::Version(_)) => {
-                self.answer(connection, Some(Refusal::Version), None).await?;
+                self.answer(connection, PROTOCOL_VERSION, Some(Refusal::Version), None).await?;
                 return Err(error.into());
             }
             Err(error @ (HelloError::Foreign | HelloError::Code(_))) => return Err(error.into()),
@@ -183,6 +185,14 @@ impl Acceptor {
             Some(tls) => connection.is_peer(tls, None).await,
             None => true,
         };
+        if is_peer && hello.latest < Format::AUTOMATIC {
+            // The replica names the member, and the step to take.
+            if hello.judge(self.local.node, self.local.cluster.get()).is_ok() {
+                self.local.events.peer_linked(hello.from, hello.latest);
+            }
+            self.answer(connection, VERSION_FOR_OUTDATED, Some(Refusal::Version), None).await?;
+            return Ok(None);
+        }
         let foreign =
             hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
         let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
@@ -191,7 +201,7 @@ impl Acceptor {
             (true, Some(_)) => Some(Refusal::Superseded),
             (false, _) => Some(Refusal::Certificate),
         };
-        self.answer(connection, refusal, predecessor).await?;
+        self.answer(connection, PROTOCOL_VERSION, refusal, predecessor).await?;
         if let Some(refusal) = refusal {
             let remote = connection.remote();
             tracing::debug!(%remote, from = %hello.from, ?refusal, "refused a peer");
@@ -250,12 +260,13 @@ impl Acceptor {
     async fn answer(
         &self,
         connection: &PeerConnection,
+        version: u16,
         refusal: Option<Refusal>,
         predecessor: Option<Predecessor>,
     ) -> Result<(), Broken> {
         let answer = Answer {
             refusal,
-            version: PROTOCOL_VERSION,
+            version,
             cluster: self.local.cluster.get(),
             node: self.local.node,
             latest: Format::LATEST,
@@ -272,7 +283,6 @@ impl Acceptor {
     ) -> Broken {
         // The peer is reachable, perhaps again, so dial it now.
         self.links.nudge(from);
-        self.local.timestamps.forget(from);
         self.local.events.peer_linked(from, latest);
         self.read_messages(from, connection).await
     }

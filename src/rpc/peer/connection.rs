@@ -20,7 +20,7 @@ use super::hello::{HelloError, MAX_HELLO_BYTES};
 use crate::rpc::stream::{Stream, origin_of};
 use crate::rpc::tls::Tls;
 use crate::runtime::{self, Timer};
-use crate::types::{ClusterId, Format, Successor};
+use crate::types::{ClusterId, Successor};
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,8 +80,6 @@ pub(super) struct PeerConnection {
     heard: Cell<bool>,
     /// `None` for a Unix socket.
     remote: Option<SocketAddr>,
-    /// The latest format that the acceptor knows, once it has answered.
-    pub(super) latest: Cell<Format>,
 }
 
 impl PeerConnection {
@@ -97,7 +95,6 @@ impl PeerConnection {
             inbox: RefCell::new(FrameReader::new(MAX_HELLO_BYTES)),
             heard: Cell::new(false),
             remote,
-            latest: Cell::new(Format::FIRST),
         }))
     }
 

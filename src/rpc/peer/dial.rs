@@ -12,7 +12,7 @@ use crate::rpc::stream::Stream;
 use crate::rpc::tls::Tls;
 use crate::runtime::wait::within;
 use crate::runtime::{Address, Socket};
-use crate::types::{Format, NodeId};
+use crate::types::{Format, NodeId, outdated_advice};
 
 /// Connects to one of the addresses of `target`, and shakes hands with server `to`, or with any
 /// server there if `None`.
@@ -91,7 +91,9 @@ async fn connect(
     })?;
     let answer = within(timeout, shake_hands(&connection, hello)).await;
     let answer = answer.unwrap_or(Err(Broken::TimedOut(timeout)))?;
-    connection.latest.set(answer.latest);
+    if answer.latest < Format::AUTOMATIC {
+        return Err(Broken::Refused(outdated_advice(&[String::from("it")])));
+    }
     let other = answer.cluster.filter(|theirs| hello.cluster.is_some_and(|ours| ours != *theirs));
     // The acceptor compares the nodes first, but another cluster matters more.
     let refusal = match answer.refusal {

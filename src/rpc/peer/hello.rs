@@ -29,6 +29,10 @@ use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successo
 /// The version of the peer protocol, which includes the messages of Raft and gossip.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
 
+/// The version in the refusal of a release that knows no [`Format::AUTOMATIC`]. Such a server then logs a mismatch of
+/// versions, where it would log any new verdict as an unknown code.
+pub(super) const VERSION_FOR_OUTDATED: u16 = 2;
+
 /// The longest body of a hello or an answer in any version, in bytes.
 pub(super) const MAX_HELLO_BYTES: usize = 256;
 
@@ -47,7 +51,7 @@ pub(super) enum Purpose {
     PushPull,
     /// A long-lived connection that carries gossip packets from the dialer.
     Tunnel,
-    /// A second link, for messages that must overtake those of a busy one. From format 3 on.
+    /// A second link, for messages that must overtake those of a busy one.
     Express,
 }
 
@@ -75,7 +79,7 @@ pub(super) struct Answer {
     pub(super) cluster: Option<ClusterId>,
     /// The acceptor.
     pub(super) node: NodeId,
-    /// The latest format that the acceptor knows. Release 0.2 sends 0.
+    /// The latest format that the acceptor knows.
     pub(super) latest: Format,
     /// Present exactly if the refusal is [`Refusal::Superseded`].
     pub(super) predecessor: Option<Predecessor>,
@@ -96,7 +100,7 @@ pub(super) enum Refusal {
     Busy = 5,
     /// The dialer has the certificate of a client.
     Certificate = 6,
-    /// The acceptor's cluster was forced from the member that the dialer wants. From format 4 on.
+    /// The acceptor's cluster was forced from the member that the dialer wants.
     Superseded = 7,
 }
 
@@ -185,7 +189,7 @@ impl Hello {
     ) -> Option<ForeignDial> {
         let cluster =
             self.cluster.filter(|it| Some(*it) != ours && self.purpose == Purpose::Link)?;
-        Some(ForeignDial { cluster, from: self.from, to: self.to?, latest: self.latest, host })
+        Some(ForeignDial { cluster, from: self.from, to: self.to?, host })
     }
 }
 

@@ -21,7 +21,7 @@
 //! While it is up, only messages that `send` reported as dropped are lost.
 //!
 //! While a link carries many bytes, urgent messages take a second connection, because nothing
-//! overtakes bytes in the kernel's buffer. Until that is up, and with older members, the parts of a
+//! overtakes bytes in the kernel's buffer. Until that is up, the parts of a
 //! long message count as contact.
 //!
 //! With TLS, connections are mutually authenticated, and packets are encrypted with a shared key

@@ -15,7 +15,7 @@
 //!
 //! A series is a random number. A sender begins a new one when it starts, and when its clock is set
 //! back. Receivers remember where the old series ended, so its packets stay invalid when the clocks
-//! reach their time again. Release 0.1 accepts any series, and sends its node id as its only one.
+//! reach their time again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +26,6 @@ use ring::rand::{SecureRandom, SystemRandom};
 use thiserror::Error;
 
 use crate::rpc::tls::KeyRing;
-use crate::types::NodeId;
 
 /// The number of bytes that sealing adds to a packet.
 pub(super) const OVERHEAD_BYTES: usize = NONCE_LEN + HEADER_BYTES + 16;
@@ -99,11 +98,6 @@ pub(super) fn open(
 }
 
 impl Timestamps {
-    /// Forgets the packets of a peer of release 0.1. It may have restarted with an earlier clock.
-    pub(super) fn forget(&self, peer: NodeId) {
-        self.received.borrow_mut().remove(&peer.0);
-    }
-
     /// Returns the series and timestamp of the next packet.
     fn next(&self, now_us: u64) -> (u64, u64) {
         let next = match self.sent.get() {
@@ -223,14 +217,6 @@ mod tests {
         let timestamps = Timestamps::default();
         let sent = [5, 5, 1, 9].map(|now_us| timestamps.next(now_us));
         assert_eq!(sent, [5, 6, 7, 9].map(|timestamp| (sent[0].0, timestamp)));
-    }
-
-    #[test]
-    fn a_released_peer_is_heard_again_after_its_next_link() {
-        let receiver = Timestamps::default();
-        assert_eq!([9, 5].map(|at| receiver.check(A, at, at)), [Ok(()), Err(OpenError::Old)]);
-        receiver.forget(NodeId(A));
-        assert_eq!(receiver.check(A, 5, 5), Ok(()));
     }
 
     #[test]

@@ -45,9 +45,8 @@ pub struct PeerConfig {
     pub seed: u64,
     /// `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// Sends packets through tunnels instead of UDP. Peers answer to the first address, which this
-    /// server advertises. Those of release 0.2 answer to the second.
-    pub tunnel_from: Option<(String, SocketAddr)>,
+    /// Sends packets through tunnels instead of UDP. Peers answer to this address.
+    pub tunnel_from: Option<String>,
 }
 
 /// The reason why the transport cannot start.
@@ -203,7 +202,7 @@ impl PeerTransport {
         self.links.send(to, write)
     }
 
-    /// Does the same for a message that may overtake earlier ones. The peer must know format 3.
+    /// Does the same for a message that may overtake earlier ones.
     pub fn send_urgent<'a>(
         &self,
         to: NodeId,

@@ -11,7 +11,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +24,6 @@ use super::frame;
 use super::hello::Purpose;
 use super::local::{LocalNode, spawn_later};
 use crate::runtime::wait::Signal;
-use crate::types::Format;
 
 /// The most tunnels in each direction.
 pub(super) const MAX_TUNNELS: usize = 128;
@@ -38,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct Tunnels {
     local: Rc<LocalNode>,
     /// The advertised address, to which others answer, and the one for those who take no name.
-    sender: (String, SocketAddr),
+    sender: String,
     open: RefCell<BTreeMap<String, Rc<Tunnel>>>,
     /// Raised whenever a tunnel has ended.
     ended: Signal,
@@ -52,7 +50,7 @@ struct Tunnel {
 }
 
 impl Tunnels {
-    pub(super) fn new(local: Rc<LocalNode>, sender: (String, SocketAddr)) -> Rc<Tunnels> {
+    pub(super) fn new(local: Rc<LocalNode>, sender: String) -> Rc<Tunnels> {
         let (open, ended, is_closing) = Default::default();
         Rc::new(Tunnels { local, sender, open, ended, is_closing })
     }
@@ -96,10 +94,7 @@ impl Tunnels {
 
     async fn run(&self, to: &str, tunnel: &Tunnel) -> Result<(), Broken> {
         let connection = call(&self.local, to, Purpose::Tunnel, None).await?;
-        let (name, addr) = &self.sender;
-        let sender =
-            if connection.latest.get() < Format::CLAIMED { &addr.to_string() } else { name };
-        connection.write_all(frame::built(|out| out.put_slice(sender.as_bytes()))).await?;
+        connection.write_all(frame::built(|out| out.put_slice(self.sender.as_bytes()))).await?;
         let write = async {
             loop {
                 let frames = tunnel.frames.take();

@@ -32,7 +32,7 @@ pub struct TlsConfig {
     /// If `cert` and `key` are made by this server when they are missing: their lifetime in years.
     pub self_signed_years: Option<u16>,
     /// A self-signed certificate and key that are used in place of `cert` and `key` if they exist.
-    /// Release 0.3.0 wrote them there.
+    /// The server cannot use the key that etcd has left in those.
     pub preferred_pair: Option<[PathBuf; 2]>,
     /// The names and addresses of a self-signed certificate. For peers also those of the other
     /// members, which a wildcard certificate is compared with.

@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use super::{etcd, source};
 use crate::replica::startup::{
@@ -44,16 +43,6 @@ impl StdFiles {
 
     pub(in crate::server) fn path(&self, path: &str) -> PathBuf {
         if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
-    }
-
-    /// Makes a member that has the data of the etcd beside it newer than those files. A copy may have changed
-    /// their times, and release 0.3.0 would then refuse the directory or replace its data.
-    pub(in crate::server) fn keep_downgrade_open(&self) -> io::Result<()> {
-        let identity = self.path(&FileName::Identity.to_string());
-        if identity.exists() && self.etcd()?.is_some_and(|etcd| etcd.is_newer) {
-            File::open(identity)?.set_modified(SystemTime::now())?;
-        }
-        Ok(())
     }
 
     /// Takes the access of other users from the member's files, as after a copy. The data directory

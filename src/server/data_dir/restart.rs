@@ -16,11 +16,11 @@ use crate::types::ClusterId;
 
 /// The variable with the process id, the kind and the text of the damage.
 const DAMAGE_ENV: &str = "_MOKV_DAMAGE";
-/// The variable with the process id and the finding. Releases up to 0.7.0 do not set it.
+/// The variable with the process id and the finding.
 const FINDING_ENV: &str = "_MOKV_FINDING";
 /// The variable with the process id, the cluster to join again, and a line for each seed.
 const REJOIN_ENV: &str = "_MOKV_REJOIN";
-/// The variable with the process id and a line for each quarantine of that rejoin. Release 0.8.0 does not set it.
+/// The variable with the process id and a line for each quarantine of that rejoin.
 const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
 /// The variable with the process id and the order of `mokv recover`, in JSON.
 const RECOVERY_ENV: &str = "_MOKV_RECOVERY";

@@ -319,7 +319,7 @@ impl Driver {
             self.peer_tally.count(to, |counts| counts.sent_bytes += len_bytes as u64);
             entries
         };
-        let is_queued = match self.replica().is_urgent(message) {
+        let is_queued = match message.is_urgent() {
             true => self.transport().send_urgent(to, write),
             false => self.transport().send(to, write),
         };

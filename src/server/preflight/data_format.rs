@@ -47,21 +47,14 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
     if data_dir::lock_to_read(dir).is_err() {
         return Ok(Check::ok(NAME, format!("{versions}; in use, so not verified")));
     }
-    let Some(wal_version) = verify(dir)? else {
+    if !verify(dir)? {
         return Ok(Check::ok(NAME, "no data yet"));
-    };
-    if wal_version == 1 {
-        return Ok(Check::warn(
-            NAME,
-            format!("{versions}; intact, and continued in WAL version 2 at the start"),
-            "copy the directory first if you may go back to the release that wrote it",
-        ));
     }
     Ok(Check::ok(NAME, format!("{versions}; intact")))
 }
 
-/// Reads all files in `dir` that a start needs. Returns the version of the log, if there is one.
-pub(super) fn verify(dir: &Path) -> Result<Option<u32>, RecoveryError> {
+/// Reads all files in `dir` that a start needs. Returns whether there are any.
+pub(super) fn verify(dir: &Path) -> Result<bool, RecoveryError> {
     let disk = StdDisk::new(&data_dir::home_of(dir));
-    Ok(storage::verify(&disk)?.map(|report| report.wal_version))
+    Ok(storage::verify(&disk)?.is_some())
 }

@@ -279,6 +279,6 @@ mod tests {
             let [less, more] = [0, 16 * MIB].map(|it| scaled(Limits::new(memory_bytes + it, 8)));
             assert!(less.iter().zip(&more).all(|(less, more)| less <= more), "{less:?} {more:?}");
         }
-        assert_eq!(Limits::new(2048 * MIB, 8).max_streams, 8192, "as in release 0.2.0");
+        assert_eq!(Limits::new(2048 * MIB, 8).max_streams, 8192);
     }
 }

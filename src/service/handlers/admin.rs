@@ -60,7 +60,6 @@ pub(crate) fn status(
         has_lasting_foreign_server: cx.replica.neighbours(cx.now_ms).any(|it| it.is_lasting()),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
-        oldest_release: cx.replica.oldest_release().to_owned(),
         certificate_warnings: certificate_warnings(status.id, cx),
         occupied_memory_bytes: cx.replica.occupied_memory_bytes() as u64,
         max_memory_bytes: cx.replica.max_memory_bytes() as u64,

@@ -1,13 +1,10 @@
 //! `etcdserverpb.Cluster`. `replica/membership/seating.rs` explains how a change reaches the leader.
 
-use super::admin::removal;
 use crate::proto::etcdserverpb as pb;
 use crate::replica::Event;
 use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::service::error::Error;
-use crate::types::{
-    ChangeKind, ChangeRefusal, Format, MemberChange, NodeId, Revision, Seat, are_urls,
-};
+use crate::types::{ChangeKind, ChangeRefusal, MemberChange, Revision, Seat, are_urls};
 
 /// The interval at which a change is asked for, beyond two round trips.
 const ASK_INTERVAL_MS: u64 = 100;
@@ -72,15 +69,11 @@ pub(crate) fn member_remove(
     request: &pb::MemberRemoveRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<pb::MemberRemoveRequest, pb::MemberRemoveResponse>> {
-    fn respond(cx: &Context<'_>) -> pb::MemberRemoveResponse {
-        pb::MemberRemoveResponse { header: header(cx), members: members(cx) }
-    }
-    let seat = find(request.id, cx)?;
-    if cx.replica.store().format() < Format::SEATED {
-        // Members of that format remove a dead one. etcd has no `min-voters`, so this is forced.
-        return removal(Some(NodeId(seat.node)), true, respond, cx);
-    }
-    begin(ChangeKind::Remove, request.id, &[], cx, |_, cx| respond(cx))
+    find(request.id, cx)?;
+    begin(ChangeKind::Remove, request.id, &[], cx, |_, cx| pb::MemberRemoveResponse {
+        header: header(cx),
+        members: members(cx),
+    })
 }
 
 fn check_urls(urls: &[String]) -> Result<(), ChangeRefusal> {
@@ -101,9 +94,6 @@ fn begin<Q, R: 'static>(
     cx: &mut Context<'_>,
     respond: fn(&MemberChange, &Context<'_>) -> R,
 ) -> Handled<Reply<Q, R>> {
-    if cx.replica.store().format() < Format::SEATED {
-        return Err(Error::NotUpgraded.into());
-    }
     cx.replica.event(Event::ChangeAsked(kind, id));
     let change =
         MemberChange { kind: kind.into(), id, peer_urls: urls.to_vec(), ..MemberChange::default() };

@@ -13,7 +13,7 @@ use crate::service::context::{Context, Halt, Handled, Reply, Resource, Write};
 use crate::service::error::Error;
 use crate::service::response::Parted;
 use crate::store::{Effect, StoreError, TxnLimits, is_read_only};
-use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
+use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
 
 pub(crate) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| match plain_put(request, cx.shared.limits.txn) {
@@ -161,9 +161,7 @@ pub(crate) fn compact(
             cx.read(false)?;
         }
         // Without a user, it would pass as the leader's own compaction, which needs no right.
-        let (command, has_users) =
-            (Command::Compact(revision), cx.replica.store().format() >= Format::GUARDED);
-        Ok(if has_users { command.by(UserId::NOBODY) } else { command })
+        Ok(Command::Compact(revision).by(UserId::NOBODY))
     })?;
     Ok(pb::CompactionResponse { header: Some(header) })
 }

@@ -130,16 +130,10 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
             return Err(Halt::Turn);
         }
 
-        let mut hash = (self.hash.0 ^ self.hash.0 >> 32) as u32;
-        let mut compact_revision = cx.replica.store().compacted().0.cast_signed();
-
-        // etcd has no 0 in these fields. Earlier releases do, and tools compare the members' answers.
-        if !cx.replica.has_member_of_generation_0() {
-            hash = hash.max(1);
-            if compact_revision == 0 {
-                compact_revision = -1;
-            }
-        }
+        // etcd has no 0 in these fields.
+        let hash = ((self.hash.0 ^ self.hash.0 >> 32) as u32).max(1);
+        let compacted = cx.replica.store().compacted().0.cast_signed();
+        let compact_revision = if compacted == 0 { -1 } else { compacted };
 
         Ok(Next::Last((self.respond)(pb::HashKvResponse {
             header: Some(cx.replica.header()),

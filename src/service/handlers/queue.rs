@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use super::{lease, txn_admission};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -18,7 +18,7 @@ use crate::service::context::{Context, Halt, Handled, Next, Progress, Stream};
 use crate::service::error::{Error, Overload};
 use crate::service::watchers::Slot;
 use crate::store::{Effect, Filter, Reading, Version};
-use crate::types::{Claim, Command, Format, Withdrawal};
+use crate::types::{Claim, Command, Withdrawal};
 
 /// The time to live of the lease that a candidate without one gets, in seconds.
 const DEFAULT_TTL_S: i64 = 60;
@@ -105,9 +105,9 @@ pub(crate) struct Candidate<R> {
     stage: Stage,
     /// The id of the call's claim, from its first attempt to join on.
     id: Option<u64>,
-    /// The epoch of its last claim. `None` if the format has no claims.
-    epoch: Option<u64>,
-    /// An earlier call created the key. Without claims, its withdrawal may still delete it.
+    /// The epoch of its last claim.
+    epoch: u64,
+    /// An earlier call created the key. If that key goes and the lease stays, this call joins again.
     is_retry: bool,
     respond: fn(pb::ResponseHeader, LeaderKey) -> R,
 }
@@ -134,7 +134,7 @@ impl<R> Candidate<R> {
             value,
             stage: Stage::Joining,
             id: None,
-            epoch: None,
+            epoch: 0,
             is_retry: false,
             respond,
         }
@@ -166,15 +166,14 @@ impl<R> Candidate<R> {
     fn claim(&mut self, cx: &mut Context<'_>) -> Handled<Command> {
         let LeaderKey { key, lease, .. } = self.own.clone();
         let claim = Claim { key, lease, value: self.value.clone(), ..Claim::default() };
-        let txn = txn_admission::command(claim.txn(), cx)?;
+        txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.id = self.id.or_else(|| claims.open(cx.replica));
         let id = self.id.ok_or(Error::Overloaded(Overload::Withdrawals))?;
         let store = cx.replica.store();
-        self.epoch = (store.format() >= Format::CLAIMED).then(|| store.claim_epoch());
-        let Some(epoch) = self.epoch else { return Ok(txn) };
+        self.epoch = store.claim_epoch();
         let granted = claims.granted(store.claims(&claim.key));
-        Ok(Command::Claim(Box::new(Claim { id, epoch, granted, ..claim })))
+        Ok(Command::Claim(Box::new(Claim { id, epoch: self.epoch, granted, ..claim })))
     }
 
     /// Returns the command that removes an ended call from the queue, if it needs one.
@@ -184,28 +183,9 @@ impl<R> Candidate<R> {
             Stage::Granted => progress.is_cancelled,
             Stage::Searching { .. } | Stage::Behind(_) | Stage::First { .. } => true,
         };
-        let Some(epoch) = self.epoch else {
-            return is_queued.then(|| self.withdrawal_without_claim());
-        };
-        let min_epoch = if progress.is_in_doubt { epoch.saturating_add(1) } else { 0 };
+        let min_epoch = if progress.is_in_doubt { self.epoch.saturating_add(1) } else { 0 };
         let withdrawal = Withdrawal { key: self.own.key.clone(), id, min_epoch };
         (is_queued || progress.is_in_doubt).then(|| Command::Withdraw(Box::new(withdrawal)))
-    }
-
-    /// Returns the command that deletes the candidate's key unless it is the first: a retry of the
-    /// call may hold the lock by then.
-    fn withdrawal_without_claim(&self) -> Command {
-        let is_first = Compare {
-            range_end: self.queue.end.clone(),
-            result: CompareResult::Greater.into(),
-            ..created_at(&self.queue.prefix, self.own.rev - 1)
-        };
-        let resign = RequestOp { request: Some(Request::RequestTxn(resignation(&self.own))) };
-        Command::Txn(Box::new(TxnRequest {
-            compare: vec![is_first],
-            success: Vec::new(),
-            failure: vec![resign],
-        }))
     }
 }
 

@@ -6,8 +6,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::service::context::{Context, Handled, Resource};
 use crate::service::error::Error;
-use crate::store::{Estimate, MAX_TXN_VISITS, StoreError, TxnLimits, check_txn, is_read_only};
-use crate::types::{Command, Format};
+use crate::store::{Estimate, TxnLimits, check_txn, is_read_only};
+use crate::types::Command;
 
 /// The most transactions in flight whose cost the store could not tell at their admission.
 const UNCERTAIN_TXNS: usize = 64;
@@ -79,12 +79,7 @@ pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
     }
 
     let (store, limits) = (cx.replica.store(), &cx.shared.limits);
-    let estimate = if store.format() < Format::METERED {
-        // Members of that format neither limit a transaction nor pause within it.
-        estimate(request, MAX_TXN_VISITS, cx)?.ok_or(StoreError::LargeTxn)?
-    } else {
-        estimate(request, 4 * limits.turn_keys, cx)?.unwrap_or(Estimate::MOST)
-    };
+    let estimate = estimate(request, 4 * limits.turn_keys, cx)?.unwrap_or(Estimate::MOST);
     let Estimate { mut keys, bytes, has_ranges } = estimate;
     if estimate == Estimate::MOST {
         store.check_work(request)?;

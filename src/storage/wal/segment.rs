@@ -17,7 +17,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::first_version;
-use crate::types::{Format, NodeId, Release};
+use crate::types::{Format, NodeId};
 
 /// The id of a segment. Ids are consecutive and never reused, but files are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,7 +27,7 @@ const MAGIC: u32 = 0x6773_6b6d; // "mksg"
 /// The version of new segments, until the log has an upgrade beyond [`PACKED_FORMAT`].
 pub(super) const PACKED_VERSION: u32 = 2;
 /// The latest format of the store in a log of that version.
-const PACKED_FORMAT: Format = Release::V0_3.format;
+const PACKED_FORMAT: Format = Format(3);
 /// The latest version.
 pub const VERSION: u32 = version_for(Format::LATEST);
 const HEADER_BYTES: usize = 48;
@@ -61,9 +61,8 @@ impl SegmentId {
 
 /// Returns the version of a log that has had an upgrade to `format`.
 ///
-/// Each format beyond [`PACKED_FORMAT`] has its own version, with the same layout. Release 0.3.0 would otherwise replay
-/// any upgrade. Later releases refuse a log with an unknown upgrade, even an uncommitted one, and the version lets the
-/// status say so.
+/// Each format beyond [`PACKED_FORMAT`] has its own version, with the same layout. A release refuses a log with an
+/// unknown upgrade, even an uncommitted one, and the version lets the status say so.
 pub(super) const fn version_for(format: Format) -> u32 {
     PACKED_VERSION + format.0.saturating_sub(PACKED_FORMAT.0) as u32
 }

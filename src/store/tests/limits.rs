@@ -65,13 +65,6 @@ fn the_charge_does_not_depend_on_what_a_member_has_freed() {
 }
 
 #[test]
-fn a_command_of_a_user_needs_the_format_of_that_command() {
-    let claim = Command::Claim(Box::default()).by(crate::types::UserId(1));
-    assert!(!is_known_in(Format::GUARDED, &claim));
-    assert!(is_known_in(Format::CLAIMED, &claim));
-}
-
-#[test]
 fn a_range_may_begin_after_the_longest_key() {
     let longest = "k".repeat(MAX_KEY_BYTES);
     let range = RangeRequest { key: format!("{longest}\0").into(), ..prefix() };
@@ -84,10 +77,8 @@ fn a_range_may_begin_after_the_longest_key() {
     assert_eq!(keys(&reading.response()), [b"kz"]);
 
     let command = Command::Txn(Box::new(reads(range)));
-    assert!(!is_known_in(store.format(), &command));
     assert_eq!(store.apply(&command).result, Err(StoreError::LongKey(MAX_KEY_BYTES + 1)));
     store.apply(&Command::Upgrade(Format::METERED));
-    assert!(is_known_in(store.format(), &command));
     assert!(store.apply(&command).result.is_ok());
 }
 

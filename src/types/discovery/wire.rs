@@ -12,8 +12,7 @@ use crate::types::{
     StateRequest,
 };
 
-/// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
-/// close the connection.
+/// Tells these messages from the gossip that shares their connections.
 const PREFIX: &[u8] = b"mokv-found";
 /// The longest name or address, in bytes.
 const MAX_LABEL_BYTES: usize = 255;
@@ -29,7 +28,7 @@ pub enum PushPull<'a> {
     Heal(HealRequest),
 }
 
-/// The encoding. Earlier releases also use the fields 4, 8, 9, 11, 22, 23 and 25.
+/// The encoding. The fields 4, 8, 9, 11, 22, 23 and 25 are reserved.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Wire {
     #[prost(fixed64, tag = "1")]
@@ -84,6 +83,7 @@ struct Wire {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
+    /// Every member sets this. A non-voter of release 0.10.0 joins no cluster without it.
     #[prost(bool, tag = "34")]
     admits_non_voters: bool,
     #[prost(fixed64, repeated, tag = "35")]
@@ -219,7 +219,7 @@ impl Wire {
                 replaces: member.replaces.iter().map(|cluster| cluster.0).collect(),
                 forces: member.forcing,
                 members: member.members,
-                admits_non_voters: member.admits_non_voters,
+                admits_non_voters: true,
                 log_end: member.log_end,
                 ..sender
             },
@@ -238,7 +238,6 @@ impl Wire {
                 replaces: self.replaces.into_iter().map(ClusterId).collect(),
                 forcing: self.forces,
                 members: self.members,
-                admits_non_voters: self.admits_non_voters,
                 log_end: self.log_end,
             })
         } else if self.origin == 0 && self.etcd_id != 0 {

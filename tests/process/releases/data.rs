@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 use super::contents::{
     Contents, EXPECTED, fill_log, if_missing, list, put, tar, unpack, url, write_leases,
 };
-use super::{FIRST, FIRST_IMPORT, PREVIOUS, locks, members, releases, run};
+use super::{FIRST, FIRST_IMPORT, SECOND, V0_3, locks, members, releases, run};
 
 /// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
@@ -111,9 +111,9 @@ fn doctor_reports_the_format_of_released_data() {
     for release in releases() {
         let (wal, snapshot) = match &*release {
             FIRST => (1, 1),
-            "4694981" => (2, 2),
-            "576a86a" => (2, 3),
-            PREVIOUS => (2, 4),
+            SECOND => (2, 2),
+            FIRST_IMPORT => (2, 3),
+            V0_3 => (2, 4),
             _ => (3, 5),
         };
         let (cluster, _) = unpack(&release, "snapshot");
@@ -250,7 +250,7 @@ async fn write_through_a_follower(cluster: &mut Cluster) -> u64 {
 /// Writes the archives of a release.
 pub(super) async fn record(release: &str) {
     let has_history = release != FIRST;
-    let has_leases = has_history && release != "4694981";
+    let has_leases = has_history && release != SECOND;
     for (name, snapshots) in DIRECTORIES {
         let mut cluster = Cluster::start(1).await;
         let mut client = client_of(&cluster, 0);

@@ -1,6 +1,6 @@
 //! Upgrades a data directory in each state of docs/life-cycle.md. This build must keep the data, or refuse.
 //!
-//! `make upgrade` has a release produce each [`State`] from each [`Origin`], and also downgrades again.
+//! `make upgrade` has the previous release produce each [`State`] from each [`Origin`], and also goes back.
 //! `make test-all` opens those that `life-cycle.tar.gz` has recorded.
 
 mod produce;
@@ -10,15 +10,13 @@ use std::process::Command;
 
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cluster::READY_LIMIT;
+use mokv_test_support::poll;
 use mokv_test_support::site::{Site, base64, url};
-use mokv_test_support::{cli, poll};
 use serde_json::{Value, json};
 use strum::VariantArray;
 
 use super::reports::doctor;
-use super::{
-    PREVIOUS, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, executable, fixtures, has_way_back, run,
-};
+use super::{PREVIOUS, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, executable, fixtures, run};
 
 const FILE: &str = "life-cycle.tar.gz";
 const FORCE: &str = "--force-new-cluster";
@@ -66,13 +64,12 @@ enum State {
 /// Returns the states that a release can have after this origin.
 fn states(release: &str, origin: Origin) -> Vec<State> {
     let is_known = |state: &State| match (origin, state) {
-        _ if !has_way_back(release) => false,
-        (Origin::Migrated, _) if [PREVIOUS, V0_4].contains(&release) => false,
-        (Origin::Upgraded, _) | (_, State::Superseded) if release == PREVIOUS => false,
+        (Origin::Migrated, _) if [V0_3, V0_4].contains(&release) => false,
+        (Origin::Upgraded, _) | (_, State::Superseded) if release == V0_3 => false,
         (_, State::Searching | State::Founding | State::Blank) => origin == Origin::Empty,
         // Without other data, each release adopts the restore.
         (Origin::Ignored, State::Left | State::Removed) => false,
-        (Origin::Ignored, _) => release == PREVIOUS,
+        (Origin::Ignored, _) => release == V0_3,
         _ => true,
     };
     State::VARIANTS.iter().copied().filter(is_known).collect()
@@ -81,10 +78,10 @@ fn states(release: &str, origin: Origin) -> Vec<State> {
 /// Returns those that have a fixture. `states.tar.gz` has further ones of release 0.3.0.
 fn recorded(release: &str, origin: Origin) -> Vec<State> {
     match (release, origin) {
-        (PREVIOUS, Origin::Empty) => vec![State::Founding, State::RestoredByEtcdutl],
-        (PREVIOUS, Origin::Imported) => vec![State::UsedByEtcd],
-        (PREVIOUS, Origin::Ignored) => vec![State::Member],
-        (PREVIOUS, _) | (V0_4, Origin::Migrated) | (_, Origin::Ignored) => Vec::new(),
+        (V0_3, Origin::Empty) => vec![State::Founding, State::RestoredByEtcdutl],
+        (V0_3, Origin::Imported) => vec![State::UsedByEtcd],
+        (V0_3, Origin::Ignored) => vec![State::Member],
+        (V0_3, _) | (V0_4, Origin::Migrated) | (_, Origin::Ignored) => Vec::new(),
         (_, Origin::Empty) => states(release, origin),
         (_, Origin::Adopted | Origin::Imported | Origin::Migrated) => vec![State::Member],
         (_, Origin::Upgraded) => vec![State::Forced],
@@ -127,28 +124,14 @@ async fn recorded_states_of_release_0_4_keep_their_data() {
 }
 
 #[tokio::test]
-async fn recorded_states_of_the_previous_release_keep_their_data() {
-    upgrade_recorded(PREVIOUS).await;
-}
-
-#[tokio::test]
-async fn the_way_back_is_closed_in_a_directory_that_the_previous_release_refuses() {
-    let mut site = unpack(V0_4, Origin::Upgraded, State::Forced);
-    start(&mut site, "a", "").await;
-    assert!(!can_go_back(&site).await, "0.4.0 has forced it");
-    start(&mut site, "a", FORCE).await;
-    assert!(can_go_back(&site).await, "this build has forced it");
-    site.servers.clear();
-    shell(&site, "mkdir a.etcd/member/mokv; mv a.etcd/[!m]* a.etcd/member/mokv");
-    start(&mut site, "a", "").await;
-    assert!(!can_go_back(&site).await, "it is in member/mokv");
+async fn recorded_states_of_release_0_3_keep_their_data() {
+    upgrade_recorded(V0_3).await;
 }
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn each_state_of_a_release_is_upgraded_and_downgraded() {
-    let release = &env::var("RELEASE").expect("RELEASE names a commit");
-    let only = env::var("ONLY").unwrap_or_default();
+    let (release, only) = (PREVIOUS, env::var("ONLY").unwrap_or_default());
     let is_selected = |origin| State::VARIANTS.iter().any(|it| name(origin, *it).contains(&only));
     assert!(Origin::VARIANTS.iter().copied().any(is_selected), "ONLY={only} matches no state");
 
@@ -218,9 +201,7 @@ async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
         State::Interrupted => ("interrupted", "a", FORCE, VALUE),
         State::Superseded => ("superseded", "ac", "", VALUE),
         State::Restored => ("restored, and in no cluster", "a", "", VALUE),
-        State::RestoredByEtcdutl if release == PREVIOUS => {
-            ("restored by etcdutl", "abc", "", VALUE)
-        }
+        State::RestoredByEtcdutl if release == V0_3 => ("restored by etcdutl", "abc", "", VALUE),
         State::RestoredByEtcdutl => ("restored by etcdutl", "abc", "", "v"),
         State::UsedByEtcd => ("used by etcd", "abc", "", VALUE),
     };
@@ -237,7 +218,7 @@ async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
             site.ok('b', "cluster/member/add", &json!({ "peerURLs": [url('a')] }));
         }
         State::Superseded => refused(site, "mokv resume", "./mokv resume --data-dir a.etcd").await,
-        State::RestoredByEtcdutl if release == PREVIOUS => {
+        State::RestoredByEtcdutl if release == V0_3 => {
             refused(site, "to keep the data, move `member` out", "rm -r ?.etcd/member").await
         }
         State::UsedByEtcd => {
@@ -250,30 +231,23 @@ async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
     names
 }
 
-/// Restarts `a` with the release, and with 0.3.0, which must serve exactly if the status says so.
+/// Restarts `a` with the release, and then with this build again.
 async fn downgrade(site: &mut Site, release: &str, names: &str) {
     site.until_ready("a").await;
-    let is_open = can_go_back(site).await;
-    println!("  0.3.0 opens it: {is_open}");
-    site.install(&executable(PREVIOUS));
+    site.install(&executable(release));
     shell(
         site,
         &format!("rm -rf old*; ./mokv snapshot save old.mokv --endpoints {}", site.addr('a')),
     );
     shell(site, "./mokv snapshot restore old.mokv --data-dir old");
-    for old in [PREVIOUS].into_iter().chain((release != PREVIOUS).then_some(release)) {
-        write(site, old).await;
-        site.install(&executable(old));
-        site.start('a', names, "MOKV_HEAL_TIMEOUT=0");
-        if old == PREVIOUS && !is_open {
-            assert_eq!(site.until_exit('a').await.0, Some(1));
-        } else {
-            read(site, old).await;
-        }
-        site.install(&mokv());
-        site.start('a', names, "");
-        read(site, old).await;
-    }
+
+    write(site, release).await;
+    site.start('a', names, "MOKV_HEAL_TIMEOUT=0");
+    read(site, release).await;
+
+    site.install(&mokv());
+    site.start('a', names, "");
+    read(site, release).await;
 }
 
 /// Checks that `a` does not start, and then runs a script.
@@ -282,16 +256,6 @@ async fn refused(site: &mut Site, text: &str, remedy: &str) {
     let (code, log) = site.until_exit('a').await;
     assert!(code == Some(1) && log.contains(text), "{log}");
     shell(site, remedy);
-}
-
-async fn can_go_back(site: &Site) -> bool {
-    poll::until("the member knows its format", READY_LIMIT, async || {
-        let ran = cli::at(&site.addr('a'), "status -o json").await;
-        let lines: Vec<Value> = serde_json::from_str(&ran.stdout).unwrap_or_default();
-        let own = lines.iter().find(|line| line["status"]["name"] == "a");
-        own.and_then(|line| line["status"]["can_go_back"].as_bool()).ok_or(ran)
-    })
-    .await
 }
 
 async fn start(site: &mut Site, names: &str, flags: &str) {

@@ -4,6 +4,7 @@
 //! [`record`] makes these files once; they never change afterwards. It also adds the release's
 //! interfaces to `tests/fixtures/releases/interfaces.txt`.
 
+mod clusters;
 mod contents;
 mod data;
 mod finishing;
@@ -11,6 +12,7 @@ mod interfaces;
 mod life_cycle;
 mod locks;
 mod members;
+mod outdated;
 mod reports;
 mod rolling;
 mod states;
@@ -27,14 +29,13 @@ use mokv_test_support::environment::root;
 /// The first release. It has single keys, without history or backups.
 const FIRST: &str = "45b0ea4";
 
+/// The second release, which has the same version. It has history, but no leases or users.
+const SECOND: &str = "4694981";
+
 /// The release whose import could write a delete and a put of one key, and then lost that key.
 const FIRST_IMPORT: &str = "576a86a";
 
-/// Release 0.3.0, to which an unfinished upgrade can be undone.
-const PREVIOUS: &str = "b2ae629";
-
-/// The releases that have the formats of this build.
-const SAME_FORMATS: [&str; 7] = [V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10];
+const V0_3: &str = "b2ae629";
 const V0_4: &str = "c201b82";
 const V0_5: &str = "12db46f";
 const V0_6: &str = "33c8625a";
@@ -42,6 +43,9 @@ const V0_7: &str = "7f0ce54f";
 const V0_8: &str = "90579c84";
 const V0_9: &str = "ef673f15";
 const V0_10: &str = "24fbe96c";
+
+/// The only release with which this build forms a cluster.
+const PREVIOUS: &str = V0_10;
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
@@ -74,11 +78,6 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     if commit != "unknown" {
         assert_eq!(run(Command::new("git").args(["cat-file", "-t", commit])), "commit\n");
     }
-}
-
-/// Returns whether an upgrade from this release can be undone in place.
-fn has_way_back(release: &str) -> bool {
-    release == PREVIOUS || SAME_FORMATS.contains(&release)
 }
 
 fn fixtures() -> PathBuf {

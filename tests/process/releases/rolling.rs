@@ -1,13 +1,10 @@
-//! Upgrades running clusters of a release under load. `make upgrade` runs these tests for each
-//! release, with its commit in `RELEASE`.
+//! Upgrades running clusters of the previous release under load. `make upgrade` runs these tests.
 
 mod way_back;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::env;
 use std::ffi::OsString;
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -27,7 +24,7 @@ use mokv_test_support::{auth, wire};
 use rustix::process::Signal;
 
 use super::contents::{fill_log, write_leases};
-use super::{SAME_FORMATS, executable, locks, run};
+use super::{PREVIOUS, executable, locks};
 
 const WRITERS: usize = 4;
 /// The writes between two steps.
@@ -56,8 +53,6 @@ async fn members_are_upgraded_one_at_a_time() {
             fill_log(&cluster.client(), false).await;
             ledger.lock().expect("no writer panics").other_revisions += 2;
         };
-        // The first release gives revision 1 to a write, which the ledger does not expect.
-        fill(&cluster).await;
         // Each member gets writes, so that each release forwards to the other.
         let writers = [0, 1, 2].map(|number| {
             Writers::start(&ledger, &client_of(&cluster, number), &format!("at-{number}"), WRITERS)
@@ -67,9 +62,6 @@ async fn members_are_upgraded_one_at_a_time() {
         }
         cluster.binary = mokv();
         for number in 0..3 {
-            if number > 0 && !has_leases_and_users() {
-                auth::assert_not_capable(&cluster.nodes[0].rpc_addr).await;
-            }
             let admin = cluster.client();
             restart(&mut cluster, number, signal, &admin, &writers[0]).await;
         }
@@ -100,9 +92,6 @@ async fn members_are_upgraded_one_at_a_time() {
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn snapshots_are_transferred_to_and_from_a_release() {
-    if !SAME_FORMATS.contains(&&*release()) {
-        return println!("this release cannot join");
-    }
     for (sender, receiver) in [(mokv(), released()), (released(), mokv())] {
         let mut cluster = Cluster::empty();
         cluster.binary = sender;
@@ -125,50 +114,31 @@ async fn snapshots_are_transferred_to_and_from_a_release() {
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
-async fn a_server_that_is_too_old_joins_once_it_is_upgraded() {
-    if SAME_FORMATS.contains(&&*release()) {
-        return println!("this release is not too old");
-    }
-    let mut cluster = Cluster::start(1).await;
-    cluster.binary = released();
-    let old = cluster.add_node();
-    cluster.start_node(old);
-    poll::until("the leader refuses it", READY_LIMIT, async || {
-        ensure(cluster.nodes[0].output().contains("too old for this cluster"), ())
-    })
-    .await;
-    cluster.wait_for_voters(&[0]).await;
-    assert!(cluster.is_running(old));
-    cluster.kill(old);
-    cluster.binary = mokv();
-    cluster.start_node(old);
-    cluster.wait_for_voters(&[0, old]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs a released executable; run `make upgrade`"]
 async fn leases_locks_and_users_outlast_an_upgrade() {
-    if !has_leases_and_users() {
-        return println!("this release has no leases, locks or users");
-    }
     for signal in [Signal::TERM, Signal::KILL] {
         let steps = async |load: &_, cluster: &mut _, writers: &_| {
             upgrade(load, cluster, signal, writers).await
         };
-        let (mut cluster, ledger) = under_load(steps).await;
+        let (mut cluster, ledger) = under_load(PREVIOUS, steps).await;
         way_back::go_back_through_etcd_format(&mut cluster).await;
         verify(&ledger, &cluster).await;
     }
 }
 
-/// Runs `steps` on a cluster of the release, with writers, leases, locks and users. They must add a user
-/// for each member. Checks that nothing is lost, and turns access control off.
+/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The release `founder` has
+/// created it. The steps must add a user for each member. Checks that nothing is lost, and turns access control off.
 async fn under_load(
+    founder: &str,
     steps: impl AsyncFnOnce(&Load, &mut Cluster, &Writers),
 ) -> (Cluster, Arc<Mutex<Ledger>>) {
     let mut cluster = Cluster::empty();
-    (cluster.binary, cluster.settings) = (released(), "bcrypt-cost: 4\n".into());
+    (cluster.binary, cluster.settings) = (executable(founder), "bcrypt-cost: 4\n".into());
     let mut cluster = cluster.grow(3).await;
+    cluster.kill_all();
+    cluster.binary = released();
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+
     let load = Load::start(&cluster).await;
     let ledger = Arc::new(Mutex::new(Ledger::default()));
     let writers = [0, 1, 2].map(|number| {
@@ -194,26 +164,18 @@ async fn under_load(
     (cluster, ledger)
 }
 
-/// Upgrades each member, finishes the upgrade, and restarts a member in the new format.
+/// Upgrades each member, and restarts one again.
 async fn upgrade(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     while cluster.nodes.iter().any(|node| count_snapshots(&node.data_dir) == 0) {
         fill_log(&load.root, true).await;
     }
-    let released = store_format(&load.root).await;
     cluster.binary = mokv();
     for number in 0..3 {
-        assert_eq!(store_format(&load.root).await, released, "a released member is left");
         load.add_user(number).await;
         restart(cluster, number, signal, &load.root, writers).await;
         load.check().await;
     }
-    poll::until("the leader raises the format", READY_LIMIT, async || {
-        let format = store_format(&load.root).await;
-        ensure(format == released.max(Format::AUTOMATIC), format)
-    })
-    .await;
     assert_eq!(load.root.finish_upgrade().await, Ok(Format::LATEST.0.into()));
-    println!("the store went from {released:?} to {:?}", Format::LATEST);
     restart(cluster, 0, signal, &load.root, writers).await;
 }
 
@@ -395,14 +357,6 @@ async fn store_format(root: &Client) -> Format {
     snapshot_format(&header).expect("it is intact")
 }
 
-fn has_leases_and_users() -> bool {
-    run(Command::new(released()).arg("--version")) != "mokv 0.1.0\n"
-}
-
-fn release() -> String {
-    env::var("RELEASE").expect("RELEASE names a commit")
-}
-
 fn released() -> OsString {
-    executable(&release())
+    executable(PREVIOUS)
 }

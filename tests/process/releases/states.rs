@@ -12,7 +12,7 @@ use mokv_test_support::site::{Site, url};
 use serde_json::json;
 
 use super::reports::doctor;
-use super::{PREVIOUS, fixtures, run};
+use super::{V0_3, fixtures, run};
 
 const FORCE: &str = "--force-new-cluster";
 
@@ -126,7 +126,7 @@ async fn a_write_of_etcd_beside_a_released_import_is_noticed_by_its_content() {
 fn unpack(state: &str) -> Site {
     let site = Site::new();
     let mut tar = Command::new("tar");
-    tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(PREVIOUS).join("states.tar.gz"));
+    tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(V0_3).join("states.tar.gz"));
     run(tar.arg(state).current_dir(site.machine.path()));
     site
 }

@@ -122,7 +122,7 @@ impl Port {
         Ok(tls)
     }
 
-    /// Sets the files of a self-signed certificate: at etcd's paths, and at those of release 0.3.0.
+    /// Sets the files of a self-signed certificate: at etcd's paths, and in `auto-tls`.
     fn sign_itself(&self, tls: &mut TlsConfig, flag: String, years: u16) {
         let port = self.name;
         tls.self_signed_years = Some(years);

@@ -39,8 +39,8 @@ fn a_former_member_learns_of_the_cluster_that_was_forced_from_its_peer() {
         forced.transport.set_cluster(FOREIGN_CLUSTER);
         former.transport.set_peer(B, forced.target());
         until("the dial fails", || former.seen.failed.borrow().contains(&B)).await;
-        let (latest, host) = (Format::LATEST, "127.0.0.1".to_owned());
-        let dial = ForeignDial { cluster: CLUSTER, from: A, to: B, latest, host };
+        let host = "127.0.0.1".to_owned();
+        let dial = ForeignDial { cluster: CLUSTER, from: A, to: B, host };
         assert_eq!(forced.seen.foreign_dials.borrow()[0], dial);
         assert!(former.seen.successors.borrow().is_empty());
 

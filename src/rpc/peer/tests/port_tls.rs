@@ -70,7 +70,7 @@ impl Ca {
 }
 
 fn node(node: NodeId, tls: &TlsConfig) -> Node {
-    let tunnel_from = Some((SENDER.to_owned(), ([127, 0, 0, 1], 1).into()));
+    let tunnel_from = Some(SENDER.to_owned());
     Node::with(PeerConfig { tunnel_from, ..config(node, Some(tls)) }).expect("a port")
 }
 

@@ -15,7 +15,7 @@ use mokv_test_support::site::Site;
 use serde_json::json;
 
 use super::{FORCE, Origin, State, VALUE, shell, start, write};
-use crate::releases::{PREVIOUS, executable};
+use crate::releases::{V0_3, executable};
 
 /// The most tries to kill a server in a state that lasts for milliseconds.
 const MAX_TRIES: usize = 20;
@@ -23,7 +23,7 @@ const MAX_TRIES: usize = 20;
 /// Returns the stopped members `a`, `b` and `c` of a release.
 pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
     let mut site = Site::new();
-    site.install(&executable(if origin == Origin::Upgraded { PREVIOUS } else { release }));
+    site.install(&executable(if origin == Origin::Upgraded { V0_3 } else { release }));
     if matches!(origin, Origin::Adopted | Origin::Imported | Origin::Upgraded) {
         site.unpack_etcdutl();
     }
@@ -89,7 +89,7 @@ pub(super) async fn state(release: &str, cluster: &Site, state: State) -> Site {
             &site,
             &format!("cp -a --sparse=always '{}'/?.etcd .", cluster.machine.path().display()),
         );
-        if enter(&mut site, release, state).await {
+        if enter(&mut site, state).await {
             site.servers.clear();
             return site;
         }
@@ -98,7 +98,7 @@ pub(super) async fn state(release: &str, cluster: &Site, state: State) -> Site {
 }
 
 /// Returns false if the state has passed before the kill.
-async fn enter(site: &mut Site, release: &str, state: State) -> bool {
+async fn enter(site: &mut Site, state: State) -> bool {
     match state {
         State::Member => {}
         State::Searching | State::Blank => {
@@ -112,7 +112,7 @@ async fn enter(site: &mut Site, release: &str, state: State) -> bool {
             })
             .await;
         }
-        State::Founding => return found(site, release),
+        State::Founding => return found(site),
         State::Healing => {
             let home = site.home('a');
             flip(&home.join("wal-0000000000000001"), 20);
@@ -166,19 +166,13 @@ async fn enter(site: &mut Site, release: &str, state: State) -> bool {
     true
 }
 
-/// Kills two of three founders once `a` has stored a pledge or a first entry.
-fn found(site: &mut Site, release: &str) -> bool {
+/// Kills two of three founders once `a` has stored a first entry.
+fn found(site: &mut Site) -> bool {
     shell(site, "rm -r ?.etcd");
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
-    let has_promised = |site: &Site, name| {
-        let found = Storage::open(&Folder(site.home(name)), SEGMENT_BYTES).ok().flatten();
-        found.is_some_and(|it| it.storage.has_pledge() || it.storage.acceptor().entry.is_some())
-    };
-    match release {
-        PREVIOUS => kill_when(site, |site| has_promised(site, 'a') || has_promised(site, 'b')),
-        _ => kill_when(site, |site| site.dir('a').join("member/mokv/founding").exists()),
-    };
-    has_promised(site, 'a')
+    kill_when(site, |site| site.dir('a').join("member/mokv/founding").exists());
+    let found = Storage::open(&Folder(site.home('a')), SEGMENT_BYTES).ok().flatten();
+    found.is_some_and(|it| it.storage.acceptor().entry.is_some())
 }
 
 /// Kills all servers as soon as a condition holds. Returns whether it still does.

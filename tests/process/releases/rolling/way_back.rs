@@ -1,6 +1,5 @@
-//! Undoes an upgrade from 0.3.0 or 0.4.0 under load, and then finishes the one from 0.3.0.
+//! Undoes an upgrade under load.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::PathBuf;
@@ -10,30 +9,28 @@ use mokv::types::Format;
 use mokv_test_support::auth::PASSWORD;
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, Ran};
-use mokv_test_support::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::files::flip;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::workload::{Writers, verify};
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use super::{Load, release, released, restart, store_format, under_load};
+use super::{Load, released, restart, store_format, under_load};
 use crate::releases::contents::fill_log;
-use crate::releases::reports::wait_for_way_back;
-use crate::releases::{PREVIOUS, has_way_back};
+use crate::releases::{PREVIOUS, V0_3};
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
-async fn an_upgrade_is_undone_and_then_finished() {
-    if !has_way_back(&release()) {
-        return println!("there is no way back to this release");
-    }
-    for signal in [Signal::TERM, Signal::KILL] {
-        let (mut cluster, ledger) = under_load(async |load, cluster, writers| {
+async fn an_upgrade_is_undone_in_each_served_format() {
+    // The previous release keeps a cluster of 0.3.0 in its format for a day.
+    let founders = [(PREVIOUS, Format::AUTOMATIC), (V0_3, Format::SERVED)];
+    let runs = founders.into_iter().flat_map(|it| [(it, Signal::TERM), (it, Signal::KILL)]);
+    for ((founder, format), signal) in runs {
+        let (mut cluster, ledger) = under_load(founder, async |load, cluster, writers| {
+            assert_eq!(store_format(&load.root).await, format);
             undo(load, cluster, signal, writers).await;
-            if release() == PREVIOUS {
-                finish(load, cluster, signal, writers).await;
-            }
+            assert_eq!(store_format(&load.root).await, Format::AUTOMATIC);
         })
         .await;
         run(&released(), &cluster, "snapshot save last.mokv").await.ok();
@@ -64,7 +61,6 @@ async fn restore_in_release(cluster: &mut Cluster, file: &str) {
 /// Upgrades all members, has them write snapshots, heals one, and goes back.
 async fn undo(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     install(&mokv(), load, cluster, signal, writers).await;
-    wait_for_way_back(cluster, release() == PREVIOUS).await;
     let before = [0, 1, 2].map(|at| newest_snapshot(cluster, at));
     while (0..3).any(|at| newest_snapshot(cluster, at) == before[at]) {
         fill_log(&load.root, true).await;
@@ -79,41 +75,12 @@ async fn undo(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writ
     })
     .await;
     cluster.wait_for_voters(&[0, 1, 2]).await;
-    wait_for_way_back(cluster, release() == PREVIOUS).await;
     for number in 0..3 {
         load.add_user(number).await;
     }
     run(&mokv(), cluster, "snapshot save open.mokv").await.ok();
     run(&released(), cluster, "snapshot status open.mokv").await.ok();
     install(&released(), load, cluster, signal, writers).await;
-}
-
-/// Upgrades all members again, and finishes. The release then refuses their data, but saves backups.
-async fn finish(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
-    cluster.binary = mokv();
-    for number in 0..3 {
-        run(&mokv(), cluster, "upgrade finish").await.says(1, "older release");
-        restart(cluster, number, signal, &load.root, writers).await;
-    }
-    assert_eq!(store_format(&load.root).await, Format::AUTOMATIC);
-    run(&mokv(), cluster, "upgrade finish").await.ok();
-    wait_for_way_back(cluster, false).await;
-    cluster.kill(2);
-    let contents = |cluster: &Cluster| {
-        BTreeMap::from_iter(files(cluster, 2).map(|path| (path.clone(), fs::read(path).ok())))
-    };
-    let before = contents(cluster);
-    cluster.binary = released();
-    cluster.start_node(2);
-    assert_eq!(poll::until_exit(&mut cluster.take_process(2), STOP_LIMIT).await.code(), Some(1));
-    let output = cluster.nodes[2].output();
-    assert!(output.contains("this mokv cannot read") && !output.contains("panicked"), "{output}");
-    assert!(contents(cluster) == before, "the release has changed the files");
-    cluster.binary = mokv();
-    cluster.start_node(2);
-    cluster.wait_until_ready().await;
-    run(&released(), cluster, "snapshot save finished.mokv").await.ok();
-    load.check().await;
 }
 
 /// Restarts each member with an executable.

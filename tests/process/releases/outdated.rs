@@ -1,0 +1,98 @@
+//! Mixes this build with releases before the previous one. `make upgrade` runs these tests.
+//!
+//! The handshake refuses release 0.3.0, and only its profile shows release 0.9.0.
+
+use std::sync::{Arc, Mutex};
+
+use mokv_test_support::binary::mokv;
+use mokv_test_support::cli::at;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
+use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::workload::{Ledger, Writers, verify};
+use rustix::process::Signal;
+
+use super::{V0_3, V0_9, executable};
+
+const STEP: &str = "a release before 0.10.0; upgrade all members to 0.10.0 first, or stop all and upgrade them together";
+/// The writes between two steps.
+const ACKS: usize = 100;
+
+#[tokio::test]
+#[ignore = "needs released executables; run `make upgrade`"]
+async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
+    for release in [V0_3, V0_9] {
+        let (mut cluster, ledger, writers) = under_load(release).await;
+        cluster.stop(0, Signal::TERM).await;
+        cluster.binary = mokv();
+        cluster.start_node(0);
+
+        poll::until("its status names both others", READY_LIMIT, async || {
+            let status = cluster
+                .client()
+                .status(&cluster.nodes[0].rpc_addr)
+                .await
+                .map_err(|error| error.to_string())?;
+            let has_names = ["node-1", "node-2", STEP].iter().all(|it| status.unready.contains(it));
+            ensure(has_names && status.unready_reason == "OUTDATED", status.unready)
+        })
+        .await;
+        writers.wait_for_acks(ACKS).await;
+        let addr = &cluster.nodes[0].rpc_addr;
+        assert_eq!(cluster.client().health(addr, "").await, Ok(false));
+        at(addr, "status").await.says(1, STEP);
+        let log = cluster.nodes[0].output();
+        assert!(
+            log.contains(&format!("node-1 runs {STEP}")) && !log.contains("mokv recover"),
+            "{log}"
+        );
+
+        cluster.stop(0, Signal::TERM).await;
+        cluster.binary = executable(release);
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        writers.wait_for_acks(ACKS).await;
+        writers.stop().await;
+        verify(&ledger, &cluster).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs released executables; run `make upgrade`"]
+async fn a_forgotten_member_is_refused_until_it_is_upgraded() {
+    for release in [V0_3, V0_9] {
+        let (mut cluster, ledger, writers) = under_load(release).await;
+        cluster.kill_all();
+        cluster.binary = mokv();
+        (1..3).for_each(|number| cluster.start_node(number));
+        writers.wait_for_acks(ACKS).await;
+
+        cluster.binary = executable(release);
+        cluster.start_node(0);
+        poll::until("the status names it", READY_LIMIT, async || {
+            let ran = at(&cluster.nodes[1].rpc_addr, "status").await;
+            ensure(ran.code == Some(1) && ran.stderr.contains(&format!("node-0 runs {STEP}")), ran)
+        })
+        .await;
+        writers.wait_for_acks(ACKS).await;
+        assert_eq!(cluster.client().health(&cluster.nodes[0].rpc_addr, "").await, Ok(false));
+
+        cluster.kill(0);
+        cluster.binary = mokv();
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        writers.stop().await;
+        verify(&ledger, &cluster).await;
+    }
+}
+
+/// Returns three members of a release, with writers at the second one.
+async fn under_load(release: &str) -> (Cluster, Arc<Mutex<Ledger>>, Writers) {
+    let mut cluster = Cluster::empty();
+    cluster.binary = executable(release);
+    let cluster = cluster.grow(3).await;
+
+    let ledger = Arc::default();
+    let writers = Writers::start(&ledger, &client_of(&cluster, 1), "key", 4);
+    writers.wait_for_acks(ACKS).await;
+    (cluster, ledger, writers)
+}
