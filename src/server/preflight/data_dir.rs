@@ -167,7 +167,7 @@ mod tests {
             std::process::id()
         );
         assert_eq!(lock(&dir, &dir).expect_err("it is held").to_string(), in_use);
-        let [usable, _] = check(&dir);
+        let [usable, _] = check(&dir, Occasion::Start);
         assert_eq!((usable.outcome, usable.to_string()), (Outcome::Fail, in_use));
         drop(held);
         lock(&dir, &dir).expect("its holder is gone");
@@ -177,7 +177,7 @@ mod tests {
     fn the_check_of_a_missing_directory_does_not_create_it() {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = temp.path().join("not/there");
-        let [usable, _] = check(&dir);
+        let [usable, _] = check(&dir, Occasion::Start);
         assert_eq!(usable.to_string(), format!("{} can be made", dir.display()));
         assert!(!temp.path().join("not").exists());
     }
