@@ -22,20 +22,6 @@ impl Client {
         self.send(Intent::Read, &request).await
     }
 
-    /// Does the same, but fails at the start of a response above `max_bytes`.
-    pub(crate) async fn range_within(
-        &self,
-        max_bytes: usize,
-        request: RangeRequest,
-    ) -> Result<RangeResponse, Error> {
-        self.call(Intent::Read, |this| {
-            let request = this.request(request.clone());
-            let mut client = connect_etcd(this.channel).max_decoding_message_size(max_bytes);
-            async move { Ok(client.range(request).await?.into_inner()) }
-        })
-        .await
-    }
-
     /// Writes one key. Unlike [`Client::set`], it takes any bytes as the key, and works with etcd.
     /// [`PutRequest::new`] builds the request.
     ///

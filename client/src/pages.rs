@@ -1,37 +1,27 @@
 //! Reads many keys at one revision, a page at a time.
 
+mod plan;
+
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::client::Client;
-use crate::failure::Error;
+use crate::failure::{Error, Intent};
 use crate::keys::Keys;
-use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
-use crate::request::MAX_RESPONSE_BYTES;
-
-/// The keys of the first page, and of a page of the largest values.
-const MIN_PAGE_KEYS: i64 = 4;
-/// The keys of the second page of small values. The largest values would still fit into one response.
-const SAFE_PAGE_KEYS: i64 = 128;
-/// The keys up to which further pages double, while they arrive quickly.
-const MAX_PAGE_KEYS: i64 = 8192;
-/// The size above which such a page is refused, and read in smaller ones.
-const MAX_PAGE_BYTES: usize = 16 << 20;
-/// The intended size of a page. A try of a read has one second by default.
-const PAGE_BYTES: usize = 2 << 20;
+use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
+use plan::{MAX_PAGE_BYTES, MIN_PAGE_KEYS, Page, Plan, SAFE_PAGE_KEYS};
 
 /// A range that is being read in the order of its keys. All pages have the same revision.
 #[derive(Debug)]
 pub struct Pages {
     client: Client,
     request: RangeRequest,
-    /// The last key that was returned. The next page begins with it, because the key after it may be
-    /// longer than a server accepts.
-    last_key: Option<Bytes>,
+    plan: Plan,
     /// The number of keys that may still be returned.
     left: usize,
     total: u64,
@@ -43,8 +33,8 @@ impl Client {
     #[must_use]
     pub fn pages(&self, request: RangeRequest) -> Pages {
         let left = request.limit.try_into().ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let request = RangeRequest { limit: MIN_PAGE_KEYS, ..request };
-        Pages { client: self.clone(), request, last_key: None, left, total: 0 }
+        let plan = Plan::new(&request.key, &request.range_end);
+        Pages { client: self.clone(), request, plan, left, total: 0 }
     }
 
     /// Reads all keys that begin with `prefix` linearizably, in their order and at one revision.
@@ -64,43 +54,82 @@ impl Pages {
     /// [was compacted](Error::is_compacted). A stale read also gets that from a member that is behind the
     /// one that served the first page.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
-        if self.left == 0 {
-            return Ok(None);
+        while self.left > 0 {
+            let pairs = self.read_page().await?;
+            if !pairs.is_empty() {
+                return Ok(Some(pairs));
+            }
         }
-        let request = &mut self.request;
+        Ok(None)
+    }
+
+    /// Makes the next request of the plan, and returns its new keys. A window may have none.
+    async fn read_page(&mut self) -> Result<Vec<KeyValue>, Error> {
+        let request = &self.request;
         if request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend {
             let message = "pages are in the order of their keys; sort with `range`".to_owned();
             return Err(Error::Invalid { message });
         }
-        let max_bytes =
-            if request.limit > SAFE_PAGE_KEYS { MAX_PAGE_BYTES } else { MAX_RESPONSE_BYTES };
+
         let began = Instant::now();
-        let mut page = match self.client.range_within(max_bytes, request.clone()).await {
-            // The values may have become much larger.
-            Err(_) if request.limit > MIN_PAGE_KEYS => {
-                self.client.range(RangeRequest { limit: MIN_PAGE_KEYS, ..request.clone() }).await?
-            }
-            page => page?,
-        };
-        if request.revision <= 0 {
-            request.revision = page.revision().cast_signed();
+        let (response, is_mokv) = self.fetch().await?;
+        if self.request.revision <= 0 {
+            self.request.revision = response.revision().cast_signed();
         }
-        let largest = page.kvs.iter().map(Message::encoded_len).max().unwrap_or(0);
-        let is_quick = began.elapsed() < self.client.pool.options().try_timeout / 4;
-        let grown = page.kvs.len() as i64 * if is_quick { 2 } else { 1 };
-        let wanted = (PAGE_BYTES / (largest + 1)).min(self.left) as i64;
-        request.limit = wanted.clamp(MIN_PAGE_KEYS, grown.clamp(SAFE_PAGE_KEYS, MAX_PAGE_KEYS));
-        page.kvs.retain(|pair| Some(&pair.key) != self.last_key.as_ref());
-        page.kvs.truncate(self.left);
-        self.total = self.total.max(page.count.cast_unsigned());
-        let Some(last) = page.kvs.last() else {
-            self.left = 0;
-            return Ok(None);
+        self.total = self.total.max(response.count.cast_unsigned());
+
+        let mut pairs = response.kvs;
+        let is_repeated = pairs.first().is_some_and(|pair| self.plan.has_read(&pair.key));
+        let has_more = self.plan.advance(&Page {
+            bounds: pairs.first().zip(pairs.last()).map(|(first, last)| (&*first.key, &*last.key)),
+            keys: pairs.len(),
+            bytes: pairs.iter().map(Message::encoded_len).sum(),
+            count: response.count.try_into().unwrap_or(0),
+            has_more: response.more,
+            is_quick: began.elapsed() < self.client.pool.options().try_timeout / 4,
+            is_count_costly: !is_mokv,
+        });
+
+        pairs.drain(..usize::from(is_repeated));
+        pairs.truncate(self.left);
+        self.left = if has_more { self.left - pairs.len() } else { 0 };
+        self.plan.limit = self.plan.limit.min(self.left.saturating_add(1).max(MIN_PAGE_KEYS));
+        Ok(pairs)
+    }
+
+    /// Sends the next request, or the smallest one if that fails. Also returns whether mökv has answered.
+    async fn fetch(&mut self) -> Result<(RangeResponse, bool), Error> {
+        let answer = match self.plan.limit {
+            ..=MIN_PAGE_KEYS => return self.send(MAX_RESPONSE_BYTES).await,
+            ..=SAFE_PAGE_KEYS => self.send(MAX_RESPONSE_BYTES).await.ok(),
+            _ => {
+                // Each further try of a page that is too large would make a server read all of it again.
+                let limit = self.client.try_limit(Intent::Read);
+                timeout(limit, self.send(MAX_PAGE_BYTES)).await.ok().and_then(Result::ok)
+            }
         };
-        request.key = last.key.clone();
-        self.last_key = Some(last.key.clone());
-        self.left = if page.more { self.left - page.kvs.len() } else { 0 };
-        Ok(Some(page.kvs))
+        if let Some(answer) = answer {
+            return Ok(answer);
+        }
+
+        self.plan.retreat();
+        self.send(MAX_RESPONSE_BYTES).await
+    }
+
+    /// Fails at the start of a response above `max_bytes`.
+    async fn send(&self, max_bytes: usize) -> Result<(RangeResponse, bool), Error> {
+        let request = RangeRequest {
+            key: Bytes::copy_from_slice(&self.plan.start),
+            range_end: Bytes::copy_from_slice(self.plan.end()),
+            limit: self.plan.limit as i64,
+            ..self.request.clone()
+        };
+        let send = |member: Try| {
+            let (request, is_mokv) = (member.request(request.clone()), member.is_mokv());
+            let mut client = connect_etcd(member.channel).max_decoding_message_size(max_bytes);
+            async move { Ok((client.range(request).await?.into_inner(), is_mokv)) }
+        };
+        self.client.call(Intent::Read, send).await
     }
 
     /// Returns the revision of the keys, once [`Pages::next`] has succeeded.

@@ -1,0 +1,271 @@
+//! Chooses the keys that each page asks for, so that a range costs a server little more than one read of it.
+//!
+//! etcd visits every key up to the end of a request to count it, whatever the limit. Pages that all end
+//! with the range would cost it the square of their number. So a page on etcd ends with a *window*.
+//!
+//! The later keys are unknown, so the windows follow the shape of the earlier ones. Think of all keys as a
+//! binary trie. The first and the last key of a page lie in a smallest subtree, and the next page asks only
+//! for the rest of that. Each subtree is the smallest of one page at most, so a key is counted about once for
+//! each branch above it. A wrong guess costs one more request, and never misses a key.
+
+use std::collections::BTreeSet;
+
+/// The keys of the first page, and of a page of the largest values.
+pub(super) const MIN_PAGE_KEYS: usize = 4;
+/// The keys of the second page of small values. The largest values would still fit into one response.
+pub(super) const SAFE_PAGE_KEYS: usize = 128;
+/// The size above which a page of more keys is refused, and read in smaller ones.
+pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
+/// The keys up to which further pages double, while they arrive quickly.
+const MAX_PAGE_KEYS: usize = 8192;
+/// The intended size of a page. A try of a read has one second by default.
+const PAGE_BYTES: usize = 2 << 20;
+/// The keys that etcd counts in the time that a further request would cost it.
+const COUNTED_PER_REQUEST: usize = 2048;
+/// The keys that a page may let etcd count for each one that it returns. Reading one costs as much as counting ten.
+const COUNTED_PER_KEY: usize = 4;
+
+/// The next request of a range.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// The first key. It is the last one of the previous page if that was full, because the key after it may
+    /// be longer than a server accepts.
+    pub(super) start: Vec<u8>,
+    pub(super) limit: usize,
+    /// The end of the range, as in a request.
+    range_end: Vec<u8>,
+    /// The ends of the windows, all between the start and the end of the range.
+    window_ends: BTreeSet<Vec<u8>>,
+    /// The last key that was read.
+    last: Option<Vec<u8>>,
+    /// The number of keys in the range that were not read yet.
+    unread: usize,
+    /// The number of next keys that were in a refused page. The server has read them in vain, so they are
+    /// read in pages that are never refused.
+    suspect: usize,
+}
+
+/// The summary of a response.
+pub(super) struct Page<'a> {
+    /// The first key and the last.
+    pub(super) bounds: Option<(&'a [u8], &'a [u8])>,
+    pub(super) keys: usize,
+    pub(super) bytes: usize,
+    /// The number of keys in the window, whatever the limit.
+    pub(super) count: usize,
+    /// The limit has left out keys of the window.
+    pub(super) has_more: bool,
+    pub(super) is_quick: bool,
+    /// The server visits each key that it counts.
+    pub(super) is_count_costly: bool,
+}
+
+impl Plan {
+    pub(super) fn new(key: &[u8], range_end: &[u8]) -> Plan {
+        Plan {
+            start: key.to_vec(),
+            limit: MIN_PAGE_KEYS,
+            range_end: range_end.to_vec(),
+            window_ends: BTreeSet::new(),
+            last: None,
+            unread: 0,
+            suspect: 0,
+        }
+    }
+
+    /// Returns the end of the next request.
+    pub(super) fn end(&self) -> &[u8] {
+        self.window_ends.first().unwrap_or(&self.range_end)
+    }
+
+    /// Returns whether an earlier page had this key.
+    pub(super) fn has_read(&self, key: &[u8]) -> bool {
+        self.last.as_deref() == Some(key)
+    }
+
+    /// Shrinks the request after it has failed. The values may have become much larger.
+    pub(super) fn retreat(&mut self) {
+        self.suspect = self.suspect.max(self.limit);
+        self.limit = MIN_PAGE_KEYS;
+    }
+
+    /// Moves behind the response to the request. Returns false at the end of the range.
+    pub(super) fn advance(&mut self, page: &Page<'_>) -> bool {
+        let is_repeated = page.bounds.is_some_and(|(first, _)| self.has_read(first));
+        let new_keys = page.keys - usize::from(is_repeated);
+        if self.window_ends.is_empty() {
+            self.unread = page.count.saturating_sub(page.keys);
+        } else {
+            self.unread = self.unread.saturating_sub(new_keys);
+        }
+        self.suspect = self.suspect.saturating_sub(new_keys);
+        self.resize(page);
+        let cheap_count = COUNTED_PER_REQUEST + COUNTED_PER_KEY * self.limit;
+
+        match page.bounds {
+            Some((first, last)) if page.has_more && new_keys > 0 => {
+                self.start = last.to_vec();
+                if page.is_count_costly && page.count > cheap_count {
+                    self.add_window(subtree_end(last, common_bits(first, last)));
+                }
+            }
+            _ => {
+                let Some(end) = self.window_ends.pop_first() else { return false };
+                self.start = end;
+
+                // The subtree beside one with keys is likely to have as many.
+                if new_keys > 0 {
+                    self.add_window(sibling_end(&self.start));
+                }
+            }
+        }
+
+        // A page may have left its subtree. Once the new one is read, their common one bounds the search.
+        if let Some((_, last)) = page.bounds
+            && let Some(previous) = self.last.replace(last.to_vec())
+            && let Some(end) = subtree_end(last, common_bits(&previous, last))
+            && self.window_ends.first().is_some_and(|window_end| end > *window_end)
+        {
+            self.add_window(Some(end));
+        }
+
+        if self.unread <= cheap_count {
+            self.window_ends.clear();
+        }
+        true
+    }
+
+    /// Sizes the next page by the mean value. The largest would let one value shrink it to a few keys.
+    fn resize(&mut self, page: &Page<'_>) {
+        let Some(mean_bytes) = page.bytes.checked_div(page.keys) else { return };
+        let grown = self.limit * if page.is_quick && page.has_more { 2 } else { 1 };
+        let most = if self.suspect > 0 { SAFE_PAGE_KEYS } else { MAX_PAGE_KEYS };
+        let wanted = PAGE_BYTES / (mean_bytes + 1);
+        self.limit = wanted.clamp(MIN_PAGE_KEYS, grown.clamp(SAFE_PAGE_KEYS, most));
+    }
+
+    fn add_window(&mut self, end: Option<Vec<u8>>) {
+        let is_open = self.range_end == [0];
+        let is_within = |end: &Vec<u8>| *end > self.start && (is_open || *end < self.range_end);
+        self.window_ends.extend(end.filter(is_within));
+    }
+}
+
+/// Returns the number of leading bits that two keys share.
+fn common_bits(one: &[u8], other: &[u8]) -> usize {
+    let bytes = one.iter().zip(other).take_while(|(one, other)| one == other).count();
+    let difference = one.get(bytes).zip(other.get(bytes)).map(|(one, other)| one ^ other);
+    8 * bytes + difference.map_or(0, |bits| bits.leading_zeros() as usize)
+}
+
+/// Returns the least key after all that begin with the first `bits` of `key`, if there is one.
+fn subtree_end(key: &[u8], bits: usize) -> Option<Vec<u8>> {
+    let mut end = key[..bits.div_ceil(8)].to_vec();
+    *end.last_mut()? |= (1 << (bits.next_multiple_of(8) - bits)) - 1;
+    end.truncate(end.iter().rposition(|byte| *byte < u8::MAX)? + 1);
+    *end.last_mut()? += 1;
+    Some(end)
+}
+
+/// Returns the end of the largest subtree that begins at the end of another.
+fn sibling_end(start: &[u8]) -> Option<Vec<u8>> {
+    subtree_end(start, 8 * start.len() - start.last()?.trailing_zeros() as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The nanoseconds that etcd spends on a request, on counting a key, on reading one, and on a byte.
+    const COSTS: [usize; 4] = [300_000, 150, 1900, 2];
+    const KEYS: usize = 200_000;
+
+    /// Reads sorted keys from a model of etcd. Returns its cost as a multiple of that of one read.
+    fn relative_cost(keys: &[Vec<u8>], size_of: fn(usize) -> usize) -> f64 {
+        let [per_request, per_count, per_key, per_byte] = COSTS;
+        let (mut plan, mut read, mut cost) = (Plan::new(&[0], &[0]), 0, 0);
+        loop {
+            let position = |bound: &[u8]| keys.partition_point(|key| key[..] < *bound);
+            let from = position(&plan.start);
+            let end = if plan.end() == [0] { keys.len() } else { position(plan.end()) };
+            let to = end.min(from + plan.limit);
+            let bytes = (from..to).map(size_of).sum();
+            cost +=
+                per_request + per_count * (end - from) + per_key * (to - from) + per_byte * bytes;
+            if plan.limit > SAFE_PAGE_KEYS && bytes > MAX_PAGE_BYTES {
+                plan.retreat();
+                continue;
+            }
+
+            let is_repeated = from < to && plan.has_read(&keys[from]);
+            assert_eq!(from + usize::from(is_repeated), read, "no key is missing or repeated");
+            read = to;
+            let page = Page {
+                bounds: (from < to).then(|| (&keys[from][..], &keys[to - 1][..])),
+                keys: to - from,
+                bytes,
+                count: end - from,
+                has_more: to < end,
+                is_quick: true,
+                is_count_costly: true,
+            };
+            if !plan.advance(&page) {
+                assert_eq!(read, keys.len());
+                let bytes: usize = (0..read).map(size_of).sum();
+                return cost as f64 / ((per_count + per_key) * read + per_byte * bytes) as f64;
+            }
+        }
+    }
+
+    fn scatter(number: usize) -> u64 {
+        let product = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (product ^ product >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+    }
+
+    #[test]
+    fn a_range_costs_etcd_less_than_four_reads_whatever_its_names_and_values() {
+        let names: [fn(usize) -> Vec<u8>; 6] = [
+            |n| format!("app/{n:09}").into(),
+            |n| format!("{n}").into(),
+            |n| format!("sessions/{:016x}", scatter(n)).into(),
+            |n| scatter(n).to_be_bytes().into(),
+            |n| [vec![0xff; n % 7], (n as u32).to_be_bytes().into()].concat(),
+            |n| {
+                let team = scatter((scatter(n) % 3000).isqrt() as usize);
+                format!("/registry/{}/team-{team:x}/a-long-name-of-a-pod-{n}", n % 3).into()
+            },
+        ];
+        let sizes: [fn(usize) -> usize; 8] = [
+            |_| 60,
+            |_| 10_000,
+            |n| if n % 5000 == 0 { 300_000 } else { 60 },
+            |n| if n % 100 == 0 { 300_000 } else { 60 },
+            |n| if n < 500 { 1_000_000 } else { 60 },
+            |n| if n % 20_000 >= 19_800 { 300_000 } else { 60 },
+            |n| if n % 8000 >= 7980 { 1_000_000 } else { 60 },
+            |n| 60 + 1_000_000 / (1 + scatter(n) as usize % 20_000),
+        ];
+        for (shape, name) in names.into_iter().enumerate() {
+            let mut keys = Vec::from_iter((0..KEYS).map(name));
+            keys.sort_unstable();
+            let costs = sizes.map(|size_of| relative_cost(&keys, size_of));
+            assert!(costs.iter().all(|cost| *cost < 3.5), "names {shape}: {costs:.1?}");
+        }
+    }
+
+    #[test]
+    fn a_window_ends_with_a_subtree_and_within_the_range() {
+        assert_eq!(common_bits(b"a/1", b"a/2"), 22);
+        assert_eq!(common_bits(b"a/", b"a/2"), 16);
+        assert_eq!(subtree_end(b"a/2", 22), Some(b"a/4".into()));
+        assert_eq!(subtree_end(b"a\xff2", 16), Some(b"b".into()));
+        assert_eq!([subtree_end(b"\xff\xf0", 12), subtree_end(b"a", 0)], [None, None]);
+        assert_eq!(sibling_end(b"a/4"), Some(b"a/8".into()));
+
+        let mut plan = Plan::new(b"a/", b"a0");
+        for (end, expected) in [("a/", "a0"), ("b", "a0"), ("a/4", "a/4")] {
+            plan.add_window(Some(end.into()));
+            assert_eq!(plan.end(), expected.as_bytes());
+        }
+    }
+}
