@@ -1,7 +1,7 @@
 //! Watches that move to another member when theirs fails.
 //!
-//! A task reads the stream, and knows the first revision that it has not seen. A response has whole
-//! revisions, so a stream that starts there has no gap and no duplicate.
+//! A task reads the stream, and knows the first revision that it has not seen. A stream that starts
+//! there has no gap. A large revision arrives in [`parts`], and the task drops those that a new stream repeats.
 //!
 //! A member that is frozen, cut off or unable to apply its log sends nothing, like one whose keys do
 //! not change. So the task probes a quiet member with a linearizable read. It also asks for the
@@ -14,6 +14,9 @@ pub(crate) mod feed;
 mod lineage;
 pub(crate) mod mirror;
 mod old_etcd;
+mod parts;
+mod sentinel;
+mod session;
 #[cfg(test)]
 mod tests;
 
@@ -22,41 +25,30 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tokio::time::sleep;
+use tonic::{Code, Status};
 
 use crate::client::Client;
-use crate::failure::{Error, Failure, Intent};
+use crate::failure::{Error, Intent};
 use crate::keys::Keys;
-use crate::proto::etcdserverpb::watch_client::WatchClient;
-use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{
-    RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-    WatchResponse,
-};
+use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
-use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
+use crate::request::{Try, connect_etcd};
 use crate::tries::LONGEST_PAUSE;
 use lineage::Lineage;
+use parts::{Overlap, Part};
+use session::{Ending, PATIENCE, Session};
 
-/// The time without a response after which a member is probed.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of probes that other members may answer while a stream owes its progress. It doubles with each
-/// stream that is left so, because a large response on a slow link looks the same.
-const PATIENCE: u32 = 2;
-
-const PROGRESS_REQUEST: WatchRequest =
-    WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
-
-/// Empty at the end of a [`History`].
-type Batch = Result<Vec<Event>, WatchError>;
+/// `None` at the end of a [`History`].
+type Batch = Result<Option<Part>, WatchError>;
 
 /// The changes of a range of keys. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     batches: mpsc::Receiver<Batch>,
+    /// The events that wait for the rest of their last revision.
+    gathered: Vec<Event>,
 }
 
 /// The past changes of a range of keys, up to the revision at which the read began.
@@ -87,8 +79,8 @@ pub enum WatchError {
 }
 
 impl Client {
-    /// Watches keys from `start_revision` on, or from now on if that is 0. Ignores `fragment`.
-    /// [`WatchCreateRequest::new`] builds the request.
+    /// Watches keys from `start_revision` on, or from now on if that is 0. [`WatchCreateRequest::new`] builds the
+    /// request. Its `fragment` is ignored: [`Watch::next_part`] reads a large revision in parts.
     ///
     /// # Errors
     /// When no member created the watch in time, or the request is invalid.
@@ -121,7 +113,8 @@ impl Client {
     /// compaction may have dropped.
     ///
     /// # Errors
-    /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the user must be allowed to read all keys.
+    /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the history of more than one key needs
+    /// a user who may read all keys.
     pub async fn history(&self, mut request: WatchCreateRequest) -> Result<History, Error> {
         let seeks_oldest = request.start_revision == 0;
         request.start_revision += i64::from(seeks_oldest);
@@ -139,6 +132,36 @@ impl Watch {
     /// # Errors
     /// Call it again after [`WatchError::Interrupted`]. The other errors repeat.
     pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
+        loop {
+            let Some(part) = self.receive().await? else { return Ok(Vec::new()) };
+            if self.gathered.is_empty() {
+                self.gathered = part.events;
+            } else {
+                self.gathered.extend(part.events);
+            }
+            if part.is_whole && !self.gathered.is_empty() {
+                return Ok(std::mem::take(&mut self.gathered));
+            }
+        }
+    }
+
+    /// Waits for the next events, which may end within a revision. Each event still comes once and in order,
+    /// also if a member fails. Use this for a revision of any size, such as the delete of a large prefix:
+    /// [`next`](Watch::next) holds all its events in memory. Cancelling the call loses none.
+    ///
+    /// etcd sends such a revision as one message, which stays in memory until its last part is returned.
+    ///
+    /// # Errors
+    /// Those of [`Watch::next`]. After one that ends the watch, the last revision may be incomplete.
+    pub async fn next_part(&mut self) -> Result<Vec<Event>, WatchError> {
+        while self.gathered.is_empty() {
+            let Some(part) = self.receive().await? else { break };
+            self.gathered = part.events;
+        }
+        Ok(std::mem::take(&mut self.gathered))
+    }
+
+    async fn receive(&mut self) -> Batch {
         self.batches.recv().await.unwrap_or_else(|| {
             let message = "the runtime of the watch has shut down".to_owned();
             Err(WatchError::Refused(Error::Invalid { message }))
@@ -171,6 +194,14 @@ impl History {
         Ok(Some(self.watch.next().await?).filter(|events| !events.is_empty()))
     }
 
+    /// Returns the next events as [`Watch::next_part`] does, or `None` after the last.
+    ///
+    /// # Errors
+    /// Those of [`Watch::next_part`].
+    pub async fn next_part(&mut self) -> Result<Option<Vec<Event>>, WatchError> {
+        Ok(Some(self.watch.next_part().await?).filter(|events| !events.is_empty()))
+    }
+
     /// Returns the revision at which the history ends.
     #[must_use]
     pub fn revision(&self) -> u64 {
@@ -180,8 +211,9 @@ impl History {
 
 struct Reader {
     client: Client,
-    /// Starts at the first revision that was not seen.
+    /// Starts at the first revision that was not seen to its end.
     request: WatchCreateRequest,
+    overlap: Overlap,
     /// The last revision of a [`History`].
     last: Option<i64>,
     /// A history without a start has had no event yet, so a compaction only moves its start.
@@ -194,10 +226,11 @@ struct Reader {
 impl Reader {
     fn new(client: &Client, request: WatchCreateRequest) -> Reader {
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
-        let request = WatchCreateRequest { key, fragment: false, ..request };
+        let request = WatchCreateRequest { key, ..request };
         Reader {
             client: client.clone(),
             request,
+            overlap: Overlap::default(),
             last: None,
             seeks_oldest: false,
             lineage: Lineage::default(),
@@ -205,7 +238,7 @@ impl Reader {
         }
     }
 
-    fn spawn(mut self, stream: Stream) -> Watch {
+    fn spawn(mut self, stream: Session) -> Watch {
         let (client, (sender, batches)) = (self.client.clone(), mpsc::channel(1));
         tokio::spawn(async move {
             tokio::select! {
@@ -216,26 +249,28 @@ impl Reader {
                 }
             }
         });
-        Watch { batches }
+        Watch { batches, gathered: Vec::new() }
     }
 
-    async fn open(&self) -> Result<Stream, Error> {
+    async fn open(&self) -> Result<Session, Error> {
         let open = |member: Try| async move {
             let header = probe(&member, self.request.key.clone()).await?;
             let has_gone_back = !self.lineage.is_continued_by(&member, header.revision).await?;
-            let stream = match self.last {
-                Some(last) if old_etcd::is_old(&member).await? => {
-                    old_etcd::open(member, header, &self.request, last.min(header.revision)).await?
+            let mut stream = match self.last {
+                Some(last) => {
+                    let last = last.min(header.revision);
+                    old_etcd::open_history(member, header, &self.request, last).await?
                 }
-                _ => Stream::create(member, header, self.request.clone()).await?,
+                None => Session::create(member, header, self.request.clone()).await?,
             };
-            Ok(Stream { has_gone_back, ..stream })
+            stream.has_gone_back = has_gone_back;
+            Ok(stream)
         };
         self.client.call(Intent::Read, open).await
     }
 
     /// Passes on the events of one stream after another. Returns the batch that ends the watch.
-    async fn run(&mut self, mut stream: Stream, sender: &mpsc::Sender<Batch>) -> Batch {
+    async fn run(&mut self, mut stream: Session, sender: &mpsc::Sender<Batch>) -> Batch {
         let cluster = stream.header.cluster_id;
         while stream.header.cluster_id == cluster && !stream.has_gone_back {
             self.lineage.reach(stream.header.revision);
@@ -248,7 +283,7 @@ impl Reader {
                 ended => ended.map(|()| LONGEST_PAUSE)?,
             };
             if self.is_complete() {
-                return Ok(Vec::new());
+                return Ok(None);
             }
             stream = loop {
                 sleep(std::mem::replace(&mut pause, LONGEST_PAUSE)).await;
@@ -271,16 +306,17 @@ impl Reader {
     /// Passes on events until the member fails, or a history is complete.
     async fn read(
         &mut self,
-        mut stream: Stream,
+        mut stream: Session,
         sender: &mpsc::Sender<Batch>,
     ) -> Result<(), WatchError> {
         let limit = self.client.pool.options().keepalive_timeout;
-        if stream.is_unfiltered {
+        let is_unfiltered = matches!(stream.ending, Ending::LastEvent);
+        if is_unfiltered {
             // Revision 1 has no event.
             self.request.start_revision += i64::from(self.request.start_revision == 1);
-        } else if self.last.is_some() {
-            let _ = stream.requests.try_send(PROGRESS_REQUEST);
         }
+        self.overlap.restart(self.request.start_revision.cast_unsigned());
+
         while !self.is_complete() {
             let Some(response) = stream.next(&self.request.key, limit, &mut self.patience).await?
             else {
@@ -289,7 +325,7 @@ impl Reader {
             };
             self.patience = PATIENCE;
             if response.compact_revision > 0 {
-                let least = if stream.is_unfiltered { self.request.start_revision + 1 } else { 0 };
+                let least = if is_unfiltered { self.request.start_revision + 1 } else { 0 };
                 let revision = response.compact_revision.max(least).cast_unsigned();
                 return Err(WatchError::Compacted { revision });
             }
@@ -303,24 +339,26 @@ impl Reader {
                     message: response.cancel_reason,
                 }));
             }
-            let events = self.advance(response, stream.is_unfiltered);
-            if let Some(last) = events.last() {
-                self.seeks_oldest = false;
-                self.lineage.note(last);
-                let _ = sender.send(Ok(events)).await;
+            if let Some(part) = self.advance(response, is_unfiltered)? {
+                let _ = sender.send(Ok(Some(part))).await;
             }
         }
         Ok(())
     }
 
-    /// Moves the start behind a response, and returns the events that the caller has asked for.
-    fn advance(&mut self, response: WatchResponse, is_unfiltered: bool) -> Vec<Event> {
-        let WatchResponse { header, mut events, .. } = response;
+    /// Moves the start behind a response, and returns the new events that the caller has asked for.
+    fn advance(
+        &mut self,
+        response: WatchResponse,
+        is_unfiltered: bool,
+    ) -> Result<Option<Part>, WatchError> {
+        let WatchResponse { header, mut events, fragment, .. } = response;
         let (start, progress) = (self.request.start_revision, header.unwrap_or_default().revision);
+        let has_events = !events.is_empty();
         let seen = match events.last() {
             // This also takes back a progress that an old etcd has sent too early.
-            Some(last) => last.revision().cast_signed(),
-            None if is_unfiltered || progress < start => return events,
+            Some(last) => last.revision().cast_signed() - i64::from(fragment),
+            None if is_unfiltered || fragment || progress < start => return Ok(None),
             None => progress,
         };
         if let Some(last) = self.last {
@@ -329,94 +367,24 @@ impl Reader {
         if is_unfiltered {
             events.retain(|event| old_etcd::matches(&self.request, event));
         }
+
+        let is_whole = !fragment || self.last.is_some_and(|last| seen >= last);
+        let mut part = Part { events, is_whole };
+        if !self.overlap.remove_from(&mut part) {
+            return Err(WatchError::Compacted { revision: start.cast_unsigned() + 1 });
+        }
+
         self.lineage.reach(seen);
         self.request.start_revision = seen + 1;
-        events
-    }
-}
-
-/// A watch on one member.
-struct Stream {
-    member: Try,
-    /// The id of the member that has created the watch.
-    member_id: u64,
-    /// The header of a linearizable read just before the creation.
-    header: ResponseHeader,
-    start_revision: i64,
-    /// The cluster lacks changes that the reader has seen.
-    has_gone_back: bool,
-    /// It has the events of all keys, and its progress is unreliable: see [`old_etcd`].
-    is_unfiltered: bool,
-    requests: mpsc::Sender<WatchRequest>,
-    responses: Streaming<WatchResponse>,
-}
-
-impl Stream {
-    async fn create(
-        member: Try,
-        header: ResponseHeader,
-        mut request: WatchCreateRequest,
-    ) -> Result<Stream, Status> {
-        if request.start_revision == 0 {
-            request.start_revision = header.revision + 1;
-        }
-        let start_revision = request.start_revision;
-        let (requests, receiver) = mpsc::channel(1);
-        let request_union = Some(RequestUnion::CreateRequest(request));
-        requests.try_send(WatchRequest { request_union }).expect("the channel is empty");
-        let mut client =
-            WatchClient::new(member.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let request = member.stream_request(ReceiverStream::new(receiver));
-        let mut responses = client.watch(request).await?.into_inner();
-        match responses.message().await? {
-            Some(response) if response.canceled => Err(refusal(&response.cancel_reason)),
-            Some(created) => Ok(Stream {
-                member,
-                member_id: created.header.unwrap_or_default().member_id,
-                header,
-                start_revision,
-                has_gone_back: false,
-                is_unfiltered: false,
-                requests,
-                responses,
-            }),
-            None => Err(Status::unavailable("the watch ended before it was created")),
-        }
-    }
-
-    /// Returns the next response, or `None` if the stream ends or hangs, or a probe fails within `limit`.
-    async fn next(
-        &mut self,
-        key: &Bytes,
-        limit: Duration,
-        patience: &mut u32,
-    ) -> Result<Option<WatchResponse>, WatchError> {
-        let failed_probe = async {
-            let mut unanswered = 0;
-            while unanswered <= *patience {
-                sleep(PROBE_INTERVAL).await;
-                let answer = timeout(limit, probe(&self.member, key.clone())).await;
-                let Ok(Ok(header)) = answer else { return };
-                let _ = self.requests.try_send(PROGRESS_REQUEST);
-                // A watch of a future revision reports no progress.
-                let is_owed = header.revision >= self.start_revision;
-                unanswered += u32::from(is_owed && header.member_id != self.member_id);
+        if let Some(last) = part.events.last() {
+            self.seeks_oldest = false;
+            if is_whole {
+                self.lineage.note(last);
             }
-            *patience = patience.saturating_mul(2);
-        };
-        let message = tokio::select! {
-            message = self.responses.message() => message,
-            () = failed_probe => Ok(None),
-        };
-        message.or_else(|status| {
-            let failure = Failure::judge(&self.member.addr, &status);
-            // A revision that is too large for one message is so on every member.
-            let is_too_large = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
-            match is_too_large && !failure.allows_retry(Intent::Read) {
-                true => Err(WatchError::Refused(failure.into_error(Intent::Read))),
-                false => Ok(None),
-            }
-        })
+        }
+
+        // A part without new events may still end a revision.
+        Ok(has_events.then_some(part))
     }
 }
 

@@ -3,16 +3,13 @@
 //! Unlike a [`Watch`](super::Watch), a feed ends with its connection. So its events, its reads and its
 //! backups all belong to one history, even if the cluster is restored meanwhile.
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use tokio::time::{Instant, timeout};
 use tokio_stream::StreamExt;
-use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder};
-use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstEncoder;
 
+use super::parts::{self, decode};
 use super::{WatchError, probe, refusal};
 use crate::backup::Backup;
 use crate::client::Client;
@@ -27,7 +24,7 @@ use crate::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::proto::mvccpb::Event;
-use crate::request::{MAX_RESPONSE_BYTES, Try};
+use crate::request::Try;
 use crate::tries::MAX_LOGINS;
 
 /// The changes of all keys, from one member. Dropping it ends the watch.
@@ -46,37 +43,6 @@ struct Ending {
     compact_revision: u64,
     #[prost(string, tag = "6")]
     cancel_reason: String,
-}
-
-/// Leaves the responses of a watch encoded.
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = WatchRequest;
-    type Decode = Bytes;
-    type Encoder = ProstEncoder<WatchRequest>;
-    type Decoder = Encoded;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::default()
-    }
-
-    fn decoder(&mut self) -> Encoded {
-        Encoded
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(bytes.copy_to_bytes(bytes.remaining())))
-    }
-}
-
-fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
 async fn receive(responses: &mut Streaming<Bytes>) -> Result<(Ending, Bytes), Status> {
@@ -119,14 +85,8 @@ impl Feed {
             request.start_revision = header.revision + 1;
         }
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-        let requests = source
-            .member
-            .stream_request(tokio_stream::once(request).chain(tokio_stream::pending()));
-        let mut client =
-            Grpc::new(source.member.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        client.ready().await.map_err(|_| Status::unavailable("the connection has ended"))?;
-        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let mut responses = client.streaming(requests, path, Encoded).await?.into_inner();
+        let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+        let mut responses = parts::open(&source.member, requests).await?;
         match receive(&mut responses).await?.0 {
             Ending { canceled: true, cancel_reason, .. } => Err(refusal(&cancel_reason)),
             _ => Ok(Feed { header, responses, source }),

@@ -3,10 +3,13 @@
 //! Old releases send a requested progress before the past events (etcd's issue 15220). The first fix never
 //! sends it to a watch without events (17507). But each revision has an event. So on these releases the
 //! client watches all keys up to the last revision, and filters the events itself.
+//!
+//! That would be slow for one key, and its user may not read the others. Such a history ends with a [`Sentinel`].
 
 use tonic::{Code, Status};
 
-use super::Stream;
+use super::sentinel::Sentinel;
+use super::session::{Ending, Session};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -15,19 +18,26 @@ use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
 use crate::request::Try;
 
-/// Returns whether the member runs such a release.
-pub(super) async fn is_old(member: &Try) -> Result<bool, Status> {
+/// The release of a member, as far as a history depends on it.
+enum Release {
+    Fixed,
+    Old,
+    /// A proxy hides the version.
+    Unknown,
+}
+
+async fn release_of(member: &Try) -> Result<Release, Status> {
     if member.is_mokv() {
-        return Ok(false);
+        return Ok(Release::Fixed);
     }
     let request = member.request(StatusRequest {});
     match MaintenanceClient::new(member.channel.clone()).status(request).await {
-        Ok(status) => Ok(!has_both_fixes(&status.get_ref().version)),
+        Ok(status) if has_both_fixes(&status.get_ref().version) => Ok(Release::Fixed),
+        Ok(_) => Ok(Release::Old),
         // The affected releases of 3.4 and 3.5 give their status to any user.
-        Err(status) if Reason::of(&status) == Some(Reason::PermissionDenied) => Ok(false),
-        // A proxy hides the version.
+        Err(status) if Reason::of(&status) == Some(Reason::PermissionDenied) => Ok(Release::Fixed),
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            Ok(true)
+            Ok(Release::Unknown)
         }
         Err(status) => Err(status),
     }
@@ -38,13 +48,33 @@ fn has_both_fixes(version: &str) -> bool {
     matches!(numbers[..], [3, 4, (31..), ..] | [3, 5, (13..), ..] | [3, (6..), ..] | [(4..), ..])
 }
 
-/// Watches all keys for a history that ends at revision `last`.
-pub(super) async fn open(
+/// Opens the session of a history that ends at revision `last`, on any release.
+pub(super) async fn open_history(
     member: Try,
     header: ResponseHeader,
     request: &WatchCreateRequest,
     last: i64,
-) -> Result<Stream, Status> {
+) -> Result<Session, Status> {
+    match release_of(&member).await? {
+        Release::Fixed => {
+            let session = Session::create(member, header, request.clone()).await?;
+            Ok(session.ending_with(Ending::Progress))
+        }
+        Release::Old if request.range_end.is_empty() => {
+            let session = Session::create(member, header, request.clone()).await?;
+            let sentinel = Sentinel::new(request.key.clone(), session.watch_id, header);
+            Ok(session.ending_with(Ending::Sentinel(sentinel)))
+        }
+        Release::Old | Release::Unknown => watch_all(member, header, request, last).await,
+    }
+}
+
+async fn watch_all(
+    member: Try,
+    header: ResponseHeader,
+    request: &WatchCreateRequest,
+    last: i64,
+) -> Result<Session, Status> {
     // A compacted revision may have no event left. A watch from there would wait; an earlier one is refused.
     let start_revision = request.start_revision.min((last - 1).max(1));
     let all = WatchCreateRequest {
@@ -52,11 +82,11 @@ pub(super) async fn open(
         prev_kv: request.prev_kv,
         ..WatchCreateRequest::new(Keys::all())
     };
-    match Stream::create(member, header, all).await {
+    match Session::create(member, header, all).await {
         Err(status) if status.code() == Code::PermissionDenied => Err(Status::permission_denied(
             "a history on this etcd needs permission to read all keys; use such a user, or upgrade to etcd 3.4.31 or 3.5.13",
         )),
-        stream => Ok(Stream { is_unfiltered: true, ..stream? }),
+        session => Ok(session?.ending_with(Ending::LastEvent)),
     }
 }
 
@@ -95,15 +125,16 @@ mod tests {
         Some(ResponseHeader { revision: 5, ..<_>::default() })
     }
 
-    /// Answers as etcd 3.4.23 does: the progress overtakes the events.
+    /// Answers as etcd 3.4.23 does: the progress overtakes the events, and each round sends one revision.
     async fn watch(
         call: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<stream::BoxStream<'static, Result<WatchResponse, Status>>>, Status> {
-        let first = call.into_inner().message().await?.and_then(|it| it.request_union);
+        let mut requests = call.into_inner();
+        let first = requests.message().await?.and_then(|it| it.request_union);
         let Some(RequestUnion::CreateRequest(request)) = first else { panic!("{first:?}") };
         let progress = WatchResponse { header: header(), ..<_>::default() };
-        let mut responses =
-            vec![WatchResponse { created: true, ..progress.clone() }, progress.clone()];
+        let first = [WatchResponse { created: true, ..progress.clone() }, progress.clone()];
+        let mut responses = Vec::new();
         for ((key, is_delete), mod_revision) in CHANGES.into_iter().zip(2..) {
             let kv = Some(KeyValue { key: key.into(), mod_revision, ..<_>::default() });
             let event = Event { r#type: is_delete.into(), kv, prev_kv: None };
@@ -111,7 +142,25 @@ mod tests {
                 responses.push(WatchResponse { events: vec![event], ..progress.clone() });
             }
         }
-        Ok(Response::new(stream::iter(responses).map(Ok).chain(stream::pending()).boxed()))
+        if !request.range_end.is_empty() {
+            let all = stream::iter(first.into_iter().chain(responses));
+            return Ok(Response::new(all.map(Ok).chain(stream::pending()).boxed()));
+        }
+
+        let mut events = responses.into_iter();
+        let rounds = requests.zip(stream::iter(1..)).flat_map(move |(request, watch_id)| {
+            let mut round = vec![progress.clone()];
+            if let Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(_)) }) =
+                request
+            {
+                let other = WatchResponse { watch_id, ..progress.clone() };
+                round.push(WatchResponse { created: true, ..other.clone() });
+                round.push(WatchResponse { canceled: true, compact_revision: -1, ..other });
+                round.extend(events.next());
+            }
+            stream::iter(round)
+        });
+        Ok(Response::new(stream::iter(first).chain(rounds).map(Ok).boxed()))
     }
 
     #[tokio::test]

@@ -1,14 +1,19 @@
-//! Tests a watch behind a proxy, whose probes reach any member.
+//! Tests a watch behind a proxy, whose probes reach any member, and streams that break within a revision.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use prost::Message;
 use tonic::server::Grpc;
-use tonic::{Request, Response};
+use tonic::{Request, Response, Streaming};
 use tonic_prost::ProstCodec;
 
+use super::parts::PART_BYTES;
+use super::session::PROBE_INTERVAL;
 use super::*;
-use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{RangeResponse, StatusResponse, WatchRequest};
+use crate::proto::mvccpb::KeyValue;
 use crate::{Options, fake};
 
 fn header(member_id: u64) -> Option<ResponseHeader> {
@@ -55,4 +60,115 @@ async fn a_silent_stream_is_left_only_if_other_members_show_that_it_owes_progres
         }
         assert_eq!(streams.load(Relaxed) > 1, is_left, "member {probed_member}, start {start}");
     }
+}
+
+/// Returns the deletes of a text such as `3a 3b 4a`, which has their revisions and keys.
+fn deletes(text: &str) -> Vec<Event> {
+    let delete = |word: &str| {
+        let (revision, key) = word.split_at(1);
+        let mod_revision = revision.parse().unwrap();
+        let kv = KeyValue { key: key.to_owned().into(), mod_revision, ..<_>::default() };
+        Event { r#type: 1, kv: Some(kv), prev_kv: None }
+    };
+    text.split_whitespace().map(delete).collect()
+}
+
+/// Returns a client of a member with these streams. Each has its start, and responses that `|` separates.
+/// A `+` ends a fragment. All streams but the last break after their responses.
+async fn scripted(streams: &[(i64, &str)]) -> Client {
+    let response = |text: &str| WatchResponse {
+        header: header(1),
+        events: deletes(text.trim_end_matches('+')),
+        fragment: text.ends_with('+'),
+        ..<_>::default()
+    };
+    let script =
+        |(start, text): &(i64, &str)| (*start, Vec::from_iter(text.split('|').map(response)));
+    let streams = Arc::new(std::sync::Mutex::new(Vec::from_iter(streams.iter().rev().map(script))));
+
+    let watch = tower::service_fn(move |call: Request<Streaming<WatchRequest>>| {
+        let mut streams = streams.lock().unwrap();
+        let ((start, responses), is_last) = (streams.pop().unwrap(), streams.is_empty());
+        async move {
+            let first = call.into_inner().message().await?.and_then(|it| it.request_union);
+            let Some(RequestUnion::CreateRequest(request)) = first else { panic!("{first:?}") };
+            assert_eq!(request.start_revision, start);
+            assert!(!request.fragment, "the fragments of a range cost etcd too much");
+
+            let created = WatchResponse { header: header(1), created: true, ..<_>::default() };
+            let responses = stream::iter([created].into_iter().chain(responses)).map(Ok);
+            let end = if is_last { stream::pending().boxed() } else { stream::empty().boxed() };
+            Ok::<_, Status>(Response::new(responses.chain(end).boxed()))
+        }
+    });
+    let addr = fake::serve(move |call| {
+        let watch = watch.clone();
+        async move {
+            let range = |()| RangeResponse { header: header(1), ..<_>::default() };
+            let status = |()| StatusResponse { version: "3.6.0".into(), ..<_>::default() };
+            match call.uri().path() {
+                "/etcdserverpb.KV/Range" => fake::unary(call, range).await,
+                "/etcdserverpb.Maintenance/Status" => fake::unary(call, status).await,
+                "/etcdserverpb.Watch/Watch" => {
+                    Grpc::new(ProstCodec::<WatchResponse, WatchRequest>::default())
+                        .streaming(watch, call)
+                        .await
+                }
+                _ => fake::unimplemented(),
+            }
+        }
+    });
+    let timeout = 100 * PROBE_INTERVAL;
+    Client::new([addr.await], Options { timeout, try_timeout: timeout, ..<_>::default() }).unwrap()
+}
+
+/// Reads a history from revision 2 to 5, whole or in parts. Returns its batches, and the error that ends it.
+async fn read(streams: &[(i64, &str)], in_parts: bool) -> (Vec<Vec<Event>>, Option<WatchError>) {
+    let request = WatchCreateRequest::new(Keys::all()).start_revision(2);
+    let mut history = scripted(streams).await.history(request).await.unwrap();
+    let mut batches = Vec::new();
+    loop {
+        match if in_parts { history.next_part().await } else { history.next().await } {
+            Ok(Some(events)) => batches.push(events),
+            end => return (batches, end.err()),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_stream_that_breaks_within_a_revision_repeats_and_loses_nothing() {
+    let streams = [
+        (2, "2a 3a+|3b 3c+"),
+        // The next members divide the revision in other ways, and break before and after the known events.
+        (3, "3a+"),
+        (3, "3a 3b+|3c 3d+"),
+        (3, "3a 3b 3c 3d|4a+"),
+        (4, "4a 4b 5a+|5b 6a+"),
+    ];
+    let parts = ["2a 3a", "3b 3c", "3d", "4a", "4b 5a", "5b"];
+    assert_eq!(read(&streams, true).await, (parts.map(deletes).into(), None));
+
+    let whole = ["2a 3a 3b 3c 3d", "4a 4b 5a 5b"];
+    assert_eq!(read(&streams, false).await, (whole.map(deletes).into(), None));
+}
+
+#[tokio::test]
+async fn a_revision_that_has_changed_since_its_first_part_ends_the_watch_as_compacted() {
+    let compacted = Some(WatchError::Compacted { revision: 4 });
+    for again in ["", "3a", "3a 3x 3y", "3b 3a+", "4a+", "4a 4b 5a"] {
+        let streams = [(2, "3a 3b+"), (3, again)];
+        assert_eq!(read(&streams, true).await, (vec![deletes("3a 3b")], compacted.clone()));
+        assert_eq!(read(&streams, false).await, (vec![], compacted.clone()));
+    }
+}
+
+#[tokio::test]
+async fn a_long_message_is_decoded_in_parts() {
+    let text = String::from_iter((0..3000).map(|number| format!("5{number:0400} ")));
+    let (parts, end) = read(&[(2, &text)], true).await;
+    let bytes = |part: &Vec<Event>| part.iter().map(Message::encoded_len).sum::<usize>();
+
+    assert!(end.is_none() && parts.concat() == deletes(&text));
+    assert!(parts.iter().all(|part| bytes(part) < PART_BYTES + 500));
+    assert!(read(&[(2, &text)], false).await == (vec![deletes(&text)], None));
 }

@@ -1,0 +1,180 @@
+//! Reads a watch on one member, and notices when that member fails.
+
+use std::future::pending;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::parts::{self, Undecoded};
+use super::sentinel::Sentinel;
+use super::{WatchError, probe, refusal};
+use crate::failure::{Failure, Intent};
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{
+    ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use crate::request::Try;
+
+/// The time without a response after which a member is probed.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of probes that other members may answer while a stream owes its progress. It doubles with each
+/// stream that is left so, because a large response on a slow link looks the same.
+pub(super) const PATIENCE: u32 = 2;
+/// The time without a response after which a history asks for its progress again. etcd drops such a request
+/// while a watch is behind, and serves those watches at this interval.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+const PROGRESS_REQUEST: WatchRequest =
+    WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
+
+/// A watch on one member.
+pub(super) struct Session {
+    pub(super) member: Try,
+    /// The id of the member that has created the watch.
+    member_id: u64,
+    /// The id of the watch in its stream.
+    pub(super) watch_id: i64,
+    /// The header of a linearizable read just before the creation.
+    pub(super) header: ResponseHeader,
+    pub(super) start_revision: i64,
+    /// The cluster lacks changes that the reader has seen.
+    pub(super) has_gone_back: bool,
+    pub(super) ending: Ending,
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<Bytes>,
+    undecoded: Undecoded,
+}
+
+/// The sign that a session has sent all past events.
+pub(super) enum Ending {
+    /// It is no history, and needs none.
+    Never,
+    /// The answer to a progress request.
+    Progress,
+    /// An event of the last revision. The session has the events of all keys: see [`old_etcd`](super::old_etcd).
+    LastEvent,
+    Sentinel(Sentinel),
+}
+
+impl Session {
+    pub(super) async fn create(
+        member: Try,
+        header: ResponseHeader,
+        mut request: WatchCreateRequest,
+    ) -> Result<Session, Status> {
+        if request.start_revision == 0 {
+            request.start_revision = header.revision + 1;
+        }
+        let start_revision = request.start_revision;
+
+        // etcd measures a fragment again after each event that it adds, which takes 20 s for 2 MB of deletes.
+        // For one key, it sends at most 1,000 events at a time.
+        request.fragment = member.is_mokv() || request.range_end.is_empty();
+
+        let (requests, receiver) = mpsc::channel(1);
+        let request_union = Some(RequestUnion::CreateRequest(request));
+        requests.try_send(WatchRequest { request_union }).expect("the channel is empty");
+        let mut responses = parts::open(&member, ReceiverStream::new(receiver)).await?;
+        match responses.message().await?.map(parts::decode::<WatchResponse>).transpose()? {
+            Some(response) if response.canceled => Err(refusal(&response.cancel_reason)),
+            Some(created) => Ok(Session {
+                member,
+                member_id: created.header.unwrap_or_default().member_id,
+                watch_id: created.watch_id,
+                header,
+                start_revision,
+                has_gone_back: false,
+                ending: Ending::Never,
+                requests,
+                responses,
+                undecoded: Undecoded::default(),
+            }),
+            None => Err(Status::unavailable("the watch ended before it was created")),
+        }
+    }
+
+    /// Makes this the session of a history.
+    pub(super) fn ending_with(self, ending: Ending) -> Session {
+        let session = Session { ending, ..self };
+        session.ask_for_progress();
+        session
+    }
+
+    fn ask_for_progress(&self) {
+        let request = match &self.ending {
+            Ending::Sentinel(sentinel) => sentinel.request(),
+            Ending::Never | Ending::Progress | Ending::LastEvent => PROGRESS_REQUEST,
+        };
+        let _ = self.requests.try_send(request);
+    }
+
+    /// Returns the next response or a part of it, or `None` if the stream ends or hangs, or a probe fails
+    /// within `limit`.
+    pub(super) async fn next(
+        &mut self,
+        key: &Bytes,
+        limit: Duration,
+        patience: &mut u32,
+    ) -> Result<Option<WatchResponse>, WatchError> {
+        loop {
+            if self.undecoded.is_empty() {
+                let Some(bytes) = self.receive(key, limit, patience).await? else {
+                    return Ok(None);
+                };
+                self.undecoded = Undecoded::new(bytes);
+            }
+            let Ok(response) = self.undecoded.take() else { return Ok(None) };
+
+            let Ending::Sentinel(sentinel) = &mut self.ending else { return Ok(Some(response)) };
+            if let Some(response) = sentinel.translate(response, &self.requests) {
+                return Ok(Some(response));
+            }
+        }
+    }
+
+    async fn receive(
+        &mut self,
+        key: &Bytes,
+        limit: Duration,
+        patience: &mut u32,
+    ) -> Result<Option<Bytes>, WatchError> {
+        let failed_probe = async {
+            let mut unanswered = 0;
+            while unanswered <= *patience {
+                sleep(PROBE_INTERVAL).await;
+                let answer = timeout(limit, probe(&self.member, key.clone())).await;
+                let Ok(Ok(header)) = answer else { return };
+                let _ = self.requests.try_send(PROGRESS_REQUEST);
+                // A watch of a future revision reports no progress.
+                let is_owed = header.revision >= self.start_revision;
+                unanswered += u32::from(is_owed && header.member_id != self.member_id);
+            }
+            *patience = patience.saturating_mul(2);
+        };
+        let keep_asking = async {
+            while matches!(self.ending, Ending::Progress) {
+                sleep(PROGRESS_INTERVAL).await;
+                let _ = self.requests.try_send(PROGRESS_REQUEST);
+            }
+            pending().await
+        };
+        let message = tokio::select! {
+            message = self.responses.message() => message,
+            () = failed_probe => Ok(None),
+            never = keep_asking => never,
+        };
+        message.or_else(|status| {
+            let failure = Failure::judge(&self.member.addr, &status);
+            // A revision that is too large for one message is so on every member.
+            let is_too_large = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
+            match is_too_large && !failure.allows_retry(Intent::Read) {
+                true => Err(WatchError::Refused(failure.into_error(Intent::Read))),
+                false => Ok(None),
+            }
+        })
+    }
+}
