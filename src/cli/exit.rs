@@ -44,7 +44,7 @@ Exit codes:
  74  a server's disk failed, its files are gone, or it became corrupt while running and cannot rebuild
  75  the lock of `mokv lock` or `mokv elect` is or may be lost
  78  another server runs with a copy of this one's data directory
-126  `mokv lock`, `elect`, `watch` or `pull` cannot start its command
+126  `mokv lock`, `elect`, `watch`, `pull` or `dev` cannot start its command
 127  that command does not exist";
 
 /// The reason why a command failed.

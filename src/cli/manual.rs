@@ -168,7 +168,7 @@ fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
         help.extend(possible_values(arg).map(|values| format!(" [possible values: {values}]")));
         format!("| {short}`{}` | {} |\n", cell(&arg.to_string()), cell(&help))
     };
-    let rows: String = args.map(row).collect();
+    let rows: String = args.filter(|arg| !arg.is_hide_set()).map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n|---|---|\n{rows}") }
 }
 

@@ -9,6 +9,7 @@
 //!   mokv incr|edit          changes a value in place        incr.rs, edit.rs
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
 //!   mokv push|pull          keeps settings as files         files/
+//!   mokv history            prints the versions of a key    history.rs
 //!   mokv undo               puts keys back after a mistake  undo/
 //!   mokv watch|lease|ttl    follows keys, or expires them   watch.rs, lease.rs
 //!   mokv lock|elect         runs a command under a lock     lock.rs
@@ -66,9 +67,9 @@ pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_fl
 
 use crate::server::journal;
 use commands::{
-    access, bench, check, dev, doctor, du, edit, etcd, export, files, incr, kv, lease, list, lock,
-    members, migrate, pre_stop, recover, resume, seccomp, serve, snapshot, status, tls, top, txn,
-    undo, upgrade, watch,
+    access, bench, check, dev, doctor, du, edit, etcd, export, files, history, incr, kv, lease,
+    list, lock, members, migrate, pre_stop, recover, resume, seccomp, serve, snapshot, status, tls,
+    top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -105,7 +106,7 @@ enum Command {
         #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
         flags: Vec<OsString>,
     },
-    /// Run a local cluster until Ctrl-C; its data stays
+    /// Run a local cluster until Ctrl-C, or a throw-away one for a command
     Dev(dev::DevArgs),
     /// Check whether a server can start on this machine
     Doctor(doctor::DoctorArgs),
@@ -134,6 +135,8 @@ enum Command {
     Txn(txn::TxnArgs),
     /// Print the changes of keys, or run a command for each
     Watch(watch::WatchArgs),
+    /// Print the versions of a key
+    History(history::HistoryArgs),
     /// Write the files of a directory to keys, in one transaction
     Push(files::push::PushArgs),
     /// Write keys as files, and reload a program when they change
@@ -316,6 +319,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Undo(args)) => undo::run(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
         Some(Command::Watch(args)) => watch::run(args),
+        Some(Command::History(args)) => history::run(args),
         Some(Command::Push(args)) => files::push::run(&args),
         Some(Command::Pull(args)) => files::pull::run(&args),
         Some(Command::Lease(command)) => lease::run(&command),

@@ -165,7 +165,7 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
                 prev_kv: args.prev_kv,
                 ..WatchCreateRequest::new(keys)
             };
-            Changes::of_watch(client.watch(request).await?)
+            Changes::of_watch(client.watch(request).await?, args.command.is_empty())
         };
 
         if args.command.is_empty() {

@@ -17,6 +17,7 @@ mod resolve;
 mod sources;
 mod table;
 mod token;
+mod tuning;
 pub(super) mod yaml;
 
 pub(super) use layer::ConfigError;
@@ -24,6 +25,7 @@ pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
 pub(super) use resolve::{Resolved, given_data_dir, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
+pub(super) use tuning::{Tuning, TuningArgs};
 #[cfg(test)]
 pub(super) use {sources::HEADING, table::SETTINGS};
 

@@ -17,9 +17,9 @@ use crate::cli::quoting::{quote, shown};
 /// The most edits between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
 const CONFIG_FILE: &str = "config-file";
-const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
+pub(super) const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
 /// The settings that say which server is meant, apart from those of TLS.
-const OF_OWN_SERVER: [&str; 10] = [
+pub(super) const OF_OWN_SERVER: [&str; 10] = [
     "data-dir",
     "node-name",
     "bind-addr",
@@ -62,7 +62,7 @@ impl clap::Args for ServeArgs {
 impl clap::FromArgMatches for ServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ServeArgs, clap::Error> {
         let given = |&Setting { name, .. }| {
-            let texts: Vec<String> = matches.get_many(name)?.cloned().collect();
+            let texts: Vec<String> = matches.try_get_many(name).ok()??.cloned().collect();
             Some((name, Given::new(texts.join(","), format!("--{name}"))))
         };
         let flags = SETTINGS.iter().filter_map(given).collect();

@@ -1,4 +1,4 @@
-//! Runs the command of `lock`, `elect`, `watch` and `pull`, and the editor of `edit`: forwards each signal
+//! Runs the command of `lock`, `elect`, `watch`, `pull` and `dev`, and the editor of `edit`: forwards each signal
 //! once, and collects all children that end.
 //!
 //! A command in a [shared](Group::Shared) group needs nothing else. One in its [own](Group::Own) group

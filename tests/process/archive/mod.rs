@@ -3,6 +3,7 @@
 mod azure;
 mod bucket;
 mod faults;
+mod history;
 mod mock;
 mod proxies;
 mod released;

@@ -2,29 +2,42 @@
 //!
 //! The servers are child processes of the same executable, with the flags that users give them.
 //! This process shows how they start, restarts those that end, and stops all of them on Ctrl-C.
-//! Their data is kept for the next run.
+//! Their data is kept for the next run. `command` runs a command against a cluster that ends with it.
 
+mod command;
 mod plan;
+mod ports;
+mod scratch;
 mod screen;
 mod supervisor;
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use self::command::Access;
 use self::plan::NodePlan;
+use self::ports::{FREE, Reservations};
+use self::scratch::Scratch;
 use self::screen::Screen;
 use self::supervisor::{Event, News, Order, keep_running};
-use crate::cli::exit::{CliError, tell_if_unoptimised};
+use super::watch::check_command;
+use crate::cli::config::{self, Tuning, TuningArgs};
+use crate::cli::exit::{CliError, tell, tell_if_unoptimised};
+use crate::cli::input::environment::{self, Unknown};
+use crate::cli::output::Printer;
 use crate::cli::process::signals::Signals;
 use crate::cli::quoting::shown;
+use crate::server::data_dir::has_data;
 use crate::server::{certificates, preflight};
 
+const MAX_NODES: u16 = 9;
 /// The time limit for all nodes to become ready.
 const READY_PATIENCE: Duration = Duration::from_secs(60);
 /// The most events that wait to be shown. A task that finds the queue full waits.
@@ -35,57 +48,165 @@ Node N serves clients and metrics at their base ports + 10 * (N - 1), and peers 
 By default, commands find node 1 without --endpoints.
 
 Ctrl-C stops the cluster and keeps its data; delete the data directory to begin anew. \
-A second Ctrl-C kills it.";
+A second Ctrl-C kills it.
+
+With COMMAND, starts one node on free ports and in a temporary directory, runs COMMAND without a shell, and \
+exits with its code. COMMAND gets the cluster in MOKV_ENDPOINTS and ETCDCTL_ENDPOINTS, and inherits no user or \
+certificate of another one. The cluster, its data and all processes of COMMAND end with it.
+
+All nodes get the server's options, from flags, variables or --config-file. Those for a server's name, addresses, \
+TLS and joining are refused as flags. From the other sources they are named and left out, and so are data-dir, \
+audit-log and auth-token.";
 
 /// Runs a local cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct DevArgs {
-    /// How many nodes
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    nodes: u16,
-    /// Keep data and logs here [default: mokv/dev in the user's data directory]
+    /// A program and its arguments, after two dashes
+    #[arg(last = true)]
+    command: Vec<OsString>,
+    /// How many nodes [default: 3, or 1 with COMMAND; at least those that have data]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
+    nodes: Option<u16>,
+    /// Keep data and logs here [default: mokv/dev in the user's data directory; with COMMAND, keep none]
     #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::dev_dir())]
     data_dir: Option<PathBuf>,
-    /// The client port of node 1
-    #[arg(long, value_name = "PORT", default_value_t = 8400)]
-    base_port: u16,
-    /// The metrics port of node 1
-    #[arg(long, value_name = "PORT", default_value_t = 4000)]
-    metrics_base_port: u16,
+    /// The client port of node 1; 0 takes free ports [default: 8400, or 0 with COMMAND]
+    #[arg(long, value_name = "PORT")]
+    base_port: Option<u16>,
+    /// The metrics port of node 1; 0 takes free ports [default: 4000, or 0 with free client ports or COMMAND]
+    #[arg(long, value_name = "PORT")]
+    metrics_base_port: Option<u16>,
     /// Use TLS, with certificates that it makes itself
     #[arg(long)]
     tls: bool,
-    /// Serve the console at /ui; --console=false turns it off
-    #[arg(long, value_name = "BOOL", default_value = "true", default_missing_value = "true")]
-    #[arg(action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true)]
-    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
-    console: bool,
+    /// Run the cluster of a command: print its endpoints, and end with stdin
+    #[arg(long, hide = true, conflicts_with = "command")]
+    keeper: bool,
+    #[command(flatten)]
+    tuning: TuningArgs,
+}
+
+/// The user of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A person, who reads stderr and presses Ctrl-C.
+    Person,
+    /// The command of the parent process. Its data stays if the user has named the directory.
+    Command { keeps_data: bool },
+}
+
+impl DevArgs {
+    /// Returns the flags with which a keeper starts this cluster.
+    fn flags(&self, tuning: Tuning) -> Vec<OsString> {
+        let numbers = [
+            ("nodes", self.nodes),
+            ("base-port", self.base_port),
+            ("metrics-base-port", self.metrics_base_port),
+        ];
+        let numbers =
+            numbers.into_iter().filter_map(|(name, it)| Some(format!("--{name}={}", it?)));
+        let flags = numbers.chain(self.tls.then(|| "--tls".to_owned())).chain(tuning.flags);
+        let dir = self.data_dir.iter().map(|dir| crate::cli::file::absolute(dir));
+        flags
+            .map(OsString::from)
+            .chain(dir.flat_map(|dir| ["--data-dir".into(), dir.into()]))
+            .collect()
+    }
+
+    /// Returns the number of nodes. Without a majority of those that have data, none would become ready.
+    fn nodes(&self, data_dir: &Path) -> Result<u16, CliError> {
+        let has_node = |node: &u16| has_data(&data_dir.join(plan::node_name(usize::from(*node))));
+        let stored = (0..MAX_NODES).take_while(has_node).last().map_or(0, |node| node + 1);
+        match self.nodes {
+            None => Ok(stored.max(if self.keeper { 1 } else { 3 })),
+            Some(nodes) if nodes > stored / 2 => Ok(nodes),
+            Some(nodes) => Err(CliError::Usage(format!(
+                "{} has the data of {stored} nodes, and {nodes} would be no majority; give --nodes {stored}, \
+                 choose another --data-dir, or delete the directories of the nodes that have left the cluster",
+                shown(data_dir)
+            ))),
+        }
+    }
 }
 
 pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
-    let data_dir =
-        args.data_dir.unwrap_or_else(|| default_data_dir(&|name| std::env::var_os(name)));
-    let mut plans = plan::plan(args.nodes, &data_dir, args.base_port, args.metrics_base_port)
-        .map_err(CliError::Usage)?;
-    let unwritable = |error| {
-        let dir = shown(&data_dir);
-        CliError::Failed(format!("{dir} cannot be written: {error}; choose another --data-dir"))
-    };
-    crate::server::private::ensure_dir(&data_dir).map_err(unwritable)?;
-    if args.tls {
-        let tls = certificates::local(&data_dir.join("tls")).map_err(unwritable)?;
-        plans.iter_mut().for_each(|plan| plan.ports.set_files(tls.clone()));
+    check_command(&args.command)?;
+    let tuning = args.tuning.resolve(&|name| std::env::var_os(name))?;
+    if !args.keeper {
+        warn_of_unused_settings(&tuning);
     }
-    plans.iter_mut().for_each(|plan| plan.settings.console = args.console);
-    plans.iter_mut().try_for_each(NodePlan::derive_network).map_err(CliError::Usage)?;
-    check(&plans)?;
-    tell_if_unoptimised();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| CliError::Failed(format!("cannot start an event loop: {error}")))?;
-    runtime.block_on(supervise(plans, &data_dir))
+
+    if !args.command.is_empty() {
+        std::process::exit(runtime.block_on(command::run(&args.command, args.flags(tuning)))?)
+    }
+    runtime.block_on(run_cluster(&args, &tuning))
+}
+
+fn warn_of_unused_settings(tuning: &Tuning) {
+    if !tuning.left_out.is_empty() {
+        let sources = tuning.left_out.join(", ");
+        tell(&format!("mokv: warning: not applying the settings of another server: {sources}"));
+    }
+
+    // Other unknown variables may belong to the user's scripts.
+    for Unknown { name, similar } in environment::unknown(config::env_names()) {
+        if let Some(similar) = similar {
+            tell(&format!(
+                "mokv: warning: unknown variable {name} is ignored; did you mean {similar}?"
+            ));
+        }
+    }
+}
+
+async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
+    // From here on, a signal must not end this process before it has removed its directory.
+    let signals = Signals::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
+
+    let unwritable = |dir: &Path, error: std::io::Error| {
+        CliError::Failed(format!(
+            "{} cannot be written: {error}; choose another --data-dir",
+            shown(dir)
+        ))
+    };
+    let scratch;
+    let data_dir = match &args.data_dir {
+        Some(dir) => dir.clone(),
+        None if args.keeper => {
+            let parent = std::env::temp_dir();
+            scratch = Scratch::create(&parent).map_err(|error| unwritable(&parent, error))?;
+            scratch.path().to_owned()
+        }
+        None => default_data_dir(&|name| std::env::var_os(name)),
+    };
+
+    let base_port = args.base_port.unwrap_or(if args.keeper { FREE } else { 8400 });
+    let has_free_ports = args.keeper || base_port == FREE;
+    let metrics_port = args.metrics_base_port.unwrap_or(if has_free_ports { FREE } else { 4000 });
+    let mut reservations = Reservations::default();
+    let ports = reservations.choose(args.nodes(&data_dir)?, base_port, metrics_port)?;
+
+    let mut plans = plan::plan(&ports, &data_dir, tuning);
+    crate::server::private::ensure_dir(&data_dir).map_err(|error| unwritable(&data_dir, error))?;
+    if args.tls {
+        let tls = certificates::local(&data_dir.join("tls"));
+        let tls = tls.map_err(|error| unwritable(&data_dir, error))?;
+        plans.iter_mut().for_each(|plan| plan.ports.set_files(tls.clone()));
+    }
+    plans.iter_mut().try_for_each(NodePlan::derive_network).map_err(CliError::Usage)?;
+    check(&plans)?;
+
+    let purpose = if args.keeper {
+        Purpose::Command { keeps_data: args.data_dir.is_some() }
+    } else {
+        tell_if_unoptimised();
+        Purpose::Person
+    };
+    supervise(&plans, &data_dir, purpose, signals).await
 }
 
 /// Returns `$XDG_DATA_HOME/mokv/dev` or its equivalent in the home directory, which survive a
@@ -109,19 +230,30 @@ fn check(plans: &[NodePlan]) -> Result<(), CliError> {
     Err(CliError::Failed(format!("the cluster cannot start:\n{}", told.join("\n"))))
 }
 
-/// Runs the servers until a signal arrives or the cluster fails to start, then stops them.
-async fn supervise(plans: Vec<NodePlan>, data_dir: &Path) -> Result<(), CliError> {
+/// Runs the servers until a signal arrives, their command ends or the cluster fails to start, then stops them.
+async fn supervise(
+    plans: &[NodePlan],
+    data_dir: &Path,
+    purpose: Purpose,
+    mut signals: Signals,
+) -> Result<(), CliError> {
     let (orders, order) = watch::channel(Order::Run);
     let (sender, events) = mpsc::channel(EVENT_QUEUE);
-    let mut signals = Signals::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
     let mut nodes = JoinSet::new();
     for (node, plan) in plans.iter().enumerate() {
         nodes.spawn(keep_running(node, plan.clone(), order.clone(), sender.clone()));
     }
-    let mut screen = Screen::new(&plans, data_dir);
-    let result = watch_over(&plans, events, &mut nodes, &mut signals, &mut screen).await;
+
+    let mut screen = Screen::new(plans, data_dir, purpose != Purpose::Person);
+    let result = tokio::select! {
+        _ = signals.next() => Ok(()),
+        () = end_of_stdin(), if purpose != Purpose::Person => Ok(()),
+        failure = watch_over(plans, events, &mut nodes, purpose, &mut screen) => Err(failure),
+    };
+
     // `watch_over` has dropped `events`, so the tasks only wait for orders from now on.
-    orders.send_replace(Order::Stop);
+    let is_throw_away = purpose == Purpose::Command { keeps_data: false };
+    orders.send_replace(if is_throw_away { Order::Kill } else { Order::Stop });
     screen.stopping();
     loop {
         tokio::select! {
@@ -138,26 +270,33 @@ async fn supervise(plans: Vec<NodePlan>, data_dir: &Path) -> Result<(), CliError
     result
 }
 
-/// Shows events until a signal arrives or the cluster cannot run.
+async fn end_of_stdin() {
+    let (sender, ended) = oneshot::channel();
+    std::thread::spawn(move || {
+        sender.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()))
+    });
+    let _ = ended.await;
+}
+
+/// Shows events until the cluster cannot run. Returns the reason.
 async fn watch_over(
     plans: &[NodePlan],
     mut events: mpsc::Receiver<Event>,
     nodes: &mut JoinSet<std::io::Result<()>>,
-    signals: &mut Signals,
+    purpose: Purpose,
     screen: &mut Screen,
-) -> Result<(), CliError> {
+) -> CliError {
     let deadline = Instant::now() + READY_PATIENCE;
     let mut waiting: BTreeSet<usize> = (0..plans.len()).collect();
     loop {
         let started = waiting.is_empty();
         tokio::select! {
-            _ = signals.next() => return Ok(()),
             () = sleep_until(deadline), if !started => {
                 let names: Vec<&str> = waiting.iter().map(|n| name(&plans[*n])).collect();
                 let logs = screen::tail(&plans[*waiting.first().expect("a node is not ready")].log_path);
-                return Err(CliError::Failed(format!(
+                return CliError::Failed(format!(
                     "not ready after {} s: {}\n{logs}", READY_PATIENCE.as_secs(), names.join(", ")
-                )));
+                ));
             }
             Some(ended) = nodes.join_next() => {
                 let cause = match ended {
@@ -165,24 +304,33 @@ async fn watch_over(
                     Ok(Err(error)) => error.to_string(),
                     Err(panic) => panic.to_string(),
                 };
-                return Err(CliError::Failed(format!("a server cannot be run: {cause}")));
+                return CliError::Failed(format!("a server cannot be run: {cause}"));
             }
             Some(Event { node, news }) = events.recv() => match news {
                 News::Ready => {
                     screen.ready(node);
                     if waiting.remove(&node) && waiting.is_empty() {
                         screen.welcome(plans);
+                        if purpose != Purpose::Person && let Err(error) = print_access(plans) {
+                            return error;
+                        }
                     }
                 }
                 // A server that ends by itself before it is ready would fail again.
                 News::Ended { how, was_killed: false, .. } if waiting.contains(&node) => {
                     let log = screen::tail(&plans[node].log_path);
-                    return Err(CliError::Failed(format!("{} {how}\n{log}", name(&plans[node]))));
+                    return CliError::Failed(format!("{} {how}\n{log}", name(&plans[node])));
                 }
                 News::Ended { how, pause, .. } => screen.ended(node, &how, pause),
             },
         }
     }
+}
+
+fn print_access(plans: &[NodePlan]) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    printer.json(&Access::of(plans))?;
+    printer.finish()
 }
 
 fn name(plan: &NodePlan) -> &str {

@@ -12,11 +12,9 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::cli::config::{Options, Ports};
-use crate::server::{MemberSettings, Settings, host_and_port};
-
-/// The distance between the ports of two nodes.
-const PORT_STEP: u16 = 10;
+use super::ports::NodePorts;
+use crate::cli::config::{Options, Ports, Tuning};
+use crate::server::{MemberSettings, Settings};
 
 /// One server of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +23,8 @@ pub(crate) struct NodePlan {
     pub(crate) settings: Settings,
     /// The flags from which the network of `settings` follows.
     pub(crate) ports: Ports,
+    /// The flags of the settings that all servers share.
+    shared_flags: Vec<String>,
     /// The file for its stdout and stderr.
     pub(crate) log_path: PathBuf,
 }
@@ -49,13 +49,11 @@ impl NodePlan {
             ("--rpc-port", self.ports.rpc.to_string()),
             ("--metrics-port", self.ports.metrics.to_string()),
             ("--start-join-addrs", settings.member.start_join_addrs.join(",")),
-            ("--shards", settings.executor_count().to_string()),
-            ("--log-level", settings.log_level.to_string()),
         ] {
             arguments.extend([flag.into(), value.into()]);
         }
         arguments.push(format!("--bootstrap={}", settings.member.bootstrap).into());
-        arguments.push(format!("--console={}", settings.console).into());
+        arguments.extend(self.shared_flags.iter().map(OsString::from));
         if self.ports.has_tls() {
             for (key, path) in self.ports.files() {
                 arguments.extend([format!("--{key}").into(), path.into()]);
@@ -65,66 +63,43 @@ impl NodePlan {
     }
 }
 
-/// Plans `nodes` servers on 127.0.0.1. Only the first one may bootstrap, if no other knows a
-/// cluster. Each joins through all others, so that any of them may be missing at the start.
-///
-/// # Errors
-/// When a port is used twice or exceeds 65535.
-pub(crate) fn plan(
-    nodes: u16,
-    data_dir: &Path,
-    base_port: u16,
-    metrics_base_port: u16,
-) -> Result<Vec<NodePlan>, String> {
-    let highest = (nodes - 1) * PORT_STEP + 1;
-    for base in [base_port, metrics_base_port] {
-        if base.checked_add(highest).is_none() {
-            return Err(format!("the ports of {nodes} nodes from {base} on go beyond 65535"));
-        }
-    }
-    let gossip_addr = |node: u16| format!("127.0.0.1:{}", base_port + 1 + node * PORT_STEP);
-    let plans: Vec<NodePlan> = (0..nodes)
-        .map(|node| {
-            let node_name = format!("node-{}", node + 1);
-            let log_path = data_dir.join(format!("{node_name}.log"));
-            let others = (0..nodes).filter(|other| *other != node);
-            let settings = Settings {
-                data_dir: data_dir.join(&node_name),
-                bind_addr: gossip_addr(node),
-                // The servers share this machine.
-                shards: Some(1),
-                member: MemberSettings {
-                    start_join_addrs: others.map(gossip_addr).collect(),
-                    bootstrap: node == 0,
-                    ..MemberSettings::named(node_name)
-                },
-                ..Settings::default()
-            };
-            let [rpc, metrics] = [base_port, metrics_base_port].map(|base| base + node * PORT_STEP);
-            NodePlan { settings, ports: Ports { rpc, metrics, ..Ports::default() }, log_path }
-        })
-        .collect();
-    refuse_collisions(&plans)?;
-    Ok(plans)
+/// Returns the name of the node with this index, which is also that of its directory.
+pub(super) fn node_name(node: usize) -> String {
+    format!("node-{}", node + 1)
 }
 
-fn refuse_collisions(plans: &[NodePlan]) -> Result<(), String> {
-    let mut ports: Vec<u16> = plans
-        .iter()
-        .flat_map(|it| {
-            [it.ports.rpc, it.ports.metrics]
-                .into_iter()
-                .chain(host_and_port(&it.settings.bind_addr).map(|it| it.1))
-        })
-        .collect();
-    ports.sort_unstable();
-    match ports.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(format!(
-            "port {} would be used twice; choose another --base-port or --metrics-base-port",
-            pair[0]
-        )),
-        None => Ok(()),
-    }
+/// Plans a server on 127.0.0.1 for each of `ports`. Only the first one may bootstrap, if no other knows a
+/// cluster. Each joins through all others, so that any of them may be missing at the start.
+pub(super) fn plan(ports: &[NodePorts], data_dir: &Path, tuning: &Tuning) -> Vec<NodePlan> {
+    let gossip_addr = |ports: &NodePorts| format!("127.0.0.1:{}", ports.peers);
+    let plan_of = |(node, own): (usize, &NodePorts)| {
+        let node_name = node_name(node);
+        let log_path = data_dir.join(format!("{node_name}.log"));
+        let others = ports.iter().filter(|other| *other != own);
+        let settings = Settings {
+            data_dir: data_dir.join(&node_name),
+            bind_addr: gossip_addr(own),
+            member: MemberSettings {
+                node_name,
+                start_join_addrs: others.map(gossip_addr).collect(),
+                bootstrap: node == 0,
+                ..tuning.settings.member.clone()
+            },
+            ..tuning.settings.clone()
+        };
+        let ports = Ports { rpc: own.rpc, metrics: own.metrics, ..Ports::default() };
+        NodePlan { settings, ports, shared_flags: tuning.flags.clone(), log_path }
+    };
+    ports.iter().enumerate().map(plan_of).collect()
+}
+
+/// Plans a cluster on the default ports, with one variable of a server.
+#[cfg(test)]
+pub(super) fn example(nodes: u16, data_dir: &Path, (name, value): (&str, &str)) -> Vec<NodePlan> {
+    let ports = super::ports::Reservations::default().choose(nodes, 8400, 4000).expect("valid");
+    let env = |variable: &str| (variable == name).then(|| value.into());
+    let tuning = crate::cli::config::TuningArgs::default().resolve(&env).expect("valid");
+    plan(&ports, data_dir, &tuning)
 }
 
 #[cfg(test)]
@@ -133,7 +108,7 @@ mod tests {
 
     #[test]
     fn only_the_first_node_has_the_default_ports_and_bootstraps() {
-        let plans = plan(3, Path::new("/d"), 8400, 4000).expect("no collision");
+        let plans = example(3, Path::new("/d"), ("MOKV_HISTORY_BYTES", "1Mi"));
         let first = &plans[0].settings;
         let default = Settings::default();
         assert_eq!(first.bind_addr, default.bind_addr);
@@ -167,9 +142,8 @@ mod tests {
             gossip_key_file: file("gossip.key"),
             ..Ports::default()
         };
-        let mut plans = plan(3, Path::new("/d"), 8400, 4000).expect("no collision");
+        let mut plans = example(3, Path::new("/d"), ("MOKV_HISTORY_BYTES", "1Mi"));
         plans[1].ports = tls;
-        plans[2].settings.console = false;
         for mut plan in plans {
             plan.derive_network().expect("valid");
             let words = std::iter::once("mokv".into()).chain(plan.arguments());
@@ -179,12 +153,5 @@ mod tests {
                 crate::cli::config::resolve_with(&args, &|_| None).expect("valid").settings;
             assert_eq!(settings, plan.settings);
         }
-    }
-
-    #[test]
-    fn ports_that_are_used_twice_or_exceed_the_limit_are_refused() {
-        assert!(plan(3, Path::new("/d"), 65520, 4000).expect_err("too high").contains("65535"));
-        let twice = plan(3, Path::new("/d"), 8400, 8410).expect_err("both want 8410");
-        assert!(twice.contains("port 8410 would be used twice"), "{twice}");
     }
 }

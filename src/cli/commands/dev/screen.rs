@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use comfy_table::{Table, presets};
-use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::plan::NodePlan;
 use crate::cli::exit::tell;
@@ -23,6 +23,8 @@ const TAIL_LINES: usize = 10;
 pub(super) struct Screen {
     lines: MultiProgress,
     nodes: Vec<NodeLine>,
+    /// The terminal belongs to a command, so only trouble is shown.
+    is_quiet: bool,
 }
 
 struct NodeLine {
@@ -34,10 +36,13 @@ struct NodeLine {
 
 impl Screen {
     /// Shows every node as starting.
-    pub(super) fn new(plans: &[NodePlan], data_dir: &Path) -> Screen {
+    pub(super) fn new(plans: &[NodePlan], data_dir: &Path, is_quiet: bool) -> Screen {
         let lines = MultiProgress::new();
-        let count = plans.len();
-        say(&lines, &format!("starting {count} nodes, data in {}", shown(data_dir)));
+        if is_quiet {
+            lines.set_draw_target(ProgressDrawTarget::hidden());
+        } else {
+            say(&lines, &format!("starting {} nodes, data in {}", plans.len(), shown(data_dir)));
+        }
         let style = ProgressStyle::with_template("  {spinner} {msg}")
             .expect("the template has no errors")
             .tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏ ");
@@ -52,7 +57,7 @@ impl Screen {
                 NodeLine { name, log, since: Instant::now(), bar }
             })
             .collect();
-        Screen { lines, nodes }
+        Screen { lines, nodes, is_quiet }
     }
 
     /// Shows that a node is ready.
@@ -61,7 +66,7 @@ impl Screen {
         let text =
             format!("{} is ready after {:.1} s", line.name, line.since.elapsed().as_secs_f64());
         line.bar.finish_and_clear();
-        say(&self.lines, &text);
+        self.inform(&text);
     }
 
     /// Shows that a node ended and when it starts again.
@@ -95,10 +100,7 @@ impl Screen {
         }
         let rows: Vec<String> =
             table.lines().map(|line| format!("  {}", line.trim_end())).collect();
-        say(
-            &self.lines,
-            &format!("\n{}\n\n{}{}", rows.join("\n"), console(plans), commands(plans)),
-        );
+        self.inform(&format!("\n{}\n\n{}{}", rows.join("\n"), console(plans), commands(plans)));
     }
 
     /// Shows that the cluster stops.
@@ -106,17 +108,23 @@ impl Screen {
         for line in &self.nodes {
             line.bar.finish_and_clear();
         }
-        say(&self.lines, "stopping all nodes; once more to kill them");
+        self.inform("stopping all nodes; once more to kill them");
     }
 
     /// Shows that all nodes have ended.
     pub(super) fn stopped(&self, data_dir: &Path) {
-        say(&self.lines, &format!("stopped; the data stays in {}", shown(data_dir)));
+        self.inform(&format!("stopped; the data stays in {}", shown(data_dir)));
     }
 
     /// Shows the error of a node while the cluster stops.
     pub(super) fn trouble(&self, what: &str) {
         say(&self.lines, what);
+    }
+
+    fn inform(&self, text: &str) {
+        if !self.is_quiet {
+            say(&self.lines, text);
+        }
     }
 }
 

@@ -37,7 +37,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// After a server ran for this time, the pause is [`FIRST_PAUSE`] again.
 const STEADY_AFTER: Duration = Duration::from_secs(30);
 /// The pause between two health checks.
-const HEALTH_PAUSE: Duration = Duration::from_millis(50);
+const HEALTH_PAUSE: Duration = Duration::from_millis(20);
 /// The time limit of a health check.
 const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after the drain timeout at which a server that does not stop is killed.
@@ -114,7 +114,7 @@ pub(crate) async fn keep_running(
 fn spawn(plan: &NodePlan) -> io::Result<Child> {
     let log = OpenOptions::new().append(true).open(&plan.log_path)?;
     let mut command = Command::new(own_program(std::env::current_exe().ok()));
-    // The user's variables are meant for other servers. The plan is complete without them.
+    // The plan has those of the user's variables that apply.
     for name in config::env_names() {
         command.env_remove(name);
     }
@@ -184,14 +184,14 @@ fn describe(status: ExitStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::dev::plan::plan;
+    use crate::cli::commands::dev::plan::example;
 
     /// Starts the test harness instead of `mokv`. It rejects the flags of a server, so each process
     /// ends at once.
     #[tokio::test]
     async fn a_server_that_ends_is_reported_and_restarted_until_the_order_to_stop() {
         let temp = tempfile::tempdir().expect("a temporary directory");
-        let plan = plan(1, temp.path(), 8400, 4000).expect("no collision").remove(0);
+        let plan = example(1, temp.path(), ("MOKV_SHARDS", "1")).remove(0);
         let log_path = plan.log_path.clone();
         let (orders, order) = watch::channel(Order::Run);
         let (sender, mut events) = mpsc::channel(8);

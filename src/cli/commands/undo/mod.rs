@@ -17,6 +17,7 @@ use std::io::{self, IsTerminal};
 use mokv_client::{Client, Event, KeyValue, Keys, WatchCreateRequest};
 use serde_json::json;
 
+use super::history::each_event;
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Mistake, Step};
 use crate::cli::exit::{CliError, tell};
@@ -259,17 +260,24 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         }
     };
     let mut open: Option<(Event, u64, u64)> = None;
-    let count = |event: Event| {
-        open.take_if(|(first, ..)| first.revision() != event.revision())
-            .map(&mut print)
-            .transpose()?;
-        let is_delete = event.is_delete();
-        let (_, puts, deletes) = open.get_or_insert((event, 0, 0));
-        *(if is_delete { deletes } else { puts }) += 1;
-        Ok(())
-    };
-    let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
-    sources::each_kept_event(client, request, count).await?;
+    let mut start = 1;
+    loop {
+        let count = |event: Event| {
+            open.take_if(|(first, ..)| first.revision() != event.revision())
+                .map(&mut print)
+                .transpose()?;
+            let is_delete = event.is_delete();
+            let (_, puts, deletes) = open.get_or_insert((event, 0, 0));
+            *(if is_delete { deletes } else { puts }) += 1;
+            Ok(())
+        };
+        let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(start);
+        let Some(compacted) = each_event(client, request, count).await? else { break };
+
+        // The compaction may have cut the open revision short. The compacted one may lack its deletes.
+        open = None;
+        start = compacted + 1;
+    }
     open.map(print).transpose()?;
     printer.finish()
 }

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateRequest, WatchError};
+use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateRequest};
 
 use super::args::{Source, UndoArgs};
 use crate::backup::Backup;
@@ -11,6 +11,7 @@ use crate::backup::archive::Point;
 use crate::backup::undo::{self, Mistake, Survey, TooLarge};
 use crate::cli::archive::{Archive, Listing, for_client, is_archive};
 use crate::cli::commands::export::progress;
+use crate::cli::commands::history::each_event;
 use crate::cli::commands::snapshot::Input;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
@@ -62,7 +63,7 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
 }
 
 /// Passes on the past events of a request, without those that were compacted.
-pub(super) async fn each_kept_event(
+async fn each_kept_event(
     client: &Client,
     mut request: WatchCreateRequest,
     mut each: impl FnMut(Event) -> Result<(), CliError>,
@@ -72,26 +73,6 @@ pub(super) async fn each_kept_event(
         request = request.start_revision(compacted + 1);
     }
     Ok(())
-}
-
-/// Passes on the past events of a request. Returns the compacted revision if that ends them early.
-async fn each_event(
-    client: &Client,
-    request: WatchCreateRequest,
-    mut each: impl FnMut(Event) -> Result<(), CliError>,
-) -> Result<Option<u64>, CliError> {
-    let mut history = client.history(request).await?;
-    loop {
-        match history.next().await {
-            Ok(Some(events)) => events.into_iter().try_for_each(&mut each)?,
-            Ok(None) => return Ok(None),
-            Err(WatchError::Compacted { revision }) => return Ok(Some(revision)),
-            Err(WatchError::Interrupted(error) | WatchError::Refused(error)) => {
-                return Err(error.into());
-            }
-            Err(end) => return Err(CliError::Failed(end.to_string())),
-        }
-    }
 }
 
 async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey, CliError> {

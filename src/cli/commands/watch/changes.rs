@@ -3,8 +3,6 @@
 //! A list is complete in memory before its first value is reported. So a slow command neither holds
 //! a revision that a compaction could take, nor sees the values of two revisions in one list.
 
-use std::collections::VecDeque;
-
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};
 
@@ -20,18 +18,25 @@ pub(super) struct Change {
 /// The changes of some keys, one by one.
 pub(super) struct Changes {
     source: Source,
-    queue: VecDeque<Change>,
+    queue: std::vec::IntoIter<Event>,
+    /// The queue has the present values.
+    is_initial: bool,
 }
 
 enum Source {
-    Watch(Watch),
+    Watch { watch: Watch, in_parts: bool },
     Mirror(Box<Mirror>),
 }
 
 impl Changes {
-    /// Begins at the revision of the watch.
-    pub(super) fn of_watch(watch: Watch) -> Changes {
-        Changes { source: Source::Watch(watch), queue: VecDeque::new() }
+    /// Begins at the revision of the watch. Unless it reads `in_parts`, it holds each revision in memory. A slow
+    /// reader needs that, or a compaction could take the rest of a large revision.
+    pub(super) fn of_watch(watch: Watch, in_parts: bool) -> Changes {
+        Changes {
+            source: Source::Watch { watch, in_parts },
+            queue: Vec::new().into_iter(),
+            is_initial: false,
+        }
     }
 
     /// Begins with a put for each present value. Without any, it begins with a delete of `key`, because
@@ -50,36 +55,37 @@ impl Changes {
             first.events.push(Event { r#type: EventType::Delete.into(), kv, prev_kv: None });
         }
 
-        let countdown = (1..=first.events.len()).rev();
-        let queue = first.events.into_iter().zip(countdown);
-        let queue = queue.map(|(event, initial)| Change { event, initial }).collect();
-        Ok(Changes { source: Source::Mirror(Box::new(mirror)), queue })
+        let queue = first.events.into_iter();
+        Ok(Changes { source: Source::Mirror(Box::new(mirror)), queue, is_initial: true })
     }
 
     /// Returns true if [`Changes::next`] would wait for the cluster.
     pub(super) fn is_drained(&self) -> bool {
-        self.queue.is_empty()
+        self.queue.as_slice().is_empty()
     }
 
     /// Waits for the next change.
     pub(super) async fn next(&mut self) -> Result<Change, CliError> {
         loop {
-            if let Some(change) = self.queue.pop_front() {
-                return Ok(change);
+            if let Some(event) = self.queue.next() {
+                let initial = if self.is_initial { self.queue.len() + 1 } else { 0 };
+                return Ok(Change { event, initial });
             }
 
             let events = match &mut self.source {
-                Source::Watch(watch) => next_of_watch(watch).await?,
+                Source::Watch { watch, in_parts } => next_of_watch(watch, *in_parts).await?,
                 Source::Mirror(mirror) => next_of_mirror(mirror).await?,
             };
-            self.queue.extend(events.into_iter().map(|event| Change { event, initial: 0 }));
+            self.queue = events.into_iter();
+            self.is_initial = false;
         }
     }
 }
 
-async fn next_of_watch(watch: &mut Watch) -> Result<Vec<Event>, CliError> {
+async fn next_of_watch(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, CliError> {
     loop {
-        match watch.next().await {
+        let next = if in_parts { watch.next_part().await } else { watch.next().await };
+        match next {
             Ok(events) => return Ok(events),
             Err(WatchError::Interrupted(error)) => tell(&format!("mokv: {error}; retrying")),
             Err(WatchError::Refused(error)) => return Err(error.into()),

@@ -1,0 +1,220 @@
+//! Runs a command against a throw-away cluster: `mokv dev -- COMMAND`.
+//!
+//! ```text
+//!   mokv dev -- COMMAND ── signals ──────────> the command, with a guard as under `mokv lock`
+//!       │   ▲
+//!  pipe │   │ the endpoints
+//!       ▼   │
+//!   mokv dev --keeper ───────────────────────> the servers, and their directory
+//! ```
+//!
+//! The keeper ends the cluster and removes its directory once its pipe is closed. The kernel also closes that
+//! if this process is killed. The keeper has a process group of its own, so a signal to this group spares it.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Child;
+use tokio::time::Instant;
+
+use super::plan::NodePlan;
+use super::scratch;
+use crate::cli::config::{self, Tuning};
+use crate::cli::exit::{CliError, Exit};
+use crate::cli::input::environment::{
+    CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV, SERVER_NAME_ENV,
+    USER_ENV,
+};
+use crate::cli::input::marks::VERBATIM_ENV;
+use crate::cli::process::job::{self, Group, Job};
+use crate::cli::process::parent::own_program;
+use crate::cli::process::signals::{Signals, killed_by};
+
+/// The time between SIGTERM and SIGKILL for the processes that the command leaves.
+const LEFTOVER_GRACE: Duration = Duration::from_secs(2);
+/// The variables of mökv's commands that belong to one cluster, beside its endpoints.
+const OF_CLUSTER: [&str; 7] =
+    [CACERT_ENV, CERT_ENV, KEY_ENV, SERVER_NAME_ENV, USER_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV];
+/// The variables of etcdctl that mean the same for any cluster, without `ETCDCTL_`.
+const OF_ANY_CLUSTER: [&str; 9] = [
+    "WRITE_OUT",
+    "HEX",
+    "DEBUG",
+    "DIAL_TIMEOUT",
+    "COMMAND_TIMEOUT",
+    "KEEPALIVE_TIME",
+    "KEEPALIVE_TIMEOUT",
+    "MAX_REQUEST_BYTES",
+    "MAX_RECV_BYTES",
+];
+/// The variables by which gRPC libraries and HTTP clients would call the cluster through a proxy.
+const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "grpc_proxy"];
+
+/// The line that the keeper prints once the cluster is ready.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Access {
+    endpoints: Vec<String>,
+    /// The CA, a certificate and its key.
+    tls: Option<[PathBuf; 3]>,
+}
+
+impl Access {
+    pub(super) fn of(plans: &[NodePlan]) -> Access {
+        let ports = &plans[0].ports;
+        let files = [&ports.trusted_ca_file, &ports.cert_file, &ports.key_file];
+        Access {
+            endpoints: plans
+                .iter()
+                .map(|it| it.settings.member.advertise_rpc_addr.clone())
+                .collect(),
+            tls: ports.has_tls().then(|| files.map(|path| crate::cli::file::absolute(path))),
+        }
+    }
+
+    /// Leads a command to this cluster, and removes what it would inherit of another.
+    fn give_to(&self, command: &mut Command, inherited: &[(OsString, OsString)]) {
+        let of_servers = Vec::from_iter(Tuning::variables_of_other_servers());
+        let misleads = |name: &str| match name.strip_prefix("ETCDCTL_") {
+            Some(flag) => !OF_ANY_CLUSTER.contains(&flag),
+            None => OF_CLUSTER.contains(&name) || of_servers.iter().any(|it| it == name),
+        };
+        for (name, _) in inherited.iter().filter(|(name, _)| name.to_str().is_some_and(misleads)) {
+            command.env_remove(name);
+        }
+
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let urls = Vec::from_iter(self.endpoints.iter().map(|addr| format!("{scheme}://{addr}")));
+        command.env(ENDPOINTS_ENV, self.endpoints.join(","));
+        command.env("ETCDCTL_ENDPOINTS", urls.join(","));
+        if let Some(files) = &self.tls {
+            command.envs([CACERT_ENV, CERT_ENV, KEY_ENV].into_iter().zip(files));
+            command.envs(["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter().zip(files));
+        }
+
+        bypass_proxies(command, inherited);
+    }
+}
+
+/// Adds the cluster's host to the exceptions, if the command inherits a proxy.
+fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
+    let is_proxy = |name: &OsStr| PROXIES.iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
+    if !inherited.iter().any(|(name, _)| is_proxy(name)) {
+        return;
+    }
+
+    // Programs read one spelling, and the other only if that is missing.
+    let value = |name: &str| inherited.iter().find(|it| it.0 == name && !it.1.is_empty());
+    for (name, fallback) in [("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")] {
+        let mut hosts = value(name).or(value(fallback)).map(|it| it.1.clone()).unwrap_or_default();
+        if hosts != "*" {
+            hosts.push(if hosts.is_empty() { "127.0.0.1" } else { ",127.0.0.1" });
+            command.env(name, hosts);
+        }
+    }
+}
+
+/// Runs `words` against the cluster of a keeper with these flags. Returns the exit code.
+pub(super) async fn run(words: &[OsString], keeper_flags: Vec<OsString>) -> Result<i32, CliError> {
+    let mut signals = Signals::forwarded()?;
+    let mut keeper = start_keeper(keeper_flags)?;
+    let mut output = BufReader::new(keeper.stdout.take().expect("it is a pipe")).lines();
+
+    let code = tokio::select! {
+        biased;
+        signal = signals.next() => Some(killed_by(signal.as_raw())),
+        line = output.next_line() => {
+            match line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok()) {
+                Some(access) => Some(run_job(words, &access, &mut signals).await),
+                None => None,
+            }
+        }
+    };
+
+    // The wait closes the pipe. It fails if the job has collected the keeper, which has then ended too.
+    let ended = keeper.wait().await.ok().and_then(|status| status.code());
+    scratch::sweep(&std::env::temp_dir());
+
+    // A keeper that has failed has said why.
+    Ok(code.or(ended.filter(|code| *code != 0)).unwrap_or(Exit::Failure as i32))
+}
+
+fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
+    let mut keeper = Command::new(own_program(std::env::current_exe().ok()));
+    keeper.args(["dev", "--keeper"]).args(flags).env(VERBATIM_ENV, "1");
+
+    // The flags have all settings that apply. A config file may have been a pipe.
+    for name in config::env_names() {
+        keeper.env_remove(name);
+    }
+
+    keeper.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+    let started = tokio::process::Command::from(keeper).spawn();
+    started.map_err(|error| CliError::Failed(format!("cannot start the cluster: {error}")))
+}
+
+async fn run_job(words: &[OsString], access: &Access, signals: &mut Signals) -> i32 {
+    let mut command = Command::new(&words[0]);
+    access.give_to(command.args(&words[1..]), &Vec::from_iter(std::env::vars_os()));
+    let mut job = match Job::start(command, Group::Own) {
+        Ok(job) => job,
+        Err(error) => return job::cannot_run(&words[0], &error),
+    };
+
+    let code = job.wait(signals).await;
+    job.end(Instant::now() + LEFTOVER_GRACE, signals).await;
+    code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the changes to these variables: `NAME=VALUE`, or `-NAME` for a removal.
+    fn changes(inherited: &str, tls: Option<[PathBuf; 3]>) -> String {
+        let inherited = inherited.split_whitespace().filter_map(|it| it.split_once('='));
+        let inherited = Vec::from_iter(inherited.map(|(name, value)| (name.into(), value.into())));
+        let mut command = Command::new("true");
+        Access { endpoints: vec!["a:1".into(), "b:2".into()], tls }
+            .give_to(&mut command, &inherited);
+
+        let change = |(name, value): (&OsStr, Option<&OsStr>)| match value {
+            Some(value) => format!("{}={}", name.to_string_lossy(), value.to_string_lossy()),
+            None => format!("-{}", name.to_string_lossy()),
+        };
+        Vec::from_iter(command.get_envs().map(change)).join(" ")
+    }
+
+    #[test]
+    fn a_command_inherits_nothing_that_leads_to_another_cluster() {
+        let inherited = "MOKV_ENDPOINTS=p:1 MOKV_USER=u MOKV_CACERT=c MOKV_DATA_DIR=d MOKV_SHARDS=2 \
+                         ETCDCTL_DISCOVERY_SRV=p ETCDCTL_PASSWORD=s ETCDCTL_WRITE_OUT=json HOME=h";
+        assert_eq!(
+            changes(inherited, None),
+            "-ETCDCTL_DISCOVERY_SRV ETCDCTL_ENDPOINTS=http://a:1,http://b:2 -ETCDCTL_PASSWORD \
+             -MOKV_CACERT -MOKV_DATA_DIR MOKV_ENDPOINTS=a:1,b:2 -MOKV_USER"
+        );
+
+        assert_eq!(
+            changes("MOKV_CACERT=other", Some(["ca", "c", "k"].map(PathBuf::from))),
+            "ETCDCTL_CACERT=ca ETCDCTL_CERT=c ETCDCTL_ENDPOINTS=https://a:1,https://b:2 ETCDCTL_KEY=k \
+             MOKV_CACERT=ca MOKV_CERT=c MOKV_ENDPOINTS=a:1,b:2 MOKV_KEY=k"
+        );
+    }
+
+    #[test]
+    fn a_command_calls_the_cluster_without_a_proxy() {
+        for (inherited, expected) in [
+            ("HTTPS_PROXY=p", " NO_PROXY=127.0.0.1 no_proxy=127.0.0.1"),
+            ("http_proxy=p NO_PROXY=x", " NO_PROXY=x,127.0.0.1 no_proxy=x,127.0.0.1"),
+            ("http_proxy=p no_proxy=*", ""),
+            ("no_proxy=x", ""),
+        ] {
+            assert_eq!(changes(inherited, None), changes("", None) + expected);
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Chooses the ports of a dev cluster: from a base on, or free ones.
+//!
+//! A port that is found free and then released may go to another process before the server binds it. So this
+//! process keeps a socket bound to each free port, which does not listen. The kernel then chooses the port for
+//! no other socket, while the server can bind it by its number. It also stays reserved during a restart.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+
+use socket2::{Domain, Socket, Type};
+
+use crate::cli::exit::CliError;
+
+/// The base port that stands for free ports.
+pub(super) const FREE: u16 = 0;
+/// The distance between the ports of two nodes.
+const PORT_STEP: u16 = 10;
+
+/// The ports of one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct NodePorts {
+    pub(super) rpc: u16,
+    pub(super) peers: u16,
+    pub(super) metrics: u16,
+}
+
+/// The sockets that reserve free ports until they are dropped.
+#[derive(Default)]
+pub(super) struct Reservations(Vec<Socket>);
+
+impl Reservations {
+    /// Returns the ports of each node.
+    pub(super) fn choose(
+        &mut self,
+        nodes: u16,
+        base_port: u16,
+        metrics_base_port: u16,
+    ) -> Result<Vec<NodePorts>, CliError> {
+        let mut port = |base: u16, offset: u16| match base {
+            FREE => self.reserve().map_err(|error| {
+                CliError::Failed(format!("cannot find a free port on 127.0.0.1: {error}"))
+            }),
+            _ => base.checked_add(offset).ok_or_else(|| {
+                CliError::Usage(format!(
+                    "the ports of {nodes} nodes from {base} on go beyond 65535"
+                ))
+            }),
+        };
+        let mut chosen = Vec::new();
+        for offset in (0..nodes).map(|node| node * PORT_STEP) {
+            chosen.push(NodePorts {
+                rpc: port(base_port, offset)?,
+                peers: port(base_port, offset + 1)?,
+                metrics: port(metrics_base_port, offset)?,
+            });
+        }
+
+        let mut all = Vec::from_iter(chosen.iter().flat_map(|it| [it.rpc, it.peers, it.metrics]));
+        all.sort_unstable();
+        match all.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some(pair) => Err(CliError::Usage(format!(
+                "port {} would be used twice; choose another --base-port or --metrics-base-port",
+                pair[0]
+            ))),
+            None => Ok(chosen),
+        }
+    }
+
+    /// Reserves a port of TCP. Gossip needs the same number of UDP, so that is free too.
+    fn reserve(&mut self) -> io::Result<u16> {
+        loop {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+
+            // Only now, or the kernel could have chosen a port that another socket shares.
+            socket.set_reuse_address(true)?;
+            let addr = socket.local_addr()?.as_socket().expect("the socket is of IPv4");
+            self.0.push(socket);
+
+            match UdpSocket::bind(addr) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                bound => return bound.map(|_| addr.port()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn ports_that_are_used_twice_or_exceed_the_limit_are_refused() {
+        let refusal = |base, metrics| {
+            Reservations::default().choose(3, base, metrics).expect_err("invalid").to_string()
+        };
+        assert!(refusal(65520, 4000).contains("65535"));
+        assert!(refusal(8400, 8410).contains("port 8410 would be used twice"));
+    }
+
+    #[test]
+    fn a_free_port_stays_bound_and_a_server_can_listen_there() {
+        let mut reservations = Reservations::default();
+        for ports in reservations.choose(3, FREE, FREE).expect("there are free ports") {
+            for port in [ports.rpc, ports.peers, ports.metrics] {
+                let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+                let other = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+                let error = other.bind(&addr.into()).expect_err("it is reserved");
+                assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+                TcpListener::bind(addr).expect("a listener has SO_REUSEADDR");
+            }
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Selects the settings that `mokv dev` gives to its servers.
+//!
+//! All settings apply, except those that say which server is meant: `mokv dev` chooses these itself, and refuses
+//! their flags. A variable or a config file may be meant for another server, as in the image. Such a setting
+//! is therefore named and left out, and the cluster starts with the rest, such as the limits of production.
+
+use std::ffi::OsString;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use super::layer::{ConfigError, Given};
+use super::resolve::apply;
+use super::sources::{CONFIG_FILE_ENV, HEADING, OF_OWN_SERVER, ServeArgs, merge};
+use super::table::SETTINGS;
+use crate::server::Settings;
+
+/// The settings that decide how a server founds or joins a cluster, beside [`OF_OWN_SERVER`].
+const OF_MEMBERSHIP: [&str; 4] =
+    ["restore-expect", "force-new-cluster", "confirm-joins", "non-voter"];
+/// The settings that name files of a server. Inherited, they would add to its audit log, or sign with its key.
+const ONLY_AS_FLAGS: [&str; 2] = ["audit-log", "auth-token"];
+
+/// The flags of a server, without `--data-dir`. Those that are refused are hidden.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TuningArgs(ServeArgs);
+
+/// The settings that all servers of a dev cluster share.
+#[derive(Debug)]
+pub(crate) struct Tuning {
+    /// The defaults, with these settings applied.
+    pub(crate) settings: Settings,
+    /// The flags that mean the same.
+    pub(crate) flags: Vec<String>,
+    /// The sources of the settings that are left out.
+    pub(crate) left_out: Vec<String>,
+}
+
+impl Args for TuningArgs {
+    fn augment_args(command: Command) -> Command {
+        let all = ServeArgs::augment_args(Command::new("serve"));
+        let flags = all.get_arguments().filter(|flag| flag.get_id() != "data-dir");
+        let flags = flags.map(|flag| {
+            let is_refused = remedy(flag.get_id().as_str()).is_some();
+            flag.clone().hide(is_refused).hide_short_help(true).display_order(None)
+        });
+        command.next_help_heading(HEADING).args(flags)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for TuningArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<TuningArgs, clap::Error> {
+        ServeArgs::from_arg_matches(matches).map(TuningArgs)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
+}
+
+impl TuningArgs {
+    /// Returns the settings from the flags, the variables of `env`, and the config file.
+    pub(crate) fn resolve(
+        &self,
+        env: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Result<Tuning, ConfigError> {
+        let TuningArgs(args) = self;
+        for (name, given) in &args.flags {
+            if let Some(remedy) = remedy(name) {
+                let problem = format!("`mokv dev` sets this itself; {remedy}");
+                return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
+            }
+        }
+
+        let (mut merged, mut left_out) = (merge(args, env)?, Vec::new());
+        merged.retain(|name, given| {
+            let applies = args.flags.contains_key(name) || !is_of_another_server(name);
+            if !applies {
+                left_out.push(given.origin.clone());
+            }
+            applies
+        });
+
+        // The servers share this machine.
+        merged.entry("shards").or_insert_with(|| Given::new("1".to_owned(), "--shards".to_owned()));
+
+        let flags = merged.iter().map(|(name, given)| format!("--{name}={}", given.text)).collect();
+        let settings = apply(Settings::default(), merged, |_| Ok(()))?.settings;
+        Ok(Tuning { settings, flags, left_out })
+    }
+}
+
+impl Tuning {
+    /// Returns the variables that may lead a command to the files or addresses of another server.
+    pub(crate) fn variables_of_other_servers() -> impl Iterator<Item = String> {
+        let settings = SETTINGS.iter().filter(|setting| is_of_another_server(setting.name));
+        settings.map(|setting| setting.variable()).chain([CONFIG_FILE_ENV.to_owned()])
+    }
+}
+
+fn is_of_another_server(name: &str) -> bool {
+    remedy(name).is_some() || ONLY_AS_FLAGS.contains(&name)
+}
+
+/// Returns what to do instead, if `mokv dev` does not take a setting.
+fn remedy(name: &str) -> Option<&'static str> {
+    match name {
+        "rpc-port" | "bind-addr" => Some("give --base-port"),
+        "metrics-port" => Some("give --metrics-base-port"),
+        _ if name.starts_with("tls-") => Some("give --tls, or start a server with `mokv serve`"),
+        _ if OF_OWN_SERVER.contains(&name) || OF_MEMBERSHIP.contains(&name) => {
+            Some("remove it, or start a server with `mokv serve`")
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    fn resolve(line: &str, env: &[(&str, &str)]) -> Result<Tuning, String> {
+        let words = ["dev"].into_iter().chain(line.split_whitespace());
+        let matches = TuningArgs::augment_args(Command::new("dev")).try_get_matches_from(words);
+        let args = TuningArgs::from_arg_matches(&matches.expect(line)).expect(line);
+        let lookup = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.into());
+        args.resolve(&lookup).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn limits_apply_from_each_source_and_what_belongs_to_another_server_is_named() {
+        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let text = "quota-bytes: 1Mi\nmax-txn-ops: 1\nbind-addr: db:1\naudit-log: /audit\n";
+        file.write_all(text.as_bytes()).expect("it can be written");
+        let path = file.path().to_str().expect("it is text");
+        let env = [
+            ("MOKV_CONFIG_FILE", path),
+            ("MOKV_MAX_TXN_OPS", "1000"),
+            ("MOKV_DATA_DIR", "/var/lib/mokv"),
+            ("MOKV_TLS_CERT_FILE", "/tls.crt"),
+        ];
+
+        let tuning = resolve("--console=false", &env).expect("valid");
+        let flags = ["--console=false", "--max-txn-ops=1000", "--quota-bytes=1Mi", "--shards=1"];
+        assert_eq!(tuning.flags, flags);
+        assert_eq!((tuning.settings.max_txn_ops, tuning.settings.console), (1000, false));
+        let left_out = tuning.left_out.join(",").replace(path, "FILE");
+        assert_eq!(left_out, "FILE: audit-log,FILE: bind-addr,MOKV_DATA_DIR,MOKV_TLS_CERT_FILE");
+
+        let flags = resolve("--audit-log=a --shards=2", &env[..0]).expect("valid").flags;
+        assert_eq!(flags, ["--audit-log=a", "--shards=2"]);
+    }
+
+    #[test]
+    fn a_flag_that_cannot_apply_and_a_wrong_value_are_refused_by_name() {
+        for (line, expected) in [
+            ("--rpc-port=1", "--rpc-port: `mokv dev` sets this itself; give --base-port"),
+            ("--tls-key-file=k", "--tls-key-file: `mokv dev` sets this itself; give --tls"),
+            ("--non-voter", "--non-voter: `mokv dev` sets this itself; remove it"),
+            ("--max-txn-ops=many", "--max-txn-ops: \"many\" is not"),
+        ] {
+            let error = resolve(line, &[]).expect_err(line);
+            assert!(error.starts_with(expected), "{error}");
+        }
+        for name in OF_MEMBERSHIP.into_iter().chain(ONLY_AS_FLAGS) {
+            assert!(SETTINGS.iter().any(|setting| setting.name == name), "{name}");
+        }
+    }
+}
