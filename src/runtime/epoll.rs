@@ -3,7 +3,7 @@
 //!
 //! tokio runs tasks in the order of their wakes, so a heartbeat would wait for thousands of
 //! connections. Here each priority has a run queue. One tokio task serves the queues in rounds,
-//! each until it is empty or has used its time slice.
+//! each until it is empty or has used its time slices.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -18,8 +18,10 @@ use futures_lite::future::or;
 
 use super::{Priority, with_disk_threads};
 
-/// The time slice of a run queue, for each of its CPU shares.
-const SLICE_PER_SHARE: Duration = Duration::from_micros(15);
+/// The time after which a busy run queue pauses, so that the scheduler can look for new I/O.
+const SLICE_TIME: Duration = Duration::from_micros(1500);
+/// The CPU shares for which a run queue gets one slice in each round.
+const SHARES_PER_SLICE: u16 = 100;
 /// No further round begins after this time before the scheduler has looked for new I/O.
 const IO_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -96,7 +98,15 @@ impl Scheduler {
                 tokio::task::yield_now().await;
                 polled_at = Instant::now();
             }
-            Priority::ALL.into_iter().for_each(|priority| self.run_slice(priority));
+
+            for priority in Priority::ALL {
+                // All tasks of a worker have one priority, so its sockets must not wait for the end of a round.
+                let mut slices = priority.shares() / SHARES_PER_SLICE;
+                while self.run_slice(priority) && slices > 1 {
+                    slices -= 1;
+                    tokio::task::yield_now().await;
+                }
+            }
         }
     }
 
@@ -115,16 +125,17 @@ impl Scheduler {
         .await
     }
 
-    fn run_slice(&self, priority: Priority) {
+    /// Runs the tasks of a queue until none is left or the slice is over. Returns whether it is over.
+    fn run_slice(&self, priority: Priority) -> bool {
         let next = || self.queues().runnable[priority as usize].pop_front();
-        SLICE.set(Some((priority, Instant::now() + SLICE_PER_SHARE * priority.shares().into())));
-        while let Some(runnable) = next() {
+        SLICE.set(Some((priority, Instant::now() + SLICE_TIME)));
+        let mut is_over = false;
+        while !is_over && let Some(runnable) = next() {
             runnable.run();
-            if is_slice_over() {
-                break;
-            }
+            is_over = is_slice_over();
         }
         SLICE.set(None);
+        is_over
     }
 
     fn queues(&self) -> MutexGuard<'_, Queues> {

@@ -129,6 +129,34 @@ fn a_timer_of_consensus_overtakes_waiting_clients() {
 }
 
 #[test]
+fn a_busy_task_of_consensus_keeps_no_socket_waiting_for_more_than_a_time_slice() {
+    on_both(async || {
+        let socket = UdpSocket::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let (addr, has_received) = (socket.local, Rc::new(Cell::new(false)));
+        let receiver = Rc::clone(&has_received);
+        let _receiving = spawn(async move {
+            socket.recv_from(&mut [0]).await.unwrap();
+            receiver.set(true);
+        });
+        yield_to_io().await;
+
+        let work = async move {
+            std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"x", addr).unwrap();
+            let mut turns = 0;
+            while !has_received.get() {
+                // Stands for a millisecond of work.
+                std::thread::sleep(Duration::from_millis(1));
+                turns += 1;
+                yield_now().await;
+            }
+            turns
+        };
+        let turns = spawn(work).await;
+        assert!(turns <= 5, "{turns} turns ran first");
+    });
+}
+
+#[test]
 fn a_unix_socket_replaces_a_stale_file_but_not_one_in_use() {
     on_both(async || {
         let dir = tempfile::tempdir().unwrap();
