@@ -104,7 +104,8 @@ pub struct Limits {
     pub txn: TxnLimits,
     /// The key budget of logged transactions in flight. It bounds the delay of the writes behind them.
     /// A transaction counts with an estimate of the keys that it reads. The estimate stops at 4,096 keys, and
-    /// a larger transaction counts as the largest possible one, which is a third of this budget.
+    /// a larger transaction counts as a third of this budget, as does any estimate above that third. One client
+    /// gets half of the budget, which apply visits in about 6 ms.
     pub txn_keys: usize,
     /// Transactions up to this many keys skip admission. Those of Kubernetes read one.
     pub small_txn_keys: usize,
@@ -221,7 +222,7 @@ impl Limits {
             buffer_bytes,
             own_buffer_bytes: buffer_part(executors),
             txn: TxnLimits::DEFAULT,
-            txn_keys: 3 * crate::store::MAX_TXN_VISITS,
+            txn_keys: 48 << 10,
             small_txn_keys: 32,
             turn_keys: 1024,
             part_bytes: 128 * KIB,
