@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use nix::libc;
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
-use super::ring::Request;
+use super::ring::{Request, Ring};
 use super::{private, unblock, uring};
 use crate::aligned::{ALIGN_BYTES, aligned};
 
@@ -98,6 +98,12 @@ impl File {
         })
         .await
     }
+}
+
+/// Passes new writes to the kernel now. In the ring they otherwise wait until the executor is idle, or its time
+/// slice is over. On epoll they never wait.
+pub(crate) fn submit_writes() {
+    uring::try_with_ring(Ring::submit_writes);
 }
 
 fn write_whole(file: &impl FileExt, bytes: &[u8], offset: u64) -> io::Result<()> {

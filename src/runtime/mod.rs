@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
-pub(crate) use file::File;
+pub(crate) use file::{File, submit_writes};
 pub(crate) use net::Detached;
 pub use net::{Address, Listener, Socket, UdpSocket, bound};
 pub use task::Timer;

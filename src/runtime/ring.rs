@@ -36,6 +36,8 @@ pub(super) struct Ring {
     requests: Slab<State>,
     /// The number of writes in flight.
     writes: usize,
+    /// A write has begun since the last turn, and may not be submitted yet.
+    has_new_write: bool,
     /// The punctual timers, and the lazy ones.
     timers: [BTreeMap<(Instant, u64), Waker>; 2],
     started_timers: u64,
@@ -103,12 +105,21 @@ impl Ring {
         let defers = features.defer_taskrun && features.timeout && features.no_iowait;
         let ring = set_up(ENTRIES, features.coop_taskrun, defers)?;
         let (requests, timers) = Default::default();
-        Ok(Ring { ring, features, requests, writes: 0, timers, started_timers: 0 })
+        Ok(Ring {
+            ring,
+            features,
+            requests,
+            writes: 0,
+            has_new_write: false,
+            timers,
+            started_timers: 0,
+        })
     }
 
     /// Submits the requests. If it `may_sleep`, waits for a completion or the next timer. Adds the
     /// wakers of all that have ended to `woken`.
     pub(super) fn turn(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
+        self.has_new_write = false;
         let [punctual, lazy] = self.timers.each_ref().map(|it| Some(it.first_key_value()?.0.0));
         let next = punctual.into_iter().chain(lazy.map(|at| at + LAZINESS)).min();
         match next.map(|at| at.saturating_duration_since(Instant::now())) {
@@ -195,6 +206,13 @@ impl Ring {
         }
     }
 
+    /// Submits the requests if a write is among them. The next turn takes their completions.
+    pub(super) fn submit_writes(&mut self) {
+        if mem::take(&mut self.has_new_write) {
+            expect_entered(self.ring.submit());
+        }
+    }
+
     /// Submits all requests now. Completions may wake tasks meanwhile.
     pub(super) fn flush(&mut self) {
         while !self.ring.submission().is_empty() {
@@ -221,6 +239,7 @@ impl Ring {
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
     unsafe fn start(&mut self, entry: squeue::Entry, lent: Option<Box<dyn Any>>) -> Request {
         self.writes += usize::from(lent.is_some());
+        self.has_new_write |= lent.is_some();
         let state = State { waker: Some(Waker::noop().clone()), result: None, events: 0, lent };
         let key = self.requests.insert(state);
         // SAFETY: `lent` is dropped only after the completion.
@@ -404,6 +423,23 @@ mod tests {
             peer.send(b"x").unwrap();
             (&mut arrivals).await.unwrap();
             assert_eq!(arrivals.has_ended(), !on.multishot);
+        });
+    }
+
+    #[test]
+    fn a_write_can_reach_the_kernel_before_the_time_slice_ends() {
+        skip::unless!(skip::io_uring());
+        with_fewer_features(async |_| {
+            let unsubmitted = || with_ring(|it| it.ring.submission().len());
+            let file = Arc::new(fs::File::create("/dev/null").unwrap());
+            let _poll = Request::readiness(file.as_fd(), PollFlags::POLLOUT);
+            crate::runtime::submit_writes();
+            assert!(unsubmitted() > 0, "other requests are not worth a system call");
+
+            let write = Request::write(Arc::clone(&file), Bytes::from_static(b"entry"), 0);
+            crate::runtime::submit_writes();
+            assert_eq!(unsubmitted(), 0);
+            assert_eq!(write.await.unwrap(), 5);
         });
     }
 

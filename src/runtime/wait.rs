@@ -1,4 +1,4 @@
-//! Wait primitives for one executor: a flag and a timeout.
+//! Wait primitives for one executor: a flag, a timeout, and the waker of a task.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -42,6 +42,11 @@ impl Signal {
         })
         .await;
     }
+}
+
+/// Returns the waker with which the caller is polled.
+pub(crate) async fn current_waker() -> Waker {
+    poll_fn(|cx| Poll::Ready(cx.waker().clone())).await
 }
 
 /// Returns the result of `work`, or `None` if it takes longer than `limit`. `work` is then dropped.

@@ -108,6 +108,7 @@ mod membership;
 mod memory;
 mod migrate;
 mod namespaces;
+mod neighbours;
 mod networks;
 mod on_call;
 mod own_name;

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_lite::future::yield_now;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use super::port::Services;
@@ -90,7 +89,7 @@ impl ClientAcceptor {
                 Ok(socket) => {
                     self.pass_on(socket, services).await;
                     // `accept` never waits during a flood of connections, so let other tasks run.
-                    yield_now().await;
+                    runtime::yield_if_needed().await;
                 }
                 Err(error) => {
                     if faults.is_news("", Instant::now()) {

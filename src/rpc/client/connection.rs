@@ -26,6 +26,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use super::backend::Backend;
 use super::calls::Calls;
 use super::exchange::Responder;
+use super::fair::QUANTUM;
 use super::port::{Port, Remote};
 use super::slots::{Slot, Usage};
 use super::turn::Turn;
@@ -34,6 +35,8 @@ use crate::service::Limits;
 
 /// The most passes of one turn before other tasks may run.
 const MAX_PASSES: usize = 16;
+/// The passes that a turn may make even after its [`QUANTUM`]. The second one writes what the first has queued.
+const MIN_PASSES: usize = 2;
 
 /// The reason why a connection ended.
 #[derive(Debug, Error)]
@@ -134,14 +137,15 @@ pub(super) struct ClientConnection<B: Backend, T: Transport> {
 }
 
 impl<B: Backend, T: Transport> ClientConnection<B, T> {
-    /// Creates the connection of the task in `slot`.
+    /// Creates a connection. `task` asks for its next turn.
     pub(super) fn new(
         transport: T,
         port: &Rc<Port<B>>,
         slot: &Rc<Slot>,
         remote: Remote,
+        task: Waker,
     ) -> Box<Self> {
-        let turn = Arc::new(Turn::new(slot.task.borrow().clone().expect("the task has begun")));
+        let turn = Arc::new(Turn::new(task));
         let waker = Waker::from(Arc::clone(&turn));
         Box::new(ClientConnection {
             transport,
@@ -180,9 +184,15 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
         self.calls.begin_pass(now, self.transport.room_bytes());
         self.poll_drain(now, cx)?;
         self.poll_alarm(now, cx)?;
+
         let mut is_quiet = false;
-        for _ in 0..MAX_PASSES {
-            self.calls.begin_pass(Instant::now(), self.transport.room_bytes());
+        for pass in 0..MAX_PASSES {
+            let pass_began = Instant::now();
+            if pass >= MIN_PASSES && pass_began >= now + QUANTUM {
+                break;
+            }
+
+            self.calls.begin_pass(pass_began, self.transport.room_bytes());
             self.calls.take_outputs();
             // The steps below handle every wake that has come so far.
             self.turn.take_woken();
@@ -196,6 +206,7 @@ impl<B: Backend, T: Transport> ClientConnection<B, T> {
                 break;
             }
         }
+
         self.slot.usage.set(self.calls.usage(self.transport.is_established()));
         if self.calls.has_too_many_failures(self.transport.room_bytes()) {
             return Poll::Ready(Err(ConnectionEnd::Unread));

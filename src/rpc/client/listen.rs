@@ -4,7 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -14,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::accept::{Accepted, Incoming, LOG_INTERVAL};
 use super::backend::Backend;
 use super::connection::{ClientConnection, ConnectionEnd};
+use super::fair::Gate;
 use super::http1::Http1;
 use super::http2::{CorkedSocket, Http2};
 use super::observe::Observer;
@@ -22,9 +25,12 @@ use super::slots::{Slot, Slots};
 use crate::rpc::failure_log::FailureLog;
 use crate::rpc::stream::{Stream, origin_of};
 use crate::runtime;
-use crate::runtime::wait::{Signal, within};
+use crate::runtime::wait::{Signal, current_waker, within};
 use crate::service::{Budget, Limits};
 
+/// The most connections that are admitted before other tasks run. With one at a time, the last of a thousand new
+/// connections would wait for a thousand rounds of the run queue.
+const ADMITTED_AT_ONCE: usize = 32;
 /// The size of the first read. Most clients never send more at once, and many connections are silent.
 const FIRST_READ_BYTES: usize = 4 << 10;
 /// The longest time for which a client may read why its handshake failed.
@@ -38,6 +44,7 @@ const PROBES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_se
 struct Connections<B> {
     port: Rc<Port<B>>,
     slots: RefCell<Slots>,
+    gate: Arc<Gate>,
     /// The number of tasks, with those of evicted connections.
     tasks: Cell<usize>,
     task_ended: Signal,
@@ -74,14 +81,16 @@ pub async fn serve<B: Backend>(
             drain,
         }),
         slots: RefCell::new(Slots::new(all.connections)),
+        gate: Arc::default(),
         tasks: Cell::new(0),
         task_ended: Signal::default(),
         faults: RefCell::new(FailureLog::new(LOG_INTERVAL)),
     });
 
-    while let Some(accepted) = incoming.recv().await {
-        connections.admit(accepted);
-        // `recv` never waits during a flood of connections, so let other tasks run.
+    let mut batch = Vec::new();
+    while incoming.recv_many(&mut batch, ADMITTED_AT_ONCE).await > 0 {
+        batch.drain(..).for_each(|accepted| connections.admit(accepted));
+        // A flood of connections never lets this task wait. Evicted ones must also close their sockets first.
         yield_now().await;
     }
 
@@ -112,8 +121,15 @@ impl<B: Backend> Connections<B> {
         self.port.observer.connections_changed(1);
         let this = Rc::clone(self);
         runtime::spawn(async move {
+            let task = current_waker().await;
+            slot.task.replace(Some(task.clone()));
+
             let stream = Stream::accepted(socket, services.scheme, this.port.config.tls.as_deref());
-            match serve_connection(stream, addr, services, &slot, &this.port).await {
+            let end = {
+                let serving = pin!(serve_connection(stream, addr, services, &slot, &this.port));
+                this.gate.run(slot.origin, task, serving).await
+            };
+            match end {
                 Ok(()) => {}
                 Err(end) if end.is_notable() => {
                     this.warn(|| format!("the connection of {} was closed: {end}", name(addr)));
@@ -150,8 +166,8 @@ async fn serve_connection<B: Backend>(
     slot: &Rc<Slot>,
     port: &Rc<Port<B>>,
 ) -> Result<(), ConnectionEnd> {
-    // One task polls all of this function, so its waker does not change.
-    slot.task.replace(Some(poll_fn(|cx| Poll::Ready(cx.waker().clone())).await));
+    // The gate polls all of this function with one waker.
+    let task = current_waker().await;
     let (received, is_http1) = match handshake(read_first(&mut stream), slot, port).await {
         Err(end @ ConnectionEnd::Handshake(_)) => {
             // The client can read the TLS alert, which says what is wrong.
@@ -166,7 +182,7 @@ async fn serve_connection<B: Backend>(
     if is_http1 {
         let stream = Rc::new(RefCell::new(stream));
         let mut connection =
-            ClientConnection::new(Http1::new(&stream, received), port, slot, remote);
+            ClientConnection::new(Http1::new(&stream, received), port, slot, remote, task);
         let result = poll_fn(move |_| connection.poll()).await;
         linger(poll_fn(|cx| stream.borrow_mut().poll_linger(cx)), REQUEST_LINGER, slot, port).await;
         return result;
@@ -174,7 +190,7 @@ async fn serve_connection<B: Backend>(
     let socket =
         Rc::new(RefCell::new(CorkedSocket::new(stream, received, port.limits.max_streams)));
     let shaking = handshake(Http2::handshake(&socket, &port.limits), slot, port).await;
-    match shaking.map(|http2| ClientConnection::new(http2, port, slot, remote)) {
+    match shaking.map(|http2| ClientConnection::new(http2, port, slot, remote, task)) {
         Ok(mut connection) => poll_fn(|_| connection.poll()).await,
         Err(end @ ConnectionEnd::Handshake(_)) => {
             let closed = poll_fn(|cx| socket.borrow_mut().stream().poll_linger(cx));

@@ -6,7 +6,7 @@
 //!      |
 //!   listen         admits, evicts and drains connections        slots
 //!      |           their first bytes choose the version of HTTP
-//!   connection     one task each, which runs in turns           turn
+//!   connection     one task each, which runs in turns           fair, turn
 //!    /     \
 //!  http1  http2    carry requests and responses                 exchange
 //!    \     /
@@ -33,6 +33,7 @@ mod connection;
 mod console;
 mod credential;
 mod exchange;
+mod fair;
 mod grpc;
 mod http1;
 mod http2;

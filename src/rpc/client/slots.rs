@@ -37,7 +37,7 @@ pub(super) struct Slot {
     pub(super) usage: Cell<Usage>,
     /// The connection must end, because another one needs its slot.
     pub(super) is_evicted: Cell<bool>,
-    /// Wakes the connection.
+    /// Wakes the connection out of turn, so that an evicted one frees its file descriptor at once.
     pub(super) task: RefCell<Option<Waker>>,
 }
 

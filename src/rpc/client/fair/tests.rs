@@ -1,0 +1,272 @@
+//! Tests the order of turns on a model of an executor, and the gate on both back ends.
+
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
+use std::net::Ipv4Addr;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::yield_now;
+
+use super::queue::{MIN_TURN, QUIET_QUANTUM, WINDOW};
+use super::*;
+use crate::prng::Prng;
+use crate::runtime::wait::current_waker;
+use crate::runtime::{Io, block_on};
+
+const SHORT: Duration = MIN_TURN;
+const LONG: Duration = QUANTUM;
+const QUIET: u32 = u32::MAX;
+
+/// Runs the released turns in their order. Connections are named by their position in `connections`.
+#[derive(Default)]
+struct Executor {
+    queue: FairQueue<usize>,
+    connections: Vec<Modelled>,
+    run_queue: VecDeque<usize>,
+    now: Duration,
+}
+
+#[derive(Clone, Copy)]
+struct Modelled {
+    key: usize,
+    client: u32,
+    turn: Duration,
+    /// It asks for its next turn at the end of each.
+    is_busy: bool,
+}
+
+fn address(client: u32) -> IpAddr {
+    Ipv4Addr::from(client).into()
+}
+
+impl Executor {
+    /// Adds an idle connection, whose turns are known to take this time.
+    fn connect(&mut self, client: u32, turn: Duration) -> usize {
+        let key = self.queue.insert(address(client), self.connections.len());
+        (0..40).for_each(|_| self.queue.end_turn(key, turn));
+        self.connections.push(Modelled { key, client, turn, is_busy: false });
+        self.connections.len() - 1
+    }
+
+    fn saturate(&mut self, client: u32, connections: usize, turn: Duration) {
+        for _ in 0..connections {
+            let connection = self.connect(client, turn);
+            self.connections[connection].is_busy = true;
+            self.wake(connection);
+        }
+    }
+
+    fn wake(&mut self, connection: usize) {
+        self.queue.wake(self.connections[connection].key, |it| self.run_queue.push_back(*it));
+    }
+
+    fn remove(&mut self, connection: usize) {
+        self.run_queue.retain(|other| *other != connection);
+        self.queue.remove(self.connections[connection].key, |it| self.run_queue.push_back(*it));
+    }
+
+    /// Runs the next turn, and returns its connection.
+    fn step(&mut self) -> Option<usize> {
+        let connection = self.run_queue.pop_front()?;
+        let Modelled { key, turn, is_busy, .. } = self.connections[connection];
+        if !self.queue.begin_turn(key, |it| self.run_queue.push_back(*it)) {
+            return self.step();
+        }
+        self.now += turn;
+        if is_busy {
+            self.wake(connection);
+        }
+        self.queue.end_turn(key, turn);
+        Some(connection)
+    }
+
+    /// Wakes the connections of a quiet client at many moments. Returns the longest time until all have run.
+    fn longest_wait(&mut self, connections: usize) -> Duration {
+        let quiet = Vec::from_iter((0..connections).map(|_| self.connect(QUIET, SHORT)));
+        let wait = |pause: usize| {
+            (0..3000 + pause).for_each(|_| _ = self.step());
+            let woken = self.now;
+            quiet.iter().for_each(|connection| self.wake(*connection));
+            while self.step() != quiet.last().copied() {}
+            self.now - woken - SHORT * connections as u32
+        };
+        (0..40).map(wait).max().unwrap()
+    }
+
+    /// Returns the percentage of ten seconds that each of the first clients gets.
+    fn shares<const CLIENTS: usize>(&mut self) -> [u32; CLIENTS] {
+        let mut used = [Duration::ZERO; CLIENTS];
+        while self.now < Duration::from_secs(10) {
+            let connection = self.step().unwrap();
+            let Modelled { client, turn, .. } = self.connections[connection];
+            used.get_mut(client as usize).into_iter().for_each(|used| *used += turn);
+        }
+        used.map(|used| (100.0 * used.div_duration_f64(self.now)).round() as u32)
+    }
+}
+
+#[test]
+fn a_lone_call_is_released_at_once_however_long_its_turns_are() {
+    let mut executor = Executor::default();
+    let connection = executor.connect(0, 10 * LONG);
+    for _ in 0..3 {
+        executor.wake(connection);
+        executor.wake(connection);
+        assert_eq!([executor.step(), executor.step()], [Some(connection), None]);
+    }
+}
+
+#[test]
+fn a_lone_client_keeps_the_order_of_its_wakes_and_is_not_contended() {
+    let mut executor = Executor::default();
+    executor.saturate(0, 500, SHORT);
+    executor.saturate(0, 500, LONG);
+    assert!((0..3000).all(|turn| executor.step() == Some(turn % 1000)));
+    assert!(!executor.queue.is_contended());
+
+    let other = executor.connect(1, SHORT);
+    assert!(executor.queue.is_contended());
+    executor.remove(other);
+    assert!(!executor.queue.is_contended());
+}
+
+#[test]
+fn a_quiet_client_waits_for_no_long_turn_and_for_one_window_of_short_ones() {
+    for (clients, connections, turn) in
+        [(1, 1, LONG), (1, 24, LONG), (1, 2000, SHORT), (24, 1, LONG), (24, 100, SHORT)]
+    {
+        let mut executor = Executor::default();
+        (0..clients).for_each(|client| executor.saturate(client, connections, turn));
+        let (wait, most) =
+            (executor.longest_wait(1), if turn == LONG { Duration::ZERO } else { WINDOW });
+        assert!(wait <= most, "{wait:?} beside {clients} x {connections} x {turn:?}");
+    }
+}
+
+#[test]
+fn among_a_thousand_clients_a_quiet_one_waits_for_one_turn_of_each() {
+    for connections in [1, 3] {
+        let mut executor = Executor::default();
+        (0..1000).for_each(|client| executor.saturate(client, 1, SHORT));
+        assert!(executor.longest_wait(connections) <= 1000 * SHORT);
+
+        // One turn of this client may be released already, and it has one visit in each round.
+        executor.saturate(1000, 24, LONG);
+        assert!(executor.longest_wait(connections) <= 1000 * SHORT + 2 * LONG);
+    }
+}
+
+#[test]
+fn a_turn_in_which_the_thread_was_paused_does_not_make_a_client_busy() {
+    let mut executor = Executor::default();
+    executor.saturate(0, 24, LONG);
+    let quiet = executor.connect(QUIET, 2 * SHORT);
+    executor.queue.end_turn(executor.connections[quiet].key, Duration::from_millis(100));
+    executor.wake(quiet);
+    assert_eq!(executor.step(), Some(quiet));
+}
+
+#[test]
+fn the_first_burst_of_a_client_holds_a_quiet_one_up_for_a_short_visit() {
+    let mut executor = Executor::default();
+    executor.saturate(0, 2000, SHORT);
+    let quiet = executor.connect(QUIET, SHORT);
+    executor.wake(quiet);
+    while executor.step() != Some(quiet) {}
+    assert_eq!(executor.now, WINDOW + QUIET_QUANTUM + SHORT);
+}
+
+#[test]
+fn busy_clients_get_equal_time_whatever_their_connections() {
+    let mut executor = Executor::default();
+    executor.saturate(0, 2000, SHORT);
+    executor.saturate(1, 24, LONG);
+    executor.saturate(2, 24, LONG / 2);
+    executor.saturate(3, 1, LONG);
+    assert_eq!(executor.shares(), [25; 4]);
+}
+
+#[test]
+fn clients_that_always_look_quiet_leave_busy_ones_half_of_their_time() {
+    let mut executor = Executor::default();
+    (0..2).for_each(|client| executor.saturate(client, 24, LONG));
+    (2..102).for_each(|client| executor.saturate(client, 1, SHORT));
+
+    // Round robin would give each busy client a third.
+    assert!(executor.shares::<2>().iter().all(|share| *share >= 17));
+}
+
+#[test]
+fn each_wake_gets_a_turn_while_connections_come_and_go() {
+    for seed in 0..200 {
+        let (mut executor, mut prng) = (Executor::default(), Prng::new(seed));
+        let (mut open, mut woken) = (Vec::new(), BTreeSet::new());
+        for _ in 0..500 {
+            let position = prng.below(open.len().max(1) as u64) as usize;
+            match (prng.below(10), open.get(position).copied()) {
+                (0 | 1, _) | (_, None) => {
+                    let turn = [SHORT, WINDOW / 2, LONG][prng.below(3) as usize];
+                    open.push(executor.connect(prng.below(8) as u32, turn));
+                }
+                (2, Some(connection)) => {
+                    executor.remove(open.swap_remove(position));
+                    woken.remove(&connection);
+                }
+                (3 | 4, _) => executor.step().into_iter().for_each(|it| assert!(woken.remove(&it))),
+                (_, Some(connection)) => {
+                    executor.wake(connection);
+                    woken.insert(connection);
+                }
+            }
+        }
+
+        let mut rest = Vec::from_iter(std::iter::from_fn(|| executor.step()));
+        rest.sort_unstable();
+        assert_eq!(rest, Vec::from_iter(woken), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_turn_out_of_order_and_a_late_wake_disturb_no_other_connection() {
+    let mut executor = Executor::default();
+    executor.saturate(0, 3, LONG);
+    let evicted = executor.connect(1, SHORT);
+    executor.wake(evicted);
+
+    let key = executor.connections[evicted].key;
+    assert!(executor.queue.begin_turn(key, |_| panic!("the window is full")));
+    executor.remove(evicted);
+    executor.wake(evicted);
+    assert!((0..6).all(|turn| executor.step() == Some(turn % 3)));
+}
+
+#[test]
+fn on_an_executor_a_new_client_passes_a_thousand_connections_and_all_end() {
+    for io in [Io::Auto, Io::Epoll] {
+        let (gate, turns) = (Arc::new(Gate::default()), Rc::new(RefCell::new(Vec::new())));
+        let connect = |client: u32| {
+            let (gate, turns) = (Arc::clone(&gate), Rc::clone(&turns));
+            runtime::spawn(async move {
+                let connection = pin!(async {
+                    for _ in 0..2 {
+                        turns.borrow_mut().push(client);
+                        yield_now().await;
+                    }
+                });
+                gate.run(address(client), current_waker().await, connection).await;
+            })
+        };
+        let serve = async {
+            for task in Vec::from_iter([0; 1000].into_iter().chain([QUIET]).map(connect)) {
+                task.await;
+            }
+        };
+        block_on(io, serve).expect("an executor");
+
+        let turns = turns.take();
+        assert_eq!(turns.len(), 2 * 1001);
+        assert!(turns.iter().rposition(|client| *client == QUIET) < Some(300), "{io}");
+    }
+}
