@@ -207,7 +207,7 @@ pub(crate) fn update(key: Bytes, value: Bytes, revision: i64) -> TxnRequest {
 }
 
 /// Returns a transaction that puts a key if it exists.
-fn replace(key: usize, value: &'static [u8]) -> TxnRequest {
+pub(crate) fn replace(key: usize, value: &'static [u8]) -> TxnRequest {
     let mut request = update(name(key).into(), value.into(), 0);
     request.compare[0].result = CompareResult::Greater.into();
     request
@@ -243,6 +243,6 @@ pub(crate) fn range(key: usize) -> RangeRequest {
     RangeRequest { key: name(key).into(), ..RangeRequest::default() }
 }
 
-fn operation(request: Request) -> RequestOp {
+pub(crate) fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }

@@ -47,7 +47,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, kubernetes, archive, slow-disk, cloud, overload and migrate]
+    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, kubernetes, archive, slow-disk, cloud, overload, neighbours and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -73,6 +73,12 @@ struct Options {
     /// Gives recovery and migrate values from 300 bytes to 20 KiB, instead of 4 KiB
     #[arg(long)]
     mixed: bool,
+    /// Back ends of mökv in neighbours, comma separated
+    #[arg(long, value_delimiter = ',', default_value = "auto", value_parser = ["auto", "uring", "epoll"])]
+    io: Vec<String>,
+    /// Numbers of mökv's executors in neighbours, comma separated
+    #[arg(long, value_delimiter = ',', default_value = "1")]
+    executors: Vec<NonZeroUsize>,
     /// Directory for the results [default: target/bench]
     #[arg(long)]
     output: Option<PathBuf>,

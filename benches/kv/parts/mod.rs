@@ -10,6 +10,7 @@ mod kubernetes;
 mod large;
 mod migrate;
 mod million;
+mod neighbours;
 mod observed;
 mod overload;
 mod pipeline;
@@ -73,11 +74,12 @@ const PARTS: &[Part] = &[
     sole::SLOW_DISK,
     cloud::PART,
     overload::PART,
+    neighbours::PART,
     migrate::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 12] = [
+const OPTIONAL: [&str; 13] = [
     "ghz",
     "workloads",
     "restart",
@@ -89,6 +91,7 @@ const OPTIONAL: [&str; 12] = [
     "slow-disk",
     "cloud",
     "overload",
+    "neighbours",
     "migrate",
 ];
 

@@ -51,7 +51,7 @@ fn slow_disk(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
 }
 
 fn lone_puts(bench: &Bench<'_>, name: &str, data: &Path) -> Result<Vec<Duration>> {
-    let (server, addr) = start(bench, name, data)?;
+    let (server, addr) = start(bench, name, &["--shards=1"], data)?;
     // Both stores prepare files of the log after their start.
     let mut times = load::block_on(LIMIT, async {
         let mut connection = Connection::open(&Endpoint::plain(&addr), keys::PUT).await?;
@@ -67,8 +67,13 @@ fn lone_puts(bench: &Bench<'_>, name: &str, data: &Path) -> Result<Vec<Duration>
     Ok(times.split_off(LONE_PUTS))
 }
 
-/// Starts a cluster of one in an empty directory. Returns it with its address.
-fn start(bench: &Bench<'_>, name: &str, data: &Path) -> Result<(Server, String)> {
+/// Starts a cluster of one in an empty directory. Returns it with its address. Only mökv takes `flags`.
+pub(super) fn start(
+    bench: &Bench<'_>,
+    name: &str,
+    flags: &[&str],
+    data: &Path,
+) -> Result<(Server, String)> {
     store::empty_directory(data)?;
     let ports = free_ports(3);
     let [addr, peer] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
@@ -76,9 +81,9 @@ fn start(bench: &Bench<'_>, name: &str, data: &Path) -> Result<(Server, String)>
     if name == ETCD {
         let urls = [("listen-client", &addr), ("advertise-client", &addr), ("listen-peer", &peer)];
         command.args(urls.map(|(flag, addr)| format!("--{flag}-urls=http://{addr}")));
-        command.arg(etcd::http_port_flag());
+        command.arg(etcd::http_port_flag()).arg("--quota-backend-bytes=6442450944");
     } else {
-        command.args(["serve", "--bootstrap", "--shards=1", "--bind-addr", &peer]);
+        command.args(["serve", "--bootstrap", "--bind-addr", &peer]).args(flags);
         command.args([format!("--rpc-port={}", ports[0]), format!("--metrics-port={}", ports[2])]);
     }
     command.arg("--data-dir").arg(data);

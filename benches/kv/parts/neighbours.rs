@@ -1,0 +1,225 @@
+//! Measures the latency of a quiet client while a neighbour saturates their member.
+//!
+//! The neighbour runs a closed loop on a thread of its own. The quiet client has another address, and gets, puts
+//! and renews a lease on three connections, about a hundred times a second each.
+
+use std::cell::Cell;
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mokv::proto::etcdserverpb::request_op::Request;
+use mokv::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest,
+};
+use mokv_test_support::grpc;
+use prost::Message;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::{Bench, Part, sole};
+use crate::channel::Channel;
+use crate::keys::{self, PUT, RANGE, TXN};
+use crate::load::{self, quantile_ms};
+use crate::report::cell;
+use crate::{Result, http2, store};
+
+pub(super) const PART: Part =
+    Part { name: "neighbours", rows: || ROWS.map(|row| row.name.into()).into(), run };
+
+const ROWS: [Row; 7] = [
+    Row::new("beside-gets", RANGE, 24, 200, || keys::range(7).encode_to_vec()),
+    Row::new("beside-puts", PUT, 24, 200, || keys::put(7).encode_to_vec()),
+    Row::new("beside-connections", PUT, 2000, 1, || keys::put(7).encode_to_vec()),
+    Row::new("beside-pages", RANGE, 4, 32, page),
+    Row::new("beside-compares", TXN, 4, 16, compare),
+    Row::new("beside-transactions", TXN, 4, 64, transaction),
+    Row::new("beside-large-puts", PUT, 4, 16, || put(7, 256 << 10).encode_to_vec()),
+];
+const FIGURES: [&str; 5] =
+    ["get_p99_ms", "put_p50_ms", "put_p99_ms", "renewal_p99_ms", "per_second"];
+
+/// The keys of the member. A compare visits all of them.
+const KEYS: usize = 10_000;
+const VALUE_BYTES: usize = 500;
+/// The time in which the neighbour connects and fills the queues.
+const RAMP: Duration = Duration::from_secs(1);
+/// The length of a measurement, as a multiple of `--seconds`.
+const LENGTH: u32 = 4;
+/// A quiet call that fails counts as this time.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// A larger request may need flow control, which the cheap load generator lacks.
+const SMALL_REQUEST_BYTES: usize = 1 << 10;
+const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
+const LEASE: i64 = 7;
+
+/// The load of the neighbour.
+#[derive(Clone, Copy)]
+struct Row {
+    name: &'static str,
+    path: &'static str,
+    connections: usize,
+    /// The calls in flight on each connection.
+    calls: usize,
+    request: fn() -> Vec<u8>,
+}
+
+impl Row {
+    const fn new(
+        name: &'static str,
+        path: &'static str,
+        connections: usize,
+        calls: usize,
+        request: fn() -> Vec<u8>,
+    ) -> Row {
+        Row { name, path, connections, calls, request }
+    }
+}
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+
+    let options = bench.options;
+    for io in &options.io {
+        for executors in &options.executors {
+            let flags = [format!("--io={io}"), format!("--shards={executors}")];
+            compare_stores(bench, names, &flags.each_ref().map(String::as_str))?;
+        }
+    }
+    Ok(())
+}
+
+/// Measures the rows with these flags of mökv, and prints their table.
+fn compare_stores(bench: &mut Bench<'_>, names: &[String], flags: &[&str]) -> Result<()> {
+    let mut lines = Vec::new();
+    for row in ROWS.into_iter().filter(|row| names.iter().any(|name| name == row.name)) {
+        let label = format!("{} {}", row.name, flags.join(" "));
+        for name in bench.turns(&bench.measured()) {
+            let figures = measure(bench, name, flags, row)
+                .map_err(|error| format!("{label} on {name}: {error}"))?;
+            bench.report.record(&label, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
+        }
+        let cells = FIGURES.map(|figure| cell(bench.medians(&label, figure)));
+        lines.push([row.name.to_owned()].into_iter().chain(cells).collect());
+    }
+
+    let title = format!("A quiet client, with `{}`, {}:", flags.join(" "), bench.legend());
+    let header = "row | get, p99 in ms | put, p50 | put, p99 | renewal, p99 | neighbour's calls/s";
+    bench.report.table(&title, header, &lines);
+    Ok(())
+}
+
+/// Returns the [`FIGURES`] of one row on a new member.
+fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f64; 5]> {
+    let (_server, addr) = sole::start(bench, name, flags, &bench.data.join("member"))?;
+    let mut puts = (0..KEYS).map(|key| put(key, VALUE_BYTES).encode_to_vec());
+    load::block_on(Duration::ZERO, http2::call(&addr, PUT, 64, |_, _| puts.next()))?;
+    let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
+    store::call(&addr, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
+
+    let begin = Instant::now() + RAMP;
+    let end = begin + bench.duration * LENGTH;
+    let (planned, member) = (end - Instant::now(), addr.clone());
+    let neighbour = thread::spawn(move || {
+        // Where the clients share a core, the quiet one must not wait for this thread.
+        rustix::process::nice(19).map_err(|error| error.to_string())?;
+        load::block_on(planned, saturate(member, row, begin, end)).map_err(|it| it.to_string())
+    });
+
+    let quiet = |path, request| quiet_calls(&addr, path, request, begin, end);
+    let (mut gets, mut puts, mut renewals) = load::block_on(planned, async {
+        let renewal = LeaseKeepAliveRequest { id: LEASE }.encode_to_vec();
+        tokio::try_join!(
+            quiet(RANGE, store::request(&["quiet"])),
+            quiet(PUT, store::request(&["quiet", "v"])),
+            quiet("/etcdserverpb.Lease/LeaseKeepAlive", renewal),
+        )
+    })?;
+    let answered = neighbour.join().expect("the neighbour does not panic")?;
+
+    Ok([
+        quantile_ms(&mut gets, 0.99),
+        quantile_ms(&mut puts, 0.5),
+        quantile_ms(&mut puts, 0.99),
+        quantile_ms(&mut renewals, 0.99),
+        f64::from(answered) / (end - begin).as_secs_f64(),
+    ])
+}
+
+/// Runs the neighbour's load until `end`. Returns the number of calls that were answered since `begin`.
+async fn saturate(addr: String, row: Row, begin: Instant, end: Instant) -> Result<u32> {
+    let (request, answered) = ((row.request)(), Rc::new(Cell::new(0)));
+    let counter = Rc::clone(&answered);
+    let goes_on = move || {
+        let now = Instant::now();
+        counter.update(|count| count + u32::from((begin..end).contains(&now)));
+        now < end
+    };
+
+    let connections = (0..row.connections).map(|_| {
+        let (addr, request, goes_on) = (addr.clone(), request.clone(), goes_on.clone());
+        async move {
+            if request.len() <= SMALL_REQUEST_BYTES {
+                let next = |_, response: Option<&[u8]>| {
+                    (response.is_none() || goes_on()).then(|| request.clone())
+                };
+                return http2::call(&addr, row.path, row.calls, next).await.map(drop);
+            }
+
+            let channel = Channel::open(Ipv4Addr::LOCALHOST, &addr).await?;
+            let callers = (0..row.calls).map(|_| {
+                let (channel, body, goes_on) =
+                    (channel.clone(), grpc::framed(&request), goes_on.clone());
+                async move {
+                    while channel.call(row.path, &body, DEADLINE).await.map(|_| goes_on())? {}
+                    Ok(())
+                }
+            });
+            load::join(callers).await.map(drop)
+        }
+    });
+    load::join(connections).await?;
+    Ok(answered.get())
+}
+
+/// Makes one call at a time from `begin` to `end`, with random pauses. Returns their latencies.
+async fn quiet_calls(
+    addr: &str,
+    path: &str,
+    request: Vec<u8>,
+    begin: Instant,
+    end: Instant,
+) -> Result<Vec<Duration>> {
+    tokio::time::sleep_until(begin.into()).await;
+    let (channel, body) = (Channel::open(QUIET_HOST, addr).await?, grpc::framed(&request));
+
+    let (mut prng, mut times) = (load::fresh_prng(), Vec::new());
+    while times.is_empty() || Instant::now() < end {
+        times.push(channel.call(path, &body, DEADLINE).await.unwrap_or(DEADLINE));
+        tokio::time::sleep(Duration::from_millis(4 + prng.below(12))).await;
+    }
+    Ok(times)
+}
+
+fn put(key: usize, value_bytes: usize) -> PutRequest {
+    PutRequest { value: vec![b'v'; value_bytes].into(), ..keys::put(key) }
+}
+
+fn page() -> Vec<u8> {
+    RangeRequest { range_end: keys::name(KEYS).into(), limit: 500, ..keys::range(0) }
+        .encode_to_vec()
+}
+
+/// Returns a transaction that puts a key if all keys exist.
+fn compare() -> Vec<u8> {
+    let mut request = keys::replace(0, &keys::VALUE);
+    request.compare[0].range_end = keys::name(KEYS).into();
+    request.encode_to_vec()
+}
+
+/// Returns a transaction with as many puts as etcd allows.
+fn transaction() -> Vec<u8> {
+    let puts = (0..128).map(|key| keys::operation(Request::RequestPut(put(key, 200))));
+    TxnRequest { success: puts.collect(), ..TxnRequest::default() }.encode_to_vec()
+}
