@@ -255,7 +255,12 @@ fn connector(data: &Path) -> Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     let authority = certificates::local(&data.join("tls"))?.trusted_ca.path;
     roots.add(CertificateDer::from_pem_file(authority)?)?;
-    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut config =
+        ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("the provider has them")
+            .with_root_certificates(roots)
+            .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }

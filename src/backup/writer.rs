@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::io::{self, Write};
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
-use ring::digest::{self, SHA256};
 
 use super::error::Error;
 use super::etcd::EtcdEncoder;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
@@ -27,7 +26,7 @@ use ureq::unversioned::transport::{
 };
 
 use crate::cli::quoting::shown;
-use crate::server::{pem, server_verifier};
+use crate::server::{crypto_provider, pem, server_verifier};
 
 /// The lists of CAs of Debian and of Red Hat.
 const SYSTEM_CAS: [&str; 2] =
@@ -41,7 +40,7 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
     let mut paths = given.filter(|it| !it.is_empty()).map(PathBuf::from).chain(system);
     let Some(path) = paths.next() else {
         let tls = TlsConfig::builder().root_certs(RootCerts::WebPki);
-        let tls = tls.unversioned_rustls_crypto_provider(default_provider().into());
+        let tls = tls.unversioned_rustls_crypto_provider(crypto_provider().into());
         return Ok(config.tls_config(tls.build()).build().new_agent());
     };
     let bundle = pem::read(&path).map_err(|it| format!("{}: {it}", shown(&path)))?;
@@ -50,13 +49,13 @@ pub(super) fn agent(config: ConfigBuilder<AgentScope>) -> Result<ureq::Agent, St
 
 /// Returns an agent that trusts the certificates of a PEM bundle, or `None` if it has no usable one.
 pub(super) fn trusting(config: ConfigBuilder<AgentScope>, bundle: &[u8]) -> Option<ureq::Agent> {
-    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(default_provider()));
+    let (mut roots, provider) = (RootCertStore::empty(), Arc::new(crypto_provider()));
     let trusted = Vec::from_iter(CertificateDer::pem_slice_iter(bundle).flatten());
     roots.add_parsable_certificates(trusted.clone());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
     let verifier = Arc::new(BundleVerifier { chains: chains.build().ok()?, trusted });
     let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let tls = tls.expect("ring has these versions").dangerous();
+    let tls = tls.expect("the provider has these versions").dangerous();
     Some(with_tls(
         config,
         tls.with_custom_certificate_verifier(verifier).with_no_client_auth(),
@@ -220,7 +219,7 @@ mod tests {
 
     /// Returns the status of a request to a server with this certificate and key, or the error.
     fn get((certificate, key): &(String, String), bundle: &str) -> String {
-        let config = ServerConfig::builder_with_provider(default_provider().into());
+        let config = ServerConfig::builder_with_provider(crypto_provider().into());
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let chain = pem::certificates(certificate.as_bytes()).unwrap();
         let config = config.with_single_cert(chain, pem::private_key(key.as_bytes()).unwrap());

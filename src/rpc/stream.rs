@@ -7,13 +7,15 @@
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use rustls::pki_types::CertificateDer;
+use rustls::server::Acceptor;
 use rustls::{Connection, InvalidMessage};
 
-use super::tls::{Tls, pem};
+use super::tls::{AcceptConfigs, Tls, pem};
 use crate::runtime::Socket;
 
 /// The first byte of a TLS connection. No plaintext protocol of this server begins with it.
@@ -21,6 +23,9 @@ pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The most bytes that one read takes from the socket while rustls finds no data in them.
 const MAX_DATALESS_BYTES: usize = 16 << 10;
+
+/// The most bytes of a hello that are read at once. One with a post-quantum key share has about 1,500.
+const HELLO_READ_BYTES: usize = 4 << 10;
 
 /// The most bytes that are read at once from a connection that this end has closed.
 const MAX_DROPPED_BYTES: usize = 4 << 10;
@@ -48,7 +53,9 @@ enum Encryption {
     Plaintext,
     Tls(Box<Connection>),
     /// The first byte from the client decides. Until then, writes wait.
-    Undecided(Box<Connection>),
+    Undecided(Arc<AcceptConfigs>),
+    /// The hello of the client is incomplete. Until then, writes wait.
+    Hello(Box<Acceptor>, Arc<AcceptConfigs>),
     /// Closed by this end. What rustls has not read yet is dropped.
     Closed,
 }
@@ -71,10 +78,10 @@ impl Stream {
 
     /// Returns the stream of an end that has connected to a listener with `scheme`.
     pub(super) fn accepted(socket: Socket, scheme: Scheme, tls: Option<&Tls>) -> Stream {
-        let accept = || Box::new(tls.expect("a listener with TLS has certificates").accept());
+        let accept = || tls.expect("a listener with TLS has certificates").accept();
         let encryption = match scheme {
             Scheme::Plaintext => Encryption::Plaintext,
-            Scheme::Tls => Encryption::Tls(accept()),
+            Scheme::Tls => Encryption::Hello(Box::default(), accept()),
             Scheme::Either => Encryption::Undecided(accept()),
         };
         Stream::new(socket, encryption)
@@ -95,7 +102,7 @@ impl Stream {
 
     /// Returns whether the connection uses TLS. Valid after the first read.
     pub(super) fn is_encrypted(&self) -> bool {
-        matches!(self.encryption, Encryption::Tls(_))
+        matches!(self.encryption, Encryption::Tls(_) | Encryption::Hello(..))
     }
 
     /// Returns the certificate of the other end, if it has shown one.
@@ -111,35 +118,67 @@ impl Stream {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        if let Encryption::Undecided(tls) = &mut self.encryption {
+        if let Encryption::Undecided(configs) = &self.encryption {
             let read = ready!(Pin::new(&mut self.socket).poll_read(cx, out))?;
             self.received_bytes += read;
             if out[..read].first() != Some(&TLS_HANDSHAKE) {
                 self.encryption = Encryption::Plaintext;
                 return Poll::Ready(Ok(read));
             }
-            let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
-            let mut received = &out[..read];
-            while !received.is_empty() {
-                tls.read_tls(&mut received)?;
-                process(tls, &mut io)?;
-            }
-            let decided = std::mem::replace(&mut self.encryption, Encryption::Plaintext);
-            if let Encryption::Undecided(tls) = decided {
-                self.encryption = Encryption::Tls(tls);
-            }
+            self.encryption = Encryption::Hello(Box::default(), Arc::clone(configs));
+            self.receive_hello(cx, &out[..read])?;
         }
+
+        // rustls limits the length of a hello, and so the turns of this loop.
+        while let Encryption::Hello(..) = self.encryption {
+            let mut received = [0; HELLO_READ_BYTES];
+            let read = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut received))?;
+            if read == 0 {
+                return Poll::Ready(Ok(0));
+            }
+            self.received_bytes += read;
+            self.receive_hello(cx, &received[..read])?;
+        }
+
         let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         let read = match &mut self.encryption {
             Encryption::Tls(tls) => read_data(tls, &mut io, out),
-            Encryption::Plaintext | Encryption::Undecided(_) => io.read(out),
+            Encryption::Plaintext => io.read(out),
             Encryption::Closed => Ok(0),
+            Encryption::Undecided(_) | Encryption::Hello(..) => unreachable!("they end above"),
         };
         self.received_bytes += io.received_bytes;
         match read {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Poll::Pending,
             read => Poll::Ready(read),
         }
+    }
+
+    /// Passes bytes of the client's hello to rustls, and any that follow it.
+    fn receive_hello(&mut self, cx: &mut Context<'_>, mut received: &[u8]) -> io::Result<()> {
+        let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
+        while let Encryption::Hello(acceptor, configs) = &mut self.encryption
+            && !received.is_empty()
+        {
+            acceptor.read_tls(&mut received)?;
+            match acceptor.accept().transpose().map(|hello| configs.answer(hello?)) {
+                None => {}
+                Some(Ok(tls)) => self.encryption = Encryption::Tls(Box::new(tls)),
+                Some(Err((error, mut alert))) => {
+                    // The other end may have gone already.
+                    let _ = alert.write_all(&mut io);
+                    return Err(explained(error));
+                }
+            }
+        }
+
+        if let Encryption::Tls(tls) = &mut self.encryption {
+            process(tls, &mut io)?;
+            while !received.is_empty() && tls.read_tls(&mut received)? > 0 {
+                process(tls, &mut io)?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes some of `bytes`, at least one unless there are none.
@@ -161,7 +200,7 @@ impl Stream {
             Encryption::Plaintext => {
                 return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
             }
-            Encryption::Undecided(_) => return Poll::Pending,
+            Encryption::Undecided(_) | Encryption::Hello(..) => return Poll::Pending,
             Encryption::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
             Encryption::Tls(tls) => tls,
         };
@@ -188,9 +227,7 @@ impl Stream {
                     Err(error) => Poll::Ready(Err(error)),
                 }
             }
-            Encryption::Plaintext | Encryption::Undecided(_) | Encryption::Closed => {
-                Poll::Ready(Ok(()))
-            }
+            _ => Poll::Ready(Ok(())),
         }
     }
 
@@ -284,13 +321,17 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
     }
 }
 
-/// Decrypts what was received. Tells the other end if it is invalid. A refused certificate has the kind
-/// `PermissionDenied`.
+/// Decrypts what was received. Tells the other end if it is invalid.
 fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     let Err(error) = tls.process_new_packets() else { return Ok(()) };
     // The other end may have gone already.
     let _ = flush(tls, io);
-    Err(match error {
+    Err(explained(error))
+}
+
+/// Returns an error with its remedy. A refused certificate has the kind `PermissionDenied`.
+fn explained(error: rustls::Error) -> io::Error {
+    match error {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             io::Error::other("the other end does not use TLS")
         }
@@ -299,7 +340,7 @@ fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
             io::Error::new(ErrorKind::PermissionDenied, pem::explain(&refusal))
         }
         other => io::Error::other(pem::explain(&other)),
-    })
+    }
 }
 
 impl Read for TlsIo<'_, '_> {

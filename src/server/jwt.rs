@@ -41,11 +41,12 @@ impl JwtConfig {
             let path =
                 self.private_key.as_ref().ok_or("give priv-key, the file with the secret")?;
             let secret = std::fs::read(path).map_err(|error| about(path, error))?;
-            if secret.is_empty() {
+            let (Ok(signing), Ok(verifying)) =
+                (EncodingKey::from_secret(&secret), DecodingKey::from_secret(&secret))
+            else {
                 return Err(about(path, "the secret is empty"));
-            }
-            let signing = Some(EncodingKey::from_secret(&secret));
-            return Jwt::new(algorithm, signing, DecodingKey::from_secret(&secret), self.ttl_s);
+            };
+            return Jwt::new(algorithm, Some(signing), verifying, self.ttl_s);
         }
         let private = read(self.private_key.as_deref(), |text| key_pair(algorithm, text))?;
         let (signing, implied) = private.unzip();
@@ -79,7 +80,7 @@ fn about(path: &Path, problem: impl std::fmt::Display) -> String {
 fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>), String> {
     let key = pem::private_key(text)?;
     let signer =
-        rustls::crypto::ring::sign::any_supported_type(&key).map_err(|it| it.to_string())?;
+        rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|it| it.to_string())?;
     let public =
         signer.public_key().and_then(|info| key_bits(&info)).ok_or("it has no public key")?;
     let signing = match (algorithm, &key) {

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use prost::{Message, Oneof};
-use ring::digest::{SHA256, digest};
 
 use crate::proto::authpb::{self, Permission};
 use crate::proto::etcdserverpb as pb;

@@ -314,7 +314,12 @@ fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, Str
     let mut roots = rustls::RootCertStore::empty();
     roots.add(parse(authority)).expect("an authority");
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-    let config = rustls::ClientConfig::builder().with_root_certificates(roots);
+    let config = rustls::ClientConfig::builder_with_provider(
+        rustls::crypto::aws_lc_rs::default_provider().into(),
+    )
+    .with_safe_default_protocol_versions()
+    .expect("the provider has them")
+    .with_root_certificates(roots);
     let config = config.with_client_auth_cert(vec![parse(cert)], key).expect("they match");
     let name = "127.0.0.1".try_into().expect("an address");
     let tls = rustls::ClientConnection::new(Arc::new(config), name).expect("valid");

@@ -148,13 +148,14 @@ fn as_client(authority: &Authority, cert: &str, key: &str) -> ClientConnection {
     let mut roots = RootCertStore::empty();
     roots.add(certificate(&authority.pem())).expect("an authority");
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key in PEM");
-    let config =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("ring has all of them")
-            .with_root_certificates(roots)
-            .with_client_auth_cert(vec![certificate(cert)], key)
-            .expect("the key fits the certificate");
+    let config = ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .expect("the provider has all of them")
+    .with_root_certificates(roots)
+    .with_client_auth_cert(vec![certificate(cert)], key)
+    .expect("the key fits the certificate");
     let name = "127.0.0.1".try_into().expect("an address");
     ClientConnection::new(Arc::new(config), name).expect("a valid configuration")
 }

@@ -5,9 +5,9 @@
 
 use std::io::{Read, Seek, SeekFrom};
 
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::{Buf, Bytes};
 use prost::Message;
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::LeaseRecord;
 use super::bolt::{Bolt, Cursor};

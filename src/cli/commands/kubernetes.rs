@@ -185,7 +185,7 @@ mod tests {
         std::fs::write(dir.join("ca.crt"), issued.cert.pem()).expect("a file");
         std::fs::write(dir.join("token"), "secret\n").expect("a file");
         let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).expect("a key");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Digest, SHA256, digest};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
-use ring::digest::{Digest, SHA256, digest};
 
 use super::grpc::Metadata;
 use crate::service::{Credential, Jwt, Login};

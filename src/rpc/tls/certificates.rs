@@ -4,6 +4,9 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use rustls::SignatureScheme;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+
 pub use super::authority::{Authority, CA_DAYS, CERTIFICATE_DAYS, Holder};
 use super::authority::{new_key, parameters};
 use super::config::{NamedFile, PeerRule, TlsConfig};
@@ -54,7 +57,8 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
 /// configuration with the files to use.
 ///
 /// Scripts read these files at etcd's paths and at those of the preferred pair, so either is copied to the
-/// other. Files that etcd has left stay. Their key is on the curve P-521, so the server then needs another pair.
+/// other. Files that etcd has left stay. Their key is on the curve P-521, which makes each handshake slow and
+/// which some clients lack, so the server then uses another pair.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -69,7 +73,7 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
         }
         (false, Some(pair)) if exists(pair) => copy_pair(pair, &own)?,
         (false, _) => generate(&own, &tls.hosts, years)?,
-        (true, Some(pair)) if !exists(pair) && pem::private_key(&fs::read(&own[1])?).is_err() => {
+        (true, Some(pair)) if !exists(pair) && !is_fast_key(&fs::read(&own[1])?) => {
             generate(pair, &tls.hosts, years)?;
         }
         (true, _) => {}
@@ -91,6 +95,12 @@ pub fn in_use(tls: &TlsConfig) -> TlsConfig {
         [tls.cert.path, tls.key.path] = pair;
     }
     tls
+}
+
+/// Returns whether a PEM file has a usable key that is not on P-521.
+fn is_fast_key(text: &[u8]) -> bool {
+    let key = pem::private_key(text).ok().and_then(|key| any_supported_type(&key).ok());
+    key.is_some_and(|key| key.choose_scheme(&[SignatureScheme::ECDSA_NISTP521_SHA512]).is_none())
 }
 
 fn exists(pair: &[PathBuf; 2]) -> bool {
@@ -185,10 +195,11 @@ mod tests {
 
         assert_eq!([start("upgraded", "new"), read(files("upgraded"))], [first.clone(), first]);
 
-        write_pair(&files("etcd"), "certificate", "unsupported key").unwrap();
+        let p521 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P521_SHA512).unwrap();
+        write_pair(&files("etcd"), "certificate", &p521.serialize_pem()).unwrap();
         let beside = start("etcd", "beside");
         assert!(pem::private_key(beside[1].as_bytes()).is_ok());
         assert_eq!(start("etcd", "beside"), beside);
-        assert_eq!(read(files("etcd")), ["certificate", "unsupported key"]);
+        assert_eq!(read(files("etcd")), ["certificate", &p521.serialize_pem()]);
     }
 }

@@ -15,9 +15,10 @@ use rustls::server::NoServerSessionStorage;
 use rustls::version::{TLS12, TLS13};
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig,
-    ServerConnection, SupportedCipherSuite,
+    SupportedCipherSuite,
 };
 
+use super::accepting::AcceptConfigs;
 use super::config::{NamedFile, PeerRule, TlsConfig};
 use super::expiry::Lifetimes;
 use super::key_ring::KeyRing;
@@ -49,7 +50,7 @@ struct Material {
     chain: Vec<CertificateDer<'static>>,
     dial_chain: Vec<CertificateDer<'static>>,
     verifier: Arc<Verifier>,
-    accept: Arc<ServerConfig>,
+    accept: Arc<AcceptConfigs>,
     dial: Arc<ClientConfig>,
     key_ring: Option<Arc<KeyRing>>,
     lifetimes: Lifetimes,
@@ -105,10 +106,9 @@ impl Tls {
         &self.config.peer_rule
     }
 
-    /// Begins the handshake with an end that has connected.
-    pub(crate) fn accept(&self) -> Connection {
-        let accepting = ServerConnection::new(Arc::clone(&self.current().accept));
-        accepting.expect("the configuration is valid").into()
+    /// Returns the configurations for an end that has connected.
+    pub(crate) fn accept(&self) -> Arc<AcceptConfigs> {
+        Arc::clone(&self.current().accept)
     }
 
     /// Begins the handshake with a peer at `host`. [`Tls::is_peer`] checks its names afterwards,
@@ -232,18 +232,21 @@ impl Material {
         let own = Certificate::parse(&chain[0]);
         let own = own.map_err(|error| config.cert.fault(pem::explain(&error.into())))?;
 
-        let provider = Arc::new(provider(&config.cipher_suites)?);
+        let provider = provider(&config.cipher_suites)?;
         let versions = [(&TLS12, config.refuses_tls12), (&TLS13, config.refuses_tls13)];
         let versions = Vec::from_iter(versions.into_iter().filter(|it| !it.1).map(|it| it.0));
-        let mut accept = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(&versions)
-            .map(|builder| builder.with_client_cert_verifier(Arc::clone(&verifier) as _))
-            .and_then(|builder| builder.with_single_cert(chain.clone(), key))
-            .map_err(|error| config.cert.fault(error))?;
-        accept.session_storage = Arc::new(NoServerSessionStorage {});
-        accept.send_tls13_tickets = 0;
-        accept.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-        let mut dial = ClientConfig::builder_with_provider(provider)
+        let accept = AcceptConfigs::new(&provider, |provider| {
+            let mut accept = ServerConfig::builder_with_provider(provider.into())
+                .with_protocol_versions(&versions)?
+                .with_client_cert_verifier(Arc::clone(&verifier) as _)
+                .with_single_cert(chain.clone(), key.clone_key())?;
+            accept.session_storage = Arc::new(NoServerSessionStorage {});
+            accept.send_tls13_tickets = 0;
+            accept.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+            Ok(accept)
+        });
+        let accept = accept.map_err(|error| config.cert.fault(error))?;
+        let mut dial = ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&versions)
             .map(|it| it.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _))
             .and_then(|builder| builder.with_client_auth_cert(dial_chain.clone(), dial_key))

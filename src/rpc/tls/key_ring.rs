@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 
 /// The most keys of a ring. A rotation needs two.
 const MAX_KEYS: usize = 16;

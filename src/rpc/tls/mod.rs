@@ -8,7 +8,8 @@
 //!   format         the same for the fields of one certificate
 //!   encoding       the same for their DER
 //!   leaf           what Go accepts in the first certificate, and `webpki` does not
-//!   provider       lets this end present such a certificate
+//!   provider       the algorithms; lets this end present such a certificate
+//!   accepting      chooses the key exchange by the hello of an end that has connected
 //!   x509           reads names, dates and revocations
 //!   expiry         decides when a certificate is due for renewal
 //!   pem            reads files as people save them, and explains refusals
@@ -24,6 +25,7 @@
 //! This module knows no protocol. Missing on purpose: resumed sessions, which would not check the
 //! certificate again.
 
+mod accepting;
 mod authority;
 pub mod certificates;
 mod config;
@@ -42,6 +44,7 @@ mod tests;
 mod verifier;
 mod x509;
 
+pub(crate) use accepting::AcceptConfigs;
 pub use config::{NamedFile, PeerRule, TlsConfig};
 pub use context::Tls;
 pub(crate) use expiry::{Lifetimes, expires_soon};

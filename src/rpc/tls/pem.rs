@@ -13,8 +13,7 @@ use super::leaf::Leaf;
 use super::rules::Flaw;
 
 const UNSUPPORTED_SIGNATURE: &str = "the certificate has an unsupported signature, such as one with \
-    P-521, SHA-1, or ECDSA and SHA-512; sign it again with ECDSA P-256 or P-384, Ed25519 or RSA, and \
-    SHA-256 or SHA-384";
+    SHA-1; sign it again with ECDSA, Ed25519 or RSA, and SHA-256, SHA-384 or SHA-512";
 
 /// Reads a file of PEM or base64, without byte order marks, indentation and `#` comments. Neither
 /// encoding uses these characters, and a PEM parser silently skips a block that follows them.
@@ -63,10 +62,10 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
         pem::Error::NoItemsFound => "it has no private key; give one in PEM".into(),
         error => damaged(&error),
     })?;
-    match rustls::crypto::ring::sign::any_supported_type(&key) {
+    match rustls::crypto::aws_lc_rs::sign::any_supported_type(&key) {
         Ok(_) => Ok(key),
         Err(_) => {
-            Err("unsupported key, such as P-521; use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits"
+            Err("unsupported key; use ECDSA P-256, P-384 or P-521, Ed25519, or RSA of 2048 to 8192 bits"
                 .into())
         }
     }
@@ -77,7 +76,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// # Errors
 /// When the certificate is invalid, or belongs to another key.
 pub fn check_pair(pem: &[u8], key: PrivateKeyDer<'static>) -> Result<(), String> {
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
     let leaf = Leaf::new(&certificates(pem)?[0]).der.into_owned();
     CertifiedKey::from_der(vec![leaf], key, &provider).map(drop).map_err(|it| explain(&it))
 }
@@ -130,12 +129,10 @@ pub(crate) fn explain(error: &Error) -> String {
             );
         }
         Error::NoCertificatesPresented => {
-            "peer sent no certificates; it needs one of the CA, with a key of type ECDSA P-256 or \
-             P-384, Ed25519 or RSA, and not P-521"
+            "peer sent no certificates; it needs one of the CA, with a key of type ECDSA, Ed25519 or RSA"
         }
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            "the other end found no common TLS algorithm; its key must be ECDSA P-256 or P-384, \
-             Ed25519 or RSA, and not P-521"
+            "the other end found no common TLS algorithm; use keys of type ECDSA P-256 or P-384, Ed25519 or RSA"
         }
         Error::AlertReceived(AlertDescription::CertificateUnknown) => {
             "the other end refused this certificate or its CA; its log has the cause"

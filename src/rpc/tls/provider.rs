@@ -1,20 +1,26 @@
-//! Lets rustls present a certificate of X.509 version 1.
+//! Chooses the algorithms of TLS, and lets rustls present a certificate of X.509 version 1.
 //!
 //! rustls parses its own certificate only to compare it with the private key, and refuses version 1
 //! there. It skips that for a key whose public half is unknown. tonic offers no other way.
 
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, KeyProvider, ring};
+use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
+use rustls::crypto::{CryptoProvider, KeyProvider, aws_lc_rs};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
-/// Returns the algorithms of `ring`. The caller must compare its key and its certificate with
+/// Returns the algorithms for all of mökv's TLS. The caller must compare its key and its certificate with
 /// [`check_pair`](super::pem::check_pair).
 #[must_use]
 pub fn crypto_provider() -> CryptoProvider {
-    CryptoProvider { key_provider: &OpaqueKeys, ..ring::default_provider() }
+    CryptoProvider {
+        // The first is post-quantum, as in etcd. rustls puts P-384 second, although it is the slowest.
+        kx_groups: vec![X25519MLKEM768, X25519, SECP256R1, SECP384R1],
+        key_provider: &OpaqueKeys,
+        ..aws_lc_rs::default_provider()
+    }
 }
 
 #[derive(Debug)]
@@ -25,7 +31,7 @@ struct OpaqueKey(Arc<dyn SigningKey>);
 
 impl KeyProvider for OpaqueKeys {
     fn load_private_key(&self, key: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, Error> {
-        Ok(Arc::new(OpaqueKey(ring::sign::any_supported_type(&key)?)))
+        Ok(Arc::new(OpaqueKey(aws_lc_rs::sign::any_supported_type(&key)?)))
     }
 }
 

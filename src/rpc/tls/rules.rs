@@ -15,7 +15,7 @@ use super::format;
 use super::x509::{Certificate, KeyUsage};
 
 const ANY_POLICY: Oid<'static> = oid!(2.5.29.32.0);
-/// The shortest RSA key that `ring` verifies with.
+/// The shortest RSA key that rustls verifies with.
 const MIN_RSA_BITS: u64 = 2048;
 /// The most characters of a subject in a message. Anyone can send one.
 const MAX_SUBJECT_CHARS: usize = 128;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use ring::hmac::{self, HMAC_SHA256};
+use aws_lc_rs::hmac::{self, HMAC_SHA256};
 
 use crate::store::{Auth, MAX_NAME_BYTES, ROOT};
 

@@ -102,7 +102,10 @@ enum Kind {
 }
 
 fn keys(secret: &[u8]) -> Jwt {
-    let (signing, verifying) = (EncodingKey::from_secret(secret), DecodingKey::from_secret(secret));
+    let (signing, verifying) = (
+        EncodingKey::from_secret(secret).expect("it is not empty"),
+        DecodingKey::from_secret(secret).expect("it is not empty"),
+    );
     Jwt::new(Algorithm::HS256, Some(signing), verifying, TTL_MS / 1000).unwrap()
 }
 

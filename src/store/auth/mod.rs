@@ -16,8 +16,8 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
-use ring::digest::{self, SHA256};
 use strum::IntoStaticStr;
 use thiserror::Error;
 

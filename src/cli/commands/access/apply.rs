@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use aws_lc_rs::rand::{SystemRandom, generate};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use mokv_client::{Client, Credentials, Error};
-use ring::rand::{SystemRandom, generate};
 use serde_json::json;
 
 use super::change::{self, Change};

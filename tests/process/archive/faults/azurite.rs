@@ -4,12 +4,12 @@ use std::fs;
 use std::process::Command;
 use std::time::SystemTime;
 
+use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use mokv::prng::Prng;
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
-use ring::hmac;
 use serde_json::json;
 
 use super::{Observed, SECRET, Service, Site, certify, state, stop};
@@ -74,7 +74,7 @@ fn token_service() -> Mock {
         "aud": "https://storage.azure.com", "iss": "https://sts.windows.net/tenant/",
         "iat": 1, "nbf": 1, "exp": 4_102_444_800_u64,
     });
-    let key = jsonwebtoken::EncodingKey::from_secret(b"unchecked");
+    let key = jsonwebtoken::EncodingKey::from_secret(b"unchecked").expect("it is not empty");
     let token = jsonwebtoken::encode(&Default::default(), &claims, &key).expect("it is valid");
     Mock::always(200, &json!({"access_token": token, "expires_in": 3600}).to_string())
 }

@@ -18,7 +18,7 @@ fn create_locked_bucket(site: &Site) {
                 <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
     let variable = |name| &site.archive.env.iter().find(|it| it.0 == name).expect(name).1;
     for (query, body) in [("", ""), ("?object-lock=", rule)] {
-        let digest = ring::digest::digest(&ring::digest::SHA256, body.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body.as_bytes());
         let digest = String::from_iter(digest.as_ref().iter().map(|it| format!("{it:02x}")));
         let flags = format!(
             "--fail-with-body --noproxy * --aws-sigv4 aws:amz:us-east-1:s3 --user user:{SECRET} -X PUT \

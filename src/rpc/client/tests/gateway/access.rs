@@ -4,9 +4,13 @@ use std::fs;
 use std::io::BufReader;
 use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned};
 
 use super::*;
 use crate::rpc::Scheme;
@@ -50,7 +54,10 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
     );
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(default_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has them")
+        .with_root_certificates(roots);
     let mut anonymous = builder.clone().with_no_client_auth();
     anonymous.alpn_protocols = vec![b"http/1.1".to_vec()];
     let chain = vec![CertificateDer::from_pem_slice(&cert).unwrap()];
@@ -60,9 +67,6 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
         let socket = BufReader::new(StreamOwned::new(tls, connect(&server).socket.into_inner()));
         let mut client = Client { socket };
         client.post("kv/put", &put(0, 400_000)).success();
-        // The client also offers P-384, with which a connection costs nearly thrice the CPU time.
-        let key_exchange = client.socket.get_ref().conn.negotiated_key_exchange_group().unwrap();
-        assert_eq!(key_exchange.name(), rustls::NamedGroup::X25519);
         assert_eq!(client.post("kv/range", ALL_KEYS).success()["count"], "1");
         assert_eq!(client.post("cluster/member/remove", r#"{"ID":9}"#).failure(), failure);
         for (origin, status) in [("Origin: https://other", 200), ("Origin: http://other", 403)] {
@@ -73,4 +77,46 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
         }
     }
     server.stop();
+}
+
+#[test]
+fn the_key_exchange_is_post_quantum_or_else_the_cheapest_that_the_client_offers() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = TlsConfig { allows_anonymous: true, ..local(dir.path()).unwrap() };
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(&settings.trusted_ca.path).unwrap()).unwrap();
+    let of_go = [X25519MLKEM768, X25519, SECP256R1, SECP384R1];
+
+    for scheme in [Scheme::Tls, Scheme::Either] {
+        let server = Server::start_with(Limits::default(), Some((settings.clone(), scheme)));
+        for (version, offered, expected) in [
+            (&TLS13, &of_go[..], X25519MLKEM768),
+            (&TLS12, &of_go, X25519),
+            (&TLS13, &of_go[1..], X25519),
+            (&TLS13, &[SECP256R1, SECP384R1], SECP256R1),
+            (&TLS13, &[SECP384R1, X25519, SECP256R1], X25519),
+            (&TLS13, &[SECP384R1], SECP384R1),
+            (&TLS12, &[SECP384R1], SECP384R1),
+        ] {
+            let provider = CryptoProvider { kx_groups: offered.to_vec(), ..default_provider() };
+            let builder = ClientConfig::builder_with_provider(provider.into());
+            let builder = builder.with_protocol_versions(&[version]).unwrap();
+            let mut config = builder.with_root_certificates(roots.clone()).with_no_client_auth();
+            // The hello takes several records.
+            config.max_fragment_size = Some(64);
+            let tls = ClientConnection::new(config.into(), server.addr.ip().into()).unwrap();
+            let socket = StreamOwned::new(tls, connect(&server).socket.into_inner());
+            let mut client = Client { socket: BufReader::new(socket) };
+            client.post("kv/put", &put(0, 4)).success();
+
+            let tls = &client.socket.get_ref().conn;
+            let chosen = tls.negotiated_key_exchange_group().unwrap();
+            assert_eq!(chosen.name(), expected.name(), "{version:?}, {offered:?}");
+            // A client sends a key share only for its first group.
+            let has_retried =
+                tls.handshake_kind() == Some(HandshakeKind::FullWithHelloRetryRequest);
+            assert_eq!(has_retried, version == &TLS13 && offered[0].name() != expected.name());
+        }
+        server.stop();
+    }
 }
