@@ -246,9 +246,11 @@ impl Command {
 pub fn main() -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
     let syntax = syntax();
-    match arguments::check_marks(&syntax, &words, &|name| std::env::var_os(name)) {
-        Ok(warnings) => warnings.iter().for_each(|it| exit::tell(&format!("mokv: warning: {it}"))),
-        Err(problem) => return Exit::report(Err(exit::CliError::Usage(problem))),
+    if std::env::var_os(input::environment::VERBATIM_ENV)
+        .is_none_or(|it| it.is_empty() || it == "0")
+        && let Err(problem) = arguments::check_dashes(&syntax, &words)
+    {
+        return Exit::report(Err(exit::CliError::Usage(problem)));
     }
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags));

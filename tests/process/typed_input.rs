@@ -35,37 +35,46 @@ async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it
 }
 
 #[tokio::test]
-async fn a_directory_that_holds_data_under_the_former_reading_is_still_used() {
-    for (written, former, file) in
-        [("2024.10", "2024.1", "identity"), ("0x10", "16", "left-0000000000000007")]
-    {
+async fn a_server_refuses_a_directory_whose_name_as_a_number_holds_data() {
+    for (key, written, typed, suffix, file) in [
+        ("data-dir", "2024.10", "2024.1", "", "identity"),
+        ("data-dir", "0x10", "16", "", "left-0000000000000007"),
+        ("name", "1.10", "1.1", ".etcd", "identity"),
+    ] {
         let dir = tempfile::tempdir().expect("a directory");
-        let config = async |value: &str| {
-            fs::write(dir.path().join("x.yaml"), format!("data-dir: {value}\n")).expect("writable");
-            let mut config = command("config -o plain --config-file x.yaml");
-            run(config.current_dir(&dir), b"").await
+        let run_with = async |line: &str, value: &str| {
+            fs::write(dir.path().join("x.yaml"), format!("{key}: {value}\n")).expect("writable");
+            run(command(&format!("{line} --config-file x.yaml")).current_dir(&dir), b"").await
         };
-        let fill = |name: &str, file: &str| {
-            fs::create_dir(dir.path().join(name)).expect("writable");
-            fs::write(dir.path().join(name).join(file), "data").expect("writable");
-        };
-        let is_used = |name: &str, printed: &str| {
-            printed.replace("\t./", "\t").starts_with(&format!("data-dir\t{name}\t"))
-        };
-        assert!(is_used(written, &config(written).await.ok()));
-        fill(former, file);
-        let kept = config(written).await;
-        kept.says(0, &format!("{former} instead of {written}"));
-        assert!(is_used(former, &kept.stdout), "{kept:?}");
-        assert!(is_used(written, &config(&format!("'{written}'")).await.ok()));
-        fill(written, file);
-        config(written).await.says(2, "hold data");
+        let [meant, used] = [written, typed].map(|name| format!("{name}{suffix}"));
+        fs::create_dir(dir.path().join(&used)).expect("writable");
+        if key == "data-dir" {
+            assert!(run_with("config -o plain", written).await.ok().contains(&meant));
+        }
+        fs::write(dir.path().join(&used).join(file), "data").expect("writable");
 
-        config("“d”").await.says(2, "line 1: \"“d”\" has a curly quote");
-        fill("“d”", "identity");
-        config("“d”").await.says(0, "has a typographic mark");
-        run(command("config --data-dir=“d”").current_dir(&dir), b"").await.says(0, "typographic");
+        let start = if key == "name" { "etcd" } else { "serve" };
+        let refusal = format!("this means {meant}, but {used} holds data; write '{typed}'");
+        run_with(start, written).await.says(2, &refusal);
+        assert!(!dir.path().join(&meant).exists());
+
+        for value in [written, typed].into_iter().filter(|_| key == "data-dir") {
+            let printed = run_with("config -o plain", &format!("'{value}'")).await.ok();
+            assert!(printed.contains(&format!("{value}\tx.yaml: data-dir")), "{printed}");
+        }
     }
+}
+
+#[tokio::test]
+async fn curly_quotes_around_a_directory_are_refused_unless_it_holds_data() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("x.yaml"), "data-dir: “d”\n").expect("writable");
+    let mut config = command("config -o plain --config-file x.yaml");
+    run(config.current_dir(&dir), b"").await.says(2, "line 1: \"“d”\" has a curly quote");
+
+    fs::create_dir(dir.path().join("“d”")).expect("writable");
+    fs::write(dir.path().join("“d”/identity"), "data").expect("writable");
+    assert!(run(&mut config, b"").await.ok().contains("“d”\tx.yaml: data-dir"));
 }
 
 #[tokio::test]
@@ -85,21 +94,20 @@ async fn a_member_whose_name_was_read_as_a_number_keeps_its_data_and_its_vote() 
         assert_eq!(is_created.is_some(), name == "1.1");
         cluster.kill(0);
     }
-    assert!(cluster.nodes[0].output().contains("named 1.1 is renamed"));
 }
 
 #[tokio::test]
-async fn a_flag_that_an_editor_has_changed_is_refused_and_a_key_with_marks_gets_a_warning() {
+async fn a_flag_that_an_editor_has_changed_is_refused_and_a_key_with_marks_is_not() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     at(addr, "set größe l’été").await.ok();
     at(addr, "del größe —prefix").await.says(2, "\"—prefix\" has a typographic dash (U+2014)");
     assert_eq!(at(addr, "get größe").await.ok(), "l’été");
-    at(addr, "set «x» v").await.says(0, "warning: the argument \"«x»\"");
+    at(addr, "set «x» v").await.ok();
     assert_eq!(cluster.client().get("«x»").await.expect("it was written").value, "v");
     assert_eq!(at(addr, "get «x»").await.stdout, "v");
-    run(&mut command(&format!("set --endpoints {addr} -- “k” −5")), b"").await.ok();
-    let mut get = command(&format!("get “k” --endpoints {addr}"));
+    run(&mut command(&format!("set --endpoints {addr} -- —prefix −5")), b"").await.ok();
+    let mut get = command(&format!("get —prefix --endpoints {addr}"));
     assert_eq!(run(get.env("MOKV_VERBATIM", "1"), b"").await.ok(), "−5");
 }
 

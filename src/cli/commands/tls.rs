@@ -7,6 +7,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use rustls::pki_types::{DnsName, ServerName};
 
 use crate::cli::config::Ports;
+use crate::cli::config::yaml;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::values;
@@ -138,8 +139,9 @@ fn dialed_host(hosts: &[String]) -> Option<&String> {
 /// Returns the host of `bind-addr` in the settings of a member's folder, if they still name one.
 fn bound_host(folder: &Path) -> Option<String> {
     let text = crate::text::read(&folder.join(SETTINGS_FILE)).ok()?;
-    let settings: serde_norway::Value = serde_norway::from_slice(&text).ok()?;
-    let (host, _) = host_and_port(settings.get("bind-addr")?.as_str()?)?;
+    let settings = yaml::documents(&text).ok()?.pop()?;
+    let (_, addr) = settings.iter().find(|(key, _)| key.name() == Some("bind-addr"))?;
+    let (host, _) = host_and_port(addr.name()?)?;
     let is_unspecified =
         host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
     (!is_unspecified).then(|| host.to_owned())
@@ -191,8 +193,8 @@ impl Issuing {
 
 /// Returns the lines for the member's config file.
 fn settings(args: &MemberArgs) -> String {
-    let mut lines = serde_norway::Mapping::new();
-    let mut set = |key: &str, value: &str| lines.insert(key.into(), value.into());
+    let mut lines = String::new();
+    let mut set = |key: &str, value: &str| lines += &yaml::entry(key, value);
     set("node-name", &args.name);
     if let Some(host) = dialed_host(&args.hosts) {
         let host = if host.contains(':') { &format!("[{host}]") } else { host };
@@ -205,7 +207,7 @@ fn settings(args: &MemberArgs) -> String {
         set("tls-peer-name", &args.peer_name);
     }
     set("tls-admin-names", "root");
-    serde_norway::to_string(&lines).expect("YAML can hold any text")
+    lines
 }
 
 /// Parses a common name, which also names a folder.

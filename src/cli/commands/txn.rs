@@ -12,7 +12,7 @@ use super::kv::read_stdin;
 use super::watch::json_pair;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
-use crate::cli::input::marks::{self, Mark};
+use crate::cli::input::marks;
 use crate::cli::input::words::{split, unquote};
 use crate::cli::output::{Format, Printer, escape};
 use crate::cli::quoting::quote;
@@ -21,8 +21,6 @@ use crate::cli::quoting::quote;
 const MAX_TEXT_BYTES: usize = 8 << 20;
 /// The flag of a put, which its lease follows.
 const LEASE: &str = "--lease=";
-/// The end of an error about a typographic mark.
-const IF_MEANT: &str = "or put the word in straight quotes if it is meant";
 
 const HELP: &str = "\
 As in etcdctl, empty lines divide stdin into comparisons, operations if all are true, and operations \
@@ -127,11 +125,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
     // Some editors end lines with CR alone.
     let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
     for (number, line) in (1..).zip(lines.map(str::trim)) {
-        let wrong = |problem: String| {
-            let mark = marks::anywhere(line).filter(|_| !problem.ends_with(IF_MEANT));
-            let cause = mark.map(|mark| format!("; the line has {mark}")).unwrap_or_default();
-            format!("line {number}: {}: {problem}{cause}", quote(line))
-        };
+        let wrong = |problem: String| format!("line {number}: {}: {problem}", quote(line));
         if line.starts_with('#') {
             comment = comment.or((is_empty && part > 0).then_some(number));
             continue;
@@ -160,14 +154,10 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
 
 /// Returns the bytes that a word stands for. Refuses typographic marks outside of quotes.
 fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
-    match marks::in_word(word) {
-        Some(mark) if !word.starts_with(['"', '\'']) => Err(refusal(word, mark)),
-        _ => Ok(unquote(word)?),
+    if !word.starts_with(['"', '\'']) {
+        marks::check_word(word)?;
     }
-}
-
-fn refusal(word: &str, mark: Mark) -> String {
-    format!("{} has {mark}, {IF_MEANT}", quote(word))
+    Ok(unquote(word)?)
 }
 
 fn comparison(line: &str) -> Result<Compare, String> {
@@ -274,7 +264,7 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
                 && required == 2
                 && let Some(mark) = marks::leading_dash(word) =>
             {
-                return Err(refusal(word, mark));
+                return Err(marks::refusal(word, mark));
             }
             _ => words.push(bytes_of(word)?),
         }
@@ -388,15 +378,15 @@ mod tests {
     fn typographic_marks_are_refused_outside_of_straight_quotes() {
         for (text, cause) in [
             ("create(“k”) = \"0\"", "U+201C"),
-            ("value(“my key”) = \"v\"", "U+201C"),
+            ("value(“my key”) = \"v\"", "write a comparison"),
             ("value(\"k\") = ‘v’", "U+2018"),
             ("value(k\u{200b}) = v", "U+200B"),
-            ("mod(\"k\") > \"−1\"", "U+2212"),
+            ("mod(\"k\") > \"−1\"", "is not a number"),
             ("\ndel a —prefix", "U+2014"),
             ("\ndel a –préfixe", "U+2013"),
             ("\ndel a\u{a0}--prefix", "U+00A0"),
             ("\nget “my key”", "U+201C"),
-            ("\nput k \"v”", "U+201D"),
+            ("\nput k \"v”", "a quote is not closed"),
             ("\nput k —ignore-value", "U+2014"),
             ("\nput k {“x”:1}", "U+201C"),
         ] {

@@ -12,13 +12,11 @@ pub(crate) struct Given {
     pub(super) text: String,
     /// The place to correct: `--rpc-port`, `MOKV_RPC_PORT`, `mokv.yaml: rpc-port`.
     pub(super) origin: String,
-    /// The text that release 0.2 read from a file, if that was another. Empty if it saw no value.
-    pub(super) former: Option<String>,
 }
 
 impl Given {
     pub(super) fn new(text: String, origin: String) -> Given {
-        Given { text, origin, former: None }
+        Given { text, origin }
     }
 }
 

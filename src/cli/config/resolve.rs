@@ -3,15 +3,11 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use super::former;
 use super::layer::{ConfigError, Given, Layer};
 use super::ports::{Options, Ports};
 use super::sources::{ServeArgs, env_names, merge};
 use super::table::SETTINGS;
 use crate::cli::input::environment::{self, Unknown};
-use crate::cli::input::marks;
-use crate::cli::quoting::quote;
-use crate::server::data_dir::has_data;
 use crate::server::preflight::{Check, Outcome, check_data_dir_is_set};
 use crate::server::{Settings, SettingsError};
 
@@ -54,17 +50,12 @@ pub(crate) fn given_data_dir(args: &ServeArgs) -> Result<Option<PathBuf>, Config
 }
 
 /// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
-/// `default_dir` is the data directory that follows from a name with a former reading.
 pub(super) fn resolve_for_etcd(
     defaults: Settings,
-    default_dir: Option<Given>,
     flags: Layer,
     env: &dyn Fn(&str) -> Option<OsString>,
 ) -> Result<Resolved, ConfigError> {
-    let mut merged = merge(&ServeArgs { config_file: None, flags }, env)?;
-    if let Some(dir) = default_dir {
-        merged.entry("data-dir").or_insert(dir);
-    }
+    let merged = merge(&ServeArgs { config_file: None, flags }, env)?;
     if let Some((_, given)) = merged.iter().find(|(name, _)| name.starts_with("tls-")) {
         let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
         return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
@@ -75,13 +66,12 @@ pub(super) fn resolve_for_etcd(
 /// Applies the given values to `defaults`. `complete` sets what follows from them.
 pub(super) fn apply(
     defaults: Settings,
-    mut merged: Layer,
+    merged: Layer,
     complete: fn(&mut Options) -> Result<(), SettingsError>,
 ) -> Result<Resolved, ConfigError> {
     let mut options = Options { server: defaults, ports: Ports::default() };
-    let of_former = former::keep_data(&mut merged)?;
     for setting in SETTINGS {
-        if let Some(Given { text, origin, .. }) = merged.get(setting.name) {
+        if let Some(Given { text, origin }) = merged.get(setting.name) {
             (setting.set)(&mut options, text.trim())
                 .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
         }
@@ -92,12 +82,11 @@ pub(super) fn apply(
         ConfigError::BadValue { origin, problem: error.problem }
     })?;
     let Options { server: settings, ports } = options;
-    Ok(Resolved { warnings: warnings(&settings, of_former), settings, ports })
+    Ok(Resolved { warnings: warnings(&settings), settings, ports })
 }
 
 /// Returns warnings about unknown variables, and about a data directory with an odd name.
-/// `others` are further problems, each with its remedy.
-fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
+fn warnings(settings: &Settings) -> Vec<Check> {
     let mut found = Vec::new();
     let mut warn = |detail: String, fix: &str| {
         found.push(Check {
@@ -107,7 +96,6 @@ fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
             fix: Some(fix.to_owned()),
         });
     };
-    others.into_iter().for_each(|(detail, fix)| warn(detail, &fix));
     for Unknown { name, similar } in environment::unknown(env_names()) {
         let fix = similar.map(|similar| format!("did you mean {similar}?"));
         warn(
@@ -120,13 +108,6 @@ fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
         warn(
             format!("the data directory is ./{dir}, below the working directory"),
             "if that is not meant, stop the server, move the directory and give its full path",
-        );
-    } else if dir.split(' ').any(|it| marks::in_setting(it).is_some())
-        && has_data(&settings.data_dir)
-    {
-        warn(
-            format!("the data directory {} has a typographic mark in its name", quote(dir)),
-            "if that is not meant, stop the server, move the directory and correct the setting",
         );
     }
     found

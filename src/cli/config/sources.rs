@@ -10,8 +10,7 @@ use super::layer::{ConfigError, Given, Layer};
 use super::table::{SETTINGS, Setting, Shape};
 use super::yaml::{self, Node, Type};
 use crate::cli::input::environment::{is_service_link, similar};
-use crate::cli::input::marks::{self, VERBATIM_ENV};
-use crate::cli::input::values::{self, holds_data};
+use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
 
 /// The most edits between an unknown key and the key that is suggested for it.
@@ -147,10 +146,7 @@ fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigErro
         match env(&origin).map(OsString::into_string) {
             None => {}
             Some(Ok(text)) if is_service_link(&origin, &text) => {}
-            Some(Ok(text)) => match check_variable(&text, env) {
-                Ok(()) => drop(layer.insert(key.name, Given::new(text, origin))),
-                Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
-            },
+            Some(Ok(text)) => drop(layer.insert(key.name, Given::new(text, origin))),
             Some(Err(bytes)) => {
                 let problem = format!("{} is not UTF-8", quote(bytes));
                 return Err(ConfigError::BadValue { origin, problem });
@@ -158,19 +154,6 @@ fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigErro
         }
     }
     Ok(layer)
-}
-
-/// Refuses the value of a variable if it has a typographic mark, unless it names a server's data.
-pub(super) fn check_variable(
-    text: &str,
-    env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<(), String> {
-    match text.trim().split_ascii_whitespace().find_map(marks::in_word) {
-        Some(mark) if !marks::is_verbatim(env) && !holds_data(text.trim()) => {
-            Err(format!("{} has {mark}, or set {VERBATIM_ENV}=1 if it is meant", quote(text)))
-        }
-        _ => Ok(()),
-    }
 }
 
 fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
@@ -196,9 +179,7 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
         };
         let origin = format!("{file}: {key}");
         match text_of(known, value) {
-            Ok(Some(text)) => {
-                drop(layer.insert(known.name, Given { text, origin, former: value.former_text() }))
-            }
+            Ok(Some(text)) => drop(layer.insert(known.name, Given { text, origin })),
             Ok(None) => {} // `key:` without a value has no effect
             Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
         }
@@ -208,6 +189,9 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
 
 /// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
 fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
+    if setting.name == "data-dir" {
+        value.check_directory("")?;
+    }
     match (value, setting.shape) {
         (Node::Scalar(scalar), _) if scalar.kind == Type::Null => Ok(None),
         (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.normalized())),

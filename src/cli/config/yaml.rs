@@ -1,20 +1,28 @@
 //! Reads a YAML file, and keeps the spelling of its scalars.
 //!
-//! YAML makes the number 2024.1 of `2024.10`. serde gives a scalar either with its type or as it is
-//! written, so the text is read twice: for the structure and the types, then for the spellings.
+//! YAML makes the number 2024.1 of `2024.10`. So the tree is built from the parser's events, which
+//! have each scalar as it is written.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
+use granit_parser::{Event, Parser, StrInput, Tag};
 
 use crate::cli::input::marks;
-use crate::cli::input::values::holds_data;
+use crate::cli::input::values::is_in_use;
 use crate::cli::quoting::quote;
+
+/// The most levels of lists and mappings. No valid file has over five.
+const MAX_DEPTH: usize = 32;
+/// The most memory for the tree of a file. Each alias is a copy, so a short file could fill any memory.
+const MAX_TREE_BYTES: usize = 128 << 20;
+/// The memory of a node, without its text.
+const NODE_BYTES: usize = 96;
 
 /// The keys and values of a file or of a section, in their order.
 pub(in crate::cli) type Mapping = Vec<(Node, Node)>;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::cli) enum Node {
     Scalar(Scalar),
     List(Vec<Node>),
@@ -22,12 +30,11 @@ pub(in crate::cli) enum Node {
     Tagged,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::cli) struct Scalar {
     pub(in crate::cli) kind: Type,
     pub(in crate::cli) written: String,
-    /// The usual form of the value that YAML sees: `16` for `0x10`, and empty for `null`.
-    pub(in crate::cli) typed: String,
+    line: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,14 +46,20 @@ pub(in crate::cli) enum Type {
 }
 
 impl Node {
-    fn scalar(kind: Type, typed: impl ToString) -> Node {
-        Node::Scalar(Scalar { kind, written: String::new(), typed: typed.to_string() })
+    /// Returns the line of the first scalar, if there is one.
+    pub(in crate::cli) fn line(&self) -> Option<usize> {
+        match self {
+            Node::Scalar(scalar) => Some(scalar.line),
+            Node::List(items) => items.first()?.line(),
+            Node::Mapping(entries) => entries.first()?.0.line(),
+            Node::Tagged => None,
+        }
     }
 
     /// Returns the text of a key.
     pub(in crate::cli) fn name(&self) -> Option<&str> {
         match self {
-            Node::Scalar(Scalar { kind: Type::Text, typed, .. }) => Some(typed),
+            Node::Scalar(Scalar { kind: Type::Text, written, .. }) => Some(written),
             _ => None,
         }
     }
@@ -71,23 +84,42 @@ impl Node {
         }
     }
 
-    /// Returns the text that release 0.2 made of a scalar, if that is not its spelling.
-    pub(in crate::cli) fn former_text(&self) -> Option<String> {
-        match self {
-            Node::Scalar(it) if it.typed != it.written => Some(it.typed.clone()),
-            _ => None,
-        }
+    /// Refuses a scalar that names a server's directory, with `suffix`, if its value as a number names data.
+    /// etcd and release 0.2 read `2024.10` as `2024.1`. In an empty directory, a sole member founds a new cluster.
+    pub(super) fn check_directory(&self, suffix: &str) -> Result<(), String> {
+        let Node::Scalar(scalar @ Scalar { kind: Type::Number | Type::Bool, written, .. }) = self
+        else {
+            return Ok(());
+        };
+        let is_used = |name: &String| name != written && is_in_use(&format!("{name}{suffix}"));
+        let Some(typed) = [scalar.typed(), scalar.normalized()].into_iter().find(is_used) else {
+            return Ok(());
+        };
+        Err(format!(
+            "this means {written}{suffix}, but {typed}{suffix} holds data; write '{typed}' to use that, or else '{written}'"
+        ))
     }
 }
 
 impl Scalar {
+    /// Returns the usual form of the value that YAML sees: `16` for `0x10`, and empty for `null`.
+    pub(in crate::cli) fn typed(&self) -> String {
+        match self.kind {
+            Type::Null => String::new(),
+            Type::Bool => self.written.to_ascii_lowercase(),
+            Type::Number => number(&self.written).expect("it was read as a number"),
+            Type::Text => self.written.clone(),
+        }
+    }
+
     /// Returns the usual form, with a whole number as an integer. Templates print large numbers as
     /// `8.589934592e+09`, and YAML 1.1, which etcd reads, allows `8_589_934_592`.
     pub(in crate::cli) fn normalized(&self) -> String {
-        match (self.typed.replace('_', ""), self.typed.parse::<f64>()) {
+        let typed = self.typed();
+        match (typed.replace('_', ""), typed.parse::<f64>()) {
             (digits, _) if digits.parse::<i128>().is_ok() => digits,
             (_, Ok(it)) if self.kind == Type::Number && it.fract() == 0.0 => format!("{it:.0}"),
-            _ => self.typed.clone(),
+            _ => typed,
         }
     }
 
@@ -111,55 +143,48 @@ impl fmt::Display for Node {
     }
 }
 
-/// Returns the documents of a file that are not empty. A key may be repeated. Refuses typographic marks outside of quotes, except in the
-/// name of a directory that holds data.
-pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
-    let parsed = parse(yaml);
-    let in_use = parsed
-        .iter()
-        .flatten()
-        .flatten()
-        .filter(|(key, _)| matches!(key.name(), Some("data-dir" | "name")));
-    let in_use: Vec<&str> =
-        in_use.filter_map(|(_, it)| it.name()).filter(|it| holds_data(it)).collect();
-    let text = String::from_utf8_lossy(yaml);
-    for (at, word) in plain_words(&text) {
-        let Some(mark) = marks::in_setting(word) else { continue };
-        if !in_use.iter().any(|dir| dir.split([' ', '[', ']', '{', '}', ',']).any(|it| it == word))
-        {
-            let line = text[..at].matches('\n').count() + 1;
-            return Err(format!(
-                "line {line}: {} has {mark}, or put the value in straight quotes if it is meant",
-                quote(word)
-            ));
+impl Type {
+    fn of_unquoted(text: &str) -> Type {
+        match text {
+            "" | "~" | "null" | "Null" | "NULL" => Type::Null,
+            "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => Type::Bool,
+            _ if number(text).is_some() => Type::Number,
+            _ => Type::Text,
         }
     }
-    // A curly quote cannot close a straight one.
-    parsed.map_err(|problem| {
-        let mut lines = (1..).zip(text.lines()).filter(|(_, line)| line.matches('"').count() == 1);
-        match lines.find_map(|(number, line)| Some((number, marks::anywhere(line)?))) {
-            Some((number, mark)) => format!("{problem}; line {number} has {mark}"),
-            None => problem,
-        }
-    })
 }
 
-fn parse(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
-    let [first, second] = [(); 2].map(|()| serde_norway::Deserializer::from_slice(yaml));
-    let mut documents = Vec::new();
-    for (structure, spellings) in first.zip(second) {
-        let mut root = Node::deserialize(structure).map_err(|error| match error.location() {
-            // The parser omits the place of the first character.
-            Some(place) if place.index() == 0 && !error.to_string().contains(" at ") => {
-                format!("line 1: {error}")
-            }
-            _ => error.to_string(),
-        })?;
-        if let Node::Mapping(_) = root {
-            Spelling(&mut root).deserialize(spellings).map_err(|error| error.to_string())?;
+/// Returns the usual form of a finite number. Digits with a leading zero are a text.
+fn number(text: &str) -> Option<String> {
+    let digits = text.strip_prefix('+').unwrap_or(text);
+    let integer = match digits.split_at_checked(2) {
+        Some(("0x", rest)) => i128::from_str_radix(rest, 16),
+        Some(("0o", rest)) => i128::from_str_radix(rest, 8),
+        Some(("0b", rest)) => i128::from_str_radix(rest, 2),
+        _ => text.parse(),
+    };
+    match (integer, text.parse::<f64>()) {
+        (Ok(_), Ok(_)) if digits.len() > 1 && digits.starts_with('0') => None,
+        (Ok(integer), _) => Some(integer.to_string()),
+        (_, float) => {
+            Some(serde_json::Number::from_f64(float.ok()?)?.to_string().replace("e+", "e"))
         }
+    }
+}
+
+/// Returns the documents of a file that are not empty. A key may be repeated.
+pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
+    let text = str::from_utf8(yaml).map_err(|error| {
+        let line = yaml[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+        format!("line {line}: it is not UTF-8; save the file in that encoding")
+    })?;
+    let events = Parser::new_from_str(text);
+    let mut reader = Reader { events, anchors: BTreeMap::new(), bytes: 0, line: 1 };
+
+    let mut documents = Vec::new();
+    while let Some(root) = reader.node(0).map_err(|it| format!("line {}: {it}", reader.line))? {
         match root {
-            Node::Mapping(mapping) => documents.push(merged(mapping)),
+            Node::Mapping(mapping) => documents.push(mapping),
             Node::Scalar(Scalar { kind: Type::Null, .. }) => {}
             other => return Err(format!("expected `key: value` lines, found {other}")),
         }
@@ -167,160 +192,206 @@ fn parse(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
     Ok(documents)
 }
 
-/// Replaces each merge key (`<<`) by the entries of its mappings whose keys are not there yet.
-fn merged(mapping: Mapping) -> Mapping {
-    let (mut own, mut inherited) = (Mapping::new(), Vec::new());
-    for (key, value) in mapping {
-        match (key.name(), value) {
-            (Some("<<"), Node::Mapping(other)) => inherited.extend(merged(other)),
-            (Some("<<"), Node::List(others))
-                if others.iter().all(|it| matches!(it, Node::Mapping(_))) =>
-            {
-                let entries =
-                    others.into_iter().map(|other| (Node::scalar(Type::Text, "<<"), other));
-                inherited.extend(merged(entries.collect()));
+/// Returns a line of a file, in which the value has quotes only if it needs them.
+pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
+    let is_plain = value.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '/')
+        && value.chars().all(|it| it.is_ascii_alphanumeric() || "/.-_:".contains(it))
+        && !value.ends_with(':')
+        && Type::of_unquoted(value) == Type::Text;
+    match is_plain {
+        true => format!("{key}: {value}\n"),
+        false => format!("{key}: {}\n", serde_json::Value::from(value)),
+    }
+}
+
+/// Builds the nodes of a file.
+struct Reader<'a> {
+    events: Parser<'a, StrInput<'a>>,
+    anchors: BTreeMap<usize, Node>,
+    /// The memory of all nodes so far, with their copies.
+    bytes: usize,
+    /// The line of the last event, or of the parser's error.
+    line: usize,
+}
+
+impl Reader<'_> {
+    /// Returns the next node, or `None` at the end of its list, its mapping or the file.
+    fn node(&mut self, depth: usize) -> Result<Option<Node>, String> {
+        let event = loop {
+            let Some(next) = self.events.next() else { return Ok(None) };
+            self.line = next.as_ref().map_or_else(|it| *it.marker(), |(_, span)| span.start).line();
+            match next.map_err(|error| error.info())?.0 {
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => return Ok(None),
+                event if event.is_node() => break event,
+                _ => {}
             }
-            (_, Node::Mapping(section)) => own.push((key, Node::Mapping(merged(section)))),
+        };
+        if let Some(anchor) = event.alias_id() {
+            let original = self.anchors.get(&anchor).ok_or("an alias is within its own anchor")?;
+            return copy(original, depth, &mut self.bytes).map(Some);
+        }
+
+        charge(event.scalar().map_or(0, |(text, _)| text.len()), depth, &mut self.bytes)?;
+        let node = match &event {
+            Event::Scalar { value, style, tag, .. } => {
+                let is_text = tag.as_ref().map_or(!style.is_plain(), |it| it.suffix() == "str");
+                let written = if style.is_omitted() { String::new() } else { value.to_string() };
+                if style.is_plain() {
+                    check_marks(&written)?;
+                }
+                let kind = if is_text { Type::Text } else { Type::of_unquoted(&written) };
+                Node::Scalar(Scalar { kind, written, line: self.line })
+            }
+            Event::MappingStart { .. } => {
+                let mut nodes = self.children(depth)?.into_iter();
+                Node::Mapping(merged(std::iter::from_fn(|| nodes.next().zip(nodes.next()))))
+            }
+            _ => Node::List(self.children(depth)?),
+        };
+
+        let node = if event.tag().is_some_and(Tag::is_custom) { Node::Tagged } else { node };
+        if let Some(anchor) = event.anchor_id() {
+            self.anchors.insert(anchor, copy(&node, depth, &mut self.bytes)?);
+        }
+        Ok(Some(node))
+    }
+
+    fn children(&mut self, depth: usize) -> Result<Vec<Node>, String> {
+        let children = std::iter::from_fn(|| self.node(depth + 1).transpose());
+        children.collect::<Result<Vec<_>, _>>().map(|mut nodes| {
+            nodes.shrink_to_fit();
+            nodes
+        })
+    }
+}
+
+/// Adds a node to the `bytes` of a tree, unless the tree becomes too large or too deep.
+fn charge(text_bytes: usize, depth: usize, bytes: &mut usize) -> Result<(), String> {
+    *bytes += NODE_BYTES + text_bytes;
+    if depth > MAX_DEPTH {
+        Err(format!("lists and keys are nested over {MAX_DEPTH} deep; check the brackets"))
+    } else if *bytes > MAX_TREE_BYTES {
+        let mib = MAX_TREE_BYTES >> 20;
+        Err(format!("the values take over {mib} MiB, with a copy for each alias; use fewer"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Copies a node to `depth`, and adds it to the `bytes` of the tree.
+fn copy(node: &Node, depth: usize, bytes: &mut usize) -> Result<Node, String> {
+    let mut pending = vec![(node, depth)];
+    while let Some((part, depth)) = pending.pop() {
+        let mut text_bytes = 0;
+        match part {
+            Node::Scalar(scalar) => text_bytes = scalar.written.len(),
+            Node::List(items) => pending.extend(items.iter().map(|item| (item, depth + 1))),
+            Node::Mapping(entries) => pending.extend(
+                entries.iter().flat_map(|(key, value)| [(key, depth + 1), (value, depth + 1)]),
+            ),
+            Node::Tagged => {}
+        }
+        charge(text_bytes, depth, bytes)?;
+    }
+    Ok(node.clone())
+}
+
+/// Refuses the typographic marks of an unquoted scalar, except in the name of a directory that holds data.
+fn check_marks(text: &str) -> Result<(), String> {
+    // Values are trimmed, so a special space at the end changes nothing.
+    match text.trim_end().split_ascii_whitespace().map(marks::check_word).find(Result::is_err) {
+        Some(refusal) if !is_in_use(text) && !is_in_use(&format!("{text}.etcd")) => refusal,
+        _ => Ok(()),
+    }
+}
+
+/// Replaces each merge key (`<<`) by the entries of its mappings whose keys are not there yet.
+fn merged(entries: impl Iterator<Item = (Node, Node)>) -> Mapping {
+    let is_mapping = |node: &Node| matches!(node, Node::Mapping(_));
+    let (mut own, mut others) = (Mapping::new(), Vec::new());
+    for (key, value) in entries {
+        match (key.name(), value) {
+            (Some("<<"), other @ Node::Mapping(_)) => others.push(other),
+            (Some("<<"), Node::List(list)) if list.iter().all(is_mapping) => others.extend(list),
             (_, value) => own.push((key, value)),
         }
     }
-    let name = |(key, _): &(Node, Node)| key.name().map(str::to_owned);
-    let mut names: std::collections::BTreeSet<_> = own.iter().map(name).collect();
-    own.extend(inherited.into_iter().filter(|entry| names.insert(name(entry))));
+
+    if !others.is_empty() {
+        let name = |(key, _): &(Node, Node)| key.list_text().ok();
+        let mut names: BTreeSet<_> = own.iter().map(name).collect();
+        for other in others {
+            let Node::Mapping(inherited) = other else { unreachable!("only mappings are merged") };
+            own.extend(inherited.into_iter().filter(|entry| names.insert(name(entry))));
+        }
+    }
+    own.shrink_to_fit();
     own
 }
 
-/// Returns the words outside of quotes and comments, with their offsets. The parser tells neither,
-/// and a mark may be the reason why it fails.
-fn plain_words(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let ends_word = |it: char| it.is_ascii_whitespace() || "[]{},".contains(it);
-    let mut rest = text;
-    std::iter::from_fn(move || {
-        loop {
-            rest = rest.trim_start_matches(ends_word);
-            let skipped = match rest.bytes().next()? {
-                b'#' => Some(rest.find(['\r', '\n']).unwrap_or(rest.len())),
-                // JSON needs no space after the colon.
-                b'"' | b'\'' => {
-                    quoted_length(rest).map(|it| it + usize::from(rest[it..].starts_with(':')))
-                }
-                _ => None,
-            };
-            let at = text.len() - rest.len();
-            let (word, after) =
-                rest.split_at(skipped.or_else(|| rest.find(ends_word)).unwrap_or(rest.len()));
-            rest = after;
-            if skipped.is_none() {
-                // Values are trimmed, so a special space at the end of a line changes nothing.
-                let is_last = after.is_empty() || after.starts_with(['\r', '\n']);
-                return Some((at, if is_last { word.trim_end() } else { word }));
-            }
-        }
-    })
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Returns the length of the quoted text with which `text` begins, if its quote is closed.
-fn quoted_length(text: &str) -> Option<usize> {
-    let (quote, mut is_escaped) = (text.as_bytes()[0], false);
-    let is_end = |byte| {
-        let was_escaped = is_escaped;
-        is_escaped = !was_escaped && quote == b'"' && byte == b'\\';
-        !was_escaped && byte == quote
-    };
-    text.bytes().skip(1).position(is_end).map(|at| at + 2)
-}
-
-impl<'de> Deserialize<'de> for Node {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Node, D::Error> {
-        deserializer.deserialize_any(Structure)
-    }
-}
-
-/// The first pass. Unlike the library's own value, it takes integers of any length.
-struct Structure;
-
-macro_rules! visit_scalars {
-    ($($method:ident($type:ty): $kind:ident,)*) => {
-        $(fn $method<E>(self, value: $type) -> Result<Node, E> {
-            Ok(Node::scalar(Type::$kind, value))
-        })*
-    };
-}
-
-impl<'de> Visitor<'de> for Structure {
-    type Value = Node;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("any YAML value")
+    /// Returns the scalars at the top of a file as `key=value`.
+    fn read(yaml: &str) -> Result<String, String> {
+        let scalars =
+            documents(yaml.as_bytes())?.concat().into_iter().filter_map(|(key, value)| {
+                Some(format!("{}={}", key.name()?, value.list_text().ok()?))
+            });
+        Ok(Vec::from_iter(scalars).join(" "))
     }
 
-    visit_scalars! {
-        visit_bool(bool): Bool,
-        visit_u64(u64): Number,
-        visit_i64(i64): Number,
-        visit_u128(u128): Number,
-        visit_i128(i128): Number,
-        visit_str(&str): Text,
-    }
-
-    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
-        Ok(Node::scalar(Type::Number, serde_norway::Number::from(value)))
-    }
-
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::scalar(Type::Null, ""))
-    }
-
-    fn visit_none<E: de::Error>(self) -> Result<Node, E> {
-        self.visit_unit()
-    }
-
-    fn visit_enum<A: de::EnumAccess<'de>>(self, tagged: A) -> Result<Node, A::Error> {
-        IgnoredAny.visit_enum(tagged).map(|_| Node::Tagged)
-    }
-
-    fn visit_seq<A: de::SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
-        let items = std::iter::from_fn(|| items.next_element().transpose());
-        items.collect::<Result<_, _>>().map(Node::List)
-    }
-
-    fn visit_map<A: de::MapAccess<'de>>(self, mut entries: A) -> Result<Node, A::Error> {
-        let entries = std::iter::from_fn(|| entries.next_entry().transpose());
-        entries.collect::<Result<_, _>>().map(Node::Mapping)
-    }
-}
-
-/// The second pass, which adds the spellings to a node.
-struct Spelling<'a>(&'a mut Node);
-
-impl<'de> DeserializeSeed<'de> for Spelling<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        match self.0 {
-            Node::Scalar(scalar) => String::deserialize(deserializer).map(|it| scalar.written = it),
-            Node::List(_) | Node::Mapping(_) => deserializer.deserialize_any(self),
-            Node::Tagged => IgnoredAny::deserialize(deserializer).map(drop),
+    #[test]
+    fn a_file_may_have_the_forms_that_etcd_accepts() {
+        for yaml in [
+            "a: 1\nb: [\nx,\n  y,\n]",
+            "a:\t1\r\nb:\r\n- x\r\n-\t'y'\r\n",
+            "%YAML 1.1\n---\n{\n\t\"a\":1,\n\t\"b\": [\"x\",\"y\"]\n}\n...\n",
+            "a: !!str 1\nb: \"x,\\\ny\"",
+            "a: 1\n<<: [{a: 2, b: &b [x, y]}, {b: 3}]",
+            "c: &c {<<: {b: [x, y]}, a: 2}\na: 1\n<<: *c",
+        ] {
+            assert_eq!(read(yaml).as_deref(), Ok("a=1 b=x,y"), "{yaml}");
         }
     }
-}
 
-impl<'de> Visitor<'de> for Spelling<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
+    #[test]
+    fn aliases_and_nesting_are_bounded() {
+        let chain = (1..100).map(|number| format!("a{number}: &a{number} [*a{}]\n", number - 1));
+        for (yaml, expected) in [
+            (
+                format!("a: &a [{}]\nb: [{}]", "x,".repeat(2000), "*a,".repeat(2000)),
+                "line 2: the values take",
+            ),
+            (
+                format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(2000)),
+                "line 2: the values take",
+            ),
+            (
+                format!("a0: &a0 x\n{}", String::from_iter(chain)),
+                "line 33: lists and keys are nested",
+            ),
+            (
+                format!("a: {}", "- ".repeat(100_000)).replace(": ", ":\n"),
+                "line 2: lists and keys are nested",
+            ),
+            (format!("a: {}", "[".repeat(100_000)), "line 1: "),
+            ("a: &a [*a]".to_owned(), "line 1: an alias is within its own anchor"),
+        ] {
+            let error = read(&yaml).expect_err(expected);
+            assert!(error.starts_with(expected), "{error}");
+        }
     }
 
-    fn visit_seq<A: de::SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let Node::List(nodes) = self.0 else { unreachable!("both passes read one text") };
-        nodes.iter_mut().try_for_each(|node| items.next_element_seed(Spelling(node)).map(drop))
-    }
-
-    fn visit_map<A: de::MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
-        let Node::Mapping(nodes) = self.0 else { unreachable!("both passes read one text") };
-        nodes.iter_mut().try_for_each(|(key, value)| {
-            entries.next_entry_seed(Spelling(key), Spelling(value)).map(drop)
-        })
+    #[test]
+    fn a_written_entry_is_read_back() {
+        assert_eq!(entry("a", "node-1.test:8401"), "a: node-1.test:8401\n");
+        for value in
+            ["", "null", "1.10", "[::1]:1", "a: b #c", "a:", "“ö”", " \"\\\n", "*a", "/a/b"]
+        {
+            let read = documents(entry("a", value).as_bytes()).expect(value);
+            assert_eq!(read[0][0].1.name(), Some(value));
+        }
     }
 }

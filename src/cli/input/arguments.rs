@@ -6,9 +6,9 @@ use std::ffi::OsString;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use super::marks::{self, VERBATIM_ENV};
-use super::values::holds_data;
-use crate::cli::quoting::{quote, shown};
+use super::environment::VERBATIM_ENV;
+use super::marks;
+use crate::cli::quoting::shown;
 
 /// The flags with a password. It may have any character, and no message shows it.
 const SECRET_FLAGS: [&str; 3] = ["--password", "--new-user-password", "--user"];
@@ -22,53 +22,25 @@ pub(crate) struct Syntax {
     pub(crate) client: Command,
 }
 
-/// Refuses a typographic dash before the name of a flag, and returns a warning for each other argument
-/// with a typographic mark. Scripts pass any text after `--` and as the value of `set`, so these get
-/// no warning.
-pub(crate) fn check_marks(
-    syntax: &Syntax,
-    words: &[OsString],
-    env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Vec<String>, String> {
-    let mut warnings = Vec::new();
-    if marks::is_verbatim(env) {
-        return Ok(warnings);
-    }
-    let if_meant = || format!("if it is meant, put it after -- or set {VERBATIM_ENV}=1");
-    let (all, words) = (words, words.iter().skip(1));
-    let mut words = words.map(|word| word.to_string_lossy()).take_while(|it| it != "--");
-    while let Some(word) = words.next() {
-        let (flag, value) =
-            word.split_once('=').filter(|it| it.0.starts_with('-')).unwrap_or((&word, &word));
-        if SECRET_FLAGS.contains(&flag) {
-            if flag == word {
-                words.next();
-            }
-            continue;
-        }
-        // `user add` takes NAME:PASSWORD.
-        if word.contains(':') && all.windows(2).any(|pair| pair == ["user", "add"]) {
-            continue;
-        }
-        if resembles_login(&word) {
-            continue;
-        }
-        // Only real quotes keep these in an argument, so no editor has changed it.
-        let was_quoted = word.contains([' ', '\t', '\n', '"', '\'']);
-        let Some(mark) = marks::in_word(&word).filter(|_| !holds_data(value)) else { continue };
-        if let Some((dash, name)) = marks::dashed_name(&word)
-            && is_flag_of_command(syntax, &name, all)
+/// Refuses a typographic dash before the name of a flag. `set k —ignore-value` would store that word.
+pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
+    let flags = words.split(|word| word == "--").next().unwrap_or_default();
+    for pair in flags.windows(2) {
+        let [previous, word] = [&pair[0], &pair[1]].map(|word| word.to_string_lossy());
+        // A value may be a password, so the error omits it.
+        let flag = word.split('=').next().unwrap_or_default();
+        if let Some(dash) = marks::leading_dash(flag)
+            && !SECRET_FLAGS.contains(&&*previous)
+            && let name = flag.trim_start_matches(marks::is_dash).replace(marks::is_dash, "-")
+            && is_flag_of_command(syntax, &name, words)
         {
-            let is_secret = SECRET_FLAGS.iter().any(|flag| flag[2..].eq_ignore_ascii_case(&name));
-            let word = if is_secret { word.split('=').next().unwrap_or_default() } else { &word };
-            return Err(format!("the argument {} has {dash}; {}", quote(word), if_meant()));
-        }
-        if !was_quoted && value_of_set(syntax, all).is_none_or(|value| value != word) {
-            let problem = format!("the argument {} is used as it is, but has {mark}", quote(&word));
-            warnings.push(format!("{problem}; {}", if_meant()));
+            return Err(format!(
+                "the argument {}; if it is meant, put it after -- or set {VERBATIM_ENV}=1",
+                marks::describe(flag, dash)
+            ));
         }
     }
-    Ok(warnings)
+    Ok(())
 }
 
 /// Refuses `--password $UNSET --endpoints=...`. A password may begin with dashes, so clap would take the next
@@ -140,12 +112,6 @@ fn is_flag_of_command(syntax: &Syntax, name: &str, words: &[OsString]) -> bool {
     })
 }
 
-fn value_of_set(syntax: &Syntax, words: &[OsString]) -> Option<String> {
-    let command = syntax.program.clone();
-    let words = command_first(syntax, words.to_vec());
-    command.try_get_matches_from(words).ok()?.subcommand_matches("set")?.get_one("value").cloned()
-}
-
 /// Moves client flags behind the command: `mokv -o json get k` becomes `mokv get -o json k`.
 /// clap's global flags would also be accepted, and ignored, by commands that are no clients.
 pub(crate) fn command_first(syntax: &Syntax, mut words: Vec<OsString>) -> Vec<OsString> {
@@ -191,10 +157,9 @@ mod tests {
     use crate::cli::syntax;
 
     #[test]
-    fn only_a_long_dash_before_a_flag_is_refused_and_other_marks_get_a_warning() {
-        let check = |line: &str, verbatim: &str| {
-            let words: Vec<OsString> = line.split('|').map(OsString::from).collect();
-            check_marks(&syntax(), &words, &|name| (name == VERBATIM_ENV).then(|| verbatim.into()))
+    fn only_a_long_dash_before_a_flag_is_refused() {
+        let check = |line: &str| {
+            check_dashes(&syntax(), &Vec::from_iter(line.split('|').map(OsString::from)))
         };
         for line in [
             "mokv|del|a|—prefix",
@@ -206,31 +171,20 @@ mod tests {
             "mokv|snapshot|save|f|—data–dir=/my data",
             "mokv|—node-name|a",
         ] {
-            assert!(check(line, "").is_err() && check(line, "0").is_err(), "{line}");
-            assert_eq!(check(line, "1"), Ok(vec![]));
+            assert!(check(line).is_err(), "{line}");
         }
         for line in [
-            "mokv|get|«x»",
             "mokv|set|“k”|v",
             "mokv|del|—note",
             "mokv|del|—node-name",
-            "mokv|get|−5",
-            "mokv|get|a\u{a0}b",
-            "mokv|get|k\u{200b}",
-            "mokv|--user=a|--node-name=‘a’",
-        ] {
-            assert_eq!(check(line, "").map(|warnings| warnings.len()), Ok(1), "{line}");
-            assert_eq!(check(line, "1"), Ok(vec![]));
-        }
-        for line in [
             "mokv|del|--|—prefix",
             "mokv|set|k|«oui»",
             "mokv|set|k|—yes",
             "mokv|-o|json|set|k|−5\u{a0}°C",
             "mokv|set|größe|“two words”",
-            "mokv|get|k|--password|“p”|--user=a:“p”",
+            "mokv|get|k|--password|—prefix|--user=a:“p”",
         ] {
-            assert_eq!(check(line, ""), Ok(vec![]), "{line}");
+            assert_eq!(check(line), Ok(()), "{line}");
         }
     }
 
@@ -292,7 +246,7 @@ mod tests {
         assert!(error("mokv get k surplus").contains("surplus"));
 
         let changed = ["mokv", "get", "k", "—password=hunter2"].map(OsString::from);
-        let refusal = check_marks(&syntax(), &changed, &|_| None).expect_err("it has a long dash");
+        let refusal = check_dashes(&syntax(), &changed).expect_err("it has a long dash");
         assert!(!refusal.contains("hunter2"), "{refusal}");
     }
 }

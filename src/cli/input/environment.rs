@@ -4,7 +4,6 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::marks::VERBATIM_ENV;
 use super::values;
 use crate::cli::quoting::shown;
 
@@ -32,6 +31,8 @@ pub(crate) const WATCH_ENVS: [&str; 5] = [
 ];
 /// The variable in which `mokv dev` passes its process id to its servers.
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
+/// The variable that lets an argument begin with a typographic dash and the name of a flag.
+pub(crate) const VERBATIM_ENV: &str = "MOKV_VERBATIM";
 
 /// The variables that are no settings of a server.
 const OTHER_NAMES: [&str; 13] = [

@@ -74,15 +74,8 @@ pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
     }
 }
 
-/// Returns whether `text` names the data of a server: as its directory, as its name under etcd's
-/// flags, or as the directory of a dev cluster.
-pub(crate) fn holds_data(text: &str) -> bool {
-    [text.to_owned(), format!("{text}.etcd"), format!("{text}/node-1")]
-        .iter()
-        .any(|it| is_in_use(it))
-}
-
-/// Counts the directory of a removed member too: in an empty one, it could create a second cluster.
+/// Returns whether a directory has a server's data, or is that of a removed member. In an empty one, either
+/// could create a second cluster.
 pub(crate) fn is_in_use(dir: &str) -> bool {
     expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
 }

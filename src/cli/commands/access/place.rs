@@ -1,11 +1,8 @@
 //! Names the place of a mistake in a YAML file.
-//!
-//! The parser tells a line only in its errors. So the text is read again, by a visitor that fails at the place.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 
-use serde::de::{self, DeserializeSeed, Deserializer, Error as _, IgnoredAny, Visitor};
-
+use crate::cli::config::yaml::{self, Node};
 use crate::cli::quoting::shown;
 
 /// The keys that lead to a value. An item of a list has its number, from 1.
@@ -29,79 +26,30 @@ impl Place {
 }
 
 impl Mistake {
-    /// Returns the line in `yaml`, the keys and the problem.
-    pub(super) fn describe(self, yaml: &[u8]) -> String {
+    /// Returns the line in `text`, the keys and the problem.
+    pub(super) fn describe(self, text: &[u8]) -> String {
         let Mistake { place: Place(keys), problem } = self;
         if keys.is_empty() {
             return problem;
         }
-        let error = Descend(&keys).deserialize(serde_norway::Deserializer::from_slice(yaml)).err();
-        let line = error.and_then(|error| Some(format!("line {}: ", error.location()?.line())));
+        let top = yaml::documents(text).ok().and_then(|mut it| it.pop()).map(Node::Mapping);
+        let line = top.and_then(|top| line_of(&top, &keys)).map(|line| format!("line {line}: "));
         format!("{}{}: {problem}", line.unwrap_or_default(), shown(keys.join(".")))
     }
 }
 
-/// Follows keys as far as they exist, and fails there.
-struct Descend<'a>(&'a [String]);
-
-impl<'de> DeserializeSeed<'de> for Descend<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Descend<'_> {
-    type Value = ();
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a list or a mapping")
-    }
-
-    fn visit_seq<A: de::SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        if let [number, rest @ ..] = self.0 {
-            for _ in 1..number.parse().unwrap_or(1_usize) {
-                items.next_element::<IgnoredAny>()?.ok_or_else(|| A::Error::custom("here"))?;
-            }
-            items.next_element_seed(Descend(rest))?;
+/// Returns the line of the last of `keys` that exists below `node`.
+fn line_of(node: &Node, keys: &[String]) -> Option<usize> {
+    let (first, rest) = keys.split_first()?;
+    let (start, value) = match node {
+        Node::Mapping(entries) => {
+            let is_first = |key: &Node| matches!(key, Node::Scalar(it) if it.written == *first);
+            entries.iter().find(|(key, _)| is_first(key)).map(|(key, value)| (key, value))?
         }
-        Err(A::Error::custom("here"))
-    }
-
-    fn visit_map<A: de::MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
-        while let Some(is_next) = entries.next_key_seed(NextKey(self.0))? {
-            if is_next {
-                return entries.next_value_seed(Descend(&self.0[1..]));
-            }
-            entries.next_value::<IgnoredAny>()?;
+        Node::List(items) => {
+            items.get(first.parse::<usize>().ok()? - 1).map(|item| (item, item))?
         }
-        Err(A::Error::custom("here"))
-    }
-}
-
-/// Compares a key with the first of these. Fails at the last one, whose value may begin on a later line.
-struct NextKey<'a>(&'a [String]);
-
-impl<'de> DeserializeSeed<'de> for NextKey<'_> {
-    type Value = bool;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for NextKey<'_> {
-    type Value = bool;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a key")
-    }
-
-    fn visit_str<E: de::Error>(self, key: &str) -> Result<bool, E> {
-        match self.0 {
-            [last] if last == key => Err(E::custom("here")),
-            keys => Ok(keys.first().is_some_and(|next| next == key)),
-        }
-    }
+        _ => return None,
+    };
+    line_of(value, rest).or(start.line())
 }

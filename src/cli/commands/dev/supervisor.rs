@@ -27,7 +27,6 @@ use super::plan::NodePlan;
 use crate::cli::client::{TlsFiles, client};
 use crate::cli::config;
 use crate::cli::input::environment::PARENT_PID_ENV;
-use crate::cli::input::marks::VERBATIM_ENV;
 use crate::cli::process::parent::own_program;
 
 /// The pause before the first restart of a server. It doubles with each restart.
@@ -121,7 +120,6 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
     command
         .args(plan.arguments())
         .env(PARENT_PID_ENV, std::process::id().to_string())
-        .env(VERBATIM_ENV, "1")
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -7,7 +7,6 @@ use std::ffi::OsString;
 
 use super::table::{self, Effect, Flag};
 use crate::cli::config::layer::Given;
-use crate::cli::config::sources::check_variable;
 use crate::cli::config::yaml::{self, Mapping, Node, Scalar, Type};
 use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::values;
@@ -98,8 +97,6 @@ impl Flags {
                 continue;
             };
             let value = value.to_str().ok_or_else(|| format!("{variable}: {}", not_utf8(value)))?;
-            let lookup = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
-            check_variable(value, &lookup).map_err(|it| format!("{variable}: {it}"))?;
             if let Some(earlier) =
                 self.set(flag, Given::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
@@ -162,7 +159,7 @@ impl Flags {
                 "peer-transport-security" => Some("peer-"),
                 _ => None,
             };
-            let is_off = matches!(value, Node::Scalar(it) if matches!(&*it.typed, "false" | ""));
+            let is_off = matches!(value, Node::Scalar(it) if matches!(&*it.typed(), "false" | ""));
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
@@ -179,8 +176,7 @@ impl Flags {
                 (Some(_), _, _) => return Err(format!("{origin}: expected keys of its own")),
                 (None, Some(flag), _) => {
                     let text = text_of(flag, value).map_err(|it| format!("{origin}: {it}"))?;
-                    let earlier =
-                        self.set(flag, Given { text, origin, former: value.former_text() })?;
+                    let earlier = self.set(flag, Given { text, origin })?;
                     if let Some(mut earlier) =
                         earlier.filter(|it| !matches!(&*it.text, "false" | ""))
                     {
@@ -203,7 +199,7 @@ impl Flags {
 
     /// Sets a flag, and returns its earlier value.
     fn set(&mut self, flag: Flag, given: Given) -> Result<Option<Given>, String> {
-        let Given { text, origin, former } = given;
+        let Given { text, origin } = given;
         let text = match text.trim() {
             text if !flag.is_switch => text,
             text => match text.to_ascii_lowercase().as_str() {
@@ -212,7 +208,7 @@ impl Flags {
                 _ => return Err(format!("{origin}: {} is neither true nor false", quote(text))),
             },
         };
-        Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin, former }))
+        Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin }))
     }
 
     /// Returns the flags without those that count only for the first start.
@@ -226,7 +222,7 @@ impl Flags {
 
     /// Returns the flags that ask for a feature that mökv lacks, each with its error.
     pub(super) fn refused(&self) -> impl Iterator<Item = (Flag, String)> {
-        self.iter().filter_map(|(flag, Given { text, origin, .. })| {
+        self.iter().filter_map(|(flag, Given { text, origin })| {
             Some((flag, format!("{origin} is not supported: {}", flag.remedy(text)?)))
         })
     }
@@ -265,6 +261,12 @@ impl Flags {
 
 /// Returns a value of a file as the text of its flag.
 fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
+    match flag.name {
+        "data-dir" => value.check_directory("")?,
+        "name" => value.check_directory(".etcd")?,
+        _ => {}
+    }
+
     let is_typed =
         flag.is_switch || matches!(flag.effect, Effect::Refused(_)) || NUMBERS.contains(&flag.name);
     match value {

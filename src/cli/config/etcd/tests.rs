@@ -380,13 +380,13 @@ fn text_in_a_file_keeps_its_spelling() {
         ("1.10", Some("1.10.etcd"))
     );
     assert_eq!((spelled.host_whitelist.join(" "), spelled.bcrypt_cost), ("1e3 True".into(), 10));
-    let listed = settings("name: 1.10\ninitial-cluster: 1.1=http://localhost:2380");
-    assert_eq!((&*listed.member.node_name, listed.data_dir.to_str()), ("1.1", Some("1.1.etcd")));
+    let listed = "name: 1.10\ninitial-cluster: 1.1=http://localhost:2380";
+    let error = with_file("--config-file f.yaml", listed).expect_err("the name is not listed");
+    assert!(error.contains("initial-cluster") && error.contains("1.10"), "{error}");
     // Without the indentation, this would be an unknown key that is only logged.
     let pasted = "client-transport-security:\n\u{a0}\u{a0}client-cert-auth: true";
     let error = with_file("--config-file f.yaml", pasted).expect_err("it has marks");
     assert!(error.starts_with("f.yaml: line 2: ") && error.contains("U+00A0"), "{error}");
-    assert!(with_file("ETCD_NAME=“a”", "").expect_err("it has marks").contains("U+201C"));
 }
 
 #[test]

@@ -92,14 +92,8 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     let meaningless = flags.iter().filter(|(flag, _)| flag.effect == Effect::Ignored);
     ignored.extend(meaningless.map(|(_, given)| given.origin.clone()));
     let mut it = Translation { flags, layer: Layer::new(), network, ignored, unenforced };
-    let (name, former) = name(flags);
-    let named = |to_text: fn(&str) -> String| Given {
-        text: to_text(name),
-        origin: flags.origin("name"),
-        former: former.map(to_text),
-    };
-    it.layer.insert("node-name", named(node_name));
-    let default_dir = named(|name| format!("{name}.etcd"));
+    let name = flags.get("name").map_or("default", |given| &given.text);
+    it.layer.insert("node-name", Given::new(node_name(name), flags.origin("name")));
     for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
         match (setting, given.text.parse::<u64>()) {
             // etcd takes its default in place of these.
@@ -111,7 +105,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     it.clients()?;
     let listed = it.peers(name)?;
     let defaults = Settings {
-        data_dir: default_dir.text.clone().into(),
+        data_dir: format!("{name}.etcd").into(),
         etcd_wal_dir: flags.get("wal-dir").map(|given| given.text.clone().into()),
         listed,
         etcd_monitoring: true,
@@ -141,8 +135,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     let log_output = it.logging()?;
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
     let Resolved { mut settings, warnings, .. } =
-        resolve_for_etcd(defaults, former.map(|_| default_dir), it.layer, &variable)
-            .map_err(|it| it.to_string())?;
+        resolve_for_etcd(defaults, it.layer, &variable).map_err(|it| it.to_string())?;
     let sides = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
     for tls in sides.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         let own = [&mut tls.cert.path, &mut tls.key.path];
@@ -405,19 +398,6 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
         _ => given_quota(flags)?.unwrap_or(QUOTA_BYTES),
     };
     Ok(Retention { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
-}
-
-/// Returns the name of this member, and its former reading if that differs. A file whose
-/// `initial-cluster` has only the former reading keeps that name.
-fn name(flags: &Flags) -> (&str, Option<&str>) {
-    let Some(Given { text, former, .. }) = flags.get("name") else { return ("default", None) };
-    let members = flags.list("initial-cluster");
-    let is_listed =
-        |name| members.iter().any(|it| it.split_once('=').is_some_and(|it| it.0 == name));
-    match former.as_deref() {
-        Some(former) if is_listed(former) && !is_listed(text) => (former, None),
-        former => (text, former),
-    }
 }
 
 /// Returns the members in `--initial-cluster`, each with its URLs.
