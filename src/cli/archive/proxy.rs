@@ -1,6 +1,6 @@
 //! Chooses the web proxy of each request, by the variables that curl reads.
 //!
-//! Unlike in curl, `HTTP_PROXY` is the last fallback for both schemes, and `no_proxy` may have wildcards.
+//! Unlike in curl, `HTTP_PROXY` is the last fallback for both schemes.
 
 use std::sync::Arc;
 
@@ -30,10 +30,6 @@ pub(super) struct Proxies {
     https: Option<Proxy>,
     /// Matches the domains and ranges of `no_proxy`. Its own proxy is a placeholder.
     matcher: Arc<Matcher>,
-    /// Matches the wildcards of `no_proxy`, such as `*.corp.test` and `10.*`. It is a placeholder too.
-    wildcards: Proxy,
-    /// The proxies with an unescaped `/`, `?` or `#` in a password. Credentials pass for their host and port.
-    misread: Vec<Uri>,
     /// The configured services for credentials.
     services: Vec<Authority>,
 }
@@ -43,21 +39,14 @@ impl Proxies {
     pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Proxies {
         let value = |name: &str| variable(name).filter(|text| !text.trim().is_empty());
         let (mut http, mut https) = (None, None);
-        let mut misread = Vec::new();
         for (name, is_for_http) in VARIABLES {
             let Some(url) = value(name) else { continue };
-            let is_web = |proxy: &Proxy| {
-                matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)
-            };
-            let Some(proxy) = Proxy::new(url.trim()).ok().filter(is_web) else {
-                tell(&format!("mokv: warning: {name} is ignored; write http://HOST:PORT"));
+            let Some(proxy) = web_proxy(url.trim()) else {
+                tell(&format!(
+                    "mokv: warning: {name} is ignored; write http://HOST:PORT, and a /, ? or # in a password as %2F, %3F or %23"
+                ));
                 continue;
             };
-            let authority = proxy.uri().authority().map_or("", |authority| authority.as_str());
-            if url.matches('@').count() > authority.matches('@').count() {
-                misread.push(proxy.uri().clone());
-            }
-
             if name == "http_proxy" || is_for_http && http.is_none() {
                 http = Some(proxy.clone());
             }
@@ -66,12 +55,9 @@ impl Proxies {
 
         let list = value("no_proxy").or_else(|| value("NO_PROXY")).unwrap_or_default();
         let entries = list.split(',').flat_map(str::split_whitespace).chain(METADATA_RANGES);
-        let exceptions = Vec::from_iter(entries.clone().map(|entry| entry.trim_end_matches('.')));
+        let exceptions = Vec::from_iter(entries.map(|entry| entry.trim_start_matches("*.")));
         let matcher = Matcher::builder().all("localhost").no(exceptions.join(",")).build_lossy();
-        let wildcards =
-            entries.fold(Proxy::builder(ProxyProtocol::Http), |all, entry| all.no_proxy(entry));
-        let wildcards = wildcards.build().expect("the default address is valid");
-        Proxies { misread, http, https, matcher: matcher.into(), wildcards, services: Vec::new() }
+        Proxies { http, https, matcher: matcher.into(), services: Vec::new() }
     }
 
     /// Exempts the host and port of a URL.
@@ -81,25 +67,30 @@ impl Proxies {
 
     /// Names the proxy for a request, without its credentials.
     pub(super) fn describe(&self, uri: &Uri) -> Option<String> {
-        let proxy = self.choose(uri)?;
-
-        Some(match self.misread.contains(proxy.uri()) {
-            true => "a proxy; write a /, ? or # in its password as %2F, %3F or %23".to_owned(),
-            false => format!("the proxy {}:{}", proxy.host(), proxy.port()),
-        })
+        self.choose(uri).map(|proxy| format!("the proxy {}:{}", proxy.host(), proxy.port()))
     }
 
     /// Returns the proxy for a request, or `None` for a direct connection.
     pub(super) fn choose(&self, uri: &Uri) -> Option<Proxy> {
-        let is_exempt = self.services.contains(uri.authority()?)
-            || self.matcher.intercept(uri).is_none()
-            || self.wildcards.is_no_proxy(uri);
+        let is_exempt =
+            self.services.contains(uri.authority()?) || self.matcher.intercept(uri).is_none();
         match uri.scheme_str() {
             _ if is_exempt => None,
             Some("https") => self.https.clone(),
             _ => self.http.clone(),
         }
     }
+}
+
+/// Parses the URL of a web proxy. With an `@` after the host, a part of the password would pass for that host.
+fn web_proxy(url: &str) -> Option<Proxy> {
+    Proxy::new(url).ok().filter(|proxy| {
+        matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)
+            && proxy
+                .uri()
+                .authority()
+                .is_some_and(|it| it.as_str().matches('@').eq(url.matches('@')))
+    })
 }
 
 #[cfg(test)]
@@ -129,14 +120,13 @@ mod tests {
 
     #[test]
     fn the_name_of_a_proxy_has_no_credentials() {
-        let unnamed = "a proxy; write a /, ? or # in its password as %2F, %3F or %23";
         for (url, expected) in [
             ("", None),
             ("a", Some("the proxy a:80")),
             ("http://user:p%40ss@a:3128/", Some("the proxy a:3128")),
             ("https://user:p@ss@[::1]", Some("the proxy [::1]:443")),
-            ("http://user:12/34@a:3128", Some(unnamed)),
-            ("http://user:p@ss#word@a:3128", Some(unnamed)),
+            ("http://user:12/34@a:3128", None),
+            ("http://user:p@ss#word@a:3128", None),
         ] {
             let proxies = Proxies::new(|name| (name == "https_proxy").then(|| url.to_owned()));
             let name = proxies.describe(&Uri::from_static("https://bucket.test"));
@@ -145,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn no_proxy_has_domains_ranges_and_wildcards() {
+    fn no_proxy_has_domains_and_ranges() {
         for (list, exempt, other) in [
             ("corp.test", "s3.CORP.test:9000", "notcorp.test"),
             (".corp.test.", "corp.test", "test"),
@@ -153,7 +143,6 @@ mod tests {
             ("192.0.2.0/25", "192.0.2.9", "192.0.2.200"),
             ("2001:db8::/64", "[2001:db8::1]:9000", "[2001:db8:1::1]"),
             ("*.corp.test", "s3.corp.test", "s3.test"),
-            ("192.*", "192.0.2.9", "198.51.100.1"),
             ("", "169.254.0.1", "s3.test"),
         ] {
             let variables = format!("HTTPS_PROXY=proxy;NO_PROXY={list}");
