@@ -5,15 +5,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 
+use super::answers;
 use super::clock::mono_ms;
+use super::patience::{MAX_OUTAGE, Outcome, Patience};
 use super::proxy::Proxies;
 use crate::backup::archive::RemoteClock;
+use crate::cli::exit::tell;
+use crate::cli::quoting::shown;
 
 /// The most requests at a time.
 pub(super) const MAX_REQUESTS: usize = 16;
@@ -27,6 +32,19 @@ const BUCKET_HEADERS: [&str; 2] = ["x-amz-date", "x-ms-version"];
 
 /// Returns the longest wait for the next bytes of the response to a query.
 pub(super) type ReadTimeout = fn(query: &str, is_archiver: bool) -> Duration;
+/// Returns the error for the status and the body with which a service for credentials has refused.
+pub(super) type TokenRefusal = fn(StatusCode, &str) -> String;
+
+/// The reason why a command opens a bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// An archiver repeats its work by itself, and must notice a failure soon.
+    Archive,
+    /// A check reports an outage at once.
+    Monitor,
+    /// A restore, or another command that outlasts an outage.
+    Read,
+}
 
 /// Sends the requests of `object_store`, and reads the server's clock from the responses.
 #[derive(Clone, Debug)]
@@ -34,14 +52,17 @@ pub(super) struct Agent {
     http: ureq::Agent,
     proxies: Proxies,
     read_timeout: ReadTimeout,
+    token_refusal: TokenRefusal,
+    purpose: Purpose,
     clock: Arc<Mutex<RemoteClock>>,
-    is_archiver: bool,
+    patience: Arc<Mutex<Patience>>,
 }
 
 impl Agent {
     pub(super) fn new(
         read_timeout: ReadTimeout,
-        is_archiver: bool,
+        token_refusal: TokenRefusal,
+        purpose: Purpose,
         clock: Arc<Mutex<RemoteClock>>,
     ) -> Result<Agent, String> {
         let config = ureq::Agent::config_builder()
@@ -52,12 +73,15 @@ impl Agent {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_write(Some(STALL_TIMEOUT));
         let proxies = Proxies::new(|name| std::env::var(name).ok());
+        let http = crate::cli::https::agent(config)?;
         Ok(Agent {
-            http: crate::cli::https::agent(config)?,
+            http,
             proxies,
             read_timeout,
+            token_refusal,
+            purpose,
             clock,
-            is_archiver,
+            patience: Arc::default(),
         })
     }
 
@@ -67,21 +91,80 @@ impl Agent {
         self
     }
 
-    fn run(
-        &self,
-        head: http::request::Parts,
-        body: impl ureq::AsSendBody,
-    ) -> Result<http::Response<ureq::Body>, ureq::Error> {
-        let timeout = (self.read_timeout)(head.uri.query().unwrap_or_default(), self.is_archiver);
-        let proxy = self.proxies.choose(&head.uri);
-        let request = self.http.configure_request(http::Request::from_parts(head, body));
-        self.http.run(request.proxy(proxy).timeout_per_read(Some(timeout)).build())
+    /// Sends a request, and repeats it during an outage. `object_store` only repeats it within a second.
+    fn send(&self, request: &Request<Bytes>) -> Result<HttpResponse, HttpError> {
+        loop {
+            let (outcome, result) = self.attempt(request);
+            let pause = match self.purpose {
+                Purpose::Read => self.patience.lock().expect("no panic").after(outcome, mono_ms()),
+                Purpose::Archive | Purpose::Monitor => None,
+            };
+            let Some(pause) = pause else { return result.map(|it| it.map(Into::into)) };
+
+            if pause.warns {
+                let cause = match &result {
+                    Ok(response) => format!("the answer is {}", response.status()),
+                    Err(error) => shown(error.to_string()),
+                };
+                let seconds = MAX_OUTAGE.as_secs();
+                tell(&format!("mokv: warning: waiting up to {seconds} s for the bucket: {cause}"));
+            }
+            std::thread::sleep(pause.length);
+        }
     }
 
-    fn send(&self, request: http::Request<Bytes>) -> Result<HttpResponse, ureq::Error> {
-        let ((mut head, body), sent_ms) = (request.into_parts(), mono_ms());
-        // The services for credentials have other clocks.
-        let is_for_bucket = BUCKET_HEADERS.iter().any(|name| head.headers.contains_key(*name));
+    /// Sends a request once. Fails if `object_store` would misread the response.
+    fn attempt(&self, request: &Request<Bytes>) -> (Outcome, Result<Response<Vec<u8>>, HttpError>) {
+        // Each request of an archive can be repeated, which the kind `Request` allows.
+        let failure = |kind, text: String| {
+            let route = self.proxies.describe(request.uri()).map(|it| format!(" (through {it})"));
+            Err(HttpError::new(kind, io::Error::other(text + &route.unwrap_or_default())))
+        };
+        let response = match self.exchange(request) {
+            Ok(response) => response,
+            // The text would have the query, with a SAS token or the token of a role.
+            Err(ureq::Error::BadUri(_)) => {
+                let error = failure(HttpErrorKind::InvalidRequest, "invalid URL".to_owned());
+                return (Outcome::Elsewhere, error);
+            }
+            Err(error) => {
+                let is_stall = matches!(error, ureq::Error::Timeout(step) if !is_connecting(step));
+                let outcome = if is_stall { Outcome::Stalled } else { Outcome::Unreachable };
+                return (outcome, failure(HttpErrorKind::Request, error.to_string()));
+            }
+        };
+
+        let status = response.status();
+        let is_own = is_for_bucket(request) && answers::is_own(request, &response);
+        let outcome = match status.as_u16() {
+            429 => Outcome::Throttled,
+            408 | 500 | 502..=504 if is_own => Outcome::Throttled,
+            408 | 500 | 502..=504 => Outcome::Unreachable,
+            _ if is_own => Outcome::Answered,
+            _ => Outcome::Elsewhere,
+        };
+
+        let result = match is_for_bucket(request) {
+            true if !is_own && (status.is_success() || status == StatusCode::NOT_FOUND) => {
+                let text = format!(
+                    "an answer with {status} is cut off, or not from the bucket; check the endpoint and any proxy"
+                );
+                failure(HttpErrorKind::Request, text)
+            }
+            false if !status.is_success() => {
+                let is_final = outcome == Outcome::Elsewhere;
+                let kind = if is_final { HttpErrorKind::Unknown } else { HttpErrorKind::Request };
+                let body = String::from_utf8_lossy(response.body());
+                failure(kind, (self.token_refusal)(status, &body))
+            }
+            _ => Ok(response),
+        };
+        (outcome, result)
+    }
+
+    /// Sends a request, and reads the whole response.
+    fn exchange(&self, request: &Request<Bytes>) -> Result<Response<Vec<u8>>, ureq::Error> {
+        let ((mut head, body), sent_ms) = (request.clone().into_parts(), mono_ms());
         let response = match head.method {
             http::Method::PUT | http::Method::POST => self.run(head, &body[..]),
             _ => {
@@ -92,7 +175,8 @@ impl Agent {
         };
 
         let (head, mut body) = response?.into_parts();
-        let date = head.headers.get(http::header::DATE).filter(|_| is_for_bucket);
+        // The services for credentials have other clocks.
+        let date = head.headers.get(http::header::DATE).filter(|_| is_for_bucket(request));
         if let Some(date) =
             date.and_then(|it| chrono::DateTime::parse_from_rfc2822(it.to_str().ok()?).ok())
         {
@@ -103,8 +187,36 @@ impl Agent {
             );
         }
         let body = body.with_config().limit(MAX_BODY_BYTES).read_to_vec()?;
-        Ok(HttpResponse::from_parts(head, body.into()))
+        Ok(Response::from_parts(head, body))
     }
+
+    fn run(
+        &self,
+        head: http::request::Parts,
+        body: impl ureq::AsSendBody,
+    ) -> Result<Response<ureq::Body>, ureq::Error> {
+        // A listing may take minutes, but silence more often means a dead connection. So a command that
+        // repeats its requests waits that long only after its first stall.
+        let query = head.uri.query().unwrap_or_default();
+        let timeout = match self.purpose {
+            Purpose::Read if !self.patience.lock().expect("no panic").has_stalled() => {
+                STALL_TIMEOUT
+            }
+            purpose => (self.read_timeout)(query, purpose == Purpose::Archive),
+        };
+
+        let proxy = self.proxies.choose(&head.uri);
+        let request = self.http.configure_request(Request::from_parts(head, body));
+        self.http.run(request.proxy(proxy).timeout_per_read(Some(timeout)).build())
+    }
+}
+
+fn is_for_bucket(request: &Request<Bytes>) -> bool {
+    BUCKET_HEADERS.iter().any(|name| request.headers().contains_key(*name))
+}
+
+fn is_connecting(step: ureq::Timeout) -> bool {
+    matches!(step, ureq::Timeout::Resolve | ureq::Timeout::Connect)
 }
 
 impl HttpConnector for Agent {
@@ -117,21 +229,8 @@ impl HttpConnector for Agent {
 impl HttpService for Agent {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let ((head, body), agent) = (request.into_parts(), self.clone());
-        let uri = head.uri.clone();
-        let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
-        let sent = tokio::task::spawn_blocking(move || agent.send(request)).await;
-        // Each request of an archive can be repeated, which this kind of error allows.
-        let sent = sent.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
-        sent.map_err(|error| match error {
-            // The text would have the query, with a SAS token or the token of a role.
-            ureq::Error::BadUri(_) => {
-                HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other("invalid URL"))
-            }
-            error => {
-                let route = self.proxies.describe(&uri).map(|proxy| format!(" (through {proxy})"));
-                let text = format!("{error}{}", route.unwrap_or_default());
-                HttpError::new(HttpErrorKind::Request, io::Error::other(text))
-            }
-        })
+        let request = Request::from_parts(head, body.collect().await?.to_bytes());
+        let sent = tokio::task::spawn_blocking(move || agent.send(&request)).await;
+        sent.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?
     }
 }

@@ -13,7 +13,8 @@ use object_store::azure::{
 };
 
 use super::agent::{Agent, STALL_TIMEOUT};
-use super::remote::{Provider, Store, check_endpoint, element, settings, status_and_code};
+use super::answers::element;
+use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
 
 /// The operations that may be silent for longer than `STALL_TIMEOUT`, and Azure's limits for them in seconds.
 const SLOW_OPERATIONS: [(&str, u64); 3] =
@@ -28,8 +29,15 @@ const CREDENTIALS: [(&str, &[Key]); 4] = [
     ("client_secret", &[Key::ClientId, Key::AuthorityId, Key::ClientSecret]),
 ];
 
-pub(super) const AZURE: Provider =
-    Provider { scheme: "az", noun: "container", variables: "AZURE_", open, refusal, read_timeout };
+pub(super) const AZURE: Provider = Provider {
+    scheme: "az",
+    noun: "container",
+    variables: "AZURE_",
+    open,
+    refusal,
+    token_refusal,
+    read_timeout,
+};
 
 fn open(container: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String> {
     let builder = configure(settings(key_of)?)?;
@@ -103,13 +111,6 @@ fn check(key: Key, value: &str) -> Result<(), String> {
 /// Decides by the code, because Azure gives one status to many causes. Only a missing blob may count as
 /// `NotFound`, and only an existing one as `AlreadyExists`: an archiver acts on both.
 fn refusal(status: http::StatusCode, body: &str) -> io::Error {
-    // The services for credentials answer in JSON.
-    if body.trim_start().starts_with('{') {
-        let answer = status_and_code(status, body.find("AADSTS").map_or("", |at| &body[at..]));
-        let advice = "check AZURE_CLIENT_ID, AZURE_TENANT_ID and the credential of that identity";
-        return io::Error::other(format!("the request for a token got {answer}; {advice}"));
-    }
-
     let code = element(body, "Code").unwrap_or_default();
     let detail = element(body, "AuthenticationErrorDetail").unwrap_or_default();
     let kind = match (status.as_u16(), code) {
@@ -134,6 +135,7 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
         _ if detail.starts_with("Signed expiry") || detail.contains("time frame") => {
             "; the SAS token has expired, or is not valid yet"
         }
+        _ if detail.contains("token is expired") => "; the identity's token has expired",
         (_, "AuthorizationPermissionMismatch") => {
             "; grant the role Storage Blob Data Contributor, or a SAS token's permissions rwdl"
         }
@@ -144,6 +146,15 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
         _ => "",
     };
     io::Error::new(kind, format!("Azure answers {}{advice}", status_and_code(status, code)))
+}
+
+fn token_refusal(status: http::StatusCode, body: &str) -> String {
+    let code = body.find("AADSTS").map_or("", |at| &body[at..]);
+    let advice = match code.starts_with("AADSTS7000222") || code.starts_with("AADSTS700024") {
+        true => "AZURE_CLIENT_SECRET or the token in AZURE_FEDERATED_TOKEN_FILE has expired",
+        false => "check AZURE_CLIENT_ID, AZURE_TENANT_ID and the credential of that identity",
+    };
+    format!("the service for credentials answers {}; {advice}", status_and_code(status, code))
 }
 
 fn read_timeout(query: &str, _is_archiver: bool) -> Duration {
@@ -198,7 +209,6 @@ mod tests {
             (400, "<Code>InvalidAuthenticationInfo</Code>", PermissionDenied, "the credentials"),
             (403, old, PermissionDenied, "clock"),
             (403, expired, PermissionDenied, "has expired"),
-            (404, r#"{"error_description": "AADSTS90002: hush"}"#, Other, "AADSTS90002; check"),
         ] {
             let error = refusal(http::StatusCode::from_u16(status).expect("a status"), body);
             let said = error.to_string();

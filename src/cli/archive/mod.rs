@@ -1,15 +1,18 @@
 //! Writes and reads archives. `crate::backup::archive` has their rules.
 //!
 //! `run` drives an archiver, with `source` for the cluster. `reader` opens a location for the other
-//! commands. `directory` and `remote` are the buckets; the latter sends through `agent`.
+//! commands. `directory` and `remote` are the buckets; the latter sends through `agent`,
+//! which checks the `answers`, and repeats requests with `patience`.
 
 mod agent;
+mod answers;
 mod azure;
 mod clock;
 mod directory;
 mod location;
 pub(super) mod messages;
 mod metrics;
+mod patience;
 mod proxy;
 mod reader;
 mod remote;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use mokv_client::mvccpb;
 
+use super::agent::Purpose;
 use super::directory::Directory;
 use super::location::{FORMS, Location};
 use super::remote::{Provider, Remote};
@@ -48,9 +49,18 @@ fn split_scheme(location: &Path) -> Option<(String, &str)> {
 }
 
 impl Archive {
-    /// Opens an existing archive.
+    /// Opens an existing archive. Its requests outlast a short outage of the bucket.
     pub(crate) fn open(location: &Path) -> Result<Archive, CliError> {
-        let archive = Archive::at(location, false)?;
+        Archive::existing(location, Purpose::Read)
+    }
+
+    /// Opens an existing archive for a check, which must report an outage at once.
+    pub(crate) fn monitor(location: &Path) -> Result<Archive, CliError> {
+        Archive::existing(location, Purpose::Monitor)
+    }
+
+    fn existing(location: &Path, purpose: Purpose) -> Result<Archive, CliError> {
+        let archive = Archive::at(location, purpose)?;
         // A copy may lack the marker.
         if !archive.has_marker()? && archive.timelines(None)?.is_empty() {
             return Err(archive.failed("there is no archive; check the location"));
@@ -61,7 +71,7 @@ impl Archive {
 
     /// Opens or creates an archive, and checks that the bucket can keep two archivers apart.
     pub(super) fn prepare(location: &Path) -> Result<Archive, CliError> {
-        let archive = Archive::at(location, true)?;
+        let archive = Archive::at(location, Purpose::Archive)?;
         archive.has_marker()?;
         let create = || archive.bucket.create(MARKER, marker());
         if create().and_then(|_| create()).map_err(|error| archive.failed(error))? {
@@ -73,7 +83,8 @@ impl Archive {
         Ok(archive)
     }
 
-    fn at(location: &Path, creates: bool) -> Result<Archive, CliError> {
+    fn at(location: &Path, purpose: Purpose) -> Result<Archive, CliError> {
+        let creates = purpose == Purpose::Archive;
         let usage = |why: &str| CliError::Usage(format!("{why}; write {FORMS}"));
         let provider = |scheme: &str| PROVIDERS.iter().find(|provider| provider.scheme == scheme);
         let text = location.to_string_lossy();
@@ -99,7 +110,7 @@ impl Archive {
                 }
                 let location = Location(format!("{scheme}://{rest}").into());
                 let name = shown(&location.0);
-                let bucket = Remote::new(provider, bucket, prefix, creates);
+                let bucket = Remote::new(provider, bucket, prefix, purpose);
                 let bucket = bucket.map_err(|why| CliError::Usage(format!("{name}: {why}")))?;
                 let archive = Archive { name, location, bucket: Arc::new(bucket) };
                 let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);

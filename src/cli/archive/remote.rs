@@ -1,6 +1,6 @@
 //! Keeps the objects of an archive in a bucket of a cloud. `s3` and `azure` have what differs among them.
 //!
-//! `object_store` signs and retries the requests, and renews the credentials of roles. Errors are built
+//! `object_store` signs the requests, and renews the credentials of roles. Errors are built
 //! from the status and the code alone: the body of a refusal can repeat the request's credentials.
 
 use std::error::Error;
@@ -18,7 +18,7 @@ use object_store::{
 };
 use tokio::runtime::Handle;
 
-use super::agent::{Agent, MAX_REQUESTS, ReadTimeout, STALL_TIMEOUT};
+use super::agent::{Agent, MAX_REQUESTS, Purpose, ReadTimeout, STALL_TIMEOUT, TokenRefusal};
 use super::clock::mono_ms;
 use crate::backup::archive::{Bucket, Now, RemoteClock};
 use crate::cli::input::moment::now_ms;
@@ -40,6 +40,7 @@ pub(super) struct Provider {
     pub(super) open: fn(&str, Agent, RetryConfig) -> Result<Store, String>,
     /// Returns the error for the status and the body of a response.
     pub(super) refusal: fn(http::StatusCode, &str) -> io::Error,
+    pub(super) token_refusal: TokenRefusal,
     pub(super) read_timeout: ReadTimeout,
 }
 
@@ -58,13 +59,14 @@ impl Remote {
         provider: &'static Provider,
         bucket: &str,
         prefix: &str,
-        is_archiver: bool,
+        purpose: Purpose,
     ) -> Result<Remote, String> {
         let prefix = Path::parse(prefix).map_err(|_| "the path has an empty or invalid part")?;
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
         let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
         let clock = Arc::default();
-        let agent = Agent::new(provider.read_timeout, is_archiver, Arc::clone(&clock))?;
+        let agent =
+            Agent::new(provider.read_timeout, provider.token_refusal, purpose, Arc::clone(&clock))?;
         let store = (provider.open)(bucket, agent, retry)?;
 
         let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -148,11 +150,6 @@ pub(super) fn check_endpoint(variable: &str, endpoint: &str) -> Result<(), Strin
         Some("http" | "https") => Ok(()),
         _ => Err(format!("{variable} is invalid; write https://HOST:PORT, without keys")),
     }
-}
-
-/// Returns the text of an element in the XML of a refusal.
-pub(super) fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
-    Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
 /// Returns the status, and the word with which `code` begins.

@@ -8,7 +8,8 @@ use object_store::RetryConfig;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 
 use super::agent::{Agent, STALL_TIMEOUT};
-use super::remote::{Provider, Store, check_endpoint, element, settings, status_and_code};
+use super::answers::element;
+use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
 
 /// The longest wait for a page of a listing. With object lock, one page can scan weeks of delete markers.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -17,8 +18,15 @@ const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
 /// The variable whose value `when_required` turns the checksums of uploads off, as in AWS's tools.
 const CHECKSUM_ENV: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
 
-pub(super) const S3: Provider =
-    Provider { scheme: "s3", noun: "bucket", variables: "AWS_", open, refusal, read_timeout };
+pub(super) const S3: Provider = Provider {
+    scheme: "s3",
+    noun: "bucket",
+    variables: "AWS_",
+    open,
+    refusal,
+    token_refusal,
+    read_timeout,
+};
 
 fn open(bucket: &str, agent: Agent, retry: RetryConfig) -> Result<Store, String> {
     let mut builder = AmazonS3Builder::new();
@@ -73,7 +81,15 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
         (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
             (ErrorKind::StorageFull, "; the bucket is full")
         }
-        (404, _) => (ErrorKind::NotFound, ""),
+        (_, "NoSuchKey") => (ErrorKind::NotFound, ""),
+        (_, "ExpiredToken" | "TokenRefreshRequired") => (
+            ErrorKind::PermissionDenied,
+            "; the credentials have expired; give new keys with their AWS_SESSION_TOKEN",
+        ),
+        (_, "InvalidToken") => (
+            ErrorKind::PermissionDenied,
+            "; AWS_SESSION_TOKEN has expired, or does not belong to the keys; give new credentials",
+        ),
         (304 | 412, _) => (ErrorKind::AlreadyExists, ""),
         (_, "RequestTimeTooSkewed") => (ErrorKind::Other, "; set the clock of this machine"),
         (401 | 403, _) => (ErrorKind::PermissionDenied, "; check the credentials and their rights"),
@@ -88,6 +104,15 @@ fn refusal(status: http::StatusCode, body: &str) -> io::Error {
         _ => (ErrorKind::Other, ""),
     };
     io::Error::new(kind, format!("S3 answers {}{advice}", status_and_code(status, code)))
+}
+
+fn token_refusal(status: http::StatusCode, body: &str) -> String {
+    let code = element(body, "Code").unwrap_or_default();
+    let advice = match code.starts_with("ExpiredToken") {
+        true => "the token in AWS_WEB_IDENTITY_TOKEN_FILE has expired",
+        false => "check the role, its token, and whether the role trusts that token",
+    };
+    format!("the service for credentials answers {}; {advice}", status_and_code(status, code))
 }
 
 /// Returns the longest wait for the next bytes of a response. An archiver must notice a dead connection
@@ -115,6 +140,23 @@ mod tests {
             ("", [STALL_TIMEOUT; 2]),
         ] {
             assert_eq!([false, true].map(|it| read_timeout(query, it)), timeouts, "{query}");
+        }
+    }
+
+    #[test]
+    fn the_code_of_a_refusal_decides_its_kind_and_advice() {
+        use ErrorKind::{NotFound, Other, PermissionDenied};
+        for (status, code, kind, text) in [
+            (404, "NoSuchKey", NotFound, "NoSuchKey"),
+            (404, "NoSuchBucket", Other, "create the bucket"),
+            (404, "NoSuchUpload", Other, "NoSuchUpload"),
+            (400, "ExpiredToken", PermissionDenied, "have expired"),
+            (400, "TokenRefreshRequired", PermissionDenied, "have expired"),
+            (400, "InvalidToken", PermissionDenied, "has expired"),
+        ] {
+            let status = http::StatusCode::from_u16(status).expect("a status");
+            let error = refusal(status, &format!("<Code>{code}</Code>"));
+            assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
         }
     }
 

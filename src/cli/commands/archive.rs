@@ -148,7 +148,7 @@ pub(crate) fn run(command: &ArchiveCommand) -> Result<(), CliError> {
 }
 
 fn status(args: &StatusArgs) -> Result<(), CliError> {
-    let archive = Archive::open(&args.url)?;
+    let archive = Archive::monitor(&args.url)?;
     let reader = archive.list(args.timeline, None)?.reader;
     let outlived = match args.timeline {
         None => find_outlived(&reader, &reader),

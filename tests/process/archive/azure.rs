@@ -36,18 +36,21 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
     ))
 }
 
+/// Answers one request for the files below `root`. Ranges must be whole.
+pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
+    let target = head.split(' ').nth(1).unwrap_or_default();
+    let path = root.join(target.trim_start_matches("/shop/"));
+    Ok(match target.split_once('?') {
+        Some((_, query)) => (200, listing(root, query)?.into_bytes()),
+        None => (if head.contains(" range: ") { 206 } else { 200 }, fs::read(path)?),
+    })
+}
+
 #[tokio::test]
 async fn a_restore_lists_from_an_offset_in_pages_and_warns_of_the_clock() {
     let cluster = Cluster::empty();
     let (mut archive, root) = (fixture(&cluster, 2), cluster.directory().to_owned());
-    let azure = Mock::start(move |head| {
-        let target = head.split(' ').nth(1).unwrap_or_default();
-        let path = root.join(target.trim_start_matches("/shop/"));
-        Ok(match target.split_once('?') {
-            Some((_, query)) => (200, listing(&root, query)?.into_bytes()),
-            None => (if head.contains(" range: ") { 206 } else { 200 }, fs::read(path)?),
-        })
-    });
+    let azure = Mock::start(move |head| answer(&root, head));
     archive.env = vec![
         ("AZURE_STORAGE_ENDPOINT", azure.url.clone()),
         ("AZURE_STORAGE_ACCOUNT", "account".into()),

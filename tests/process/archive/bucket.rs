@@ -27,7 +27,7 @@ fn listing(root: &Path, query: &str) -> io::Result<String> {
 }
 
 /// Answers one request for the files below `root`. Ranges must be whole.
-fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
+pub(super) fn answer(root: &Path, head: &str) -> io::Result<(u16, Vec<u8>)> {
     let target = head.split(' ').nth(1).unwrap_or_default();
     let path = root.join(target.trim_start_matches("/bucket/"));
     Ok(match target.split_once('?') {

@@ -5,6 +5,7 @@ mod bucket;
 mod faults;
 mod history;
 mod mock;
+mod outages;
 mod proxies;
 mod released;
 mod seams;

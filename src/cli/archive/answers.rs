@@ -1,0 +1,120 @@
+//! Tells the answers of a bucket from those of another server, such as a proxy's page about an outage.
+//!
+//! `object_store` takes any XML or HTML for an empty listing, and any 404 for a missing object. A restore would
+//! then end early, and `verify` would call intact objects missing or damaged.
+
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, RANGE};
+use http::{Method, Request, Response, StatusCode};
+
+/// Amazon S3, Azure and most servers with their APIs put one of these headers into each answer.
+const REQUEST_IDS: [&str; 2] = ["x-amz-request-id", "x-ms-request-id"];
+/// The query by which a request asks for a listing, and the root element of the answer.
+const LISTINGS: [(&str, &str); 2] =
+    [("list-type=2", "ListBucketResult"), ("comp=list", "EnumerationResults")];
+
+/// Returns whether `response` is a bucket's whole answer to `request`.
+pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> bool {
+    let (headers, body) = (response.headers(), response.body());
+    let has_id = REQUEST_IDS.iter().any(|name| headers.contains_key(*name));
+    if !response.status().is_success() {
+        return has_id || element(&String::from_utf8_lossy(body), "Code").is_some();
+    }
+
+    let query = request.uri().query().unwrap_or_default();
+    if let Some((_, root)) = LISTINGS.iter().find(|it| query.split('&').any(|pair| pair == it.0)) {
+        return is_whole_listing(&String::from_utf8_lossy(body), root);
+    }
+    if request.headers().contains_key(RANGE) {
+        return response.status() == StatusCode::PARTIAL_CONTENT
+            && range_bytes(response) == Some(body.len());
+    }
+
+    // No object of an archive begins like XML or HTML, and an upload or a delete returns no body.
+    let start = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii_start();
+    let is_page = start.starts_with(b"<");
+    match *request.method() {
+        Method::POST => true,
+        Method::GET => {
+            let is_object = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
+            headers.contains_key(CONTENT_LENGTH) && (has_id || is_object && !is_page)
+        }
+        _ => has_id || !is_page,
+    }
+}
+
+/// Returns the text of an element in the XML of an answer.
+pub(super) fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
+    Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
+}
+
+/// Returns whether the element `root` is closed, and whether a page that is not the last leads to the next.
+fn is_whole_listing(body: &str, root: &str) -> bool {
+    let is_closed = body.rsplit_once(root).is_some_and(|(before, after)| {
+        let opening = before.rsplit('<').next().unwrap_or_default();
+        let is_end_tag = opening.starts_with('/') && !opening.contains('>');
+        after.split_once('>').is_some_and(|(rest, _)| is_end_tag || rest.ends_with('/'))
+    });
+    let has_next = element(body, "NextContinuationToken").is_some_and(|token| !token.is_empty());
+
+    is_closed && (has_next || element(body, "IsTruncated") != Some("true"))
+}
+
+/// Returns the length of the range that a response claims to have.
+fn range_bytes(response: &Response<Vec<u8>>) -> Option<usize> {
+    let range = response.headers().get(CONTENT_RANGE)?.to_str().ok()?.trim();
+    let (first, last) = range.strip_prefix("bytes ")?.split_once('/')?.0.split_once('-')?;
+    last.parse::<usize>().ok()?.checked_sub(first.parse().ok()?)?.checked_add(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_answers_of_a_bucket_count() {
+        const PAGE: &str = "\n<html><body>Back soon</body></html>";
+        const OBJECT: &str = "etag: 1,content-length: 4";
+        let (s3, azure) = ("GET /b?list-type=2&prefix=a", "GET /c?restype=container&comp=list");
+        let cut = "<ListBucketResult><IsTruncated>true</IsTruncated>";
+        let next = "<NextContinuationToken>a</NextContinuationToken>";
+        for (request, status, headers, body, expected) in [
+            (s3, 200, "", "<?xml?><ListBucketResult xmlns='a'></ListBucketResult>\n", true),
+            (s3, 200, "", "<ListBucketResult xmlns='a'/>", true),
+            (s3, 200, "", "<s3:ListBucketResult></s3:ListBucketResult>", true),
+            (s3, 200, "", &format!("{cut}{next}</ListBucketResult>"), true),
+            (s3, 200, "", &format!("{cut}</ListBucketResult>"), false),
+            (s3, 200, "", "<ListBucketResult><Contents></Contents>", false),
+            (s3, 200, "x-amz-request-id: 1", "<Error><Code>SlowDown</Code></Error>", false),
+            (s3, 200, "", "", false),
+            (s3, 200, OBJECT, PAGE, false),
+            (azure, 200, "", "<EnumerationResults><Blobs/></EnumerationResults>", true),
+            (azure, 200, "", "<EnumerationResults><Blobs/>", false),
+            (azure, 200, "", PAGE, false),
+            ("GET /b/a", 200, OBJECT, "mokv", true),
+            ("GET /b/a", 200, OBJECT, PAGE, false),
+            ("GET /b/a", 200, "content-length: 4", "soon", false),
+            ("GET /b/a", 200, "etag: 1", "mo", false),
+            ("GET /b/a", 200, "x-ms-request-id: 1,content-length: 36", PAGE, true),
+            ("GET /b/a range", 206, "content-range: bytes 8-11/20", "<any", true),
+            ("GET /b/a range", 206, "content-range: bytes 8-11/20", "an", false),
+            ("GET /b/a range", 200, OBJECT, "soon", false),
+            ("GET /b/a", 404, "", "<Error><Code>NoSuchKey</Code></Error>", true),
+            ("GET /b/a", 404, "", "404 page not found", false),
+            ("PUT /b/a?comp=blocklist", 201, "", "", true),
+            ("PUT /b/a", 200, OBJECT, PAGE, false),
+            ("DELETE /b/a", 204, "", "", true),
+        ] {
+            let words = Vec::from_iter(request.split(' '));
+            let builder = Request::builder().method(words[0]).uri(words[1]);
+            let builder =
+                words[2..].iter().fold(builder, |it, name| it.header(*name, "bytes=8-11"));
+            let pairs = headers.split(',').filter_map(|line| line.split_once(": "));
+            let response =
+                pairs.fold(Response::builder(), |it, (name, value)| it.header(name, value));
+            let response = response.status(status).body(Vec::from(body)).unwrap();
+
+            let found = is_own(&builder.body(()).unwrap(), &response);
+            assert_eq!(found, expected, "{request}: {status} {headers} {body}");
+        }
+    }
+}

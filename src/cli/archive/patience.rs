@@ -1,0 +1,129 @@
+//! Decides how long a command repeats its requests to a bucket that throttles, stalls or is down.
+//!
+//! A restore that fails must begin again, so it outlasts an outage. A mistyped location must fail at once,
+//! though. So a failed connection or a gateway's error counts as an outage only once the bucket has answered.
+
+use std::time::Duration;
+
+/// The longest outage that a command outlasts.
+pub(super) const MAX_OUTAGE: Duration = Duration::from_secs(120);
+/// The bounds of a pause between two attempts.
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// The length of an outage from which the user hears of it.
+const NOTICEABLE_OUTAGE: Duration = Duration::from_secs(2);
+
+/// The result of one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The bucket has answered, and would answer the same again.
+    Answered,
+    /// Another server has answered, and would probably answer the same again.
+    Elsewhere,
+    /// The bucket has asked for fewer requests, or has reported a failure of its own.
+    Throttled,
+    /// A server has taken the request, and has then been silent.
+    Stalled,
+    /// The connection has failed, or another server has reported a failure.
+    Unreachable,
+}
+
+/// The wait before the next attempt.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Pause {
+    pub(super) length: Duration,
+    /// Tells the user of the outage. It is true at most once.
+    pub(super) warns: bool,
+}
+
+/// The state of all requests of a command. They share an outage, or each of a long queue would wait anew.
+#[derive(Debug, Default)]
+pub(super) struct Patience {
+    has_answered: bool,
+    has_stalled: bool,
+    has_warned: bool,
+    /// The time of the first failure since the last answer.
+    outage_began_ms: Option<u64>,
+}
+
+impl Patience {
+    /// Returns whether any request has stalled.
+    pub(super) fn has_stalled(&self) -> bool {
+        self.has_stalled
+    }
+
+    /// Notes an attempt. Returns the pause before the next one, or `None` if its result is final.
+    pub(super) fn after(&mut self, outcome: Outcome, now_ms: u64) -> Option<Pause> {
+        match outcome {
+            Outcome::Answered => {
+                self.has_answered = true;
+                self.outage_began_ms = None;
+                return None;
+            }
+            Outcome::Elsewhere => return None,
+            Outcome::Unreachable if !self.has_answered => return None,
+            Outcome::Unreachable => {}
+            Outcome::Throttled => self.has_answered = true,
+            Outcome::Stalled => self.has_stalled = true,
+        }
+
+        let began_ms = *self.outage_began_ms.get_or_insert(now_ms);
+        let outage = Duration::from_millis(now_ms.saturating_sub(began_ms));
+        if outage >= MAX_OUTAGE {
+            return None;
+        }
+
+        let warns = outage >= NOTICEABLE_OUTAGE && !self.has_warned;
+        self.has_warned |= warns;
+        Some(Pause { length: (outage / 2).clamp(MIN_PAUSE, MAX_PAUSE), warns })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Outcome::{Answered, Elsewhere, Stalled, Throttled, Unreachable};
+    use super::*;
+
+    /// Repeats attempts of `attempt_ms` each until they are given up. Returns their number, and the seconds.
+    fn fail(patience: &mut Patience, outcome: Outcome, attempt_ms: u64) -> (u32, u64) {
+        let (mut attempts, mut now_ms) = (1, attempt_ms);
+        while let Some(pause) = patience.after(outcome, now_ms) {
+            attempts += 1;
+            now_ms += pause.length.as_millis() as u64 + attempt_ms;
+        }
+        (attempts, now_ms / 1000)
+    }
+
+    #[test]
+    fn throttling_is_outlasted_for_two_minutes_with_few_requests() {
+        let (attempts, seconds) = fail(&mut Patience::default(), Throttled, 0);
+        assert!(attempts < 50 && (120..=125).contains(&seconds), "{attempts} in {seconds} s");
+    }
+
+    #[test]
+    fn a_stalled_request_is_repeated_however_long_it_took() {
+        assert_eq!(fail(&mut Patience::default(), Stalled, 20_000).0, 6);
+        assert_eq!(fail(&mut Patience::default(), Stalled, 300_000).0, 2);
+    }
+
+    #[test]
+    fn an_unreachable_bucket_is_awaited_only_if_it_has_answered() {
+        let mut patience = Patience::default();
+        assert_eq!(patience.after(Elsewhere, 0), None);
+        assert_eq!(fail(&mut patience, Unreachable, 0), (1, 0));
+
+        assert_eq!(patience.after(Answered, 0), None);
+        assert!(fail(&mut patience, Unreachable, 0).1 >= 120);
+    }
+
+    #[test]
+    fn requests_share_an_outage_until_an_answer_ends_it() {
+        let mut patience = Patience::default();
+        let mut warns = |outcome, now_ms| patience.after(outcome, now_ms).map(|pause| pause.warns);
+        assert_eq!([0, 3000, 4000].map(|at| warns(Throttled, at)), [false, true, false].map(Some));
+        assert_eq!(warns(Throttled, 120_000), None);
+
+        assert_eq!(warns(Answered, 121_000), None);
+        assert_eq!(warns(Throttled, 122_000), Some(false));
+    }
+}
