@@ -9,6 +9,7 @@
 
 mod comparison;
 mod lease_clock;
+mod ordering;
 mod replay;
 mod upgrade;
 mod upkeep;
@@ -31,6 +32,7 @@ use crate::types::{
 };
 use comparison::Comparison;
 use lease_clock::LeaseClock;
+use ordering::Growth;
 use replay::Replay;
 use upgrade::Upgrade;
 use upkeep::Upkeep;
@@ -56,6 +58,7 @@ pub(crate) struct Applier<R> {
     lease_clock: LeaseClock,
     comparison: Comparison,
     replay: Option<Replay>,
+    growth: Growth,
     /// The data in this server's files needs more memory than it may take.
     is_oversized: bool,
 }
@@ -89,6 +92,14 @@ impl<R> Backlog<R> {
     fn new() -> Backlog<R> {
         Backlog { entries: VecDeque::new(), len_bytes: 0, left: 0, resume_at_ms: 0 }
     }
+
+    /// Renews the `budget` of work each millisecond.
+    fn renew(&mut self, budget: u64, now_ms: u64) {
+        if now_ms >= self.resume_at_ms {
+            self.resume_at_ms = now_ms + 1;
+            self.left = budget;
+        }
+    }
 }
 
 /// The result of applying an entry, or a part of it.
@@ -114,6 +125,7 @@ impl<R> Applier<R> {
             lease_clock: LeaseClock::default(),
             comparison: Comparison::new(now_ms),
             replay: None,
+            growth: Growth::default(),
             is_oversized: false,
         }
     }
@@ -166,9 +178,10 @@ impl<R> Applier<R> {
         self.backlog.entries.iter().any(|committed| !committed.waiters.is_empty())
     }
 
-    /// Returns the time at which apply or hashing continues.
+    /// Returns the time at which apply, sorting or hashing continues.
     pub(crate) fn deadline_ms(&self) -> u64 {
-        let apply_ms = if self.has_backlog() { self.backlog.resume_at_ms } else { u64::MAX };
+        let has_work = self.has_backlog() || self.store.is_sorting();
+        let apply_ms = if has_work { self.backlog.resume_at_ms } else { u64::MAX };
         apply_ms.min(self.comparison.deadline_ms())
     }
 
@@ -194,12 +207,10 @@ impl<R> Applier<R> {
 
     /// Renews the `budget` of work each millisecond. Returns whether there is an entry to spend it on.
     pub(crate) fn may_apply(&mut self, budget: u64, now_ms: u64) -> bool {
-        if now_ms >= self.backlog.resume_at_ms {
-            self.backlog.resume_at_ms = now_ms + 1;
-            self.backlog.left = budget;
-        }
+        self.backlog.renew(budget, now_ms);
+        let is_waiting = self.is_surveying() || self.store.is_sorting();
         // A backup can begin only between two entries, so apply prefers to pause there.
-        self.backlog.left > budget / 4 && self.has_backlog() && !self.is_surveying()
+        self.backlog.left > budget / 4 && self.has_backlog() && !is_waiting
     }
 
     /// Applies the first entry of the backlog as far as the budget goes, and answers its requests.
@@ -316,8 +327,12 @@ impl<R> Applier<R> {
                 output.push(Action::Free(self.store.clear()));
                 self.store.restore(meta.revision, compacted);
                 self.store.reserve(keys.min(config.max_memory_bytes / RESERVED_KEY_BYTES));
+                self.growth = Growth::new(meta.index, keys);
             }
-            SnapshotPart::Items(items) => self.store.load(&items),
+            SnapshotPart::Items(items) => {
+                self.store.load(&items);
+                self.expect_snapshot_keys(config, output);
+            }
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Auth(part) => self.store.load_auth(part),
             SnapshotPart::Claims(part) => self.store.load_claims(&part),

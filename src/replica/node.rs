@@ -238,7 +238,7 @@ impl<R> Replica<R> {
         self.take_readies(now_ms);
         self.notice_leadership(now_ms);
         self.requests.notice_format(self.store().format());
-        self.requests.serve_reads(self.applier.applied().index, context!(self));
+        self.serve_reads();
 
         // New requests take the place of those that have just ended. The compaction of a replay precedes them.
         if !self.is_loading() {
@@ -313,7 +313,7 @@ impl<R> Replica<R> {
         if let Some(reason) = ready.step_down {
             self.event(Event::SteppedDown(reason));
         }
-        self.requests.serve_reads(self.applier.applied().index, context!(self));
+        self.serve_reads();
     }
 
     /// Handles a new term or leader.

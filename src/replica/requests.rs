@@ -290,6 +290,11 @@ impl<R> Requests<R> {
         }
     }
 
+    /// Returns whether a round of reads is confirmed at an index of at most `applied`.
+    pub(crate) fn has_due_reads(&self, applied: Index) -> bool {
+        self.reads.has_ready(applied)
+    }
+
     /// Serves the reads whose index is at most `applied`.
     pub(crate) fn serve_reads(&mut self, applied: Index, cx: &mut Context<'_, R>) {
         // While a snapshot is being installed, the store holds only a part of it.

@@ -216,7 +216,7 @@ impl Deciding {
             return Ok(Some(matches(compare, store.get_at(&compare.key, revision), store)));
         }
         let visits = 1 + expected_value(compare).len() / VISIT_BYTES;
-        let keys = store.order.range_at(&compare.key, upper_bound(&compare.range_end), revision);
+        let keys = store.order().range_at(&compare.key, upper_bound(&compare.range_end), revision);
         let mut holds = Ok(true);
         let paused = meter.walk(keys, until, |newest| {
             if let version @ Some(_) = store.at(newest, revision) {
@@ -333,7 +333,7 @@ impl Deciding {
             }
             Stage::CountPast { next, most } => {
                 let end = upper_bound(&reading.request.range_end);
-                let keys = store.order.range_at(next, end, store.compacted);
+                let keys = store.order().range_at(next, end, store.compacted);
                 let paused = store.work.walk(keys, until, |newest| {
                     let is_kept = !newest.is_deleted() || newest.revision() > store.compacted;
                     *visits += usize::from(is_kept && *visits < *most);

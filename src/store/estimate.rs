@@ -81,7 +81,8 @@ impl Store {
         for range in ranges(request) {
             if range.revision > 0 {
                 let (start, end) = (&range.key, upper_bound(&range.range_end));
-                let deleted = self.order.count_all(start, end, &self.work) - self.count(start, end);
+                let deleted =
+                    self.order().count_all(start, end, &self.work) - self.count(start, end);
                 (passed, most_passed) = (passed + deleted, most_passed.max(deleted));
             }
             if range.sort_target() == SortTarget::Value
@@ -181,7 +182,7 @@ impl Estimating<'_> {
         if is_range && range.revision > 0 {
             // Apply counts the keys that the revision may have, whatever the limit.
             let end = upper_bound(&range.range_end);
-            self.sum.keys += self.store.order.count_all(&range.key, end, &self.store.work);
+            self.sum.keys += self.store.order().count_all(&range.key, end, &self.store.work);
         }
         for delete in self.deletes.iter().take_while(|_| can_widen(range)) {
             self.sum.keys += overlap(range, delete, self.store);

@@ -8,6 +8,7 @@ use super::history::Older;
 use super::lease::Leases;
 use super::order::Order;
 use super::queue::Queue;
+use super::sorting::Sorting;
 use super::spared::{self, Spared};
 
 /// The removed contents of a store. Freeing millions of versions at once takes too long.
@@ -16,6 +17,7 @@ pub struct Garbage {
     pub(super) newest: Vec<HashTable<Version>>,
     pub(super) older: Vec<HashTable<Older>>,
     pub(super) order: Order,
+    pub(super) sorting: Option<Box<Sorting>>,
     pub(super) leases: Leases,
     pub(super) events: Queue<Version, EventIndex>,
     pub(super) unread: Vec<Spared>,
@@ -29,6 +31,7 @@ impl Garbage {
             self.newest.pop().is_some(),
             self.older.pop().is_some(),
             self.order.free_some(),
+            self.sorting.as_mut().is_some_and(|sorting| sorting.free_some()),
             (0..EVENTS).all(|_| self.events.pop_front_if(|_| true).is_some()),
             (0..EVENTS).all(|_| self.leases.free_one()),
             (0..EVENTS).all(|_| spared::free_one(&mut self.unread)),

@@ -148,6 +148,10 @@ impl Store {
     /// recorded since the last call, the more it frees, so that it keeps up with any load.
     pub fn trim(&mut self) -> bool {
         self.assert_retention();
+        if self.is_sorting() {
+            // The removal of a key would start the sort over.
+            return false;
+        }
 
         let held = self.pins.iter().filter(|(pin, _)| !self.spared.contains_key(pin));
         let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));
@@ -301,7 +305,9 @@ impl Store {
             self.counts.freed_versions += 1;
             self.spared.values_mut().for_each(|it| it.version_freed(event, event.revision()));
             self.newest.remove(self.newest.hash(key), key);
-            self.order.remove(key);
+            if let Some(order) = self.order_mut() {
+                order.remove(key);
+            }
         }
     }
 

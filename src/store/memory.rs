@@ -21,6 +21,8 @@ const MOVED_BYTES: usize = 2 << 20;
 /// The sums over all keys that have a value.
 #[derive(Debug, Default)]
 pub(super) struct Sizes {
+    /// The number of those keys.
+    pub(super) count: usize,
     keys: usize,
     payloads: usize,
     allocations: usize,
@@ -29,6 +31,7 @@ pub(super) struct Sizes {
 impl Sizes {
     pub(super) fn add(&mut self, version: &Version) {
         if !version.is_deleted() {
+            self.count += 1;
             self.keys += version.key().len();
             self.payloads += version.payload_bytes();
             self.allocations += version.memory_bytes();
@@ -37,6 +40,7 @@ impl Sizes {
 
     pub(super) fn subtract(&mut self, version: &Version) {
         if !version.is_deleted() {
+            self.count -= 1;
             self.keys -= version.key().len();
             self.payloads -= version.payload_bytes();
             self.allocations -= version.memory_bytes();
@@ -109,7 +113,7 @@ impl Store {
     pub fn defragment(&mut self, start: &[u8]) -> Option<Vec<u8>> {
         assert!(self.paused.is_none(), "changes are published in the order of their revisions");
         let (mut moves, mut bytes, mut next) = (Vec::new(), 0, None);
-        for (visited, old) in self.order.range(start, None).enumerate() {
+        for (visited, old) in self.order().range(start, None).enumerate() {
             if visited == MOVED_KEYS || bytes >= MOVED_BYTES {
                 next = Some(old.key().to_vec());
                 break;
@@ -140,7 +144,9 @@ impl Store {
             changes.push(Some(old), &new);
         }
         self.leases.attach(&new);
-        self.order.replace(old, new.clone(), Place::default());
+        if let Some(order) = self.order_mut() {
+            order.replace(old, new.clone(), Place::default());
+        }
         self.newest.insert(self.newest.hash(new.key()), new);
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   newest   table    key -> its newest version                     table, version
 //!   older    table    key -> versions that it replaced, oldest first
-//!   order    chunks   the newest versions, by key, with counts      order
+//!   order    chunks   the newest versions, by key, with counts      order, sorting
 //!   events   queue    all versions by revision                      events, queue
 //!   leases   trees    by id and by expiry, and their keys           lease, claim
 //!   auth     trees    users and roles                               auth
@@ -11,7 +11,7 @@
 //!
 //! Every change has a revision, which is one more than that of the change before. A transaction
 //! makes one change. The empty store has revision 1. A delete is a version without a value. So the
-//! store can be read as it was at any revision since the last compaction (`view`, `range`).
+//! store can be read as it was at any revision since the last compaction (`view`, `range`, `count`).
 //!
 //! A compaction decides what may be read, on all members alike. [`Store::trim`] frees the rest, a
 //! little at a time, and keeps what an open view needs (`history`, `spared`).
@@ -29,6 +29,7 @@ mod changes;
 mod check;
 mod claim;
 mod compare;
+mod count;
 mod decide;
 mod estimate;
 mod event_index;
@@ -44,6 +45,7 @@ mod load;
 mod memory;
 mod meter;
 mod order;
+mod page_counts;
 mod past_reads;
 mod pool;
 mod prefetch;
@@ -52,6 +54,7 @@ mod queue;
 mod range;
 mod reads;
 mod scan;
+mod sorting;
 mod spared;
 #[cfg(test)]
 pub(crate) mod steps;
@@ -63,7 +66,7 @@ mod version;
 mod view;
 mod write;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use strum::IntoStaticStr;
@@ -102,7 +105,9 @@ pub use memory::INDEX_BYTES;
 use memory::Sizes;
 use meter::Meter;
 use order::Order;
+use page_counts::PageCounts;
 use queue::Queue;
+use sorting::Sorting;
 use spared::Spared;
 use table::KeyHash;
 use txn::Transaction;
@@ -121,7 +126,12 @@ pub struct Store {
     /// Deleted keys stay until their delete is trimmed.
     newest: Table<Version>,
     older: Table<Older>,
-    order: Order,
+    /// It is missing while a recovering store [defers](Store::defer_order) it.
+    order: OnceCell<Order>,
+    sorting: RefCell<Option<Sorting>>,
+    /// The order was needed or given up since the store was emptied.
+    keeps_order: bool,
+    page_counts: RefCell<PageCounts>,
     /// In ascending order of their revisions. All from `first_event` on are here.
     events: Queue<Version, EventIndex>,
     /// The number of first events whose replaced versions are freed.
@@ -275,7 +285,10 @@ impl Store {
             compacted: Revision(0),
             newest: Table::new(hash_seed),
             older: Table::new(hash_seed),
-            order: Order::default(),
+            order: Order::default().into(),
+            sorting: RefCell::default(),
+            keeps_order: false,
+            page_counts: RefCell::default(),
             events: Queue::default(),
             released: 0,
             forgotten_before: Revision(0),
@@ -426,6 +439,10 @@ impl Store {
             self.prefetch_writes(operations.iter().filter_map(txn::put_key));
         }
 
+        if !(self.keeps_order && self.is_ordered()) && txn::has_ranges(&request) {
+            self.need_order();
+        }
+
         // A put or a delete with options is logged as a transaction, too.
         let parts = request.compare.len() + request.success.len() + request.failure.len();
         self.counts.txns += u64::from(parts > 1);
@@ -434,7 +451,8 @@ impl Store {
     }
 
     fn continue_txn(&mut self, mut txn: Transaction, until: u64) -> Option<Applied> {
-        let Some(result) = txn.advance(self, until).transpose() else {
+        let result = if self.sort(until) { txn.advance(self, until).transpose() } else { None };
+        let Some(result) = result else {
             self.paused = Some(Paused::Txn(Box::new(txn)));
             return None;
         };
@@ -535,9 +553,13 @@ impl Store {
         self.trimmed += self.events.len() as u64;
         self.pins.clear();
         self.is_damaged.set(false);
+        self.keeps_order = false;
+        self.page_counts.take();
+        let order = std::mem::replace(&mut self.order, Order::default().into());
         Garbage {
             older: self.older.take_slots(),
-            order: std::mem::take(&mut self.order),
+            order: order.into_inner().unwrap_or_default(),
+            sorting: self.sorting.take().map(Box::new),
             leases: self.leases.clear(),
             events: std::mem::take(&mut self.events),
             unread: std::mem::take(&mut self.spared).into_values().collect(),
@@ -579,7 +601,7 @@ impl Store {
     /// Returns the number of keys that have a value.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.order.live()
+        self.sizes.count
     }
 
     /// Returns at least the number of versions that a snapshot has.
@@ -603,7 +625,7 @@ impl Store {
     /// Returns the hash of some keys at the last whole revision. The simulator compares shards with it.
     #[must_use]
     pub fn state_hash_of(&self, is_wanted: impl Fn(&[u8]) -> bool) -> StateHash {
-        let wanted = self.order.range(&[], None).filter(|newest| is_wanted(newest.key()));
+        let wanted = self.order().range(&[], None).filter(|newest| is_wanted(newest.key()));
         wanted.filter_map(|newest| self.at(newest, self.revision)).map(Version::state_hash).sum()
     }
 

@@ -1,8 +1,8 @@
 //! Keeps the newest versions in the order of their keys, in chunks that know how many have a value.
 //!
 //! ```text
-//!   ""  -> [ a  b  d  f ]  4 live        Counting the keys of a range takes a step for each chunk,
-//!   "g" -> [ g  h  k ]     2 live        not for each key.
+//!   ""  -> [ a  b  d  f ]  4 live        A count passes a chunk in one step, and a whole run of
+//!   "g" -> [ g  h  k ]     2 live        chunks too (`sections`).
 //!   "m" -> [ m  q  z ]     3 live
 //! ```
 //!
@@ -10,17 +10,21 @@
 //! marks such keys, so that a read of the present passes them without loading them. Chunks with no other
 //! keys are missing from a second index, so that such a read does not visit them at all.
 
+mod chunk;
+mod sections;
+
 use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 
 use slab::Slab;
 use smallvec::SmallVec;
 
 use super::hints::Hints;
-use super::meter::Meter;
 use super::prefetch;
 use super::version::Version;
 use crate::types::Revision;
+use chunk::Chunk;
+use sections::Section;
 
 /// The most keys in a chunk. Inserting a key moves half of them on average.
 const MAX_CHUNK_KEYS: usize = 256;
@@ -28,24 +32,9 @@ const MAX_CHUNK_KEYS: usize = 256;
 const MERGED_KEYS: usize = MAX_CHUNK_KEYS / 2;
 /// The number of keys by which the memory of a chunk grows.
 pub(super) const GROWTH_KEYS: usize = 32;
-/// Counting this many chunks takes about as long as visiting a key.
-const COUNTED_CHUNKS: usize = 16;
 
 /// A key. Short ones need no allocation.
 pub(super) type Key = SmallVec<[u8; 16]>;
-
-/// A part of the sorted versions.
-#[derive(Debug, Default)]
-struct Chunk {
-    versions: Vec<Version>,
-    /// The number of versions that have a value.
-    live: usize,
-    /// True at the position of each version without a value. It may end after the last of them.
-    deleted: Vec<bool>,
-    /// No key was created or deleted after this revision, so `live` holds from it on.
-    counted_from: Revision,
-    hints: Hints,
-}
 
 /// The chunk and position at which a key was last seen. It may have moved since.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,22 +56,38 @@ pub(super) struct Order {
     /// No key of the other chunks has had a value from this revision on.
     emptied_at: Revision,
     chunks: Slab<Chunk>,
-    /// The number of keys that have a value.
-    live: usize,
+    /// The number of each section, by the bound of its first chunk.
+    section_bounds: BTreeMap<Key, usize>,
+    sections: Slab<Section>,
+    /// The chunk that took the last new key.
+    last_filled: usize,
+    /// See [`scatter`](Order::scatter).
+    scatter: usize,
 }
 
 impl Default for Order {
     fn default() -> Order {
-        let mut chunks = Slab::new();
-        let bounds = BTreeMap::from([(Key::new(), chunks.insert(Chunk::default()))]);
-        Order { bounds, live_bounds: BTreeMap::new(), emptied_at: Revision(0), chunks, live: 0 }
+        let (mut chunks, mut sections) = (Slab::new(), Slab::new());
+        let section = sections.insert(Section { chunks: 1, ..Section::default() });
+        let chunk = chunks.insert(Chunk { section, ..Chunk::default() });
+        Order {
+            bounds: BTreeMap::from([(Key::new(), chunk)]),
+            live_bounds: BTreeMap::new(),
+            emptied_at: Revision(0),
+            chunks,
+            section_bounds: BTreeMap::from([(Key::new(), section)]),
+            sections,
+            last_filled: chunk,
+            scatter: 0,
+        }
     }
 }
 
 impl Order {
-    /// Returns the number of keys that have a value.
-    pub(super) fn live(&self) -> usize {
-        self.live
+    /// Returns by how many the recent new keys that went to another chunk than the key before outnumber those
+    /// that did not. An insert into another chunk misses the cache many times.
+    pub(super) fn scatter(&self) -> usize {
+        self.scatter
     }
 
     /// Adds the first version of a key.
@@ -91,10 +96,11 @@ impl Order {
         let is_last = **bound <= *version.key();
         let is_deleted = version.is_deleted();
         let added = usize::from(!is_deleted);
-        let chunk = match is_last {
-            true => &mut self.chunks[*last],
-            false => self.chunk_mut(version.key()),
-        };
+        let number = if is_last { *last } else { self.chunk_of(version.key()).1 };
+        let is_near = std::mem::replace(&mut self.last_filled, number) == number;
+        self.scatter = if is_near { self.scatter.saturating_sub(1) } else { self.scatter + 1 };
+
+        let chunk = &mut self.chunks[number];
         // A snapshot has its keys in ascending order.
         let position = match chunk.versions.last() {
             Some(last) if is_last && last.key() < version.key() => {
@@ -107,9 +113,14 @@ impl Order {
             chunk.versions.reserve_exact(GROWTH_KEYS);
         }
         chunk.counted_from = chunk.counted_from.max(version.revision());
+        chunk.put_at = chunk.put_at.max(version.revision());
         let in_dead_chunk = (chunk.live == 0).then(|| version.clone());
         chunk.versions.insert(position, version);
         chunk.live += added;
+        let section = &mut self.sections[chunk.section];
+        section.keys += 1;
+        section.live += added;
+        section.counted_from = section.counted_from.max(chunk.counted_from);
         if position < chunk.deleted.len() {
             chunk.deleted.insert(position, false);
         }
@@ -120,13 +131,37 @@ impl Order {
             let is_appended = is_last && position + 1 == chunk.versions.len();
             let (bound, upper) = chunk.split(is_appended);
             let lower = chunk.versions[0].clone();
+            section.chunks += 1;
             self.bounds.insert(bound.clone(), self.chunks.insert(upper));
             self.reindex(lower.key());
             self.reindex(&bound);
+            self.limit_section(&bound);
         } else if let Some(version) = in_dead_chunk {
             self.reindex(version.key());
         }
-        self.live += added;
+    }
+
+    /// Adds keys that are sorted, and later than all others. Each version comes with whether it is deleted, and none
+    /// is later than `revision`, so few of them are loaded.
+    pub(super) fn append(
+        &mut self,
+        versions: impl Iterator<Item = (Version, bool)>,
+        revision: Revision,
+    ) {
+        let mut versions = versions.peekable();
+        while let Some((first, _)) = versions.peek() {
+            let bound = Key::from_slice(first.key());
+            let (last_bound, last) = self.bounds.last_key_value().expect("there is a last chunk");
+            let last = &self.chunks[*last];
+            let last_key = last.versions.last().map_or(&last_bound[..], Version::key);
+            assert!(*last_key < *bound, "the keys follow all others");
+
+            let chunk = Chunk::new(versions.by_ref().take(MAX_CHUNK_KEYS), revision, last.section);
+            self.sections[chunk.section].add(&chunk);
+            self.bounds.insert(bound.clone(), self.chunks.insert(chunk));
+            self.reindex(&bound);
+            self.limit_section(&bound);
+        }
     }
 
     /// Replaces the version of a key, and returns its place. Passing that for the next replacement spares
@@ -138,11 +173,15 @@ impl Order {
         if !(is_live && was_live) {
             chunk.counted_from = chunk.counted_from.max(version.revision());
             chunk.mark(position, !is_live);
+
+            let changed = |live: usize| live + usize::from(is_live) - usize::from(was_live);
+            let section = &mut self.sections[chunk.section];
+            chunk.live = changed(chunk.live);
+            section.live = changed(section.live);
+            section.counted_from = section.counted_from.max(chunk.counted_from);
         }
+        chunk.put_at = chunk.put_at.max(version.revision());
         chunk.versions[position] = version;
-        let changed = |live: usize| live + usize::from(is_live) - usize::from(was_live);
-        chunk.live = changed(chunk.live);
-        self.live = changed(self.live);
         if chunk.live <= usize::from(!was_live) {
             self.reindex(old.key());
         }
@@ -187,10 +226,10 @@ impl Order {
 
     /// Replaces versions that have a value, in the order of their keys, with their deletes.
     pub(super) fn delete_all(&mut self, olds: &[Version], deletes: Vec<Version>) {
-        self.live -= olds.len();
         let mut pairs = olds.iter().zip(deletes).peekable();
         while let Some(&(first, _)) = pairs.peek() {
-            let chunk = self.chunk_mut(first.key());
+            let (_, number) = self.chunk_of(first.key());
+            let chunk = &mut self.chunks[number];
             let live = chunk.live;
             for at in 0..chunk.versions.len() {
                 if let Some((_, delete)) = pairs.next_if(|(old, _)| old.is(&chunk.versions[at])) {
@@ -200,6 +239,10 @@ impl Order {
                 }
             }
             assert!(chunk.live < live, "the key is in the store");
+
+            let section = &mut self.sections[chunk.section];
+            section.live -= live - chunk.live;
+            section.counted_from = section.counted_from.max(chunk.counted_from);
             if chunk.live == 0 {
                 self.reindex(first.key());
             }
@@ -208,7 +251,9 @@ impl Order {
 
     /// Removes a key that has no value.
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let chunk = self.chunk_mut(key);
+        let (_, number) = self.chunk_of(key);
+        let chunk = &mut self.chunks[number];
+        self.sections[chunk.section].keys -= 1;
         let position = chunk.position(key).expect("the key is in the store");
         chunk.versions.remove(position);
         chunk.deleted.remove(position);
@@ -241,11 +286,14 @@ impl Order {
         let Some(((_, &lower), (bound, &upper))) = small else { return };
 
         let bound = bound.clone();
+        self.join_section(&bound, self.chunks[lower].section);
         self.bounds.remove(&bound);
         self.live_bounds.remove(&bound);
         let upper = self.chunks.remove(upper);
+        self.sections[upper.section].chunks -= 1;
         self.chunks[lower].append(upper);
         self.reindex(key);
+        self.limit_section(key);
     }
 
     /// Returns the versions of the keys from `start` on that are before `end`, if there is one.
@@ -265,6 +313,17 @@ impl Order {
         end: Option<&'a [u8]>,
         revision: Revision,
     ) -> impl Iterator<Item = &'a Version> {
+        self.range_put_from(start, end, revision, Revision(0))
+    }
+
+    /// Returns the same, also without most keys that were last put before revision `from`.
+    pub(super) fn range_put_from<'a>(
+        &'a self,
+        start: &'a [u8],
+        end: Option<&'a [u8]>,
+        revision: Revision,
+        from: Revision,
+    ) -> impl Iterator<Item = &'a Version> {
         let mut chunks = self.chunks_of(start, end, revision).enumerate().peekable();
         let next_part = move || {
             let (number, (_, chunk)) = chunks.next()?;
@@ -277,6 +336,8 @@ impl Order {
                 Some(end) if chunks.peek().is_none() => chunk.first_near(first, end),
                 _ => chunk.versions.len(),
             };
+            let first =
+                if chunk.put_at < from { first.max(after.saturating_sub(1)) } else { first };
             Some(chunk.versions_in(first..after, revision))
         };
         std::iter::from_fn(next_part).flatten()
@@ -294,53 +355,6 @@ impl Order {
             super::steps::count(1);
             chunk.versions_in(chunk.between(start, end), revision).rev()
         })
-    }
-
-    /// Counts the keys from `start` on, and before `end`, that had a value at `revision`. Calls
-    /// `was_live` for the keys of chunks that have changed since. After about `max_keys` of those,
-    /// it stops, and also returns the key at which to continue.
-    pub(super) fn count(
-        &self,
-        (start, end): (&[u8], Option<&[u8]>),
-        revision: Revision,
-        was_live: impl Fn(&Version) -> bool,
-        max_keys: usize,
-        meter: &Meter,
-    ) -> (usize, Option<&[u8]>) {
-        let mut chunks = self.chunks_of(start, end, revision).enumerate().peekable();
-        let (mut count, mut visited) = (0, 0);
-        while let Some((number, (bound, chunk))) = chunks.next() {
-            if visited > max_keys {
-                return (count, Some(bound));
-            }
-            #[cfg(test)]
-            super::steps::count(1);
-            meter.charge(usize::from(number.is_multiple_of(COUNTED_CHUNKS)));
-            let is_inside = number > 0 && chunks.peek().is_some();
-            let part = if is_inside { 0..chunk.versions.len() } else { chunk.between(start, end) };
-            count += if chunk.counted_from > revision {
-                visited += part.len();
-                meter.charge(part.len());
-                chunk.versions[part].iter().filter(|version| was_live(version)).count()
-            } else {
-                chunk.count_live(part)
-            };
-        }
-        (count, None)
-    }
-
-    /// Counts the keys from `start` on, and before `end`, with the deleted ones.
-    pub(super) fn count_all(&self, start: &[u8], end: Option<&[u8]>, meter: &Meter) -> usize {
-        let mut chunks = self.chunks_of(start, end, Revision(0)).enumerate().peekable();
-        let mut count = 0;
-        while let Some((number, (_, chunk))) = chunks.next() {
-            #[cfg(test)]
-            super::steps::count(1);
-            meter.charge(usize::from(number.is_multiple_of(COUNTED_CHUNKS)));
-            let is_inside = number > 0 && chunks.peek().is_some();
-            count += if is_inside { chunk.versions.len() } else { chunk.between(start, end).len() };
-        }
-        count
     }
 
     /// Frees a chunk of an order that is no longer used. Returns false if none is left.
@@ -370,101 +384,6 @@ impl Order {
         let last = self.bounds.range::<[u8], _>(upto).next_back();
         last.map(|(bound, number)| (bound, *number)).expect("the first bound is the empty key")
     }
-
-    fn chunk_mut(&mut self, key: &[u8]) -> &mut Chunk {
-        let (_, number) = self.chunk_of(key);
-        &mut self.chunks[number]
-    }
-}
-
-impl Chunk {
-    /// Moves the upper half of the versions to a new chunk, or only the last one if that was appended
-    /// to the last chunk: keys that come in ascending order then fill their chunks.
-    fn split(&mut self, is_appended: bool) -> (Key, Chunk) {
-        let count = self.versions.len();
-        let middle = if is_appended { count - 1 } else { count / 2 };
-        let live = self.count_live(middle..count);
-        self.live -= live;
-        let versions = self.versions.split_off(middle);
-        self.versions.shrink_to(middle.next_multiple_of(GROWTH_KEYS));
-        let hints = self.hints.split(&self.versions, &versions);
-        let deleted = self.deleted.split_off(middle.min(self.deleted.len()));
-        (
-            Key::from_slice(versions[0].key()),
-            Chunk { versions, live, deleted, counted_from: self.counted_from, hints },
-        )
-    }
-
-    /// Takes the versions of the next chunk.
-    fn append(&mut self, upper: Chunk) {
-        if !upper.deleted.is_empty() {
-            self.deleted.resize(self.versions.len(), false);
-            self.deleted.extend(upper.deleted);
-        }
-        self.versions.reserve_exact(upper.versions.len());
-        self.versions.extend(upper.versions);
-        assert!(self.versions.len() <= MAX_CHUNK_KEYS, "each position has a place");
-
-        self.live += upper.live;
-        self.counted_from = self.counted_from.max(upper.counted_from);
-        self.hints = Hints::default();
-    }
-
-    fn mark(&mut self, position: usize, is_deleted: bool) {
-        if position >= self.deleted.len() {
-            self.deleted.resize(self.versions.len(), false);
-        }
-        self.deleted[position] = is_deleted;
-    }
-
-    /// Returns the versions at some positions, as [`Order::range_at`] does.
-    fn versions_in(
-        &self,
-        part: Range<usize>,
-        revision: Revision,
-    ) -> impl DoubleEndedIterator<Item = &Version> {
-        let last = self.versions.len().saturating_sub(1);
-        let is_settled = self.counted_from <= revision;
-        let skipped = if is_settled { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
-        let first = if is_settled && self.live == 0 { part.start.max(last) } else { part.start };
-        (first..part.end).filter(|at| skipped.get(*at) != Some(&true)).map(|at| &self.versions[at])
-    }
-
-    /// Returns the positions of the keys from `start` on, and before `end`.
-    fn between(&self, start: &[u8], end: Option<&[u8]>) -> Range<usize> {
-        let first = self.first_from(start);
-        first..end.map_or(self.versions.len(), |end| self.first_from(end).max(first))
-    }
-
-    /// Counts the versions with a value in a part of this chunk.
-    fn count_live(&self, part: Range<usize>) -> usize {
-        if part.len() == self.versions.len() {
-            return self.live;
-        }
-        let marks = self.deleted.iter().take(part.end).skip(part.start);
-        part.len() - marks.filter(|is_deleted| **is_deleted).count()
-    }
-
-    /// Returns the position of the first key that is not before `key`.
-    fn first_from(&self, key: &[u8]) -> usize {
-        self.versions.partition_point(|version| version.key() < key)
-    }
-
-    /// Does the same from position `from` on. It loads few keys if the result is near.
-    fn first_near(&self, from: usize, key: &[u8]) -> usize {
-        let (later, is_before) = (&self.versions[from..], |version: &Version| version.key() < key);
-        let mut step = 1;
-        while later.get(step - 1).is_some_and(is_before) {
-            step *= 2;
-        }
-
-        let candidates = &later[step / 2..later.len().min(step - 1)];
-        from + step / 2 + candidates.partition_point(is_before)
-    }
-
-    fn position(&self, key: &[u8]) -> Result<usize, usize> {
-        self.versions.binary_search_by(|version| version.key().cmp(key))
-    }
 }
 
 #[cfg(test)]
@@ -474,6 +393,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::Item;
+    use super::super::meter::Meter;
     use super::*;
 
     fn key(number: u16) -> Vec<u8> {
@@ -560,7 +480,7 @@ mod tests {
                 let was_live =
                     |version: &Version| is_live(version) || version.revision() > revision;
                 let (count, _) =
-                    order.count((b"", None), revision, was_live, usize::MAX, &Meter::default());
+                    order.count((b"", None), revision, was_live, u64::MAX, &Meter::default());
                 let listed =
                     order.range_at(b"", None, revision).filter(|version| was_live(version));
                 assert_eq!((count, listed.count()), (expected, expected), "step {step}");
@@ -595,7 +515,8 @@ mod tests {
                 }
                 model.insert(key, new);
             }
-            prop_assert_eq!(order.live(), model.values().filter(|version| is_live(version)).count());
+            let live: usize = order.sections.iter().map(|(_, section)| section.live).sum();
+            prop_assert_eq!(live, model.values().filter(|version| is_live(version)).count());
             for (start, end) in ranges {
                 let (start, end) = (key(start), end.map(key));
                 let is_inside = |key: &[u8]| key >= &start[..] && end.as_ref().is_none_or(|end| key < &end[..]);
@@ -607,7 +528,7 @@ mod tests {
                 let backwards = order.range_backwards(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
                 prop_assert!(backwards.eq(inside.clone().rev().map(|(_, version)| version).filter(|it| is_live(it))));
                 let (count, _) =
-                    order.count((&start, end.as_deref()), Revision(1), is_live, 0, &Meter::default());
+                    order.count((&start, end.as_deref()), Revision(1), is_live, u64::MAX, &Meter::default());
                 let all = order.count_all(&start, end.as_deref(), &Meter::default());
                 prop_assert_eq!(all, inside.clone().count());
                 prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());

@@ -73,8 +73,13 @@ impl Store {
         let newest = self.newest.candidates(&hashes);
         let older = self.older.candidates(&hashes);
 
+        if newest.len() < hashes.len() {
+            self.newest.prefetch_vacancies(&hashes);
+        }
         newest.iter().for_each(|version| version.prefetch());
-        older.iter().for_each(|older| self.order.prefetch(older.place()));
+        if let Some(order) = self.order.get() {
+            older.iter().for_each(|older| order.prefetch(older.place()));
+        }
         Older::prefetch(&older);
         hashes
     }

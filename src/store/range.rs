@@ -4,17 +4,17 @@
 //! `found.rs` has the last three. A large range is read in steps ([`Store::read_on`]), and so is its response
 //! ([`Reading::take`]), so that the executor does other work in between.
 
+use super::count::Counting;
 use super::found::{Found, MAX_NUMBERS_BYTES};
-use super::{Item, Reader, Store, StoreError, Version};
+use super::order::Key;
+use super::page_counts::{Goal, Rest};
+use super::{Reader, Store, StoreError, Version};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::types::Revision;
 
 /// The most bytes of the response to a range, as in etcd. Clients of gRPC take no larger message.
 pub const MAX_RANGE_BYTES: usize = i32::MAX as usize;
-
-/// Checking this many events takes about as long as visiting a key and encoding it.
-const COUNTED_EVENTS: usize = 32;
 
 /// A range that is being read.
 #[derive(Debug)]
@@ -30,6 +30,10 @@ pub struct Reading {
     visited_from: Option<Vec<u8>>,
     pub(super) found: Found,
     count: usize,
+    /// The count of the keys beyond the limit, while that is under way.
+    counting: Option<Box<Counting>>,
+    /// It reads a whole revision outside the log, so it may share counts with other reads.
+    is_unlogged: bool,
     /// There are more than the limit.
     more: bool,
     /// Keeps the versions while the read pauses.
@@ -119,6 +123,7 @@ impl Store {
     /// When the keys and values alone exceed [`MAX_RANGE_BYTES`].
     pub fn collect(&self, reading: &mut Reading, max_work: usize) -> Result<bool, StoreError> {
         let until = self.work.after(max_work);
+        reading.is_unlogged = !self.is_loading;
         let is_complete = if is_backwards(&reading.request) {
             self.visit_backwards(reading, until)
         } else {
@@ -142,41 +147,6 @@ impl Store {
         }
     }
 
-    /// Returns the number of keys from `start` on, and before `end`, whose newest version has a value.
-    pub(super) fn count(&self, start: &[u8], end: Option<&[u8]>) -> usize {
-        self.order.count((start, end), Revision(u64::MAX), |_| true, 0, &self.work).0
-    }
-
-    /// Counts the keys of a range that had a value at `revision`. If that takes longer than visiting
-    /// `max_keys`, it counts the first ones, and also returns the key at which to continue.
-    pub(super) fn count_at(
-        &self,
-        range: (&[u8], Option<&[u8]>),
-        revision: Revision,
-        max_keys: usize,
-    ) -> (usize, Option<&[u8]>) {
-        let was_live = |newest: &Version| self.at(newest, revision).is_some();
-        let later = self.events_after(revision);
-        // Events of the first format do not tell whether they created their key.
-        let has_events = self.history_start().is_some_and(|start| start.revision <= revision);
-        let may_undo = has_events && later.len() / COUNTED_EVENTS <= max_keys;
-        let max_keys = if may_undo { max_keys.min(later.len()) } else { max_keys };
-        let counted = self.order.count(range, revision, was_live, max_keys, &self.work);
-        if counted.1.is_none() || !may_undo {
-            return counted;
-        }
-        // The changes are spread over many chunks, so it is faster to undo them in the newest count.
-        let (start, end) = range;
-        let mut count = self.count(start, end);
-        self.work.charge(later.len() / COUNTED_EVENTS);
-        for Item { key, value, writes, .. } in later.rev().map(Version::item) {
-            if writes <= 1 && start <= key && end.is_none_or(|end| key < end) {
-                count = if value.is_some() { count - 1 } else { count + 1 };
-            }
-        }
-        (count, None)
-    }
-
     /// Returns the version of a key at a revision, if it had a value then.
     pub(super) fn get_at(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         self.at(self.newest.get(key)?, revision)
@@ -191,6 +161,10 @@ impl Store {
         max_bytes: usize,
         counts: bool,
     ) -> bool {
+        if reading.counting.is_some() {
+            return self.continue_count(reading, until);
+        }
+        let put_from = reading.put_from();
         let Reading { request, revision, next, found, count, .. } = reading;
         let mut add = |found: &mut Found, version| {
             *count += 1;
@@ -202,56 +176,76 @@ impl Store {
             return true;
         }
         let (start, end) = (next.take(), upper_bound(&request.range_end));
-        let keys = self.order.range_at(start.as_deref().unwrap_or(&request.key), end, *revision);
+        let start = start.as_deref().unwrap_or(&request.key);
+        let keys = self.order().range_put_from(start, end, *revision, put_from);
         let mut uncounted = None;
         let paused = self.work.walk(keys, until, |newest| {
             if found.is_full(request) {
-                uncounted = Some(newest.key());
+                uncounted = counts.then(|| Key::from_slice(newest.key()));
                 return false;
             }
             self.at(newest, *revision).inspect(|version| add(found, *version));
             found.encoded_bytes <= max_bytes
         });
         *next = paused.map(|newest| newest.key().to_vec());
-        if let Some(start) = uncounted.filter(|_| counts) {
-            let (rest, paused) = self.count_at((start, end), *revision, self.work.left(until));
-            *count += rest;
-            *next = paused.map(<[u8]>::to_vec);
+        if put_from > Revision(0) && next.is_none() {
+            // The keys that were passed count too.
+            *count = 0;
+            uncounted = Some(Key::from_slice(&request.key));
         }
-        next.is_none()
+        let Some(reached) = uncounted else { return next.is_none() };
+
+        let rest = Rest { revision: *revision, goal: Goal::End(end.map(Key::from_slice)), reached };
+        self.begin_count(reading, rest, until)
     }
 
     /// Visits further keys from the end of the range up to the limit, and then counts the others. Returns true
     /// once that is done. A logged transaction must use [`visit`](Store::visit): its charge is a part of the format.
     fn visit_backwards(&self, reading: &mut Reading, until: u64) -> bool {
-        let Reading { request, revision, next, visited_from, found, count, .. } = reading;
+        if reading.counting.is_some() {
+            return self.continue_count(reading, until);
+        }
+        let Reading { request, revision, visited_from, found, count, .. } = reading;
         let revision = *revision;
 
-        if found.len() < found.most {
-            let visited = visited_from.take();
-            let end = visited.as_deref().or(upper_bound(&request.range_end));
-            let keys = self.order.range_backwards(&request.key, end, revision);
-            let mut least = None;
-            let paused = self.work.walk(keys, until, |newest| {
-                least = Some(newest.key());
-                if let Some(version) = self.at(newest, revision) {
-                    *count += 1;
-                    found.add_last(version, request);
-                }
-                found.len() < found.most
-            });
-            *visited_from = least.map(<[u8]>::to_vec);
-            if found.len() < found.most {
-                return paused.is_none();
+        let visited = visited_from.take();
+        let end = visited.as_deref().or(upper_bound(&request.range_end));
+        let keys = self.order().range_backwards(&request.key, end, revision);
+        let mut least = None;
+        let paused = self.work.walk(keys, until, |newest| {
+            least = Some(newest.key());
+            if let Some(version) = self.at(newest, revision) {
+                *count += 1;
+                found.add_last(version, request);
             }
-        }
+            found.len() < found.most
+        });
+        *visited_from = least.map(<[u8]>::to_vec);
+        let Some(reached) = least.filter(|_| found.len() == found.most).map(Key::from_slice) else {
+            return paused.is_none();
+        };
 
-        let start = next.take();
-        let uncounted = (start.as_deref().unwrap_or(&request.key), visited_from.as_deref());
-        let (earlier, paused) = self.count_at(uncounted, revision, self.work.left(until));
-        *count += earlier;
-        *next = paused.map(<[u8]>::to_vec);
-        next.is_none()
+        let rest = Rest { revision, goal: Goal::Start(Key::from_slice(&request.key)), reached };
+        self.begin_count(reading, rest, until)
+    }
+
+    /// Begins to count the keys beyond the limit. Returns true if that is done before the work reaches `until`.
+    fn begin_count(&self, reading: &mut Reading, rest: Rest, until: u64) -> bool {
+        let counting = if reading.is_unlogged {
+            self.count_rest(rest, reading.request.revision <= 0)
+        } else {
+            Counting::new(rest.bounds(), rest.revision)
+        };
+        reading.counting = Some(Box::new(counting));
+        self.continue_count(reading, until)
+    }
+
+    fn continue_count(&self, reading: &mut Reading, until: u64) -> bool {
+        let counting = reading.counting.as_mut().expect("the count has begun");
+        let Some(count) = self.count_on(counting, until) else { return false };
+        reading.count += count;
+        reading.counting = None;
+        true
     }
 }
 
@@ -270,10 +264,19 @@ impl Reading {
             visited_from: None,
             found: Found::new(&request),
             count: 0,
+            counting: None,
+            is_unlogged: false,
             more: false,
             pin: None,
             request,
         }
+    }
+
+    /// Returns a revision such that the filters drop each key that was last put before it. A read outside the log
+    /// passes the chunks of such keys, so a client that polls for changes does not pay for all keys.
+    fn put_from(&self) -> Revision {
+        let least = self.request.min_mod_revision.max(self.request.min_create_revision);
+        Revision(if self.is_unlogged { least.max(0).cast_unsigned() } else { 0 })
     }
 
     /// Starts over with another limit.

@@ -35,7 +35,7 @@ impl Store {
         // A comparison with the end loads the version, so it comes after the prefetch.
         let end = upper_bound(&scan.range_end);
         let keys = self
-            .prefetched(self.order.range_at(&scan.next, None, revision), revision)
+            .prefetched(self.order().range_at(&scan.next, None, revision), revision)
             .take_while(|newest| end.is_none_or(|end| newest.key() < end));
         let mut declined = None;
         let paused = self.work.walk(keys, self.work.after(max_work), |newest| {

@@ -20,6 +20,8 @@ use super::version::{StateHash, Version};
 /// Few enough to stay in the processor's cache. With ten million keys, a slot grows in a fraction of
 /// a millisecond.
 const SLOTS: usize = 2 << 10;
+/// A table is mostly over 40% full, so one of this many buckets usually has an element.
+const NEARBY_BUCKETS: usize = 4;
 
 /// The hash of a key. It is the same in all tables with one seed.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +64,21 @@ impl<T: Keyed> Table<T> {
         self.slots[slot_of(hash)].find(hash, |element| element.key() == key)
     }
 
+    /// Returns the number of elements.
+    pub(super) fn len(&self) -> usize {
+        self.slots.iter().map(HashTable::len).sum()
+    }
+
+    /// Returns all elements, in an order that has nothing to do with that of their keys.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.slots.iter().flatten()
+    }
+
+    /// Returns the elements of a slot, or `None` beyond the last one.
+    pub(super) fn slot(&self, number: usize) -> Option<impl ExactSizeIterator<Item = &T>> {
+        self.slots.get(number).map(HashTable::iter)
+    }
+
     pub(super) fn hash(&self, key: &[u8]) -> KeyHash {
         #[cfg(test)]
         super::steps::access(|counts, _| counts.hashes += 1);
@@ -82,6 +99,19 @@ impl<T: Keyed> Table<T> {
             .filter_map(candidate)
             .inspect(|element| prefetch::line::<T>(*element))
             .collect()
+    }
+
+    /// Asks for the buckets that new elements with these hashes will take. Only a full bucket tells its address, so
+    /// this asks for one nearby, which mostly has the same cache line.
+    pub(super) fn prefetch_vacancies(&self, hashes: &[KeyHash]) {
+        for &KeyHash(hash) in hashes {
+            let slot = &self.slots[slot_of(hash)];
+            let first = hash as usize & slot.num_buckets().saturating_sub(1);
+            if let Some(nearby) = (first..first + NEARBY_BUCKETS).find_map(|at| slot.get_bucket(at))
+            {
+                prefetch::line::<T>(nearby);
+            }
+        }
     }
 
     pub(super) fn get_mut(&mut self, hash: KeyHash, key: &[u8]) -> Option<&mut T> {
@@ -165,7 +195,7 @@ impl Table<Version> {
     /// Returns the hash of all keys with a value. Reads every byte.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
-        let versions = self.slots.iter().flatten().filter(|version| !version.is_deleted());
+        let versions = self.iter().filter(|version| !version.is_deleted());
         versions.map(Version::state_hash).sum()
     }
 }

@@ -2,6 +2,8 @@
 
 mod imported;
 mod limits;
+mod pages;
+mod recovery;
 mod work;
 
 use bytes::Bytes;
@@ -384,7 +386,7 @@ proptest! {
                 lazy.trim();
                 prop_assert_eq!(all_at(&mut lazy, 0), all_at(&mut eager, 0));
                 prop_assert_eq!(lazy.get(b"c"), eager.get(b"c"));
-                prop_assert_eq!(lazy.count_at((b"c", Some(b"h")), lazy.revision(), usize::MAX).0, eager.count(b"c", Some(b"h")));
+                prop_assert_eq!(lazy.count_on(&mut count::Counting::new((b"c", Some(b"h")), lazy.revision()), u64::MAX), Some(eager.count(b"c", Some(b"h"))));
                 let changes = lazy.take_changes().unwrap_or_default().versions;
                 prop_assert!(changes.iter().all(|(change, _)| change.revision() > lazy.revision()));
                 applied = lazy.resume(lazy.work() + work);
@@ -408,7 +410,7 @@ proptest! {
         prop_assert_eq!((store.events.len(), store.history_bytes()), (1, size_of::<Version>()));
         let all = all_at(&mut store, 0).expect("the present can be read").kvs;
         let is_live = |version: &Version| store.get(version.key()) == Some(version);
-        prop_assert!(store.order.range(&[], None).all(is_live));
+        prop_assert!(store.order().range(&[], None).all(is_live));
         prop_assert_eq!((store.len(), store.count(&[], None)), (all.len(), all.len()));
         let bytes: usize = all.iter().map(|item| item.key.len() + item.value.len()).sum();
         prop_assert_eq!(store.payload_bytes(), bytes);

@@ -87,6 +87,18 @@ pub fn has_puts(request: &TxnRequest) -> bool {
     })
 }
 
+/// Returns whether a transaction may compare, read or delete a range of keys.
+pub(super) fn has_ranges(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    request.compare.iter().any(|compare| !compare.range_end.is_empty())
+        || operations.any(|operation| match &operation.request {
+            Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
+            Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
+            Some(Request::RequestTxn(txn)) => has_ranges(txn),
+            Some(Request::RequestPut(_)) | None => false,
+        })
+}
+
 /// Returns the key of an operation that is a put.
 pub(super) fn put_key(operation: &RequestOp) -> Option<&[u8]> {
     let Some(Request::RequestPut(put)) = &operation.request else { return None };
@@ -245,7 +257,7 @@ impl Store {
         let mut found: Vec<Version> = match &request.range_end[..] {
             [] => self.newest.get(&request.key).into_iter().cloned().collect(),
             end => self
-                .order
+                .order()
                 .range_at(&request.key, upper_bound(end), at)
                 .take(max_keys + 1)
                 .cloned()

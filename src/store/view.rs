@@ -260,7 +260,7 @@ impl Store {
         max_bytes: usize,
         page: &mut Page,
     ) -> Option<Vec<u8>> {
-        let mut stored = self.prefetched(self.order.range(start, None), pin.from).peekable();
+        let mut stored = self.prefetched(self.order().range(start, None), pin.from).peekable();
         let (mut bytes, mut visited) = (0, 0);
         while bytes < max_bytes.max(1) && visited < MAX_PAGE_KEYS {
             // Versions are freed oldest first, so the store has no visible version of a spared key.

@@ -61,7 +61,9 @@ impl Store {
         if let Some(changes) = &mut self.changes {
             olds.iter().zip(&deletes).for_each(|(old, delete)| changes.push(Some(old), delete));
         }
-        self.order.delete_all(&olds, deletes);
+        if let Some(order) = self.order_mut() {
+            order.delete_all(&olds, deletes);
+        }
         olds.iter().for_each(|old| self.leases.detach(old));
         hashes.into_iter().zip(olds).for_each(|(hash, old)| self.retire(hash, old, None));
     }
@@ -84,10 +86,11 @@ impl Store {
         self.sizes.add(&version);
         old.iter().for_each(|old| self.leases.detach(old));
         self.leases.attach(&version);
-        let Some(old) = old else {
-            return self.order.insert(version);
-        };
-        self.retire(hash, old, Some(version));
+        match (old, self.order_mut()) {
+            (Some(old), _) => self.retire(hash, old, Some(version)),
+            (None, Some(order)) => order.insert(version),
+            (None, None) => {}
+        }
     }
 
     /// Moves a version that was replaced to the history, and puts `new` in its place in the order.
@@ -100,7 +103,8 @@ impl Store {
         let entry = self.older.entry(hash, old.key());
         let seen =
             if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };
-        let place = new.map_or(seen, |new| self.order.replace(&old, new, seen));
+        let replacement = self.order.get_mut().zip(new);
+        let place = replacement.map_or(seen, |(order, new)| order.replace(&old, new, seen));
         match entry {
             Entry::Occupied(older) => older.into_mut().push(old, place),
             Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old, place))),

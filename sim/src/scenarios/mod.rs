@@ -29,6 +29,7 @@ mod seeds;
 mod service;
 mod serving;
 mod snapshots;
+mod sorting;
 mod speeds;
 mod successors;
 mod supervised;

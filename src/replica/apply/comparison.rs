@@ -227,7 +227,8 @@ impl<R> Applier<R> {
     pub(super) fn hash_if_applied(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>) {
         let Some((leader, index)) = self.comparison.asked else { return };
         // The leader does not wait for a member that may need a snapshot first.
-        let can_hash = requests.has_caught_up(cx.raft) && !self.store.is_damaged();
+        let can_hash =
+            requests.has_caught_up(cx.raft) && self.store.is_ordered() && !self.store.is_damaged();
         if can_hash && self.applied.index < index {
             return;
         }

@@ -163,7 +163,8 @@ impl<R> Applier<R> {
     /// Frees a part of the compacted history, and takes the next step of defragmentation.
     pub(crate) fn trim(&mut self, now_ms: u64) {
         (self.upkeep.trimmed_at_ms, self.upkeep.has_garbage) = (now_ms, self.store.trim());
-        if let Some(from) = self.upkeep.defragment_from.take_if(|_| !self.store.is_paused()) {
+        let may_move = self.store.is_ordered() && !self.store.is_paused();
+        if let Some(from) = self.upkeep.defragment_from.take_if(|_| may_move) {
             self.upkeep.defragment_from = self.store.defragment(&from);
         }
     }

@@ -145,15 +145,36 @@ impl<R> Replica<R> {
 
     /// Applies the backlog as far as the budget goes, and answers the requests that waited for it.
     pub(super) fn apply_backlog(&mut self, now_ms: u64) {
+        self.applier.continue_sorting(self.config.apply_work, now_ms);
         while self.applier.may_apply(self.config.apply_work, now_ms) && !self.waits_for_snapshot() {
             let progress = self.applier.apply_next(&mut self.requests, context!(self));
             self.persistence.applied(progress.commands, progress.work, progress.entry.as_ref());
             if progress.entry.is_none() {
                 return;
             }
+            if !self.has_caught_up() {
+                let last = self.raft.outline().last.index;
+                self.applier.expect_logged_keys(last, &self.config, &mut self.output);
+            }
             self.fit_history();
             self.check_quota();
             self.cut_snapshot(now_ms);
+        }
+    }
+
+    /// Serves the reads whose entries are applied. A store that lacks its order gets that first.
+    pub(super) fn serve_reads(&mut self) {
+        let applied = self.applier.applied().index;
+        if self.store().is_ordered() {
+            return self.requests.serve_reads(applied, context!(self));
+        }
+
+        // Without a leader, no further entries come, and there is time for the sort.
+        let is_idle = self.leadership.leader.is_none() && applied >= self.raft.outline().last.index;
+        let has_readers =
+            self.requests.has_caught_up(&self.raft) || self.requests.has_due_reads(applied);
+        if (is_idle || has_readers) && !self.is_loading() && !self.raft.is_installing() {
+            self.applier.need_order();
         }
     }
 
@@ -180,6 +201,9 @@ impl<R> Replica<R> {
         ) {
             return;
         }
+        if !self.store().is_ordered() && !self.is_loading() {
+            self.applier.need_order();
+        }
         self.applier.shed_deletes(self.storage().log_room(), &self.capacity, &self.config);
         if let Some((view, encoder)) = self.open_snapshot(Reader::Server, Format::LATEST) {
             self.applier.trace_hash(&mut self.output);
@@ -196,7 +220,7 @@ impl<R> Replica<R> {
         latest: Format,
     ) -> Option<(View, SnapshotEncoder)> {
         let is_partial = self.raft.is_installing() || self.applier.is_within_entry();
-        if is_partial || self.applier.is_replaying() {
+        if is_partial || self.applier.is_replaying() || !self.store().is_ordered() {
             return None;
         }
         Some(self.applier.open_snapshot(self.cluster()?, reader, latest))

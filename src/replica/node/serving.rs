@@ -42,7 +42,7 @@ impl<R> Replica<R> {
             Unready::DiskHung
         } else if self.lacks_upgrade() {
             Unready::OldFormat
-        } else if !self.is_current() || self.raft.awaits_snapshot() {
+        } else if !self.is_current() || self.raft.awaits_snapshot() || !self.store().is_ordered() {
             Unready::CatchingUp
         } else if !votes() && !applied.roster.holds(self.id) {
             Unready::NotVoting

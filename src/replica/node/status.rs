@@ -116,7 +116,8 @@ impl<R> Replica<R> {
     /// and cannot serve even a stale read. A restored copy has no log.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
-        self.requests.has_caught_up(&self.raft) || self.is_outnumbered()
+        self.requests.has_caught_up(&self.raft) && self.store().is_ordered()
+            || self.is_outnumbered()
     }
 
     /// Returns the members of the latest configuration, by id. Clients get only the [listed](Replica::listed_servers) ones.

@@ -113,6 +113,11 @@ impl<R> Reads<R> {
         self.waiting = reads;
     }
 
+    /// Returns whether [`ready`](Reads::ready) has a result.
+    pub(super) fn has_ready(&self, applied: Index) -> bool {
+        self.confirmed.first_key_value().is_some_and(|(index, _)| *index <= applied)
+    }
+
     /// Takes the reads that may be served once all entries up to `applied` are applied. Returns
     /// `None` if no round was confirmed at such an index.
     pub(super) fn ready(&mut self, applied: Index) -> Option<Vec<R>> {

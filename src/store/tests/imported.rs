@@ -82,7 +82,7 @@ proptest! {
         store.replay(Command::Compact(store.revision()));
         check(&mut store, &history);
         prop_assert_eq!(store.history_bytes(), size_of::<Version>());
-        prop_assert_eq!(store.order.range(&[], None).count(), store.len());
+        prop_assert_eq!(store.order().range(&[], None).count(), store.len());
         prop_assert_eq!(store.present_bytes(), restored(&mut store).present_bytes());
     }
 }

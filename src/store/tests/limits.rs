@@ -102,7 +102,9 @@ fn a_page_at_a_recent_revision_takes_one_step() {
         store.apply(&set(&format!("z{key:06}"), ""));
     }
     assert_eq!(steps(&mut store, 2_000), Some(1));
-    assert!(steps(&mut store, 20) > Some(100), "a count that takes long pauses");
+    assert_eq!(steps(&mut store, 20), Some(1), "the count is remembered");
+    store.page_counts.take();
+    assert!(steps(&mut store, 20) > Some(3), "a count that takes long pauses");
 }
 
 #[test]

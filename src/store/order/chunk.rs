@@ -1,0 +1,129 @@
+//! Holds up to a few hundred neighbouring keys of the order, and marks the deleted ones.
+
+use std::ops::Range;
+
+use super::{GROWTH_KEYS, Key, MAX_CHUNK_KEYS};
+use crate::store::Version;
+use crate::store::hints::Hints;
+use crate::types::Revision;
+
+/// A part of the sorted versions.
+#[derive(Debug, Default)]
+pub(super) struct Chunk {
+    pub(super) versions: Vec<Version>,
+    /// The number of versions that have a value.
+    pub(super) live: usize,
+    /// True at the position of each version without a value. It may end after the last of them.
+    pub(super) deleted: Vec<bool>,
+    /// No key was created or deleted after this revision, so `live` holds from it on.
+    pub(super) counted_from: Revision,
+    /// No key was put after this revision.
+    pub(super) put_at: Revision,
+    pub(super) hints: Hints,
+    /// The number of the section that counts its keys.
+    pub(super) section: usize,
+}
+
+impl Chunk {
+    /// Creates a chunk of sorted versions up to `revision`, each with whether it is deleted.
+    pub(super) fn new(
+        versions: impl Iterator<Item = (Version, bool)>,
+        revision: Revision,
+        section: usize,
+    ) -> Chunk {
+        let (versions, deleted): (Vec<_>, Vec<_>) = versions.unzip();
+        let live = deleted.iter().filter(|is_deleted| !**is_deleted).count();
+        let deleted = if live < versions.len() { deleted } else { Vec::new() };
+
+        let (counted_from, put_at, hints) = (revision, revision, Hints::default());
+        Chunk { versions, live, deleted, counted_from, put_at, hints, section }
+    }
+
+    /// Moves the upper half of the versions to a new chunk, or only the last one if that was appended
+    /// to the last chunk: keys that come in ascending order then fill their chunks.
+    pub(super) fn split(&mut self, is_appended: bool) -> (Key, Chunk) {
+        let count = self.versions.len();
+        let middle = if is_appended { count - 1 } else { count / 2 };
+        let live = self.count_live(middle..count);
+        self.live -= live;
+        let versions = self.versions.split_off(middle);
+        self.versions.shrink_to(middle.next_multiple_of(GROWTH_KEYS));
+        let hints = self.hints.split(&self.versions, &versions);
+        let deleted = self.deleted.split_off(middle.min(self.deleted.len()));
+        let Chunk { counted_from, put_at, section, .. } = *self;
+        let bound = Key::from_slice(versions[0].key());
+        (bound, Chunk { versions, live, deleted, counted_from, put_at, hints, section })
+    }
+
+    /// Takes the versions of the next chunk.
+    pub(super) fn append(&mut self, upper: Chunk) {
+        if !upper.deleted.is_empty() {
+            self.deleted.resize(self.versions.len(), false);
+            self.deleted.extend(upper.deleted);
+        }
+        self.versions.reserve_exact(upper.versions.len());
+        self.versions.extend(upper.versions);
+        assert!(self.versions.len() <= MAX_CHUNK_KEYS, "each position has a place");
+
+        self.live += upper.live;
+        self.counted_from = self.counted_from.max(upper.counted_from);
+        self.put_at = self.put_at.max(upper.put_at);
+        self.hints = Hints::default();
+    }
+
+    pub(super) fn mark(&mut self, position: usize, is_deleted: bool) {
+        if position >= self.deleted.len() {
+            self.deleted.resize(self.versions.len(), false);
+        }
+        self.deleted[position] = is_deleted;
+    }
+
+    /// Returns the versions at some positions, as [`range_at`](super::Order::range_at) does.
+    pub(super) fn versions_in(
+        &self,
+        part: Range<usize>,
+        revision: Revision,
+    ) -> impl DoubleEndedIterator<Item = &Version> {
+        let last = self.versions.len().saturating_sub(1);
+        let is_settled = self.counted_from <= revision;
+        let skipped = if is_settled { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
+        let first = if is_settled && self.live == 0 { part.start.max(last) } else { part.start };
+        (first..part.end).filter(|at| skipped.get(*at) != Some(&true)).map(|at| &self.versions[at])
+    }
+
+    /// Returns the positions of the keys from `start` on, and before `end`.
+    pub(super) fn between(&self, start: &[u8], end: Option<&[u8]>) -> Range<usize> {
+        let first = self.first_from(start);
+        first..end.map_or(self.versions.len(), |end| self.first_from(end).max(first))
+    }
+
+    /// Counts the versions with a value in a part of this chunk.
+    pub(super) fn count_live(&self, part: Range<usize>) -> usize {
+        if part.len() == self.versions.len() {
+            return self.live;
+        }
+        let marks = self.deleted.iter().take(part.end).skip(part.start);
+        part.len() - marks.filter(|is_deleted| **is_deleted).count()
+    }
+
+    /// Returns the position of the first key that is not before `key`.
+    pub(super) fn first_from(&self, key: &[u8]) -> usize {
+        self.versions.partition_point(|version| version.key() < key)
+    }
+
+    /// Does the same from position `from` on. It loads few keys if the result is near.
+    pub(super) fn first_near(&self, from: usize, key: &[u8]) -> usize {
+        let (later, is_before) = (&self.versions[from..], |version: &Version| version.key() < key);
+        let mut step = 1;
+        while later.get(step - 1).is_some_and(is_before) {
+            step *= 2;
+        }
+
+        let candidates = &later[step / 2..later.len().min(step - 1)];
+        from + step / 2 + candidates.partition_point(is_before)
+    }
+
+    pub(super) fn position(&self, key: &[u8]) -> Result<usize, usize> {
+        self.versions.binary_search_by(|version| version.key().cmp(key))
+    }
+}
