@@ -167,11 +167,19 @@ pub(crate) fn fill_objects(store: &Store) -> Result<()> {
 }
 
 /// Creates keys in this order.
-pub(crate) fn create(member: &str, mut keys: impl ExactSizeIterator<Item = usize>) -> Result<()> {
-    let limit = FILL_LIMIT * keys.len() as u32;
+pub(crate) fn create(member: &str, keys: impl ExactSizeIterator<Item = usize>) -> Result<()> {
+    put_all(member, keys.map(put))
+}
+
+/// Makes puts in this order, in transactions.
+pub(crate) fn put_all(
+    member: &str,
+    mut puts: impl ExactSizeIterator<Item = PutRequest>,
+) -> Result<()> {
+    let limit = FILL_LIMIT * puts.len() as u32;
     let next = |_, _: Option<&[u8]>| {
-        let puts = keys.by_ref().take(BATCH).map(|key| operation(Request::RequestPut(put(key))));
-        let success = Some(Vec::from_iter(puts)).filter(|it| !it.is_empty())?;
+        let batch = puts.by_ref().take(BATCH).map(|put| operation(Request::RequestPut(put)));
+        let success = Some(Vec::from_iter(batch)).filter(|it| !it.is_empty())?;
         Some(TxnRequest { success, ..TxnRequest::default() }.encode_to_vec())
     };
     load::block_on(limit, http2::call(member, TXN, FILLERS, next)).map(drop)

@@ -19,6 +19,8 @@ use crate::store::Store;
 
 /// The time by which work may exceed its planned duration. A lost response would be awaited for ever.
 const GRACE: Duration = Duration::from_secs(120);
+/// The planned time for a fixed volume of puts.
+const VOLUME_LIMIT: Duration = Duration::from_secs(300);
 /// The warm-up takes this part of the duration of a measurement.
 pub(crate) const WARM_UP_DIVISOR: u32 = 10;
 /// The most calls in flight on a connection of an open loop. mökv allows 1,024 streams.
@@ -57,6 +59,14 @@ pub(crate) struct Measurement<const CLOCKS: usize> {
     pub(crate) client_us: f64,
     /// The number of calls, with those of the warm-up.
     pub(crate) calls: usize,
+}
+
+/// The end of a closed loop.
+#[derive(Clone, Copy)]
+enum End {
+    After(Duration),
+    /// Each connection makes this many calls.
+    Calls(usize),
 }
 
 /// The calls of one connection.
@@ -99,6 +109,25 @@ impl Load {
             let clients = self.clients(self.connect(endpoints).await?, revisions.into());
             let measured = closed_loop(clients, duration, || Ok([store.cpu()?])).await?;
             let written = keys::revisions(&endpoints[0], 0).await?.0 - before;
+            self.check_writes(measured.calls, written)?;
+            Ok(measured)
+        })
+    }
+
+    /// Does the same for puts of about `bytes` in all, without a warm-up. The CPU time includes the work that they
+    /// leave, such as the rest of a snapshot.
+    pub(crate) fn measure_volume(self, store: &Store, bytes: usize) -> Result<Measurement<1>> {
+        let all_bytes: usize = (0..self.keys).map(|key| self.workload.value(key).len()).sum();
+        let each = bytes / (all_bytes / self.keys) / self.connections;
+        let endpoints = store.endpoints()?;
+        store.settle()?;
+
+        block_on(VOLUME_LIMIT, async {
+            let revision = keys::revisions(&endpoints[0], 0).await?.0;
+            let clients = self.clients(self.connect(&endpoints).await?, Rc::default());
+            let clocks = || store.settle().and_then(|()| Ok([store.cpu()?]));
+            let measured = timed(clients, End::Calls(each), clocks).await?;
+            let written = keys::revisions(&endpoints[0], 0).await?.0 - revision;
             self.check_writes(measured.calls, written)?;
             Ok(measured)
         })
@@ -197,14 +226,27 @@ async fn closed_loop<const CLOCKS: usize>(
     duration: Duration,
     clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
 ) -> Result<Measurement<CLOCKS>> {
-    let run =
-        |clients: Vec<Client>, end| join(clients.into_iter().map(move |it| it.closed_loop(end)));
-    let own = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
-    let mut clients = run(clients, Instant::now() + duration / WARM_UP_DIVISOR).await?;
+    let mut clients = run(clients, End::After(duration / WARM_UP_DIVISOR)).await?;
     let warm_up: usize = clients.iter_mut().map(|it| it.latencies.drain(..).len()).sum();
 
+    let measured = timed(clients, End::After(duration), clocks).await?;
+    Ok(Measurement { calls: warm_up + measured.calls, ..measured })
+}
+
+async fn run(clients: Vec<Client>, end: End) -> Result<Vec<Client>> {
+    let began = Instant::now();
+    join(clients.into_iter().map(move |it| it.closed_loop(began, end))).await
+}
+
+/// Runs a closed loop between two readings of the `clocks`.
+async fn timed<const CLOCKS: usize>(
+    clients: Vec<Client>,
+    end: End,
+    clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
+) -> Result<Measurement<CLOCKS>> {
+    let own = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
     let (before, own_before, began) = (clocks()?, own()?, Instant::now());
-    let clients = run(clients, began + duration).await?;
+    let clients = run(clients, end).await?;
     let (elapsed, own_after, after) = (began.elapsed(), own()?, clocks()?);
 
     let mut latencies: Vec<_> = clients.into_iter().flat_map(|it| it.latencies).collect();
@@ -214,13 +256,13 @@ async fn closed_loop<const CLOCKS: usize>(
         p99_ms: quantile_ms(&mut latencies, 0.99),
         cpu_us: std::array::from_fn(|i| micros_each(after[i] - before[i], calls)),
         client_us: micros_each(own_after - own_before, calls),
-        calls: warm_up + calls,
+        calls,
     })
 }
 
 impl Client {
     /// Follows each response with a request, until `end`.
-    async fn closed_loop(mut self, end: Instant) -> Result<Client> {
+    async fn closed_loop(mut self, start: Instant, end: End) -> Result<Client> {
         let now = Instant::now();
         let mut sent: Vec<_> = (0..self.load.calls).map(|it| (self.send(it as u64), now)).collect();
         while self.connection.backlog() > 0 {
@@ -231,7 +273,11 @@ impl Client {
                 let (key, began) = sent[caller as usize];
                 self.load.workload.check(key, &self.revisions, response)?;
                 self.latencies.push(now - began);
-                if now < end {
+                let goes_on = match end {
+                    End::After(duration) => now - start < duration,
+                    End::Calls(calls) => self.latencies.len() + self.load.calls <= calls,
+                };
+                if goes_on {
                     sent[caller as usize] = (self.send(caller), now);
                 }
             }

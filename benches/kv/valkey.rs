@@ -1,6 +1,6 @@
 //! Runs Valkey with two replicas, each of which syncs every write, and loads it with pipelined commands.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -12,10 +12,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::keys::{self, KEYS, VALUE, Workload};
+use crate::store::Server;
 use crate::{Result, load, store};
 
 /// The most commands in flight on a connection.
 const DEPTH: u64 = 40;
+/// The commands in flight while a [`Saved`] server is filled.
+const FILL_DEPTH: usize = 1000;
 const LIMIT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Valkey {
@@ -52,7 +55,7 @@ impl Valkey {
         }
         load::block_on(LIMIT, async {
             let mut socket = TcpStream::connect(&primary).await?;
-            send(&mut socket, Workload::Put, 0..KEYS).await?;
+            send(&mut socket, Workload::Put, (0..KEYS).map(keys::name)).await?;
             exchange(&mut socket, b"WAITAOF 1 2 0\r\n", b"*2\r\n:1\r\n:2\r\n").await
         })?;
         Ok(Valkey { servers, primary })
@@ -76,7 +79,7 @@ impl Valkey {
                     send(
                         &mut socket,
                         workload,
-                        (0..depth).map(|_| prng.below(KEYS as u64) as usize),
+                        (0..depth).map(|_| keys::name(prng.below(KEYS as u64) as usize)),
                     )
                     .await?;
                     count += depth as usize;
@@ -91,11 +94,65 @@ impl Valkey {
     }
 }
 
+/// One server without replicas, whose keys are in its snapshot. That is Valkey's fastest start.
+pub(crate) struct Saved {
+    server: Server,
+    addr: String,
+    /// The name of a key.
+    last: String,
+}
+
+impl Saved {
+    /// Starts the server, and saves a value for each name.
+    pub(crate) fn start(data: &Path, names: impl Iterator<Item = String>) -> Result<Saved> {
+        store::empty_directory(data)?;
+        let (port, mut command) = (free_ports(1)[0].to_string(), Command::new("valkey-server"));
+        command.current_dir(data).args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
+        let server = Server::spawn(command, data.join("log"));
+        let server = server.map_err(|error| format!("valkey-server: {error}"))?;
+        let addr = format!("127.0.0.1:{port}");
+        store::wait_for_port(&addr)?;
+
+        let (mut names, mut last) = (names.peekable(), String::new());
+        load::block_on(LIMIT, async {
+            let mut socket = TcpStream::connect(&addr).await?;
+            while let Some(name) = names.peek() {
+                last.clone_from(name);
+                send(&mut socket, Workload::Put, names.by_ref().take(FILL_DEPTH)).await?;
+            }
+            exchange(&mut socket, b"SAVE\r\n", b"+OK\r\n").await
+        })?;
+        Ok(Saved { server, addr, last })
+    }
+
+    /// Kills the server and starts it. Returns it with the seconds until it has answered a get.
+    pub(crate) fn restart(&mut self) -> Result<(&Server, f64)> {
+        self.server.kill();
+        let began = Instant::now();
+        self.server.start()?;
+
+        // The error of a server that loads is shorter than a value, so only the first byte of a reply is awaited.
+        store::retry(|| {
+            let (mut socket, mut kind) = (std::net::TcpStream::connect(&self.addr)?, [0]);
+            socket.write_all(format!("STRLEN {}\r\n", self.last).as_bytes())?;
+            socket.read_exact(&mut kind)?;
+            if kind == *b":" { Ok(()) } else { Err("Valkey is loading".into()) }
+        })?;
+        let seconds = began.elapsed().as_secs_f64();
+
+        load::block_on(LIMIT, async {
+            let mut socket = TcpStream::connect(&self.addr).await?;
+            send(&mut socket, Workload::Get, [self.last.clone()].into_iter()).await
+        })?;
+        Ok((&self.server, seconds))
+    }
+}
+
 /// Sends a command for each key, and checks the replies.
 async fn send(
     socket: &mut TcpStream,
     workload: Workload,
-    keys: impl Iterator<Item = usize>,
+    names: impl Iterator<Item = String>,
 ) -> Result<()> {
     let value = format!("${}\r\n{}\r\n", VALUE.len(), str::from_utf8(&VALUE)?);
     let (head, tail, reply) = match workload.writes() {
@@ -103,7 +160,7 @@ async fn send(
         false => ("*2\r\n$3\r\nGET", "", &*value),
     };
     let (mut commands, mut replies) = (Vec::new(), String::new());
-    for key in keys.map(keys::name) {
+    for key in names {
         write!(commands, "{head}\r\n${}\r\n{key}\r\n{tail}", key.len())?;
         replies += reply;
     }

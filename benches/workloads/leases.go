@@ -12,8 +12,10 @@ const (
 	leases       = 3_000
 	leaseSeconds = 3_600
 	fleetClients = 300
-	// renewalSeconds is the length of the rows with a fixed rate.
-	renewalSeconds = 3
+	// warmUpSeconds lets each client renew twice before a row with a fixed rate is measured.
+	warmUpSeconds = 6
+	// renewalSeconds is the length of those rows.
+	renewalSeconds = 12
 )
 
 // grant creates the leases from 1 to `leases`.
@@ -68,15 +70,19 @@ func (c *cluster) behindProxy() *renewals {
 	return c.openRenewals(connections(c.urls, fleetClients, 1))
 }
 
+// renewAtRate measures a fleet that has been renewing for a while, at the same rate.
 func renewAtRate(r *renewals, perSecond int) job {
-	return func() int {
-		count, began := renewalSeconds*perSecond, time.Now()
+	renewFor := func(seconds int) int {
+		r.answered.Store(0)
+		count, began := seconds*perSecond, time.Now()
 		for i := range count {
 			time.Sleep(time.Until(began.Add(time.Duration(i) * time.Second / time.Duration(perSecond))))
 			r.send(i)
 		}
 		return await(&r.answered, count)
 	}
+	renewFor(warmUpSeconds)
+	return func() int { return renewFor(renewalSeconds) }
 }
 
 func renewInBursts(c *cluster) job {

@@ -18,7 +18,7 @@ use crate::{Result, etcd};
 /// The overwritten values that a compaction leaves, for each key.
 const HISTORY: f64 = 0.6;
 /// The puts a second while a member catches up. etcd is saturated at about five times as many.
-const CATCH_UP_RATE: f64 = 500.0;
+pub(super) const CATCH_UP_RATE: f64 = 500.0;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(600);
 const GET_LIMIT: Duration = Duration::from_secs(5);
 /// The puts in flight while a store is filled, and the time limit for each.
@@ -43,8 +43,9 @@ pub(super) struct Data {
 /// The catch-up of an empty member.
 pub(super) struct CatchUp {
     /// From its start until it has answered a linearizable get.
-    seconds: f64,
-    peak_mb: f64,
+    pub(super) seconds: f64,
+    pub(super) cpu_s: f64,
+    pub(super) peak_mb: f64,
     /// Those of the puts meanwhile.
     pub(super) latencies: Vec<Duration>,
 }
@@ -186,10 +187,11 @@ impl Data {
         };
         let latencies =
             load::block_on(CATCH_UP_LIMIT, self.load.open_loop(&others, per_second, end))?;
-        Ok(CatchUp { seconds, peak_mb: peak_mb(server)?, latencies })
+        let cpu_s = store::cpu_of(server.process.id())?.as_secs_f64();
+        Ok(CatchUp { seconds, cpu_s, peak_mb: peak_mb(server)?, latencies })
     }
 }
 
-fn peak_mb(server: &Server) -> Result<f64> {
+pub(super) fn peak_mb(server: &Server) -> Result<f64> {
     Ok(store::memory_of(server.process.id(), "VmHWM")? as f64 / 1e6)
 }

@@ -6,6 +6,7 @@ mod cores;
 mod event;
 mod flags;
 mod ghz;
+mod growth;
 mod kubernetes;
 mod large;
 mod migrate;
@@ -69,6 +70,7 @@ const PARTS: &[Part] = &[
     shards::SECURE,
     cores::PART,
     recovery::PART,
+    growth::PART,
     kubernetes::PART,
     archive::PART,
     sole::SLOW_DISK,
@@ -79,13 +81,14 @@ const PARTS: &[Part] = &[
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 13] = [
+const OPTIONAL: &[&str] = &[
     "ghz",
     "workloads",
     "restart",
     "secure-shards",
     "cores",
     "recovery",
+    "growth",
     "kubernetes",
     "archive",
     "slow-disk",

@@ -27,6 +27,9 @@ const ROWS: [Row; 16] = [
     Row::new(ApiGet, 24, 40),
 ];
 
+/// The values that a row of large ones puts. A new member of mökv takes four or five snapshots meanwhile.
+const LARGE_VOLUME_BYTES: usize = 400_000_000;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Row {
     load: Load,
@@ -81,9 +84,12 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             let mut rows: Vec<_> = ROWS.into();
             rows.retain(|row| row.tls == tls && selected.iter().any(|it| it.on(store) == *row));
             rows.sort_by_key(|row| row.load.workload);
-            if !rows.is_empty() {
-                measure(bench, store, tls, &rows)?;
+            let (large, small): (Vec<_>, Vec<_>) =
+                rows.into_iter().partition(|row| matches!(row.load.workload, LargePut | MixedPut));
+            if !small.is_empty() {
+                measure(bench, store, tls, &small)?;
             }
+            large.into_iter().try_for_each(|row| measure_large(bench, store, row))?;
         }
     }
     show(bench, &selected)
@@ -97,6 +103,16 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, tls: bool, rows: &[Row]) -
         let it = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;
         bench.report.record(&row.name(), name, &it.figures());
     }
+    Ok(())
+}
+
+/// Measures one round of a row of large values, on servers of its own. Much of its cost is that of the snapshots,
+/// which come at fixed volumes. A round of a fixed time would catch one or none, or that of an earlier row's history.
+fn measure_large(bench: &mut Bench<'_>, name: &'static str, row: Row) -> Result<()> {
+    let store = bench.start_filled(name, &[], row.tls)?;
+    let measured = row.load.measure_volume(&store, LARGE_VOLUME_BYTES);
+    let it = measured.map_err(|error| format!("{} on {name}: {error}", row.name()))?;
+    bench.report.record(&row.name(), name, &it.figures());
     Ok(())
 }
 

@@ -25,10 +25,10 @@ pub(super) const PART: Part =
 
 #[rustfmt::skip]
 const ROWS: [Row; 33] = [
-    Row::new("renew-100", "300 clients renew 100 leases a second", "renewal"),
-    Row::new("renew-500", "300 clients renew 500 leases a second", "renewal"),
-    Row::new("renew-leader", "the same, all at the leader", "renewal"),
-    Row::new("renew-proxy", "300 clients with one address renew 100 a second", "renewal"),
+    Row::new("renew-100", "300 clients renew 100 leases a second", "renewal").at_rate(),
+    Row::new("renew-500", "300 clients renew 500 leases a second", "renewal").at_rate(),
+    Row::new("renew-leader", "the same, all at the leader", "renewal").at_rate(),
+    Row::new("renew-proxy", "300 clients with one address renew 100 a second", "renewal").at_rate(),
     Row::new("renew-once", "`KeepAliveOnce`, one at a time", "renewal"),
     Row::new("renew-bursts", "bursts of 3,000 renewals on one stream", "renewal"),
     Row::new("time-to-live", "`TimeToLive` at the leader, one at a time", "call"),
@@ -62,6 +62,9 @@ const ROWS: [Row; 33] = [
 
 /// The length of a sample of the idle servers. It spans whole heartbeat intervals of both stores.
 const IDLE_SAMPLE: Duration = Duration::from_millis(200);
+/// The same for a row with a fixed rate, in which the idle servers take up to half of the CPU time. The least of
+/// short samples would miss their periodic work.
+const LONG_IDLE_SAMPLE: Duration = Duration::from_secs(2);
 /// The least of so many samples counts, since the others may include work that the preparation has left.
 const IDLE_SAMPLES: usize = 3;
 
@@ -73,6 +76,7 @@ struct Row {
     /// The operation for which its figures stand.
     unit: &'static str,
     security: Security,
+    idle_sample: Duration,
 }
 
 /// The keys that the servers of a row need.
@@ -92,7 +96,11 @@ struct Driver {
 
 impl Row {
     const fn new(suffix: &'static str, title: &'static str, unit: &'static str) -> Row {
-        Row { suffix, title, unit, security: Security::None }
+        Row { suffix, title, unit, security: Security::None, idle_sample: IDLE_SAMPLE }
+    }
+
+    const fn at_rate(self) -> Row {
+        Row { idle_sample: LONG_IDLE_SAMPLE, ..self }
     }
 
     const fn with(self, security: Security) -> Row {
@@ -175,7 +183,7 @@ impl Driver {
         command.args(urls).arg("-keys").arg(&self.keys).arg(row.suffix);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
 
-        let figures = measure_job(&mut child, &store);
+        let figures = measure_job(&mut child, &store, row.idle_sample);
         // This closes its input first.
         let status = child.wait()?;
         if status.success() {
@@ -230,12 +238,16 @@ impl Driver {
 }
 
 /// Measures the servers from the start of the driver's job until they have done the work that it has left.
-fn measure_job(driver: &mut Child, store: &Store) -> Result<[(&'static str, f64); 2]> {
+fn measure_job(
+    driver: &mut Child,
+    store: &Store,
+    idle_sample: Duration,
+) -> Result<[(&'static str, f64); 2]> {
     let mut lines = BufReader::new(driver.stdout.take().ok_or("its output is piped")?).lines();
     let mut next_line = || -> Result<String> { Ok(lines.next().ok_or("the driver has ended")??) };
     next_line()?;
     store.settle()?;
-    let idle_share = idle_share(store)?;
+    let idle_share = idle_share(store, idle_sample)?;
 
     let (cpu_before, bytes_before, began) = (store.cpu()?, store.written_bytes()?, Instant::now());
     writeln!(driver.stdin.as_mut().ok_or("its input is piped")?)?;
@@ -248,11 +260,11 @@ fn measure_job(driver: &mut Child, store: &Store) -> Result<[(&'static str, f64)
 }
 
 /// Returns the share of a core that the servers use without calls.
-fn idle_share(store: &Store) -> Result<f64> {
+fn idle_share(store: &Store, sample: Duration) -> Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..IDLE_SAMPLES {
         let (before, began) = (store.cpu()?, Instant::now());
-        thread::sleep(IDLE_SAMPLE);
+        thread::sleep(sample);
         least = least.min((store.cpu()? - before).div_duration_f64(began.elapsed()));
     }
     Ok(least)
