@@ -169,6 +169,7 @@ mod tests {
         assert_eq!(lock(&dir, &dir).expect_err("it is held").to_string(), in_use);
         let [usable, _] = check(&dir, Occasion::Start);
         assert_eq!((usable.outcome, usable.to_string()), (Outcome::Fail, in_use));
+        assert_eq!(check(&dir, Occasion::Restart)[0].outcome, Outcome::Ok);
         drop(held);
         lock(&dir, &dir).expect("its holder is gone");
     }
