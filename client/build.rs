@@ -27,9 +27,10 @@ const SECRETS: [&str; 5] = [
 ];
 
 /// The public messages that may gain fields.
-const GROWING: [&str; 11] = [
+const GROWING: [&str; 12] = [
     ".api.Server",
     ".mokv.v1.BrowseEntry",
+    ".mokv.v1.BrowseQuota",
     ".mokv.v1.BrowseRequest",
     ".mokv.v1.BrowseResponse",
     ".mokv.v1.MemberProgress",

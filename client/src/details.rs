@@ -12,6 +12,8 @@ pub(crate) struct Details {
     pub(crate) outcome: Option<String>,
     /// `ErrorInfo.reason`, such as `USER_EMPTY`.
     pub(crate) reason: String,
+    /// `ErrorInfo.metadata["detail"]`: the user, the key or the prefix that the reason is about.
+    pub(crate) detail: Option<String>,
     /// Whether there is a `RetryInfo`, with which the server asks for a retry.
     pub(crate) retry: bool,
 }
@@ -27,6 +29,7 @@ impl Details {
             if full_name == ErrorInfo::full_name() {
                 if let Ok(mut info) = ErrorInfo::decode(any.value.as_slice()) {
                     found.outcome = info.metadata.remove("outcome");
+                    found.detail = info.metadata.remove("detail");
                     found.reason = info.reason;
                 }
             } else if full_name == RetryInfo::full_name() {

@@ -91,6 +91,13 @@ impl Error {
         matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::NotAdmin))
     }
 
+    /// Returns whether a put would have taken a prefix beyond its quota. The message names the prefix. Nothing was
+    /// changed, and a retry helps only after keys with that prefix are deleted.
+    #[must_use]
+    pub fn is_prefix_quota_exceeded(&self) -> bool {
+        matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::PrefixQuota))
+    }
+
     /// Returns whether a key, lease, lock or member is missing. Nothing was changed.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
@@ -216,7 +223,10 @@ impl Failure {
         } else if local {
             format!("{addr}: {}", root_cause(status))
         } else if let Some(message) = reason.and_then(|it| it.to_message(addr)) {
-            message
+            match &details.detail {
+                Some(detail) => format!("{message}: {detail}"),
+                None => message,
+            }
         } else {
             format!("{addr}: {}", status.message())
         };

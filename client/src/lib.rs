@@ -108,8 +108,8 @@ pub use proto::mvccpb;
 pub use proto::mvccpb::{Event, KeyValue};
 pub use proto::v1::browse_request::Grouping;
 pub use proto::v1::{
-    BrowseEntry, BrowseRequest, BrowseResponse, MemberProgress, Rates, StatusResponse as Status,
-    TopCall, TopResponse as Top, TopRow, TopWatch,
+    BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse, MemberProgress, Rates,
+    StatusResponse as Status, TopCall, TopResponse as Top, TopRow, TopWatch,
 };
 pub use space::Space;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};

@@ -17,12 +17,13 @@ pub(crate) enum Reason {
     NotAdmin,
     OldAuthRevision,
     PermissionDenied,
+    PrefixQuota,
     RangeTooLarge,
     UrlExists,
     UserEmpty,
 }
 
-/// Each reason with its code and its texts. etcd sends all texts but the last, so they never change.
+/// Each reason with its code and its texts. etcd sends most of these texts, so they never change.
 #[rustfmt::skip]
 const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::AuthFailed,       "AUTH_FAILED",        &[
@@ -34,6 +35,7 @@ const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token"]),
     (Reason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old"]),
     (Reason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
+    (Reason::PrefixQuota,      "PREFIX_QUOTA_EXCEEDED", &["prefix quota exceeded"]),
     (Reason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
     (Reason::UrlExists,        "URL_EXISTS",         &["etcdserver: Peer URLs already exists"]),
     (Reason::UserEmpty,        "USER_EMPTY",         &["etcdserver: user name is empty"]),
@@ -70,9 +72,15 @@ impl Reason {
         Some(format!("{addr}: {}", texts.first()?))
     }
 
-    /// Reverses [`Reason::to_message`]. The message of a cancelled watch has no address.
+    /// Reverses [`Reason::to_message`]. The message of a cancelled watch has no address, and a detail may follow a text
+    /// that has no colon.
     pub(crate) fn from_message(message: &str) -> Option<Reason> {
-        Reason::find("", message).or_else(|| Reason::find("", message.split_once(": ")?.1))
+        let text = message.split_once(": ").map(|(_, text)| text);
+        let before_detail = text.and_then(|text| Some(text.split_once(": ")?.0));
+        [Some(message), text, before_detail]
+            .into_iter()
+            .flatten()
+            .find_map(|it| Reason::find("", it))
     }
 
     /// Returns whether the server refuses the caller's identity. Most of these come as `INVALID_ARGUMENT`.
@@ -111,6 +119,10 @@ mod tests {
         assert!(!refused(Code::PermissionDenied, "PERMISSION_DENIED").is_not_admin());
         assert!(refused(Code::FailedPrecondition, "URL_EXISTS").is_url_taken());
         assert!(!refused(Code::FailedPrecondition, "TOO_MANY_MEMBERS").is_url_taken());
+        assert!(
+            refused(Code::ResourceExhausted, "PREFIX_QUOTA_EXCEEDED").is_prefix_quota_exceeded()
+        );
+        assert!(!refused(Code::ResourceExhausted, "MEMORY_FULL").is_prefix_quota_exceeded());
         assert!(refused(Code::InvalidArgument, "USER_EMPTY").is_unauthenticated());
     }
 

@@ -83,6 +83,8 @@ pub(super) struct Host {
     pub(super) pinned_format: Option<Format>,
     /// The quota that a scenario has set.
     pub(super) quota_bytes: Option<usize>,
+    /// The quotas of prefixes that a scenario has set, in place of the plan's.
+    pub(super) prefix_quotas: Option<Vec<replica::PrefixQuota>>,
     /// Its memory limit, if that is not the plan's.
     pub(super) max_memory_bytes: Option<usize>,
     /// True if its process has `force-new-cluster`.
@@ -217,6 +219,7 @@ impl Host {
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,
+            prefix_quotas: None,
             max_memory_bytes: None,
             is_forced: false,
             is_force_refused: false,
@@ -395,6 +398,7 @@ impl Host {
             corrupt_check_ms: plan.check_interval_ms,
             finish_upgrade_after_ms: plan.finish_after_ms,
             quota_bytes: self.quota_bytes.unwrap_or(0),
+            prefix_quotas: self.prefix_quotas.clone().unwrap_or_else(|| plan.prefix_quotas()),
             history_bytes: None,
             retention: Retention {
                 ms: plan.history_ms,

@@ -458,6 +458,16 @@ impl Plan {
         self.founding == Founding::Majority
     }
 
+    /// Returns the quotas of prefixes, which one run in four has. Only `t1` gets full: some transactions write there,
+    /// and no check needs them to succeed.
+    pub(super) fn prefix_quotas(&self) -> Vec<mokv::replica::PrefixQuota> {
+        const AMPLE: usize = 1 << 40;
+        let quotas = [("k", AMPLE), ("k1", AMPLE), ("t", AMPLE), ("t1", 2 * self.value_bytes + 8)];
+        let quotas = quotas
+            .map(|(prefix, bytes)| mokv::replica::PrefixQuota { prefix: prefix.into(), bytes });
+        if self.seed % 4 == 3 { quotas.into() } else { Vec::new() }
+    }
+
     /// Returns whether `fault` is enabled.
     #[must_use]
     pub fn has(&self, fault: Fault) -> bool {

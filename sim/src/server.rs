@@ -13,6 +13,7 @@ mod calls;
 mod damage;
 mod lines;
 mod shards;
+mod sums;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -36,7 +37,7 @@ use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Repli
 use mokv::service::{self, CallId, Job, Layout, Limits, Request, Service};
 use mokv::storage::{DiskOp, FileName, SnapshotSource};
 use mokv::store::Version;
-use mokv::types::{ClusterId, MemberChange, NodeId};
+use mokv::types::{ClusterId, MemberChange, NodeId, Revision};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
 const LOAD_KIB_US: u64 = 20_000;
@@ -208,6 +209,8 @@ pub(super) struct Server {
     mesh: Mesh,
     /// The store was hashed since the shards were last compared with it.
     is_comparison_due: bool,
+    /// The revision at which the sums of the prefixes were last checked.
+    summed_at: Option<Revision>,
     calls: BTreeMap<CallId, Open>,
     /// True until [`Input::Work`] arrives.
     is_work_paused: bool,
@@ -255,6 +258,7 @@ impl Server {
             service: Service::new(replica, service::Config { limits, layout, jwt: None }),
             mesh: Mesh::new(layout, limits, plan.faults.is_empty()),
             is_comparison_due: false,
+            summed_at: None,
             calls: BTreeMap::new(),
             is_work_paused: false,
             is_observed: limits.audits,
@@ -313,6 +317,7 @@ impl Server {
             self.handle_all(inbox, turn);
         }
         turn.work += self.service.replica().store().work() - metered;
+        self.check_sums(turn);
         if !self.service.has_withdrawals() {
             turn.watch.has_withdrawn(self.id);
         }

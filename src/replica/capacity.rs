@@ -3,10 +3,14 @@
 //! The leader tells the followers of its alarms, so that every member reports them. An alarm clears by itself.
 
 mod memory;
+mod prefix_quotas;
 mod quota;
 mod room;
 
 pub(crate) use memory::{BASE_BYTES, Pressure, Usage};
+pub use prefix_quotas::Fit;
+pub(crate) use prefix_quotas::fit;
+pub(crate) use quota::{batch_grows, grows};
 pub(crate) use room::{Rooms, adds_values, needed_room, needed_room_of_batch, room_received};
 
 use super::action::Event;
@@ -35,6 +39,16 @@ pub(crate) struct Capacity {
     tell_alarms_at_ms: u64,
     /// The alarms of the leader, and the time at which its report expires.
     heard_alarms: Option<(Alarms, u64)>,
+    refusal: Refusal,
+}
+
+/// The leader's last refusal of a batch of this follower as `MemoryFull`. That failure also stands for the quota.
+#[derive(Clone, Copy, Debug, Default)]
+struct Refusal {
+    /// This follower forwards no writes of the refused kind until then.
+    until_ms: u64,
+    /// The batch would have enlarged the store, so the quota may be the cause.
+    has_growth: bool,
 }
 
 impl Capacity {
@@ -47,15 +61,17 @@ impl Capacity {
             logged_alarms: Alarms::default(),
             tell_alarms_at_ms: 0,
             heard_alarms: None,
+            refusal: Refusal::default(),
         }
     }
 
     /// Returns why new values that are sent to this member are refused.
     pub(crate) fn alarms(&self, store: &Store, rooms: &Rooms<'_>) -> Alarms {
         let leader = self.leader_alarms(rooms.leadership);
+        let quota = leader.quota || self.exceeds_quota(store, 0);
         Alarms {
-            memory: self.has_memory_alarm(store, rooms.leadership),
-            quota: leader.quota || self.exceeds_quota(store, 0),
+            memory: quota || self.has_memory_alarm(store, rooms.leadership),
+            quota,
             disk: leader.disk || rooms.lack(LogRoom::Short),
         }
     }
@@ -68,6 +84,16 @@ impl Capacity {
     /// Returns the alarms that the leader has reported to this follower.
     fn leader_alarms(&self, leadership: &Leadership) -> Alarms {
         self.heard_alarms.filter(|_| !leadership.is_local()).unwrap_or_default().0
+    }
+
+    /// Notes that the leader has refused a batch for lack of memory or quota.
+    pub(crate) fn leader_refused(&mut self, has_growth: bool, until_ms: u64) {
+        self.refusal = Refusal { until_ms, has_growth };
+    }
+
+    /// Returns whether the quota explains the leader's last refusal. Its alarm may arrive after that refusal.
+    fn is_refused_by_quota(&self) -> bool {
+        self.refusal.has_growth && self.heard_alarms.is_some_and(|(alarms, _)| alarms.quota)
     }
 
     /// Notes the alarms of the leader.

@@ -38,6 +38,15 @@ pub struct MembershipPolicy {
     pub open_joins: bool,
 }
 
+/// A limit for the size of the keys with one prefix, and of their values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PrefixQuota {
+    /// The prefix, which is not empty.
+    pub prefix: String,
+    /// The limit.
+    pub bytes: usize,
+}
+
 /// The relation of a server's advertised address to its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
@@ -97,6 +106,8 @@ pub struct Config {
     pub max_share_bytes: usize,
     /// The size of the present keys and values above which new values are refused.
     pub quota_bytes: Option<usize>,
+    /// The quotas of prefixes, in ascending order.
+    pub prefix_quotas: Vec<PrefixQuota>,
     /// An earlier process has enforced a quota, so it applies whatever the size of the store.
     pub was_quota_enforced: bool,
     /// The memory of overwritten versions that is kept at any age.

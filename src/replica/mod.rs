@@ -24,7 +24,7 @@
 //! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the time of leases |
 //! | `requests` | `Requests` | holds the writes and reads of clients from admission to answer; forwards writes |
 //! | `flow` | `Flow` | decides when a write may enter and when a batch may leave, and names the reason for a wait |
-//! | `capacity` | `Capacity` | says whether memory, quota and disks have room for new values; raises alarms |
+//! | `capacity` | `Capacity` | says whether memory, quotas and disks have room for new values; raises alarms |
 //! | `context` | `Context` | lends a part the settings, the leadership, Raft, the peers and the output |
 //! | `peers` | `Peers` | keeps one record for each other server |
 //! | `pace` | `Pace` | measures the disk, the links and pauses, for the timeouts and for operators |
@@ -65,7 +65,10 @@ pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
 pub use advice::{Caveat, FlagNames};
 pub use apply::Finishing;
 pub(crate) use capacity::BASE_BYTES;
-pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, Presence, SnapshotPolicy};
+pub use capacity::Fit;
+pub use config::{
+    Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, PrefixQuota, Presence, SnapshotPolicy,
+};
 pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
 pub use file_read::FileRead;
 pub use flow::{Backpressure, MAX_WINDOW_BYTES, WriteKind};

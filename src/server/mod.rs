@@ -42,7 +42,9 @@ mod tls;
 use std::sync::Arc;
 
 pub use crate::replica::startup::{InitialState, MemberSettings, Retention};
-pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, Waiting};
+pub use crate::replica::{
+    Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, PrefixQuota, Waiting,
+};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{

@@ -8,6 +8,7 @@
 //!            <───────────── Receive            two-way streams only, independent of More and Credit
 //!      Messages ───────────>
 //!            <───────────── Last(response)     a large last response, or the grant of a lock
+//!      Drain ──────────────>                   the server stops; a stream may still send More before its End
 //!      Close ──────────────>                   ends the call, at any time
 //!      Cancel ─────────────>                   instead of Close, if the last response was not sent
 //!            <───────────── End                exactly once; the slot is free again
@@ -129,6 +130,8 @@ pub enum Input {
     Messages(Vec<Request>),
     /// The client has taken the response of [`Output::More`].
     Credit,
+    /// The server stops, so the call must end soon with [`Error::ShuttingDown`].
+    Drain,
     /// The client has taken the last response, or no longer waits for it.
     Close,
     /// Does the same, and states that the client has not got the last response and never will.

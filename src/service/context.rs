@@ -122,6 +122,12 @@ pub(super) trait Stream<Q, R> {
     /// Takes messages of the client, or none after its last one.
     fn receive(&mut self, _messages: Vec<Q>) {}
 
+    /// Learns that the call must end with `cause`. Returns true if the stream has last responses, and then fails with
+    /// `cause` by itself. Otherwise the call ends at once.
+    fn dismiss(&mut self, _cause: &Error, _cx: &Context<'_>) -> bool {
+        false
+    }
+
     /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if further
     /// ones are left. The call then ends in a later turn.
     fn shed(&mut self, _max_items: usize, _cx: &mut Context<'_>) -> bool {

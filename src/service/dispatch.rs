@@ -4,6 +4,7 @@
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
 mod batches;
+mod dismissals;
 mod groups;
 mod outages;
 mod owners;
@@ -37,10 +38,11 @@ use super::shards::layout::Layout;
 use super::shards::mesh::Message;
 use super::slots::Slots;
 use super::watchers::{WatchCounts, Watchers};
-use super::{guard, handlers};
+use super::{denial, guard, handlers};
 use crate::replica::{Failure, Replica};
-use crate::store::{Applied, PREFETCH_KEYS};
+use crate::store::{Applied, AuthError, PREFETCH_KEYS, StoreError};
 use batches::Batches;
+use dismissals::Dismissals;
 use groups::Groups;
 use owners::Owners;
 use records::Recorder;
@@ -89,6 +91,7 @@ pub struct Service {
     owners: Owners,
     batches: Batches,
     groups: Groups,
+    dismissals: Dismissals,
     drained_workers: usize,
     calls: Slots<Call>,
     /// Shared with the budgets, which add the calls that they admit.
@@ -120,6 +123,7 @@ impl Service {
             owners: Owners::new(layout),
             batches: Batches::default(),
             groups: Groups::default(),
+            dismissals: Dismissals::default(),
             drained_workers: 0,
             calls: Slots::default(),
             turns: Rc::default(),
@@ -152,6 +156,7 @@ impl Service {
                 self.continue_stream(id, Wait::Idle, now_ms);
             }
             (Input::Credit, Some(_)) => self.continue_stream(id, Wait::Credit, now_ms),
+            (Input::Drain, Some(_)) => self.dismiss(id, Error::ShuttingDown, now_ms),
             // A proposed write or a job keeps its budgets: cancelling it saves no work. A call that waits
             // for a turn keeps its slot, which bounds the queue.
             (Input::Close, Some(call))
@@ -164,7 +169,10 @@ impl Service {
                 call.progress.is_cancelled = true;
                 self.input(id, Input::Close, now_ms);
             }
-            (Input::Messages(_) | Input::Credit | Input::Close | Input::Cancel, _) => {}
+            (
+                Input::Messages(_) | Input::Credit | Input::Drain | Input::Close | Input::Cancel,
+                _,
+            ) => {}
         }
     }
 
@@ -296,6 +304,7 @@ impl Service {
             .min(retry_ms)
             .min(self.shared.renewals.borrow().deadline_ms().unwrap_or(u64::MAX))
             .min(self.owners.publish_at_ms)
+            .min(self.dismissals.deadline_ms())
             .min(self.recorder.next_deadline_ms())
             .min(self.replica.next_deadline_ms())
     }
@@ -314,6 +323,7 @@ impl Service {
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
         self.tick_records(now_ms);
         self.tick_owners(now_ms);
+        self.end_dismissed(now_ms);
         while let Some((at_ms, id)) = self.timers.first().copied()
             && at_ms <= now_ms
         {
@@ -516,8 +526,15 @@ impl Service {
             }
             stream.close(cx);
             result = result.map_err(|cause| cx.progress.failure(cause));
+            self.dismissals.remove(id);
         }
         self.record_end(id, &result, now_ms);
+
+        if let Err(Error::Store(StoreError::Auth(AuthError::PermissionDenied))) = result {
+            let Call { envelope, progress, .. } = self.calls.open(id);
+            let (user, auth) = (progress.caller.user, self.replica.store().auth());
+            result = Err(Error::Denied(denial::describe(&envelope.request, user, auth)));
+        }
         self.calls.remove(id);
         self.output(id, Output::End(result));
     }

@@ -7,7 +7,8 @@
 use strum::{IntoStaticStr, VariantArray};
 
 use super::admission::limits::Limits;
-use crate::replica::{Failure, Unready};
+use crate::escape::escape;
+use crate::replica::{Failure, PrefixQuota, Unready};
 use crate::store::{AuthError, StoreError};
 use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -15,6 +16,8 @@ use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 const SOON: Option<u64> = Some(100);
 /// The retry delay when a server must first come back.
 const LATER: Option<u64> = Some(1_000);
+/// The most bytes of a key or a name that a message quotes. Messages travel in headers.
+const MAX_QUOTED_BYTES: usize = 128;
 
 /// The reason why a call failed. The name of the variant is the `reason` that clients get.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr)]
@@ -23,6 +26,11 @@ const LATER: Option<u64> = Some(1_000);
 pub enum Error {
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// A case of [`AuthError::PermissionDenied`] with the user and what it lacks. That may quote a key, so only the
+    /// caller gets it.
+    #[error("{}", AuthError::PermissionDenied)]
+    #[strum(serialize = "PERMISSION_DENIED")]
+    Denied(String),
     #[error("the key has no value")]
     KeyNotFound,
     #[error("the key has {0} bytes; a key has 1 to {MAX_KEY_BYTES}. Nothing was done")]
@@ -53,6 +61,8 @@ pub enum Error {
         "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
     )]
     MemoryFull,
+    #[error("prefix quota exceeded: {}", quota_detail(.0))]
+    PrefixQuotaExceeded(Box<PrefixQuota>),
     #[error("this member is shutting down; nothing was done. Ask another member")]
     ShuttingDown,
     #[error("this member belongs to no cluster yet; nothing was done. Ask another member")]
@@ -285,6 +295,7 @@ impl Error {
             "etcdserver: request timed out, possibly due to previous leader failure";
         match self {
             Error::Store(error)            => (store_code(*error), NotDone, None,  None),
+            Error::Denied(_)               => (PermissionDenied,   NotDone, None,  None),
             Error::KeyNotFound             => (NotFound,           NotDone, None,  None),
             Error::InvalidKey(_)           => (InvalidArgument,    NotDone, None,  None),
             Error::ValueTooLarge(_)        => (InvalidArgument,    NotDone, None,  None),
@@ -295,6 +306,7 @@ impl Error {
             Error::Overloaded(_)           => (ResourceExhausted,  NotDone, SOON,  Some("etcdserver: too many requests")),
             Error::DiskFull                => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
             Error::MemoryFull              => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
+            Error::PrefixQuotaExceeded(_)  => (ResourceExhausted,  NotDone, None,  None),
             Error::ShuttingDown            => (Unavailable,        NotDone, LATER, Some("etcdserver: server stopped")),
             Error::NotAMember              => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
             Error::NotServing(_)           => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
@@ -366,12 +378,17 @@ impl Error {
     pub fn status(&self, api: Api) -> Status {
         let (code, outcome, retry_after_ms, etcd_text) = self.row();
         let etcd_text = etcd_text.filter(|_| api == Api::Etcd);
-        let message = etcd_text.map_or_else(|| self.to_string(), str::to_owned);
+        let message = match self {
+            Error::Denied(detail) if api == Api::Native => format!("{self}: {detail}"),
+            _ => etcd_text.map_or_else(|| self.to_string(), str::to_owned),
+        };
         let metadata = match self {
             Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
             Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
             Error::MessageTooLarge(_, max) => Some(("max_message_bytes", max.to_string())),
             Error::Overloaded(cause) => Some(("cause", <&str>::from(cause).to_owned())),
+            Error::Denied(detail) => Some(("detail", detail.clone())),
+            Error::PrefixQuotaExceeded(quota) => Some(("detail", quota_detail(quota))),
             Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
             _ => None,
         };
@@ -476,6 +493,22 @@ fn change_code(refusal: ChangeRefusal) -> Code {
         | TooManyMembers
         | ChangeRefusal::NonVoter => Code::FailedPrecondition,
     }
+}
+
+/// Returns the start of a key or a name in quotes. No byte of it can end the quotes, or control a terminal.
+pub(super) fn quoted(text: &[u8]) -> String {
+    let (start, rest) = text.split_at(text.len().min(MAX_QUOTED_BYTES));
+    let ellipsis = if rest.is_empty() { "" } else { "..." };
+    format!("\"{}\"{ellipsis}", escape(start).replace('"', "\\\""))
+}
+
+fn quota_detail(quota: &PrefixQuota) -> String {
+    format!(
+        "the keys and values with the prefix {} may take {} bytes; nothing was done. Delete some of \
+         them, or raise prefix-quotas",
+        quoted(quota.prefix.as_bytes()),
+        quota.bytes
+    )
 }
 
 fn leader_hint(addr: &str) -> String {

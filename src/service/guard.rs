@@ -59,7 +59,9 @@ pub(super) fn admit(
     if let Credential::Password(login) = credential
         && !(has_begun && cx.progress.caller.was_valid)
     {
-        handlers::auth::log_in(login, *request_bytes as usize, is_stale(request), cx)?;
+        // A member without a leader still tells its status, as it does for a token.
+        let is_local = is_stale(request) || row.right != Right::Keys && !cx.has_leader();
+        handlers::auth::log_in(login, *request_bytes as usize, is_local, cx)?;
     }
     let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_begun, cx);
@@ -194,7 +196,7 @@ pub(super) fn permits_all<'a>(
 }
 
 /// Checks what a request shows. The keys of a lease are checked when they are used.
-fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
+pub(super) fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
     let check_both =
         |key: &[u8]| rights.check(Use::Read, key, &[]).and(rights.check(Use::Write, key, &[]));
     match request {

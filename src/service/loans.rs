@@ -32,8 +32,8 @@ pub struct Batch {
 /// The state of a stream at the end of its loan.
 #[derive(Debug)]
 pub struct Returned {
-    /// In the order of the loan: the first revision that a watcher needs, and whether it got events.
-    pub(super) watchers: Vec<(Revision, bool)>,
+    /// In the order of the loan: the first revision that a watcher needs, and that of its last event, if it got any.
+    pub(super) watchers: Vec<(Revision, Option<Revision>)>,
     /// The client has not taken the last response.
     pub(super) awaits_credit: bool,
     /// The size of the responses during the loan.

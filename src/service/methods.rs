@@ -464,6 +464,10 @@ impl<Q, R> Stream<Request, Response> for Erased<Q, R> {
         self.stream.receive(messages.into_iter().map(self.unwrap).collect());
     }
 
+    fn dismiss(&mut self, cause: &Error, cx: &Context<'_>) -> bool {
+        self.stream.dismiss(cause, cx)
+    }
+
     fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
         self.stream.shed(max_items, cx)
     }

@@ -3,8 +3,11 @@
 use crate::replica::{self, Action, Bootstrap, Input, Replica};
 use crate::service::{self, CallId, Layout, Limits, Message, Occasion, Output, Record, Service};
 use crate::storage::{Identity, SEGMENT_BYTES, Storage};
+use crate::store::AuthError;
 use crate::types::{ClusterId, Format, NodeId, Profile};
 use crate::{gossip, raft};
+
+const ID: NodeId = NodeId(1);
 
 pub(crate) struct Solo {
     pub(crate) service: Service,
@@ -12,6 +15,8 @@ pub(crate) struct Solo {
     pub(crate) logged: Vec<(Occasion, Record)>,
     /// The messages for workers, other than outputs.
     pub(crate) sent: Vec<(usize, Message)>,
+    /// The details of the denied calls. Their outputs have the plain error, which is easier to compare.
+    pub(crate) denials: Vec<String>,
     /// The number of jobs that have run, such as hashes of passwords.
     pub(crate) jobs: usize,
     /// The number of writes that were answered as parts of groups.
@@ -42,10 +47,40 @@ impl Solo {
         history_bytes: usize,
         layout: Layout,
     ) -> Solo {
-        let id = NodeId(1);
-        let config = replica::Config {
-            raft: raft::Config::lan(id, 1),
-            gossip: gossip::Config::lan(identity(id), 1),
+        Solo::with_config(limits, layout, |config| {
+            (config.max_memory_bytes, config.history_bytes) = (max_memory_bytes, history_bytes);
+        })
+    }
+
+    /// Returns the same after a change of the replica's usual configuration.
+    pub(crate) fn with_config(
+        limits: Limits,
+        layout: Layout,
+        change: impl FnOnce(&mut replica::Config),
+    ) -> Solo {
+        let mut config = Solo::config(layout);
+        change(&mut config);
+
+        let (storage, _) = Storage::create(Identity { node: ID, cluster: None }, SEGMENT_BYTES);
+        let replica =
+            Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
+        let config = service::Config { limits, layout, jwt: None };
+        Solo {
+            service: Service::new(replica, config),
+            now_ms: 0,
+            logged: Vec::new(),
+            sent: Vec::new(),
+            denials: Vec::new(),
+            jobs: 0,
+            grouped: 0,
+            is_disk_hung: false,
+        }
+    }
+
+    fn config(layout: Layout) -> replica::Config {
+        replica::Config {
+            raft: raft::Config::lan(ID, 1),
+            gossip: gossip::Config::lan(identity(ID), 1),
             bootstrap: Bootstrap::Alone,
             cluster_name: String::new(),
             flag_names: replica::FlagNames::default(),
@@ -71,13 +106,14 @@ impl Solo {
                 confirm_joins: false,
                 open_joins: false,
             },
-            max_memory_bytes,
+            max_memory_bytes: 1 << 30,
             max_share_bytes: replica::MAX_WINDOW_BYTES,
             quota_bytes: None,
+            prefix_quotas: Vec::new(),
             presence: crate::replica::Presence::Local,
             is_force_spent: false,
             was_quota_enforced: false,
-            history_bytes,
+            history_bytes: 1 << 20,
             history_ms: 0,
             history_revisions: None,
             spare_history_bytes: 0,
@@ -89,19 +125,6 @@ impl Solo {
             hash_seed: 1,
             publishes_changes: layout.executors > 1,
             traces: false,
-        };
-        let (storage, _) = Storage::create(Identity { node: id, cluster: None }, SEGMENT_BYTES);
-        let replica =
-            Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
-        let config = service::Config { limits, layout, jwt: None };
-        Solo {
-            service: Service::new(replica, config),
-            now_ms: 0,
-            logged: Vec::new(),
-            sent: Vec::new(),
-            jobs: 0,
-            grouped: 0,
-            is_disk_hung: false,
         }
     }
 
@@ -151,6 +174,10 @@ impl Solo {
         let mut outputs = Vec::new();
         while let Some(action) = service.poll() {
             match action {
+                service::Action::Output(call, Output::End(Err(service::Error::Denied(detail)))) => {
+                    self.denials.push(detail);
+                    outputs.push((call, Output::End(Err(AuthError::PermissionDenied.into()))));
+                }
                 service::Action::Output(call, output) => outputs.push((call, output)),
                 service::Action::Run(call, job) => {
                     self.jobs += 1;

@@ -106,6 +106,9 @@ pub(super) struct Options {
     pub(super) id: i64,
     /// The revision that the client named, or 0.
     pub(super) start: Revision,
+    /// The earliest revision at which its client may resume it. etcd's Go client does so after its last event, or
+    /// else at the revision of the last response, not after it.
+    pub(super) resumes_at: Revision,
     pub(super) takes_fragments: bool,
     pub(super) takes_progress: bool,
     /// It got events since the last progress notifications.
@@ -386,6 +389,14 @@ impl<C: Copy + Ord> Watchers<C> {
             parked.remove();
         }
         true
+    }
+}
+
+impl Options {
+    /// Notes that the client gets events, of which the last has this revision.
+    pub(super) fn sent_events(&mut self, last: Revision) {
+        self.was_active = true;
+        self.resumes_at = last.next();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::meter::VISIT_BYTES;
 use super::order::Place;
+use super::prefix_sums::PrefixSums;
 use super::{Store, Version, pool};
 
 /// The memory of a key in the table and the order.
@@ -26,6 +27,7 @@ pub(super) struct Sizes {
     keys: usize,
     payloads: usize,
     allocations: usize,
+    pub(super) prefixes: PrefixSums,
 }
 
 impl Sizes {
@@ -35,6 +37,7 @@ impl Sizes {
             self.keys += version.key().len();
             self.payloads += version.payload_bytes();
             self.allocations += version.memory_bytes();
+            self.prefixes.add(version);
         }
     }
 
@@ -44,7 +47,13 @@ impl Sizes {
             self.keys -= version.key().len();
             self.payloads -= version.payload_bytes();
             self.allocations -= version.memory_bytes();
+            self.prefixes.subtract(version);
         }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.prefixes.clear();
+        *self = Sizes { prefixes: std::mem::take(&mut self.prefixes), ..Sizes::default() };
     }
 }
 

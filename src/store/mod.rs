@@ -36,6 +36,7 @@ mod event_index;
 mod events;
 mod found;
 mod garbage;
+mod growth;
 mod hints;
 mod history;
 mod integrity;
@@ -49,6 +50,7 @@ mod page_counts;
 mod past_reads;
 mod pool;
 mod prefetch;
+mod prefix_sums;
 mod query;
 mod queue;
 mod range;
@@ -73,8 +75,8 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use auth::{
-    Auth, AuthError, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, Readable, Rights, Use,
-    check_change, check_role_size,
+    Auth, AuthError, Denied, MAX_AUTH_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, Readable,
+    Rights, Use, check_change, check_role_size,
 };
 pub use changes::Changes;
 pub use check::{Deleted, TxnLimits, check_range, check_txn};
@@ -83,6 +85,7 @@ pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use found::{has_filters, is_by_key};
 pub use garbage::Garbage;
+pub use growth::Puts;
 pub use lease::{Expiry, LEASE_BYTES};
 pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
@@ -544,7 +547,8 @@ impl Store {
 
     /// Removes everything. Open views end, and a paused command is discarded.
     pub fn clear(&mut self) -> Garbage {
-        (self.sizes, self.history_bytes, self.released) = (Sizes::default(), 0, 0);
+        self.sizes.clear();
+        (self.history_bytes, self.released) = (0, 0);
         self.marks = VecDeque::from([(Revision(0), self.recorded_bytes)]);
         (self.paused, self.auth) = (None, Auth::default());
         if let Some(changes) = &mut self.changes {

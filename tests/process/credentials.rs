@@ -13,6 +13,7 @@ use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::grpc::{self, Call};
 use mokv_test_support::poll::{self, ensure};
+use mokv_test_support::site::base64;
 use mokv_test_support::{skip, wire};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -152,6 +153,44 @@ async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
     let both = timeout(4 * READY_LIMIT, async { tokio::join!(calls, waiter.elected()) });
     both.await.expect("nothing hangs").1.expect("the waiter keeps its position");
     waiter.release().await.expect("ann may");
+}
+
+#[tokio::test]
+async fn the_gateway_takes_a_password_and_only_its_own_paths_name_what_is_denied() {
+    let cluster = start(1).await;
+    enable(&cluster).await;
+    let post = |path: &str, password: &str, body: &str| {
+        let login = format!("Basic {}", base64(format!("ann:{password}")));
+        let url = format!("http://{}/{path}", cluster.nodes[0].rpc_addr);
+        let request = ureq::post(url).header("Authorization", login);
+        let request = request.config().proxy(None).http_status_as_error(false).build();
+        let mut response = request.send(body).expect("the server answers");
+        (response.status().as_u16(), response.body_mut().read_to_string().expect("it is text"))
+    };
+
+    let [own, other] = ["ann/k", "other"].map(|key| format!(r#"{{"key": "{}"}}"#, base64(key)));
+    for (path, password, body, status, text) in [
+        ("v3/kv/put", ANN_PASSWORD, &own[..], 200, "revision"),
+        ("v3/kv/put", "wrong", &own, 400, "authentication failed"),
+        ("v3/kv/put", ANN_PASSWORD, &other, 403, r#""etcdserver: permission denied""#),
+        (
+            "kv/other?renew",
+            ANN_PASSWORD,
+            "",
+            403,
+            r#"user \"ann\" may not write the key \"other\""#,
+        ),
+    ] {
+        let answer = post(path, password, body);
+        assert!(answer.0 == status && answer.1.contains(text), "{path}: {answer:?}");
+    }
+
+    let ann = client_of(&cluster, "ann", ANN_PASSWORD);
+    let denied = ann.get("other").await.expect_err("no right").to_string();
+    assert!(
+        denied.ends_with(r#"permission denied: user "ann" may not read the key "other""#),
+        "{denied}"
+    );
 }
 
 #[tokio::test]

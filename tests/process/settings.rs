@@ -6,12 +6,13 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mokv_test_support::cli;
 use mokv_test_support::cluster::{READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::machine::{Machine, until_ready};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
+use mokv_test_support::scrape::metric;
+use mokv_test_support::{auth, cli};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -73,6 +74,30 @@ async fn open_calls_have_the_drain_timeout_to_finish() {
         );
         assert!(poll::until_exit(&mut server.process, STOP_LIMIT).await.success());
     }
+}
+
+#[tokio::test]
+async fn a_stop_tells_a_quiet_watch_where_to_resume() {
+    let mut server = Server::start("--shards 2").await;
+    let request = json!({ "create_request": { "key": "YQ==", "watch_id": 7 } }).to_string();
+    let mut watch = server.begin("POST /v3/watch HTTP/1.0", &request, request.len());
+    watch.read_exact(&mut [0; 1]).expect("the watch is created");
+
+    for _ in 0..3 {
+        server.post("kv/put", "Accept: */*", &json!({ "key": "Yg==" }));
+    }
+    server.post("kv/compaction", "Accept: */*", &json!({ "revision": 4 }));
+    server.process.signal(Signal::TERM);
+
+    let received = rest(watch);
+    let last: Vec<Value> = received.lines().rev().map_while(|line| line.parse().ok()).collect();
+    let [end, progress, _created] = &last[..] else { panic!("{received}") };
+    assert_eq!(end["error"]["message"], "etcdserver: server stopped");
+    assert_eq!(
+        [&progress["result"]["watch_id"], &progress["result"]["header"]["revision"]],
+        ["7", "4"]
+    );
+    assert!(poll::until_exit(&mut server.process, STOP_LIMIT).await.success());
 }
 
 #[tokio::test]
@@ -153,6 +178,34 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
             [line] if line.contains("127.0.0.1:") && line.contains("memory_full") => Ok(()),
             _ => Err(log.clone()),
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics() {
+    let (cluster, addr) =
+        &auth::start(1, "prefix-quotas: [ads/=1kB, shop/=1MB]\nshards: 2\n").await;
+    let client = cluster.client();
+    client.set("ads/1", vec![0; 895]).await.expect("it fits");
+
+    // Calls that are open together share a pipeline, and a group of writes.
+    let set = |key| client.set(key, vec![0; 200]);
+    let (first, refused, last) = tokio::join!(set("shop/1"), set("ads/2"), set("other"));
+    assert!(first.is_ok() && last.is_ok(), "{first:?}, {last:?}");
+    let refused = refused.expect_err("it does not fit");
+    assert!(
+        refused.is_prefix_quota_exceeded() && refused.to_string().contains("\"ads/\""),
+        "{refused}"
+    );
+
+    let du = cli::at(addr, "du -o table").await;
+    assert!(du.stdout.contains("(quota of ads/: 90% of 1000 B)"), "{du:?}");
+    cli::at(addr, "status").await.says(0, "");
+    poll::until("the metrics have the sum", READY_LIMIT, async || {
+        let size = metric(cluster, 0, "mokv_prefix_size_bytes{prefix=\"ads/\"}").await;
+        let quota = metric(cluster, 0, "mokv_prefix_quota_bytes{prefix=\"ads/\"}").await;
+        ensure((size, quota) == (900, 1_000), (size, quota))
     })
     .await;
 }

@@ -36,7 +36,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/backup", &["backup", "store", "storage", "types", "proto", "prng"]),
     (
         "src/service",
-        &["service", "backup", "replica", "store", "storage", "raft", "types", "proto", "duration"],
+        &[
+            "service", "backup", "replica", "store", "storage", "raft", "types", "proto",
+            "duration", "escape",
+        ],
     ),
     (
         "sim/src",

@@ -184,6 +184,20 @@ groups:
             Do: delete keys, or give every member more memory.
           runbook: docs/runbook.md#mokvmemoryfilling
 
+      - alert: MokvPrefixQuotaFilling
+        # All members have the same keys, so one alert stands for all.
+        expr: max by (namespace, job, prefix) (mokv_prefix_size_bytes / mokv_prefix_quota_bytes) > 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: the prefix {{ $labels.prefix }} of mökv {{ $labels.job }} takes {{ $value | humanizePercentage }} of its quota
+          description: >-
+            Means: puts that do not fit into the rest are refused. Other prefixes are not affected.
+            Look at: `mokv du` with that prefix.
+            Do: delete keys there, or raise its entry in prefix-quotas on every member.
+          runbook: docs/runbook.md#mokvprefixquotafilling
+
       - alert: MokvDiskAlmostFull
         expr: mokv_disk_available_bytes / mokv_disk_size_bytes < 0.05
         for: 1m

@@ -33,6 +33,7 @@ mod sorting;
 mod speeds;
 mod successors;
 mod supervised;
+mod teams;
 mod upgrade;
 mod volumes;
 mod work;

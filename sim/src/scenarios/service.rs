@@ -11,7 +11,7 @@ use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{self as pb, WatchRequest, WatchResponse};
 use mokv::service::{Error, Request};
 
-fn put(key: &str, len_bytes: usize) -> Request {
+pub(super) fn put(key: &str, len_bytes: usize) -> Request {
     Request::Put(pb::PutRequest {
         key: key.to_owned().into(),
         value: vec![0; len_bytes].into(),
@@ -20,7 +20,12 @@ fn put(key: &str, len_bytes: usize) -> Request {
 }
 
 /// Opens a stream with a watch of one key.
-fn watch(cluster: &mut Cluster, at: usize, key: &'static str, change: fn(&mut Rpc)) -> RequestId {
+pub(super) fn watch(
+    cluster: &mut Cluster,
+    at: usize,
+    key: &'static str,
+    change: fn(&mut Rpc),
+) -> RequestId {
     let mut rpc = Rpc::new(0, Request::Watch(WatchRequest::default()));
     change(&mut rpc);
     let stream = cluster.world.open(at, rpc);

@@ -16,6 +16,7 @@ use mokv::service::{
     self, CallId, Encode, Envelope, Error, Message, Method, Occasion, Output, Record, Request,
     Response, SERVICE_EXECUTOR, Shape, TxnLimits, Verdict,
 };
+use mokv::store::AuthError;
 use mokv::types::{ClusterId, LogRoom};
 
 /// The longest time that the job of a call takes, such as the hash of a password, in µs.
@@ -190,8 +191,12 @@ impl Server {
     pub(super) fn stop_listening(&mut self, now_ms: u64) {
         self.is_listening = false;
         let endless = self.calls.iter().filter(|(_, open)| open.rpc.request.method().is_endless());
-        for id in endless.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.cancel(id, now_ms);
+        for (id, method) in Vec::from_iter(endless.map(|(id, it)| (*id, it.rpc.request.method()))) {
+            match method {
+                // The sessions check these last responses as they check all others.
+                Method::Watch => self.pass(id, service::Input::Drain, now_ms),
+                _ => self.cancel(id, now_ms),
+            }
         }
     }
 
@@ -278,6 +283,12 @@ impl Server {
         let (request, mut open) =
             (request_of(id), self.calls.remove(&id).expect("the call is open"));
         open.send_grant(request, turn);
+
+        // The checks concern the kind of a refusal, and not its words.
+        let result = match result {
+            Err(Error::Denied(_)) => Err(AuthError::PermissionDenied.into()),
+            result => result,
+        };
         turn.watch.ends(self.id, request, &result);
         let is_write = open.rpc.recorded.is_some() && !open.is_cancelled;
         if is_write && result == Err(Error::OutcomeUnknown) && turn.now_ms < open.known_until_ms {

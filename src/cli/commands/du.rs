@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use indicatif::{HumanBytes, ProgressBar};
-use mokv_client::{BrowseEntry, BrowseRequest, Client};
+use mokv_client::{BrowseEntry, BrowseQuota, BrowseRequest, Client, Grouping};
 use serde_json::{Value, json};
 
 use crate::cli::client::ClientArgs;
@@ -14,12 +14,12 @@ use crate::server::LEASE_BYTES;
 const HELP: &str = "\
 Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
 values need on each member, and SIZE their length. The history is the memory that a compaction frees. \
-A lease takes memory until it ends, also without keys.
+A lease takes memory until it ends, also without keys. A quota limits the SIZE of its prefix.
 
 Output:
-  table  MEMORY, SIZE, KEYS, NAME; then the other entries, the total, the history and any leases (the default)
+  table  MEMORY, SIZE, KEYS, NAME; then the other entries, the total, the history, and any leases and quotas (the default)
   plain  a line an entry: MEMORY and SIZE in bytes, KEYS, NAME
-  json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"keys\", \"history_bytes\", \"leases\", \"lease_bytes\"}";
+  json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"keys\", \"history_bytes\", \"leases\", \"lease_bytes\", \"quotas\"}";
 
 /// Shows what takes the memory.
 #[derive(Debug, clap::Args)]
@@ -56,6 +56,7 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
         let mut request = BrowseRequest::default();
         (request.prefix, request.separator) =
             (args.prefix.clone().into(), args.separator.clone().into());
+        let quotas = quotas(&client, request.clone()).await?;
         loop {
             let folder = measure(&client, request.clone(), limit).await?;
             match &folder.entries[..] {
@@ -64,6 +65,7 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
                     return print(
                         &request.prefix,
                         &folder,
+                        &quotas,
                         client.lease_count().await?,
                         args.client.output.unwrap_or(Format::Table),
                     );
@@ -71,6 +73,21 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
             }
         }
     })
+}
+
+/// Returns the quotas that cover a key of the request, the fullest first.
+async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, CliError> {
+    // A single key ends the call.
+    request.set_grouping(Grouping::Keys);
+    (request.with_quotas, request.limit) = (true, 1);
+
+    let mut quotas = client.browse(request).await?.quotas;
+    quotas.sort_by_key(|quota| Reverse(percent(quota)));
+    Ok(quotas)
+}
+
+fn percent(quota: &BrowseQuota) -> u64 {
+    quota.size_bytes.saturating_mul(100) / quota.quota_bytes.max(1)
 }
 
 async fn measure(
@@ -117,7 +134,13 @@ fn add(sum: &mut BrowseEntry, entry: &BrowseEntry) {
     sum.memory_bytes += entry.memory_bytes;
 }
 
-fn print(prefix: &[u8], folder: &Folder, leases: u64, format: Format) -> Result<(), CliError> {
+fn print(
+    prefix: &[u8],
+    folder: &Folder,
+    quotas: &[BrowseQuota],
+    leases: u64,
+    format: Format,
+) -> Result<(), CliError> {
     let Folder { entries, count, total, history_bytes } = folder;
     let lease_bytes = leases * LEASE_BYTES as u64;
     let size = |bytes: u64| {
@@ -148,6 +171,11 @@ fn print(prefix: &[u8], folder: &Folder, leases: u64, format: Format) -> Result<
             let name = format!("(leases of all keys: {leases})");
             rows.push([size(lease_bytes), String::new(), String::new(), name]);
         }
+        for quota in quotas {
+            let (prefix, limit) = (escape(&quota.prefix), size(quota.quota_bytes));
+            let name = format!("(quota of {prefix}: {}% of {limit})", percent(quota));
+            rows.push([String::new(), size(quota.size_bytes), String::new(), name]);
+        }
     }
     let sizes = |it: &BrowseEntry, field: &str, name: &[u8]| {
         let (name, encoding) = json_value(name);
@@ -158,9 +186,15 @@ fn print(prefix: &[u8], folder: &Folder, leases: u64, format: Format) -> Result<
     json["history_bytes"] = (*history_bytes).into();
     json["leases"] = leases.into();
     json["lease_bytes"] = lease_bytes.into();
+    json["quotas"] = Value::from_iter(quotas.iter().map(json_quota));
     let mut printer = Printer::stdout();
     printer.rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], rows.into_iter(), &json)?;
     printer.finish()
+}
+
+fn json_quota(quota: &BrowseQuota) -> Value {
+    let (prefix, encoding) = json_value(&quota.prefix);
+    json!({"prefix": prefix, "encoding": encoding, "size_bytes": quota.size_bytes, "quota_bytes": quota.quota_bytes})
 }
 
 #[cfg(test)]

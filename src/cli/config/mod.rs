@@ -114,6 +114,7 @@ mod tests {
         ("finish-upgrade-after", "never"),
         ("max-memory-bytes", "2Gi"),
         ("quota-bytes", "1Gi"),
+        ("prefix-quotas", "ads/=1Ki"),
         ("history-bytes", "100"),
         ("max-txn-ops", "1000"),
         ("max-request-bytes", "4Mi"),
@@ -221,6 +222,10 @@ mod tests {
                 corrupt_check_ms: 3_600_000,
                 finish_upgrade_after_ms: None,
                 quota_bytes: 1 << 30,
+                prefix_quotas: vec![crate::server::PrefixQuota {
+                    prefix: "ads/".into(),
+                    bytes: 1024,
+                }],
                 history_bytes: Some(100),
                 retention: Settings::default().member.retention,
                 membership: MembershipPolicy {

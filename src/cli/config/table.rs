@@ -1,6 +1,7 @@
 //! Declares each setting once. Its flag, variable, YAML key, help, line in `mokv config` and row in
 //! docs/configuration.md all come from [`SETTINGS`]. Its default is that of [`Options`].
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use super::ports::Options;
 use super::token;
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
-use crate::server::{Io, JwtConfig, LogFormat};
+use crate::server::{Io, JwtConfig, LogFormat, PrefixQuota};
 
 /// One setting of a server.
 pub(in crate::cli) struct Setting {
@@ -105,7 +106,11 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Refuse puts once the process needs this much memory, such as 2Gi; 0 is \
          75% of the memory of the container or the machine";
     "quota-bytes" => server.member.quota_bytes: SIZE,
-        "Refuse puts while live keys and values exceed this size; 0 is no limit";
+        "Refuse puts that add data while live keys and values exceed this size; 0 is no limit";
+    "prefix-quotas" => server.member.prefix_quotas: PREFIX_QUOTAS,
+        "Refuse puts that would take the keys and values with a prefix beyond a size, such as ads/=1Gi; \
+         comma separated or repeated",
+        default "none";
     "history-bytes" => server.member.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
@@ -209,6 +214,14 @@ const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
     shape: Shape::One,
     parse: |text| values::size(text).map(Some),
     show: |size| size.map(|size| size.to_string()).unwrap_or_default(),
+};
+const PREFIX_QUOTAS: Kind<Vec<PrefixQuota>> = Kind {
+    value_name: "PREFIX=SIZE",
+    shape: Shape::List,
+    parse: prefix_quotas,
+    show: |quotas| {
+        Vec::from_iter(quotas.iter().map(|it| format!("{}={}", it.prefix, it.bytes))).join(",")
+    },
 };
 const SWITCH: Kind<bool> = Kind { shape: Shape::Switch, ..scalar("BOOL", boolean) };
 const LEVEL: Kind<Level> =
@@ -314,6 +327,30 @@ fn parsed<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{} is not {expected}", quote(text)))
 }
 
+/// Parses a list of `PREFIX=SIZE`, and sorts it.
+fn prefix_quotas(text: &str) -> Result<Vec<PrefixQuota>, String> {
+    let mut quotas = BTreeMap::new();
+    for item in values::list(text) {
+        let fault = |problem: &str| format!("{} {problem}", quote(&item));
+        let (prefix, size) =
+            item.rsplit_once('=').ok_or_else(|| fault("is not PREFIX=SIZE; write ads/=1Gi"))?;
+
+        let (prefix, bytes) = (prefix.trim_end(), values::size(size.trim())?);
+        if prefix.is_empty() {
+            return Err(fault("has no prefix; quota-bytes limits all keys"));
+        } else if prefix.ends_with('*') {
+            return Err(fault("has a wildcard; give the prefix without it"));
+        } else if bytes == 0 {
+            return Err(fault(
+                "has the size 0; leave the prefix out, or give 1 to refuse new keys",
+            ));
+        } else if quotas.insert(prefix.to_owned(), bytes).is_some() {
+            return Err(fault("repeats a prefix; give it one quota"));
+        }
+    }
+    Ok(quotas.into_iter().map(|(prefix, bytes)| PrefixQuota { prefix, bytes }).collect())
+}
+
 fn boolean(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
@@ -330,5 +367,28 @@ fn log_level(text: &str) -> Result<Level, String> {
         "debug" => Ok(Level::DEBUG),
         "trace" => Ok(Level::TRACE),
         _ => Err(format!("{} is not a level; give error, warn, info, debug or trace", quote(text))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotas_of_prefixes_are_sorted_and_slips_are_refused() {
+        let shown = |text| prefix_quotas(text).map(|quotas| (PREFIX_QUOTAS.show)(&quotas));
+        assert_eq!(shown("b/ = 1Ki, a=b/=2kB,a=7").as_deref(), Ok("a=7,a=b/=2000,b/=1024"));
+        assert_eq!(shown("").as_deref(), Ok(""));
+
+        for (text, problem) in [
+            ("ads/", "is not PREFIX=SIZE"),
+            ("ads/=much", "is not a size"),
+            ("=1Gi", "has no prefix"),
+            ("ads/*=1Gi", "has a wildcard"),
+            ("ads/=0", "has the size 0"),
+            ("ads/=1,ads/=2", "repeats a prefix"),
+        ] {
+            assert!(shown(text).is_err_and(|it| it.contains(problem)), "{text}");
+        }
     }
 }

@@ -25,6 +25,8 @@ use crate::types::{Command, LogRoom, Revision};
 const AGE_PARTS: u64 = 60;
 /// The interval at which all but the last `history_revisions` expire, as in etcd.
 const COUNT_INTERVAL_MS: u64 = 300_000;
+/// The time for which compactions are foreseen. A client resumes its watches at another member within it.
+const FORESEEN_MS: u64 = 30_000;
 /// The least interval between two steps of trimming the store. The rest of the time is for clients.
 const TRIM_INTERVAL_MS: u64 = 2;
 
@@ -103,12 +105,33 @@ impl<R> Applier<R> {
         if rooms.quorum_lacks(LogRoom::Enough) {
             return self.store.revision();
         }
+        self.first_kept(max_bytes, self.upkeep.expired, config)
+    }
+
+    /// Returns the same as it will be soon: a little later, and once an eighth of the most history has been added.
+    /// `limit_bytes` is the memory limit of the smallest voter.
+    pub(crate) fn foreseen_compaction(
+        &self,
+        limit_bytes: usize,
+        capacity: &Capacity,
+        config: &Config,
+        now_ms: u64,
+    ) -> Revision {
+        let expiring = self.upkeep.revisions.iter().take_while(|(at_ms, _)| {
+            now_ms + FORESEEN_MS >= at_ms.saturating_add(config.history_ms)
+        });
+        let expired = expiring.map(|(_, revision)| *revision).fold(self.upkeep.expired, Ord::max);
+        let max_bytes = self.max_history_bytes(limit_bytes, capacity, config);
+        self.first_kept(max_bytes / 8 * 7, expired, config)
+    }
+
+    fn first_kept(&self, max_bytes: usize, expired: Revision, config: &Config) -> Revision {
         let bytes = self.store.readable_history_bytes();
         if bytes > max_bytes {
             let eighths = if config.history_ms == 0 { 4 } else { 7 };
             self.store.revision_keeping(max_bytes / 8 * eighths)
         } else if bytes > config.history_bytes {
-            self.store.revision_keeping(config.history_bytes).min(self.upkeep.expired)
+            self.store.revision_keeping(config.history_bytes).min(expired)
         } else {
             self.store.compacted()
         }

@@ -85,8 +85,6 @@ pub(super) struct Memory {
     other_bytes: usize,
     /// The most memory that a snapshot or a backup keeps on any member.
     spared_bytes: usize,
-    /// Until then, the leader is taken to have no memory for new values.
-    leader_full_until_ms: u64,
     /// The last time at which the memory was not full, or some was being freed.
     relieved_at_ms: u64,
     /// The time since then, as of the last check.
@@ -149,11 +147,6 @@ impl Capacity {
         self.memory.used_bytes(usage).saturating_sub(store.readable_history_bytes())
     }
 
-    /// Notes that the leader has refused new values. This follower refuses them until `until_ms`.
-    pub(crate) fn leader_lacks_memory(&mut self, until_ms: u64) {
-        self.memory.leader_full_until_ms = until_ms;
-    }
-
     pub(crate) fn pressure(&self, usage: Usage) -> Pressure {
         match self.memory.used_bytes(usage) {
             bytes if bytes <= self.memory.scarce_bytes() => Pressure::Low,
@@ -163,11 +156,10 @@ impl Capacity {
         }
     }
 
-    /// Returns whether this server has no memory or quota for new values until keys are deleted.
+    /// Returns whether this server has no memory for new values until keys are deleted.
     pub(super) fn is_exhausted(&self, store: &Store) -> bool {
         self.memory.key_bytes(store) > self.memory.scarce_bytes()
             || self.memory.stuck_ms >= EXHAUSTED_MS
-            || self.exceeds_quota(store, 0)
     }
 
     /// Returns whether new values are refused in this moment, while writes of [`Usage::pending_bytes`]
@@ -180,9 +172,8 @@ impl Capacity {
         now_ms: u64,
     ) -> bool {
         let free_bytes = self.memory.sixteenths(17).saturating_sub(self.memory.used_bytes(usage));
-        now_ms < self.memory.leader_full_until_ms
+        now_ms < self.refusal.until_ms && !self.is_refused_by_quota()
             || self.is_exhausted(store)
-            || self.exceeds_quota(store, pending_bytes)
             || self.pressure(usage) >= Pressure::Full
             || pending_bytes > free_bytes / WRITE_FACTOR
     }

@@ -11,11 +11,16 @@
 //!
 //! The quota only refuses writes before they are proposed, as the memory limit does, and raises the
 //! same alarm. Members with different quotas apply the same log.
+//!
+//! Unlike full memory, it lets a put pass that makes its key no larger, so that a flag can still be switched. Such a put
+//! adds only history, which has limits of its own.
 
-use super::Capacity;
+use bytes::Bytes;
+
+use super::{Capacity, adds_values};
 use crate::replica::context::Leadership;
-use crate::store::Store;
-use crate::types::QuotaState;
+use crate::store::{Puts, Store};
+use crate::types::{Command, Commands, QuotaState};
 
 /// The quota, and whether it applies.
 #[derive(Debug)]
@@ -46,6 +51,16 @@ impl Capacity {
         })
     }
 
+    /// Returns whether writes that enlarge the store are refused, by this member's quota or by the leader's.
+    pub(crate) fn lacks_quota(&self, store: &Store, now_ms: u64) -> bool {
+        self.exceeds_quota(store, 0) || now_ms < self.refusal.until_ms && self.is_refused_by_quota()
+    }
+
+    /// Returns whether it depends on the writes in flight if the store stays within the quota. Values then wait for them.
+    pub(crate) fn nears_quota(&self, store: &Store, pending_bytes: usize) -> bool {
+        self.exceeds_quota(store, pending_bytes) && !self.exceeds_quota(store, 0)
+    }
+
     /// Begins to enforce the quota, or waives it. The store must be current, and between two entries.
     pub(crate) fn check_quota(&mut self, store: &Store, leadership: &Leadership) {
         let Quota { bytes: Some(quota_bytes), state } = self.quota else { return };
@@ -55,4 +70,15 @@ impl Capacity {
             || self.leader_alarms(leadership).quota;
         self.quota.state = if is_enforced { QuotaState::Enforced } else { QuotaState::Waived };
     }
+}
+
+/// Returns whether a command adds a key or a lease, or makes a key larger.
+pub(crate) fn grows(store: &Store, command: &Command) -> bool {
+    adds_values(command) && Puts::of(command).is_none_or(|puts| store.grows(puts))
+}
+
+/// Returns the same for any command of an encoded batch.
+pub(crate) fn batch_grows(store: &Store, commands: &Bytes) -> bool {
+    Commands::decode(commands.clone())
+        .any(|command| command.ok().is_none_or(|it| grows(store, &it)))
 }

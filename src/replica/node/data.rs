@@ -14,7 +14,7 @@ use crate::replica::log::{LogStep, Rejection};
 use crate::replica::status::CatchUp;
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotWriteError, entries_in};
 use crate::store::{Reader, View};
-use crate::types::{Format, HashVerdict, Index, LogRoom, SnapshotMeta};
+use crate::types::{Format, HashVerdict, Index, LogRoom, Revision, SnapshotMeta};
 
 /// The pause after a snapshot from the leader was rejected. A disk without room for it would soon
 /// refuse it again.
@@ -341,6 +341,17 @@ impl<R> Replica<R> {
         if is_current && !self.applier.is_within_entry() {
             self.capacity.check_quota(self.applier.store(), &self.leadership);
         }
+    }
+
+    /// Returns the first revision from which a watch can be resumed at another member in the next moments. The leader
+    /// may compact meanwhile, so that is later than the store's first event if a compaction is nearly due.
+    #[must_use]
+    pub fn first_lasting_event(&self, now_ms: u64) -> Revision {
+        let limits = self.peers.memory_limits(self.raft.configuration());
+        let limit_bytes = limits.fold(self.config.max_memory_bytes, usize::min);
+        let foreseen =
+            self.applier.foreseen_compaction(limit_bytes, &self.capacity, &self.config, now_ms);
+        foreseen.max(self.store().first_event())
     }
 
     /// Leaves only the recent entries of the log in memory.

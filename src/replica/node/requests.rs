@@ -3,16 +3,20 @@
 use bytes::Bytes;
 
 use super::Replica;
-use crate::replica::capacity::{needed_room, needed_room_of_batch, room_received};
+use crate::replica::capacity::{
+    Fit, batch_grows, fit, grows, needed_room, needed_room_of_batch, room_received,
+};
+use crate::replica::config::PrefixQuota;
 use crate::replica::failure::{Failure, Unready};
 use crate::replica::flow::{Backpressure, Conditions, REFUSED_PAUSE_MS, WriteKind};
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{Batch, Waiter};
+use crate::store::Puts;
 use crate::types::{Command, EncodedTxn, LogRoom, NodeId, UserId, are_renewals};
 
 impl<R> Replica<R> {
     /// Decides whether a client's write may be requested now, beside `admitted_bytes` of unanswered ones like it.
-    /// A write that would be refused never waits, so that its client learns the cause at once.
+    /// If all writes of its kind would be refused, it never waits, so that its client learns the cause at once.
     ///
     /// # Errors
     /// When the write must wait. Any call of [`advance`](Replica::advance) may end that.
@@ -26,7 +30,10 @@ impl<R> Replica<R> {
             let needed = if kind == WriteKind::Value { LogRoom::Short } else { LogRoom::Deletes };
             self.sends_away().is_some() || self.refuses_write(|| needed, now_ms).is_some()
         };
-        match self.requests.flow().admit(kind, admitted_bytes, &self.conditions(kind, now_ms)) {
+        let mut conditions = self.conditions(kind, now_ms);
+        conditions.lacks_memory |= self.capacity.nears_quota(self.store(), self.pending_bytes());
+
+        match self.requests.flow().admit(kind, admitted_bytes, &conditions) {
             Err(_) if is_refused() => Ok(()),
             verdict => verdict,
         }
@@ -36,6 +43,24 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn share_bytes(&self, kind: WriteKind, now_ms: u64) -> usize {
         self.requests.flow().share_bytes(&self.conditions(kind, now_ms))
+    }
+
+    /// Returns whether any prefix has a quota.
+    #[must_use]
+    pub fn has_prefix_quotas(&self) -> bool {
+        !self.config.prefix_quotas.is_empty()
+    }
+
+    /// Returns each quota of a prefix, with the size of its keys and values in this member's store.
+    pub fn prefix_quotas(&self) -> impl Iterator<Item = (&PrefixQuota, usize)> {
+        let quotas = self.config.prefix_quotas.iter().enumerate();
+        quotas.map(|(position, quota)| (quota, self.store().prefix_bytes(position)))
+    }
+
+    /// Compares a client's write with those quotas. The caller refuses it, since nothing checks it later.
+    #[must_use]
+    pub fn fit(&self, puts: Puts<'_>) -> Fit<'_> {
+        fit(&self.config.prefix_quotas, puts, self.store(), self.has_caught_up())
     }
 
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> Conditions {
@@ -59,7 +84,12 @@ impl<R> Replica<R> {
             return self.output.send_away(vec![reply], reason);
         }
         let needed = || needed_room(self.store(), &command);
-        match self.refuses_write(needed, now_ms) {
+        let over_quota = || {
+            let store = self.store();
+            let is_refused = self.capacity.lacks_quota(store, now_ms) && grows(store, &command);
+            is_refused.then_some(Failure::MemoryFull)
+        };
+        match self.refuses_write(needed, now_ms).or_else(over_quota) {
             None => self.requests.write(reply, &command, now_ms),
             // This server still takes deletes, and the others take new values.
             Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
@@ -96,6 +126,7 @@ impl<R> Replica<R> {
         self.storage().log_room() >= LogRoom::Deletes
             && self.sends_away().is_none()
             && self.refuses_write(|| LogRoom::Short, now_ms).is_none()
+            && !self.capacity.lacks_quota(self.store(), now_ms)
     }
 
     /// Handles a client's linearizable read. [`Answer::Serve`](crate::replica::Answer::Serve) answers it.
@@ -122,7 +153,7 @@ impl<R> Replica<R> {
         self.requests.delegate_for(command, self.store(), &self.leadership, &self.peers)
     }
 
-    /// Returns the failure with which a new write is refused, if any.
+    /// Returns the failure with which a new write is refused, if any, apart from the quota.
     fn refuses_write(&self, needed: impl Fn() -> LogRoom, now_ms: u64) -> Option<Failure> {
         let rooms = self.rooms();
         if self.is_stopping() {
@@ -153,6 +184,9 @@ impl<R> Replica<R> {
             }
             Some(failure) => return Some(failure),
             None => {}
+        }
+        if self.exceeds_quota(self.pending_bytes()) && batch_grows(self.store(), commands) {
+            return Some(Failure::MemoryFull);
         }
 
         // Only a batch that might have to wait is decoded.
@@ -202,7 +236,8 @@ impl<R> Replica<R> {
         let refused = self.requests.forward_refused(from, id, failure, context!(self), now_ms);
         let Some(batch) = refused else { return };
         if failure == Failure::MemoryFull {
-            self.capacity.leader_lacks_memory(now_ms + REFUSED_PAUSE_MS);
+            let has_growth = batch_grows(self.store(), &batch.commands());
+            self.capacity.leader_refused(has_growth, now_ms + REFUSED_PAUSE_MS);
         } else if failure == Failure::DiskFull {
             let room = match needed_room_of_batch(self.store(), &batch.commands()) {
                 LogRoom::Reserved => {

@@ -8,7 +8,7 @@ use super::launch::Launch;
 use super::layout::Home;
 use super::table::{InitialState, Intent};
 use crate::replica::advice::FlagNames;
-use crate::replica::config::{Bootstrap, Config, MembershipPolicy, SnapshotPolicy};
+use crate::replica::config::{Bootstrap, Config, MembershipPolicy, PrefixQuota, SnapshotPolicy};
 use crate::replica::flow::MAX_WINDOW_BYTES;
 use crate::storage::SEGMENT_BYTES;
 use crate::types::{ClusterId, Format, Profile, Seat, Timing};
@@ -76,6 +76,8 @@ pub struct MemberSettings {
     pub finish_upgrade_after_ms: Option<u64>,
     /// The size of the present keys and values above which new values are refused; 0 means no limit.
     pub quota_bytes: usize,
+    /// The quotas of prefixes, in ascending order. No prefix has two.
+    pub prefix_quotas: Vec<PrefixQuota>,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
     /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
@@ -108,6 +110,7 @@ impl MemberSettings {
             corrupt_check_ms: 10 * 60 * 1_000,
             finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
             quota_bytes: 0,
+            prefix_quotas: Vec::new(),
             history_bytes: None,
             // Kubernetes expects five minutes.
             retention: Retention {
@@ -230,6 +233,7 @@ impl EffectiveSettings {
             max_memory_bytes: self.max_memory_bytes,
             max_share_bytes: MAX_WINDOW_BYTES,
             quota_bytes: (member.quota_bytes > 0).then_some(member.quota_bytes),
+            prefix_quotas: member.prefix_quotas.clone(),
             was_quota_enforced: launch.was_quota_enforced,
             history_bytes: member.history_bytes.unwrap_or(member.retention.min_bytes),
             history_ms: if member.history_bytes.is_some() { 0 } else { member.retention.ms },

@@ -135,11 +135,14 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             .values()
             .map(|it| &it.call)
             .chain(self.sending.values().map(|it| &it.call));
-        let endless = calls.filter(|call| call.options.method.is_endless()).map(|call| call.token);
-        for token in endless.collect::<Vec<_>>() {
-            match self.pipelines.get_mut(&token) {
-                Some(pipeline) => pipeline.stop(Ok(())),
-                None => self.abort(token, |_| Error::ShuttingDown.into()),
+        let endless = calls.filter(|call| call.options.method.is_endless());
+        let watch_of = |call: &Call| call.id.filter(|_| call.options.method == Method::Watch);
+        for (token, watch) in Vec::from_iter(endless.map(|call| (call.token, watch_of(call)))) {
+            match (self.pipelines.get_mut(&token), watch) {
+                (Some(pipeline), _) => pipeline.stop(Ok(())),
+                // The service ends these, because quiet watches may need a last response.
+                (None, Some(id)) => self.port.backend.send(id, Input::Drain),
+                (None, None) => self.abort(token, |_| Error::ShuttingDown.into()),
             }
         }
     }

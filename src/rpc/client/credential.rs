@@ -41,21 +41,19 @@ impl CredentialReader {
         self.of_token(token)
     }
 
-    /// Returns the credential of a call of the gateway. A certificate never counts: a browser sends it
-    /// for any page.
+    /// Returns the token or the password of a call on `/v3/` or `/kv/`. A certificate never counts: a browser
+    /// sends it for any page.
     pub(super) fn read_http(&mut self, headers: &HeaderMap) -> Credential {
-        let token = headers.get(GATEWAY_TOKEN).or_else(|| headers.get(AUTHORIZATION));
-        token.map_or(Credential::None, |token| self.of_token(token))
-    }
+        if let Some(token) = headers.get(GATEWAY_TOKEN) {
+            return self.of_token(token);
+        }
 
-    /// Does the same for `/kv/`, which also takes a password.
-    pub(super) fn read_with_password(&mut self, headers: &HeaderMap) -> Credential {
-        let header = headers.get(AUTHORIZATION).filter(|_| !headers.contains_key(GATEWAY_TOKEN));
-        match header.and_then(|header| header.as_bytes().split_at_checked(BASIC.len())) {
+        let Some(header) = headers.get(AUTHORIZATION) else { return Credential::None };
+        match header.as_bytes().split_at_checked(BASIC.len()) {
             Some((scheme, encoded)) if scheme.eq_ignore_ascii_case(BASIC) => {
                 self.login(encoded).map_or(Credential::Malformed, Credential::Password)
             }
-            _ => self.read_http(headers),
+            _ => self.of_token(header),
         }
     }
 
@@ -100,10 +98,7 @@ mod tests {
     fn calls_with_one_header_share_a_login_and_a_connection_keeps_few() {
         let mut reader = CredentialReader::new(None, None);
         let mut read = |value: &str| {
-            reader.read_with_password(&HeaderMap::from_iter([(
-                AUTHORIZATION,
-                value.parse().unwrap(),
-            )]))
+            reader.read_http(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]))
         };
         let first = read("Basic YTpi");
         assert_ne!(read("Basic YTpj"), first);

@@ -254,7 +254,7 @@ fn of_key(
     credentials: &mut CredentialReader,
 ) -> Result<Option<CallOptions>, Error> {
     let Some(call) = raw::parse(path, head)? else { return Ok(None) };
-    let credential = credentials.read_with_password(&head.headers);
+    let credential = credentials.read_http(&head.headers);
     let mut options = gateway_options(call.method(), &head.headers, credential)?;
 
     // At a member that is cut off, a wait would miss every change.

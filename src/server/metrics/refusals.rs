@@ -11,6 +11,8 @@ use crate::escape::escape;
 use crate::rpc::failure_log::FailureLog;
 use crate::service::{Error, Method, Overload, Source};
 
+const PREFIX_QUOTA: &str = "prefix_quota";
+
 /// The refusals of one executor.
 pub(in crate::server) struct Refusals {
     counters: IntCounterVec,
@@ -21,9 +23,8 @@ impl Refusals {
     pub(in crate::server) fn new(metrics: &Metrics) -> Refusals {
         let counters = metrics.mokv_capacity_refusals_total.clone();
         let overloads = Overload::VARIANTS.iter().copied().map(Error::from);
-        for cause in
-            overloads.chain([Error::MemoryFull, Error::DiskFull]).filter_map(|error| cause(&error))
-        {
+        let errors = overloads.chain([Error::MemoryFull, Error::DiskFull]);
+        for cause in errors.filter_map(|error| cause(&error)).chain([PREFIX_QUOTA]) {
             counters.with_label_values(&[cause]);
         }
         Refusals { counters, log: RefCell::default() }
@@ -55,6 +56,7 @@ fn cause(error: &Error) -> Option<&'static str> {
         Error::Overloaded(cause) => Some(cause.into()),
         Error::MemoryFull => Some("memory_full"),
         Error::DiskFull => Some("disk_full"),
+        Error::PrefixQuotaExceeded(_) => Some(PREFIX_QUOTA),
         _ => None,
     }
 }

@@ -9,7 +9,9 @@ use strum::VariantArray;
 use super::table::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Answer, Contents, Event, Failure, Integrity, Role, Slowness};
+use crate::replica::{
+    Action, Answer, Contents, Event, Failure, Integrity, PrefixQuota, Role, Slowness,
+};
 use crate::service::{Service, WatchCounts};
 use crate::storage::{BlockWrite, DiskOp, FileName};
 use crate::types::{Configuration, NodeId, Timing};
@@ -128,6 +130,7 @@ impl Metrics {
         show(&self.mokv_wal_size_bytes, replica.storage().log_bytes());
         show(&self.mokv_wal_segments, replica.storage().log_segments() as u64);
         self.observe_contents(status.contents, replica.store().auth().is_enabled());
+        self.observe_prefixes(replica.prefix_quotas(), status.contents.is_some());
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_occupied_bytes.set(replica.occupied_memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
@@ -164,6 +167,24 @@ impl Metrics {
             (&self.mokv_auth_enabled, is_auth_enabled.into()),
         ] {
             if contents.is_some() { show(gauge, value) } else { gauge.reset() }
+        }
+    }
+
+    /// Updates the gauges of the prefixes. Their sizes have no value while the store is being recovered.
+    fn observe_prefixes<'a>(
+        &self,
+        quotas: impl Iterator<Item = (&'a PrefixQuota, usize)>,
+        is_recovered: bool,
+    ) {
+        if !is_recovered {
+            self.mokv_prefix_size_bytes.reset();
+        }
+        for (quota, size_bytes) in quotas {
+            let labels = [quota.prefix.as_str()];
+            self.mokv_prefix_quota_bytes.with_label_values(&labels).set(quota.bytes as f64);
+            if is_recovered {
+                self.mokv_prefix_size_bytes.with_label_values(&labels).set(size_bytes as f64);
+            }
         }
     }
 

@@ -142,7 +142,7 @@ metrics! {
     mokv_rpc_connections: IntGauge,
     /// Calls that are not gRPC, or use an unsupported method or encoding
     mokv_rpc_refused_total: IntCounter,
-    /// Calls and watches that were refused because of overload, full memory or a full disk, by cause
+    /// Calls and watches that were refused because of overload, a quota, full memory or a full disk, by cause
     mokv_capacity_refusals_total: IntCounterVec["cause"],
     /// Calls that came in a pipeline; the other metrics count them under their own methods
     mokv_rpc_pipelined_total: IntCounter,
@@ -169,6 +169,10 @@ metrics! {
     mokv_store_keys: IntGaugeVec[],
     /// Bytes of all keys and values, without overhead
     mokv_store_payload_bytes: IntGaugeVec[],
+    /// Bytes of the keys and values with a prefix that has a quota
+    mokv_prefix_size_bytes: GaugeVec["prefix"],
+    /// The quota of that prefix
+    mokv_prefix_quota_bytes: GaugeVec["prefix"],
     /// The revision of the last change
     mokv_store_revision: IntGaugeVec[],
     /// The first revision that can be read

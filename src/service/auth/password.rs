@@ -31,6 +31,8 @@ pub(crate) enum Task {
 pub struct JobResult {
     /// The hash that was made or compared.
     pub(in crate::service) hash: Bytes,
+    /// True if the job has compared a password with `hash`. One call may do that for its login, and then make a hash.
+    pub(in crate::service) is_comparison: bool,
     /// True if the password matches the hash.
     pub(in crate::service) matches: bool,
     /// A new key for tokens. Every job makes one.
@@ -47,6 +49,7 @@ impl Job {
     #[must_use]
     pub fn run(self, random: [u8; 48]) -> JobResult {
         let (salt, key) = random.split_first_chunk().expect("16 of 48 bytes");
+        let is_comparison = matches!(*self.0, Task::Verify { .. });
         let mut token = None;
         let (hash, matches) = match *self.0 {
             Task::Hash { password, cost } => {
@@ -64,7 +67,7 @@ impl Job {
                 (Bytes::new(), false)
             }
         };
-        JobResult { hash, matches, key: Bytes::copy_from_slice(key), token }
+        JobResult { hash, is_comparison, matches, key: Bytes::copy_from_slice(key), token }
     }
 }
 

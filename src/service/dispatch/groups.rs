@@ -22,17 +22,19 @@ use std::sync::Arc;
 use super::records::is_slow;
 use super::writes::Queued;
 use super::{Action, Service};
+use crate::replica::{Fit, Replica};
 use crate::service::admission::writes::Ticket;
 use crate::service::call::{Call, Envelope, Wait, patience_ms};
 use crate::service::call_id::CallId;
 use crate::service::context::{Context, Permits, Progress};
 use crate::service::guard;
 use crate::service::handlers::txn_admission;
+use crate::service::methods::Request;
 use crate::service::record::Times;
 use crate::service::shards::mesh::Message;
 use crate::service::shards::writes::{SmallWrite, WriteGroup, WriteResult, WriteResults};
 use crate::service::slots::Slots;
-use crate::store::{Applied, Effect, PREFETCH_KEYS};
+use crate::store::{Applied, Effect, PREFETCH_KEYS, Puts};
 use crate::types::{UserId, response_bytes};
 
 /// The size at which a part ends. The next one needs another turn of its client, and another check of the memory.
@@ -214,8 +216,8 @@ impl Service {
         part
     }
 
-    /// Returns the budgets for the next write of a group, unless there is none or it would have to wait for them.
-    /// `position` is its number in the part.
+    /// Returns the budgets for the next write of a group, unless there is none, it would have to wait for them, or a quota
+    /// may refuse it. `position` is its number in the part.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -224,6 +226,10 @@ impl Service {
         now_ms: u64,
     ) -> Option<Permits> {
         let write = group.writes.front()?;
+        let replica = &self.replica;
+        if replica.has_prefix_quotas() && !fits_quotas(replica, &write.envelope.request) {
+            return None;
+        }
         let Some(txn) = write.txn() else { return Some(None) };
 
         if position.is_multiple_of(PREFETCH_KEYS) {
@@ -351,4 +357,16 @@ impl Service {
         call.progress.caller = model.progress.caller;
         call
     }
+}
+
+/// Returns whether a request of a group fits the quotas of its prefixes.
+fn fits_quotas(replica: &Replica<CallId>, request: &Request) -> bool {
+    let puts = match request {
+        Request::Set(set) => Puts::One { key: set.key.as_bytes(), value_bytes: set.value.len() },
+        Request::Put(put) => Puts::of_request(put),
+        Request::Txn(txn) => Puts::Txn(txn),
+        Request::Delete(_) | Request::DeleteRange(_) => return true,
+        _ => unreachable!("no other request joins a group"),
+    };
+    replica.fit(puts) == Fit::Fits
 }

@@ -103,7 +103,9 @@ impl Service {
             let is_writing = method.row().mode == Mode::Write && progress.is_in_doubt;
             follows_store(method) && !is_writing && !call.is_closed && call.wait != Wait::Close
         };
-        self.end_all(must_end, &reason.into(), now_ms);
+        for id in self.calls_that(must_end) {
+            self.dismiss(id, reason.into(), now_ms);
+        }
     }
 
     /// Ends the calls that require a leader at the start of an outage. A write ends when the replica
@@ -114,15 +116,16 @@ impl Service {
                 let is_stream = call.method().is_endless() && call.wait != Wait::Close;
                 call.envelope.head.requires_leader && (is_stream || call.wait == Wait::ReadIndex)
             };
-            self.end_all(must_end, &Error::NoLeader, now_ms);
+            for id in self.calls_that(must_end) {
+                self.end(id, Err(Error::NoLeader), now_ms);
+            }
         }
     }
 
-    fn end_all(&mut self, must_end: impl Fn(&Call) -> bool, error: &Error, now_ms: u64) {
+    /// Returns the calls that must end. Batched gets become calls first.
+    fn calls_that(&mut self, must_end: impl Fn(&Call) -> bool) -> Vec<CallId> {
         self.unbatch(..);
-        let ids: Vec<_> =
-            self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
-        ids.into_iter().for_each(|id| self.end(id, Err(error.clone()), now_ms));
+        self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect()
     }
 }
 

@@ -8,8 +8,10 @@ use crate::replica::{Backpressure, Failure, WriteKind};
 use crate::service::admission::writes::{Lane, Ticket};
 use crate::service::call::{Call, Wait};
 use crate::service::call_id::CallId;
-use crate::service::context::Write;
+use crate::service::context::{Handled, Write};
 use crate::service::error::Overload;
+use crate::service::quotas;
+use crate::store::Puts;
 
 /// A larger write counts as this size, so that several fit into the largest window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
@@ -24,6 +26,10 @@ pub(super) enum Queued {
 impl Service {
     /// Passes the write of a call on, or lets it wait.
     pub(super) fn commit(&mut self, id: CallId, write: Write, now_ms: u64) {
+        if let Err(halt) = self.check_quotas(id, &write) {
+            return self.halt(id, halt, now_ms);
+        }
+
         let call = self.calls.open(id);
         let (kind, bytes) = call.envelope.measure(&write);
         let lane = Lane::of(kind, bytes);
@@ -78,7 +84,24 @@ impl Service {
         let Some(Queued::Write(id, write)) = self.writes[lane].remove(client, ticket) else {
             unreachable!("the write has its turn");
         };
-        self.admit_write(id, ticket, write, now_ms);
+
+        // The writes that went before it may have filled its prefix.
+        match self.check_quotas(id, &write) {
+            Ok(()) => self.admit_write(id, ticket, write, now_ms),
+            Err(halt) => self.halt(id, halt, now_ms),
+        }
+    }
+
+    fn check_quotas(&self, id: CallId, write: &Write) -> Handled<()> {
+        if !self.replica.has_prefix_quotas() {
+            return Ok(());
+        }
+        let Call { envelope, progress, .. } = self.calls.peek(id).expect("the call is open");
+        let puts = match write {
+            Write::Command(command) => Puts::of(command),
+            Write::EncodedTxn(user) => Some(Puts::Txn(envelope.txn_by(*user).request)),
+        };
+        puts.map_or(Ok(()), |puts| quotas::check(&self.replica, puts, progress.has_read_index))
     }
 
     /// Returns whether the replica admits the next write of a lane. If not, the lane keeps the reason.

@@ -103,9 +103,9 @@ pub(crate) fn remember(
     auth: &Auth,
     tokens: &mut Tokens,
 ) {
-    // The password may have changed during the job, or the job was no comparison.
+    // The password may have changed during the job.
     let (user, hash) = stored_hash(name, auth);
-    if result.hash != hash {
+    if !result.is_comparison || result.hash != hash {
         return;
     }
 
@@ -255,7 +255,8 @@ fn commit(
 /// Waits until a password is known to be that of a user.
 fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> {
     let (user, hash) = stored_hash(name, cx.replica.store().auth());
-    if let Some(result) = cx.progress.job.as_ref().filter(|result| result.hash == hash) {
+    let compared = cx.progress.job.as_ref().filter(|result| result.is_comparison);
+    if let Some(result) = compared.filter(|result| result.hash == hash) {
         let user = user.filter(|_| result.matches);
         cx.shared.wrong_passwords.update(|count| count + u64::from(user.is_none()));
         return user.ok_or(AuthError::AuthFailed.into());
@@ -287,8 +288,10 @@ fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
     if password.len() > MAX_PASSWORD_BYTES {
         return Err(AuthError::LongPassword.into());
     }
-    let (result, cost) = (cx.progress.job.as_ref(), cx.shared.limits.bcrypt_cost);
-    let hash = result.map(|result| result.hash.clone());
+
+    // A login by password leaves the caller's own hash as the result.
+    let made = cx.progress.job.as_ref().filter(|result| !result.is_comparison);
+    let (hash, cost) = (made.map(|result| result.hash.clone()), cx.shared.limits.bcrypt_cost);
     hash.ok_or_else(|| start(Task::Hash { password: password.into(), cost }, cx))
 }
 

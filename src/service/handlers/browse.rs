@@ -7,10 +7,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::proto::mokv::v1::browse_request::Grouping;
-use crate::proto::mokv::v1::{BrowseEntry, BrowseRequest, BrowseResponse};
+use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
-use crate::store::{INDEX_BYTES, Item, Scan, Version};
+use crate::store::{INDEX_BYTES, Item, Scan, Use, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The most entries of a response.
@@ -52,7 +52,9 @@ pub(crate) fn browse(
         return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
     }
     cx.read(request.stale)?;
-    cx.reserve(Resource::ResponseBytes, MAX_RESPONSE_BYTES)?;
+    let quotas = if request.with_quotas { quotas_around(&request.prefix, cx)? } else { Vec::new() };
+    let quota_bytes: usize = quotas.iter().map(|it| size_of_val(it) + it.prefix.len()).sum();
+    cx.reserve(Resource::ResponseBytes, MAX_RESPONSE_BYTES + quota_bytes)?;
     let [next, range_end] = bounds(request);
     let revision = (request.revision > 0).then(|| Revision(request.revision.cast_unsigned()));
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
@@ -60,6 +62,7 @@ pub(crate) fn browse(
         scan: Scan { next, range_end, revision, passes: 1 + request.search.len() },
         begun_at: cx.replica.store().revision(),
         turns: 0,
+        quotas,
         listing: Listing {
             grouping,
             prefix_bytes: request.prefix.len(),
@@ -75,10 +78,27 @@ pub(crate) fn browse(
     })))
 }
 
+/// Returns the quotas that cover a key with this prefix. A size tells about all keys of its quota, so the caller
+/// must be able to read those.
+fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<BrowseQuota>> {
+    let (rights, mut quotas) = (cx.rights()?, Vec::new());
+    for (quota, size_bytes) in cx.replica.prefix_quotas() {
+        let own = Bytes::copy_from_slice(quota.prefix.as_bytes());
+        let [key, end] = bounds(&BrowseRequest { prefix: own.clone(), ..BrowseRequest::default() });
+        let overlaps = own.starts_with(prefix) || prefix.starts_with(&own);
+        if overlaps && rights.check(Use::Read, &key, &end).is_ok() {
+            let (size_bytes, quota_bytes) = (size_bytes as u64, quota.bytes as u64);
+            quotas.push(BrowseQuota { prefix: own, size_bytes, quota_bytes });
+        }
+    }
+    Ok(quotas)
+}
+
 struct Browsing {
     scan: Scan,
     begun_at: Revision,
     turns: usize,
+    quotas: Vec<BrowseQuota>,
     listing: Listing,
 }
 
@@ -97,6 +117,7 @@ impl Stream<BrowseRequest, BrowseResponse> for Browsing {
             next: if is_complete { Bytes::new() } else { Bytes::copy_from_slice(&self.scan.next) },
             revision: self.begun_at.0,
             history_bytes: store.history_bytes() as u64,
+            quotas: std::mem::take(&mut self.quotas),
         };
         // This amount is within the one that the call holds, so it does not wait.
         cx.reserve(Resource::ResponseBytes, response.encoded_len())?;

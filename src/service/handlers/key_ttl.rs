@@ -31,7 +31,8 @@ use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, TxnReque
 use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Stream};
 use crate::service::error::{Error, Outcome, Overload};
-use crate::store::{Effect, StoreError};
+use crate::service::quotas;
+use crate::store::{Effect, Puts, StoreError};
 use crate::types::{Command, LeaseCommand};
 
 const SERIAL_BITS: u32 = 38;
@@ -84,7 +85,9 @@ impl PutTtlRequest {
 
         let is_listed = self.compared_revisions().any(|revision| revision == present.revision.0);
         let branch = if is_listed { &self.txn.failure } else { &self.txn.success };
-        let is_accepted = !branch.is_empty() && !cx.replica.alarms().any();
+        let alarms = cx.replica.alarms();
+        let passes_quota = alarms.quota && !alarms.disk && !store.grows(Puts::Txn(&self.txn));
+        let is_accepted = !branch.is_empty() && (!alarms.any() || passes_quota);
 
         (is_own && is_accepted).then_some(lease.id)
     }
@@ -122,6 +125,9 @@ pub(crate) fn put(
         cx.read(false)?;
     }
     cx.whole_store()?;
+
+    // A put that its prefix refuses must neither grant a lease nor renew one.
+    quotas::check(cx.replica, Puts::Txn(&request.txn), cx.progress.has_read_index)?;
 
     let stage = request.reusable_lease(cx).map_or(PutStage::Granting, PutStage::Renewing);
     Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))

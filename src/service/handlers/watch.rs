@@ -7,6 +7,9 @@
 //! The events of a revision are one message, whose length comes first. So a large revision is read
 //! twice: to measure it, and to send it as fast as the client reads.
 
+mod parting;
+mod rights;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -15,12 +18,14 @@ use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse
 use crate::service::admission::budget::Permit;
 use crate::service::call_id::SERVICE_EXECUTOR;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use crate::service::error::{Api, Error, Overload};
+use crate::service::error::{Error, Overload};
 use crate::service::loans::Loan;
 use crate::service::response::{Encode, Several, WatchPart};
-use crate::service::watchers::{Options, Slot, Watcher};
-use crate::store::{Allowance, Cursor, Events, Filter, StoreError, Use};
+use crate::service::watchers::{Options, Slot};
+use crate::store::{Allowance, Cursor, Events, Filter, StoreError};
 use crate::types::{Format, Revision};
+use parting::Parting;
+use rights::check_rights;
 
 /// The id of a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -65,6 +70,7 @@ pub(crate) fn watch(
         checking_from: None,
         has_revoked: false,
         first_compacted: cx.replica.store().compacted(),
+        parting: None,
         out: Several(Vec::new()),
     })))
 }
@@ -102,6 +108,7 @@ struct Watches {
     has_revoked: bool,
     /// The compacted revision at the start. After a later compaction, a client may fail to resume a quiet watch.
     first_compacted: Revision,
+    parting: Option<Box<Parting>>,
     /// The responses that wait for their budget.
     out: Several<WatchPart>,
 }
@@ -148,7 +155,11 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             self.sent_parts += self.out.0.len();
             return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
         }
+        if let Some(cause) = self.end_of_parting() {
+            return Err(cause.clone().into());
+        }
         let is_idle = self.requests.is_empty()
+            && self.parting.is_none()
             && self.ready.is_empty()
             && self.progress_asked.is_none()
             && self.notifying_from.or(self.checking_from).is_none()
@@ -163,6 +174,10 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
     /// The watches outlive the client's last message.
     fn receive(&mut self, messages: Vec<WatchRequest>) {
         self.requests = messages.into_iter().filter_map(|message| message.request_union).collect();
+    }
+
+    fn dismiss(&mut self, cause: &Error, cx: &Context<'_>) -> bool {
+        self.begin_parting(cause, cx)
     }
 
     fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
@@ -211,8 +226,10 @@ impl Watches {
     /// Continues where the executor of the connection has stopped, if it had the stream.
     fn take_back(&self, cx: &mut Context<'_>) {
         let Some(returned) = cx.shared.loans.borrow_mut().take(cx.id) else { return };
-        for (&slot, (next, was_active)) in self.slots.values().zip(returned.watchers) {
-            cx.watchers[slot].options.was_active |= was_active;
+        for (&slot, (next, last_sent)) in self.slots.values().zip(returned.watchers) {
+            if let Some(last) = last_sent {
+                cx.watchers[slot].options.sent_events(last);
+            }
             cx.watchers.advance(slot, next);
             cx.watchers.release(slot);
         }
@@ -231,8 +248,13 @@ impl Watches {
         }
         self.cancel_forbidden(cx);
         self.notify_idle(cx);
-        let is_frozen = self.progress_asked.is_some_and(|asked| self.horizon >= asked);
-        self.answer_requests(allowance, cx);
+        let is_frozen = if self.parting.is_some() {
+            self.continue_parting(cx)
+        } else {
+            let is_reached = self.progress_asked.is_some_and(|asked| self.horizon >= asked);
+            self.answer_requests(allowance, cx);
+            is_reached
+        };
         self.cancel_overtaken(allowance, cx);
         if !is_frozen {
             self.horizon = cx.watchers.scanned();
@@ -313,8 +335,15 @@ impl Watches {
             (next, takes_progress) = (NEVER, false);
         }
         let slot = cx.watchers.add(cx.id, filter, next, store.revision());
-        cx.watchers[slot].options =
-            Options { id, start, takes_fragments, takes_progress, ..Options::default() };
+        let resumes_at = if start > Revision(0) { start } else { store.revision() };
+        cx.watchers[slot].options = Options {
+            id,
+            start,
+            resumes_at,
+            takes_fragments,
+            takes_progress,
+            ..Options::default()
+        };
         self.slots.insert(id, slot);
         self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
@@ -346,27 +375,6 @@ impl Watches {
         let mut rest = self.slots.range(from..).map(|(id, slot)| (*id, *slot));
         let page = rest.by_ref().take(cx.shared.limits.turn_keys.div_ceil(4)).collect();
         (page, rest.next().map(|(id, _)| id))
-    }
-
-    /// Ends further watches whose permission is gone.
-    fn cancel_forbidden(&mut self, cx: &mut Context<'_>) {
-        let version = cx.replica.store().auth().version();
-        if std::mem::replace(&mut self.auth_version, version) != version {
-            self.checking_from = Some(i64::MIN);
-        }
-        let page;
-        (page, self.checking_from) = self.page(self.checking_from, cx);
-        page.into_iter().for_each(|(_, slot)| self.cancel_if_forbidden(slot, cx));
-    }
-
-    fn cancel_if_forbidden(&mut self, slot: Slot, cx: &mut Context<'_>) {
-        let Watcher { filter, options, .. } = &cx.watchers[slot];
-        if !options.is_cancelled
-            && let Err(reason) = check_rights(filter, cx)
-        {
-            self.has_revoked = true;
-            self.cancel(options.id, Revision(0), reason, cx);
-        }
     }
 
     /// Ends a watch, which is removed in its next turn. `compacted` is 0 unless that is the cause.
@@ -424,15 +432,26 @@ impl Watches {
             self.large = self.out.0.is_empty().then(|| Box::new(large));
             return self.ready.push_front(slot);
         }
-        let reached = cursor.revision.prev();
+        let (reached, mut needs_turn) = (cursor.revision.prev(), false);
         if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
             let options = &mut cx.watchers[slot].options;
-            (options.was_active, options.owes_progress) = (!events.is_empty(), false);
+            match events.last() {
+                Some(last) => options.sent_events(last.version.revision()),
+                None => (options.was_active, options.resumes_at) = (false, reached),
+            }
+
+            // Even its last event may be too old to resume after.
+            needs_turn = !events.is_empty() && self.is_at_risk(options.resumes_at);
+            options.owes_progress = needs_turn;
             allowance.spend(0, RESPONSE_BYTES);
             self.out.0.push(WatchPart::new(events).first(response(id, reached, cx), 0));
         }
         cx.watchers.advance(slot, cursor.revision);
-        if reached < self.horizon { self.ready.push_back(slot) } else { cx.watchers.release(slot) }
+        if reached < self.horizon || needs_turn {
+            self.ready.push_back(slot)
+        } else {
+            cx.watchers.release(slot)
+        }
     }
 
     fn continue_large(
@@ -482,7 +501,9 @@ impl Watches {
             _ => self.out.0.push(part),
         }
         if later_bytes == 0 {
-            cx.watchers[slot].options.was_active |= large.len_bytes > 0;
+            if large.len_bytes > 0 {
+                cx.watchers[slot].options.sent_events(revision);
+            }
             cx.watchers.advance(slot, revision.next());
             self.ready.rotate_left(1);
         } else {
@@ -530,16 +551,6 @@ impl Watches {
 
 fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchResponse {
     WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
-}
-
-/// Returns the reason why the caller may not watch a range, as etcd words it.
-fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
-    let checked = cx.rights().and_then(|it| it.check(Use::Read, &filter.key, &filter.range_end));
-    checked.map_err(|error| {
-        cx.shared.refused_watches.borrow_mut().push((filter.clone(), error.into()));
-        let status = Error::from(error).status(Api::Etcd);
-        format!("rpc error: code = {:?} desc = {}", status.code, status.message)
-    })
 }
 
 /// Returns an empty permit of the budget for watches. A connection that leaks them leaves room for others at its address.

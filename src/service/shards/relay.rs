@@ -21,7 +21,7 @@ use crate::service::loans::{Batch, Loan, Relayed, Returned};
 use crate::service::methods::Response;
 use crate::service::response::{Several, WatchPart};
 use crate::service::watchers::{Slot, Watchers};
-use crate::store::Event;
+use crate::store::{Event, Events};
 use crate::types::Revision;
 
 /// The number of useless batches in a row after which the streams are returned. Each stream adds one, because
@@ -191,11 +191,12 @@ impl Relay {
         let (mut taken, mut parts) = (taken.into_iter().peekable(), Vec::new());
         while let Some(&(slot, _)) = taken.peek() {
             let events = std::iter::from_fn(|| taken.next_if(|it| it.0 == slot)).map(|it| it.1);
+            let events: Events = events.collect();
             let options = &mut self.watchers[slot].options;
-            options.was_active = true;
+            options.sent_events(events.last().expect("the slot has one").version.revision());
             let head =
                 WatchResponse { header: Some(header), watch_id: options.id, ..<_>::default() };
-            parts.push(WatchPart::new(events.collect()).first(head, 0));
+            parts.push(WatchPart::new(events).first(head, 0));
         }
         Some((bytes, Output::More(Response::Watch(Several(parts)))))
     }
@@ -206,8 +207,9 @@ impl Relay {
         self.queued_bytes -= queue.len_bytes;
         let needed = self.first_unsent(&queue);
         let remove = |slot: &Slot| {
-            let state =
-                (self.watchers.next(*slot).max(needed), self.watchers[*slot].options.was_active);
+            let options = self.watchers[*slot].options;
+            let last_sent = options.was_active.then(|| options.resumes_at.prev());
+            let state = (self.watchers.next(*slot).max(needed), last_sent);
             self.watchers.remove(*slot);
             state
         };

@@ -86,6 +86,7 @@ fn folders_and_searches_match_a_model_now_and_in_the_past() {
     for round in 0..400u32 {
         let (revision, keys) = if round % 2 == 0 { (0, &keys) } else { (past.0, &past.1) };
         let request = BrowseRequest {
+            with_quotas: false,
             prefix: any_text(prng, 2),
             from: any_text(prng, 1),
             end: any_text(prng, u64::from(round % 3)),

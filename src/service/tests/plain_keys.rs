@@ -320,3 +320,16 @@ fn large_requests_do_not_queue_among_wrong_passwords() {
         assert_eq!(refused.count(), expected, "{login}");
     }
 }
+
+#[test]
+fn a_call_that_logs_in_by_password_and_sets_one_does_not_confuse_the_two() {
+    let (mut solo, _) = guarded_with(Limits::default());
+    let (name, password) = ("bob".to_owned(), "his".to_owned());
+    let add = Request::UserAdd(pb::AuthUserAddRequest { name, password, ..Default::default() });
+    let jobs = solo.jobs;
+    solo.call_as(basic("root:secret"), add).unwrap();
+    assert_eq!(solo.jobs, jobs + 2);
+
+    assert_eq!(solo.login("bob", "secret").err(), Some(AuthFailed.into()));
+    assert!(solo.login("bob", "his").is_ok());
+}

@@ -25,6 +25,10 @@ pub(super) struct Server {
 pub(super) fn filled(limits: Limits, keys: usize, value_bytes: usize) -> Server {
     let mut solo = Solo::with_layout(limits, 1 << 30, 1 << 30, LAYOUT).ready();
     solo.fill(keys, value_bytes);
+    with_workers(solo, limits)
+}
+
+pub(super) fn with_workers(solo: Solo, limits: Limits) -> Server {
     let shards = LAYOUT.workers().map(|it| (it, Shard::new(it, LAYOUT, limits, 1))).collect();
     let mut server = Server { solo, shards, stalled: None, sent: Vec::new(), outputs: Vec::new() };
     server.run(1_000);

@@ -168,3 +168,81 @@ fn watchers_that_do_not_read_delay_no_other_of_their_client() {
         );
     }
 }
+
+fn of_key(key: usize) -> WatchCreateRequest {
+    WatchCreateRequest { key: put(key, 0).key, ..Default::default() }
+}
+
+impl Solo {
+    fn compact_all(&mut self) {
+        let revision = self.service.replica().store().revision().0.cast_signed();
+        self.write(Request::Compact(pb::CompactionRequest { revision, physical: false }));
+    }
+
+    /// Ends the stream as a shutdown does. Returns the id and the revision of each further response.
+    fn drain_stream(&mut self) -> Vec<(i64, i64)> {
+        self.input(STREAM, Input::Drain);
+        let mut responses = Vec::new();
+        loop {
+            match self.run(1).pop().expect("the stream ends without a wait").1 {
+                Output::More(Response::Watch(parts)) => {
+                    for part in parts.0 {
+                        let mut bytes = BytesMut::new();
+                        part.put(&mut bytes, |_, _| {});
+                        let response = WatchResponse::decode(bytes).unwrap();
+                        responses.push((response.watch_id, response.header.unwrap().revision));
+                    }
+                    self.input(STREAM, Input::Credit);
+                }
+                Output::End(Err(Error::ShuttingDown)) => break,
+                other => panic!("{other:?}"),
+            }
+        }
+        assert!(self.service.is_at_rest());
+        responses
+    }
+}
+
+#[test]
+fn a_shutdown_reports_progress_only_to_watches_that_could_not_resume() {
+    for compacts in [false, true] {
+        let mut solo = ready(Limits { turn_keys: 8, ..Limits::default() });
+        let future = WatchCreateRequest { start_revision: 99, ..of_key(0) };
+        solo.watch([of_key(0), of_key(1), of_key(2), future, of_key(3)]);
+        for key in [1, 9, 2, 9] {
+            solo.write(Request::Put(put(key, 1)));
+        }
+        if compacts {
+            solo.compact_all();
+        }
+        solo.write(Request::Put(put(3, 1)));
+
+        let expected: &[_] = if compacts { &[(0, 6), (1, 6)] } else { &[] };
+        assert_eq!(solo.drain_stream(), expected);
+    }
+}
+
+#[test]
+fn a_shutdown_foresees_a_compaction_that_is_nearly_due() {
+    for (writes, expected) in [(50, 0), (95, 1)] {
+        let mut solo = Solo::with_history(Limits::default(), 1 << 30, 1_000_000).ready();
+        solo.watch([of_key(0)]);
+        (0..writes).for_each(|_| drop(solo.write(Request::Put(put(1, 10_000)))));
+
+        assert_eq!(solo.service.replica().store().compacted().0, 0);
+        assert_eq!(solo.drain_stream().len(), expected, "after {writes} writes");
+    }
+}
+
+#[test]
+fn a_client_that_does_not_read_delays_a_shutdown_for_one_second() {
+    let mut solo = ready(Limits::default());
+    solo.watch([of_key(0)]);
+    (0..3).for_each(|_| drop(solo.write(Request::Put(put(1, 1)))));
+    solo.compact_all();
+
+    solo.input(STREAM, Input::Drain);
+    assert!(matches!(solo.run(999)[..], [(_, Output::More(_))]));
+    assert!(matches!(solo.run(1)[..], [(_, Output::End(Err(Error::ShuttingDown)))]));
+    assert!(solo.service.is_at_rest());
+}

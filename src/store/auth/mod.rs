@@ -22,8 +22,8 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use change::check_change;
+pub use rights::{Denied, Readable, Rights, Use};
 use rights::{Merged, Ranges};
-pub use rights::{Readable, Rights, Use};
 
 use super::StateHash;
 use crate::proto::authpb;

@@ -1,6 +1,7 @@
 //! Decides whether a user may read or write keys. A check of a range is one look-up, because the
 //! permissions of all roles of a user are merged at its first check after a change.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -55,6 +56,19 @@ pub struct Rights<'a> {
     auth: &'a Auth,
     /// `None` if everything is allowed.
     limited: Option<&'a User>,
+    /// Takes the first range that fails a check, during [`explain`](Rights::explain).
+    denied: Option<&'a OnceCell<Denied>>,
+}
+
+/// A use of keys that a user has no permission for.
+#[derive(Debug)]
+pub struct Denied {
+    /// The use.
+    pub usage: Use,
+    /// The first key.
+    pub key: Vec<u8>,
+    /// The end of the range, as in a `RangeRequest`.
+    pub range_end: Vec<u8>,
 }
 
 impl End {
@@ -122,7 +136,11 @@ impl Auth {
             UserId::NOBODY => return Err(AuthError::UserEmpty),
             id => Some(self.users.get(&id).ok_or(AuthError::InvalidAuthToken)?),
         };
-        Ok(Rights { auth: self, limited: limited.filter(|user| !has_role(user, ROOT)) })
+        Ok(Rights {
+            auth: self,
+            limited: limited.filter(|user| !has_role(user, ROOT)),
+            denied: None,
+        })
     }
 
     /// Passes the ranges that a user may use to `read`.
@@ -166,10 +184,25 @@ impl<'a> Rights<'a> {
     /// Checks all keys of a range, whether they exist or not. Several roles may cover it together.
     pub fn check(self, usage: Use, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
         let Some(user) = self.limited else { return Ok(()) };
-        allow_if(self.auth.with_ranges(user, usage, |ranges| match ranges.end_after(key) {
+        let is_allowed = self.auth.with_ranges(user, usage, |ranges| match ranges.end_after(key) {
             Some(End::Before(end)) => range_end != [0] && **end >= *range_end,
             end => end.is_some(),
-        }))
+        });
+        if !is_allowed && let Some(denied) = self.denied {
+            denied.get_or_init(|| Denied { usage, key: key.into(), range_end: range_end.into() });
+        }
+        allow_if(is_allowed)
+    }
+
+    /// Runs `checks` with these rights. If they fail, returns the first range that was denied, if any.
+    pub fn explain(
+        self,
+        checks: impl FnOnce(Rights<'_>) -> Result<(), AuthError>,
+    ) -> Result<(), Option<Denied>> {
+        let denied = OnceCell::new();
+        let result =
+            checks(Rights { auth: self.auth, limited: self.limited, denied: Some(&denied) });
+        result.map_err(|_| denied.into_inner())
     }
 
     /// Returns the readable keys, for checks on another executor.

@@ -28,11 +28,13 @@ def pods(objects):
 class Settings(unittest.TestCase):
     def test_the_server_reads_each_kind_of_value(self):
         config = {"max-request-bytes": 4194304, "quota-bytes": "2Gi", "console": False, "leader-priority": 0}
+        config |= {"prefix-quotas": ["b/=2Ki", "a/=1"]}
         config |= {"host-whitelist": ["a.test", "b.test"], "audit-log": "/a: #b", "heal-timeout": None}
         flags = set(member(render({"config": config}))["args"]) - set(member(render())["args"])
         command = [os.environ["MOKV"], "config", "--output=json", *flags]
         shown = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
         expected = {"max-request-bytes": "4194304", "quota-bytes": "2147483648", "console": "false"}
+        expected |= {"prefix-quotas": "a/=1,b/=2048"}
         expected |= {"leader-priority": "0", "host-whitelist": "a.test,b.test", "audit-log": "/a: #b"}
         self.assertEqual({it["name"]: it["value"] for it in shown if it["source"] != "default"}, expected)
 

@@ -180,6 +180,22 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvMemoryFilling", alertstate="firing", severity="warning", instance="0"}', value: 1}
 
+  - name: a prefix above 90 percent of its quota raises one alert for all members
+    interval: 1m
+    input_series:
+      - {series: 'mokv_prefix_quota_bytes{job="a", instance="0", prefix="ads/"}', values: '100x30'}
+      - {series: 'mokv_prefix_quota_bytes{job="a", instance="1", prefix="ads/"}', values: '100x30'}
+      - {series: 'mokv_prefix_quota_bytes{job="a", instance="0", prefix="shop/"}', values: '1000x30'}
+      - {series: 'mokv_prefix_size_bytes{job="a", instance="0", prefix="ads/"}', values: '85x10 95x20'}
+      - {series: 'mokv_prefix_size_bytes{job="a", instance="1", prefix="ads/"}', values: '85x10 95x20'}
+      - {series: 'mokv_prefix_size_bytes{job="a", instance="0", prefix="shop/"}', values: '500x30'}
+    promql_expr_test:
+      - {eval_time: 10m, expr: 'ALERTS{alertname="MokvPrefixQuotaFilling"}', exp_samples: []}
+      - eval_time: 20m
+        expr: 'ALERTS{alertname="MokvPrefixQuotaFilling", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvPrefixQuotaFilling", alertstate="firing", severity="warning", job="a", prefix="ads/"}', value: 1}
+
   - name: a cluster is corrupt once the alarm outlasts the start of a healing
     interval: 1m
     input_series:

@@ -38,7 +38,7 @@ class Live(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.box = cls.enterClassContext(Sandbox())
-        cls.cluster = Cluster(cls.box).launch()
+        cls.cluster = Cluster(cls.box, variables={"MOKV_PREFIX_QUOTAS": "key-=1Mi"}).launch()
         cls.load()
         cls.scrapes = until("all members count a read", cls.published_scrapes, PUBLISH_DEADLINE_S)
         cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver(), cls.scrape_with_tls()]

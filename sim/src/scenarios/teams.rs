@@ -1,0 +1,140 @@
+//! Scenarios in which several teams share a cluster: quotas, and quiet watches beside busy keys.
+
+use super::cluster::Cluster;
+use super::service::{put, watch};
+use crate::rpc::{Pace, Reply, Rpc};
+use crate::values::decode;
+use crate::workload::RequestId;
+use mokv::proto::etcdserverpb::{self as pb, WatchResponse};
+use mokv::replica::PrefixQuota;
+use mokv::service::{Error, Request};
+
+/// Restarts each member with its quotas.
+fn limit(cluster: &mut Cluster, prefix_bytes: Option<usize>, quota_bytes: [Option<usize>; 3]) {
+    for (at, quota_bytes) in quota_bytes.into_iter().enumerate() {
+        let host = &mut cluster.world.hosts[at];
+        host.prefix_quotas =
+            prefix_bytes.map(|bytes| vec![PrefixQuota { prefix: "a/".into(), bytes }]);
+        host.quota_bytes = quota_bytes;
+        cluster.restart(at);
+        cluster.run_until("all serve", |cluster| (0..3).all(|at| cluster.replica(at).is_serving()));
+    }
+    cluster.run_for(3_000);
+}
+
+fn result(cluster: &mut Cluster, at: usize, request: Request) -> Result<(), Error> {
+    let call = cluster.world.open(at, Rpc::new(0, request));
+    cluster.finish(call)
+}
+
+fn delete(key: &'static str) -> Request {
+    Request::DeleteRange(pb::DeleteRangeRequest { key: key.into(), ..Default::default() })
+}
+
+#[test]
+fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_deletes() {
+    let mut cluster = super::snapshots::with_short_logs(3);
+    limit(&mut cluster, Some(1_000), [None; 3]);
+    let (leader, behind) = (cluster.leader(), cluster.followers()[0]);
+    cluster.call(leader, put("a/1", 400));
+
+    cluster.cut_off(behind, true);
+    cluster.call(leader, put("a/2", 500));
+    for _ in 0..20 {
+        cluster.write(leader, 0);
+        cluster.run_for(200);
+    }
+    cluster.cut_off(behind, false);
+
+    for at in 0..3 {
+        // The member has not caught up when the put arrives.
+        cluster.restart(at);
+        let refused = result(&mut cluster, at, put("a/3", 400));
+        assert!(matches!(refused, Err(Error::PrefixQuotaExceeded(_))), "{refused:?}");
+        cluster.run_for(3_000);
+    }
+    for at in 0..3 {
+        cluster.call((at + 1) % 3, delete("a/1"));
+        cluster.call(at, put("a/1", 400));
+    }
+}
+
+#[test]
+fn a_put_that_adds_nothing_passes_in_a_batch_that_the_leaders_quota_refuses() {
+    let mut cluster = Cluster::settled(3);
+    limit(&mut cluster, None, [Some(1_000), None, None]);
+    if cluster.leader() != 0 {
+        cluster.transfer(cluster.leader(), 0);
+    }
+    cluster.run_for(1_000);
+    cluster.call(1, put("flag", 10));
+    cluster.call(1, put("filler", 2_000));
+
+    for _ in 0..3 {
+        let calls = [put("new", 1), put("flag", 10), put("flag", 11)]
+            .map(|request| cluster.world.open(1, Rpc::new(0, request)));
+        let results = calls.map(|call| cluster.finish(call));
+        assert_eq!(results, [Err(Error::MemoryFull), Ok(()), Err(Error::MemoryFull)]);
+        cluster.run_for(30);
+    }
+}
+
+/// Writes another team's key, and compacts the history. Returns the revision.
+fn compact_after_other_writes(cluster: &mut Cluster, at: usize) -> i64 {
+    (0..3).for_each(|_| cluster.call(at, put("other", 1)));
+    let revision = cluster.world.watch.model().revision();
+    cluster.call(at, Request::Compact(pb::CompactionRequest { revision, physical: false }));
+    revision
+}
+
+/// Returns the responses of a stream after the creation of its watch.
+fn responses(cluster: &Cluster, stream: RequestId) -> Vec<WatchResponse> {
+    let replies = cluster.world.sessions.scripted[&stream].iter().skip(1);
+    let message = |reply: &Reply| match reply {
+        Reply::Message(message) => decode(message).ok(),
+        Reply::End(_) => None,
+    };
+    replies.filter_map(message).collect()
+}
+
+#[test]
+fn a_stop_tells_a_quiet_watch_the_revision_also_if_a_worker_has_its_stream() {
+    let mut cluster =
+        Cluster::planned(3, |plan| (plan.seed, plan.history_ms) = (1, 600_000)).settle();
+    let at = cluster.followers()[0];
+    let lendable = |rpc: &mut Rpc| (rpc.connection, rpc.head.copies_values) = (Some(1), false);
+    let [quiet, busy] = ["quiet", "busy"].map(|key| watch(&mut cluster, at, key, lendable));
+    for key in ["quiet", "busy"].repeat(3) {
+        cluster.call(at, put(key, 1));
+    }
+    let compacted = compact_after_other_writes(&mut cluster, at);
+    cluster.call(at, put("busy", 1));
+    cluster.run_for(10);
+
+    cluster.world.stop(at);
+    assert_eq!([quiet, busy].map(|it| cluster.finish(it)), [const { Err(Error::ShuttingDown) }; 2]);
+    let last = responses(&cluster, quiet).pop().expect("it has responses");
+    assert_eq!((last.events.len(), last.header.map(|it| it.revision)), (0, Some(compacted + 1)));
+    assert!(responses(&cluster, busy).iter().all(|it| !it.events.is_empty()));
+}
+
+#[test]
+fn the_progress_response_of_a_stop_hides_no_event() {
+    let mut cluster = Cluster::planned(1, |plan| (plan.seed, plan.executors) = (1, 1)).settle();
+    let slow = |_| watch(&mut cluster, 0, "slow", |rpc| rpc.pace = Pace::Slow);
+    let streams = Vec::from_iter((0..16).map(slow));
+    cluster.run_for(100);
+
+    // Some clients have not read the first event when the second is written, and none reads at once.
+    (0..2).for_each(|_| cluster.call(0, put("slow", 1)));
+    compact_after_other_writes(&mut cluster, 0);
+    cluster.world.stop(0);
+
+    for stream in streams {
+        assert_eq!(cluster.finish(stream), Err(Error::ShuttingDown));
+        let responses = responses(&cluster, stream);
+        let before_progress = responses.iter().take_while(|it| !it.events.is_empty());
+        assert_eq!(before_progress.map(|it| it.events.len()).sum::<usize>(), 2, "{responses:?}");
+        assert!(responses.last().is_some_and(|it| it.events.is_empty()), "{responses:?}");
+    }
+}

@@ -1,0 +1,60 @@
+//! Tells a caller which permission it lacks.
+//!
+//! The text has only the caller's own name, and keys of its own request. The keys of a lease may be another user's, so
+//! they are never named.
+
+use super::error::quoted;
+use super::guard;
+use super::handlers::queue::Queue;
+use super::methods::Request;
+use crate::proto::v3electionpb::CampaignRequest;
+use crate::proto::v3lockpb::LockRequest;
+use crate::store::{Auth, AuthError, Denied, Rights, Use};
+use crate::types::UserId;
+
+/// Describes why `request` was refused with [`AuthError::PermissionDenied`].
+pub(super) fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &Auth) -> String {
+    let known = user.ok().and_then(|user| Some((auth.name_of(user)?, auth.rights(user).ok()?)));
+    let Some((name, rights)) = known else {
+        return "the certificate or the token names no user".to_owned();
+    };
+
+    let lack = match rights.explain(|rights| check(request, rights)) {
+        Err(Some(Denied { usage, key, range_end })) => {
+            let verb = if usage == Use::Read { "read" } else { "write" };
+            format!("may not {verb} {}", describe_keys(&key, &range_end))
+        }
+        Err(None) => "lacks the role root".to_owned(),
+        // The request shows all other needs.
+        Ok(()) => "may not use every key of the lease".to_owned(),
+    };
+    format!("user {} {lack}", quoted(name.as_bytes()))
+}
+
+/// Repeats the check of the guard, and adds that of a candidate's own key, which only apply makes.
+fn check(request: &Request, rights: Rights<'_>) -> Result<(), AuthError> {
+    guard::check(request, request.method().row().right, rights)?;
+
+    if let Request::Lock(LockRequest { name, .. })
+    | Request::Campaign(CampaignRequest { name, .. }) = request
+    {
+        let [prefix, end] = Queue::range(name);
+        rights.check(Use::Write, &prefix, &end)?;
+    }
+    Ok(())
+}
+
+fn describe_keys(key: &[u8], range_end: &[u8]) -> String {
+    let after_prefix = key.iter().rposition(|byte| *byte < u8::MAX);
+    let after_prefix = after_prefix.map(|at| [&key[..at], &[key[at] + 1]].concat());
+
+    match (key, range_end) {
+        (_, []) => format!("the key {}", quoted(key)),
+        ([] | [0], [0]) => "all keys".to_owned(),
+        (_, [0]) => format!("all keys from {} on", quoted(key)),
+        _ if after_prefix.as_deref() == Some(range_end) => {
+            format!("all keys with the prefix {}", quoted(key))
+        }
+        _ => format!("all keys from {} to {}", quoted(key), quoted(range_end)),
+    }
+}
