@@ -28,9 +28,8 @@ use crate::cli::config::{self, Tuning};
 use crate::cli::exit::{CliError, Exit};
 use crate::cli::input::environment::{
     CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV, SERVER_NAME_ENV,
-    USER_ENV,
+    USER_ENV, VERBATIM_ENV,
 };
-use crate::cli::input::marks::VERBATIM_ENV;
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::parent::own_program;
 use crate::cli::process::signals::{Signals, killed_by};
