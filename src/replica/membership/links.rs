@@ -119,19 +119,21 @@ impl Links {
         wanted.remove(&cx.id());
         cx.peers.set_links(&wanted, cx.output);
     }
-}
 
-/// Sends this server's changed profile to all connected peers.
-pub(crate) fn announce_profile<R>(cx: &mut Scope<'_, R>) {
-    for peer in Vec::from_iter(cx.peers.connected()) {
-        introduce(peer, cx);
+    /// Sends this server's changed profile to all connected peers.
+    pub(crate) fn announce_profile<R>(self, cx: &mut Scope<'_, R>) {
+        for peer in Vec::from_iter(cx.peers.connected()) {
+            self.introduce(peer, cx);
+        }
     }
-}
 
-/// Sends this server's profile to a peer, if the link to it is up.
-pub(crate) fn introduce<R>(peer: NodeId, cx: &mut Scope<'_, R>) {
-    if cx.peers.is_link_up(peer) {
-        cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
+    /// Sends this server's profile to a peer, once both links are up.
+    pub(crate) fn introduce<R>(self, peer: NodeId, cx: &mut Scope<'_, R>) {
+        // Another copy must not take this one for its original, and dial that.
+        let is_due = self == Links::Displaced || cx.peers.format_of(peer).is_some();
+        if cx.peers.is_link_up(peer) && is_due {
+            cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
+        }
     }
 }
 

@@ -38,7 +38,7 @@ mod founding;
 pub(super) mod healing;
 mod joining;
 mod lifecycle;
-pub(crate) mod links;
+mod links;
 pub(super) mod neighbours;
 pub(crate) mod newcomer;
 mod policy;

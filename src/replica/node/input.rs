@@ -6,7 +6,6 @@ use crate::replica::action::Event;
 use crate::replica::apply::refuses_format;
 use crate::replica::capacity::room_received;
 use crate::replica::input::Input;
-use crate::replica::membership::links::introduce;
 use crate::replica::message::PeerMessage;
 use crate::types::{Index, NodeId, Profile};
 
@@ -41,7 +40,7 @@ impl<R> Replica<R> {
             Input::LinkUp(peer) => {
                 self.membership.succession.dialed(peer, &mut self.raft);
                 self.peers.set_connected(peer, true);
-                self.with_membership(now_ms, |_, cx| introduce(peer, cx));
+                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
             }
             Input::LinkDown(peer) => {
                 self.peers.set_connected(peer, false);
@@ -57,7 +56,7 @@ impl<R> Replica<R> {
                     return self.refuse_release(peer);
                 }
                 self.applier.format_received(peer, latest, context!(&self));
-                self.with_membership(now_ms, |_, cx| introduce(peer, cx));
+                self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
                 self.messages_lost(peer);
             }
             Input::NamedBy(cluster) => self.membership.lifecycle.named_by(cluster),

@@ -13,7 +13,7 @@ use crate::replica::membership::recovery::{Objection, RecoveryPlan};
 use crate::replica::membership::scope::{Effect, Scope};
 use crate::replica::membership::seating::seats;
 use crate::replica::membership::succession::predecessor_for;
-use crate::replica::membership::{Membership, links, role_caveat};
+use crate::replica::membership::{Membership, role_caveat};
 use crate::replica::waiting::Waiting;
 use crate::types::{
     ChangeRefusal, ClusterId, ForeignDial, MemberChange, NodeId, Predecessor, Seat, outdated_advice,
@@ -193,7 +193,9 @@ impl<R> Replica<R> {
 
     /// Sends this server's changed profile to all connected peers.
     pub(crate) fn announce_profile(&mut self) {
-        self.with_membership(self.pace.now_ms(), |_, cx| links::announce_profile(cx));
+        self.with_membership(self.pace.now_ms(), |membership, cx| {
+            membership.links.announce_profile(cx)
+        });
     }
 
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
