@@ -101,7 +101,7 @@ impl Pages {
     async fn fetch(&mut self) -> Result<(RangeResponse, bool), Error> {
         let answer = match self.plan.limit {
             ..=MIN_PAGE_KEYS => return self.send(MAX_RESPONSE_BYTES).await,
-            ..=SAFE_PAGE_KEYS => self.send(MAX_RESPONSE_BYTES).await.ok(),
+            limit if limit <= SAFE_PAGE_KEYS => self.send(MAX_RESPONSE_BYTES).await.ok(),
             _ => {
                 // Each further try of a page that is too large would make a server read all of it again.
                 let limit = self.client.try_limit(Intent::Read);

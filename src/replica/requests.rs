@@ -315,7 +315,8 @@ impl<R> Requests<R> {
     /// Tells the leader whether entries and commit notices may wait, if that has changed.
     pub(crate) fn report_patience(&mut self, store: &Store, cx: &mut Context<'_, R>, now_ms: u64) {
         // Watchers and stale reads see a write only once the leader has sent it unasked.
-        let is_patient = !store.is_watched() && now_ms >= self.stale_readers_until_ms;
+        let is_observed = store.is_watched() || now_ms < self.stale_readers_until_ms;
+        let is_patient = !is_observed && !self.awaits_upgrade;
 
         if is_patient != (self.patient_in == Some(cx.leadership.epoch()))
             && let Some(leader) = cx.leadership.connected_leader(cx.peers)

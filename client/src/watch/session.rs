@@ -156,11 +156,13 @@ impl Session {
             *patience = patience.saturating_mul(2);
         };
         let keep_asking = async {
-            while matches!(self.ending, Ending::Progress) {
+            if !matches!(self.ending, Ending::Progress) {
+                return pending().await;
+            }
+            loop {
                 sleep(PROGRESS_INTERVAL).await;
                 let _ = self.requests.try_send(PROGRESS_REQUEST);
             }
-            pending().await
         };
         let message = tokio::select! {
             message = self.responses.message() => message,

@@ -79,8 +79,7 @@ impl Cluster {
     fn begin_transfer(&mut self, keys: u64, round_trip_ms: u64) -> usize {
         let leader = self.leader();
         let follower = self.followers()[0];
-        self.stop(follower);
-        self.run_for(1_000);
+        self.abandon(follower);
         self.load(leader, 2 * keys, keys, |_| {});
         self.run_for(1_000);
 

@@ -157,6 +157,12 @@ impl Cluster {
         self.world.kill(at);
     }
 
+    /// Stops a follower, and waits until the leader keeps no log for it.
+    pub(super) fn abandon(&mut self, at: usize) {
+        self.stop(at);
+        self.run_for(self.replica(self.leader()).timing().link_ms() + 1_000);
+    }
+
     /// Starts the process of a machine.
     pub(super) fn start(&mut self, at: usize) {
         self.world.kept_down.remove(&at);

@@ -172,7 +172,7 @@ fn a_disputed_store_is_not_copied() {
     })
     .settle();
     let (leader, behind) = (cluster.leader(), cluster.followers()[0]);
-    cluster.stop(behind);
+    cluster.abandon(behind);
     (0..100).for_each(|_| _ = cluster.write(leader, 0));
     // No snapshot is due any more.
     cluster.run_for(LONG_MS);
