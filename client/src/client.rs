@@ -290,8 +290,7 @@ impl Client {
         self.call(Intent::Read, |this| async move {
             let request = this.request(TopRequest {});
             let response = AdminClient::new(this.channel).top(request).await;
-            let advice = "this member runs an older release; upgrade it";
-            Ok(response.map_err(if_older(advice))?.into_inner())
+            Ok(response?.into_inner())
         })
         .await
     }
@@ -402,8 +401,7 @@ impl Client {
         let finish = |this: Try| async move {
             let request = this.request(FinishUpgradeRequest {});
             let response = AdminClient::new(this.channel).finish_upgrade(request).await;
-            let advice = "cannot finish the upgrade: this member runs an older release; upgrade it";
-            Ok(response.map_err(if_older(advice))?.into_inner().store_format)
+            Ok(response?.into_inner().store_format)
         };
         self.try_until_answered(Intent::Write, finish).await
     }
@@ -421,14 +419,6 @@ impl Client {
         let request = GetRequest { key, stale };
         let reply = self.send(Intent::Read, &request).await?;
         Ok(Value { value: reply.value, revision: reply.revision })
-    }
-}
-
-/// Returns the conversion of errors for a method that older members lack.
-fn if_older(advice: &'static str) -> impl Fn(tonic::Status) -> tonic::Status {
-    move |status| match status.code() {
-        tonic::Code::Unimplemented => tonic::Status::failed_precondition(advice),
-        _ => status,
     }
 }
 

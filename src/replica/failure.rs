@@ -77,7 +77,7 @@ pub enum Unready {
     Outdated = 11,
     #[error(
         "the leader keeps the store in a format of a release before {PREVIOUS_RELEASE}; remove the member that is down \
-         with `mokv remove`, or stop all members and upgrade them together"
+         with `mokv remove --force`, or stop all members and upgrade them together"
     )]
     OldFormat = 12,
 }

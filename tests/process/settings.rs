@@ -6,6 +6,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use mokv_test_support::cluster::Cluster;
 use mokv_test_support::cluster::{READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::machine::{Machine, until_ready};
 use mokv_test_support::poll::{self, ensure};
@@ -180,6 +181,21 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
+    let mut cluster = Cluster::empty();
+    cluster.settings = "prefix-quotas: [ads/=20kB]\n".into();
+    let cluster = cluster.grow(1).await;
+    let file = cluster.directory().join("keys.jsonl");
+    let line = |number| format!("{{\"key\":\"ads/{number}\",\"value\":\"v\"}}\n");
+    std::fs::write(&file, String::from_iter((0..1_000).map(line))).expect("it is writable");
+
+    let addr = &cluster.nodes[0].rpc_addr;
+    let ran = cli::at(addr, &format!("import {}", file.display())).await;
+    let stored = cluster.status(0).await.expect("it runs").keys;
+    ran.says(1, &format!("the import stopped after {stored} keys"));
 }
 
 #[tokio::test]

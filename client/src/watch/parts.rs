@@ -169,7 +169,9 @@ impl Beginning {
         }
 
         let mut hasher = DefaultHasher::new();
-        (self.digest, event.key(), event.value().map(|value| value.len())).hash(&mut hasher);
+        // After a compaction at this revision, a member no longer has the previous values.
+        let lengths = (event.value().map(|value| value.len()), event.prev_kv.is_some());
+        (self.digest, event.key(), lengths).hash(&mut hasher);
         self.digest = hasher.finish();
         self.events += 1;
     }

@@ -138,8 +138,9 @@ impl Agent {
         let is_own = is_for_bucket(request) && answers::is_own(request, &response);
         let outcome = match status.as_u16() {
             429 => Outcome::Throttled,
+            400 if is_request_timeout(&response) => Outcome::Throttled,
             408 | 500 | 502..=504 if is_own => Outcome::Throttled,
-            408 | 500 | 502..=504 => Outcome::Unreachable,
+            408 | 500 | 502..=504 | 520..=524 => Outcome::Unreachable,
             _ if is_own => Outcome::Answered,
             _ => Outcome::Elsewhere,
         };
@@ -195,15 +196,12 @@ impl Agent {
         head: http::request::Parts,
         body: impl ureq::AsSendBody,
     ) -> Result<Response<ureq::Body>, ureq::Error> {
-        // A listing may take minutes, but silence more often means a dead connection. So a command that
-        // repeats its requests waits that long only after its first stall.
         let query = head.uri.query().unwrap_or_default();
-        let timeout = match self.purpose {
-            Purpose::Read if !self.patience.lock().expect("no panic").has_stalled() => {
-                STALL_TIMEOUT
-            }
-            purpose => (self.read_timeout)(query, purpose == Purpose::Archive),
-        };
+        let mut timeout = (self.read_timeout)(query, self.purpose == Purpose::Archive);
+        if self.purpose == Purpose::Read {
+            let factor = self.patience.lock().expect("no panic").timeout_factor();
+            timeout = timeout.min(factor * STALL_TIMEOUT);
+        }
 
         let proxy = self.proxies.choose(&head.uri);
         let request = self.http.configure_request(Request::from_parts(head, body));
@@ -213,6 +211,11 @@ impl Agent {
 
 fn is_for_bucket(request: &Request<Bytes>) -> bool {
     BUCKET_HEADERS.iter().any(|name| request.headers().contains_key(*name))
+}
+
+/// Returns whether S3 has given up a slow connection, which it reports as a bad request.
+fn is_request_timeout(response: &Response<Vec<u8>>) -> bool {
+    answers::element(&String::from_utf8_lossy(response.body()), "Code") == Some("RequestTimeout")
 }
 
 fn is_connecting(step: ureq::Timeout) -> bool {

@@ -3,7 +3,7 @@
 //! `object_store` takes any XML or HTML for an empty listing, and any 404 for a missing object. A restore would
 //! then end early, and `verify` would call intact objects missing or damaged.
 
-use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, RANGE};
+use http::header::{CONTENT_LENGTH, CONTENT_RANGE, RANGE};
 use http::{Method, Request, Response, StatusCode};
 
 /// Amazon S3, Azure and most servers with their APIs put one of these headers into each answer.
@@ -11,6 +11,9 @@ const REQUEST_IDS: [&str; 2] = ["x-amz-request-id", "x-ms-request-id"];
 /// The query by which a request asks for a listing, and the root element of the answer.
 const LISTINGS: [(&str, &str); 2] =
     [("list-type=2", "ListBucketResult"), ("comp=list", "EnumerationResults")];
+
+/// The first bytes of the marker, of a segment or a pack, and of a base, which is compressed with gzip.
+const OBJECT_STARTS: [&[u8]; 3] = [b"mokv", b"MOKV", b"\x1f\x8b"];
 
 /// Returns whether `response` is a bucket's whole answer to `request`.
 pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> bool {
@@ -35,8 +38,10 @@ pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> b
     match *request.method() {
         Method::POST => true,
         Method::GET => {
-            let is_object = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
-            headers.contains_key(CONTENT_LENGTH) && (has_id || is_object && !is_page)
+            // A page may come from a static host with all headers of an object, or even from another bucket.
+            let is_object = OBJECT_STARTS.iter().any(|start| body.starts_with(start));
+            let is_damaged_object = has_id && !is_page && !body.is_empty();
+            headers.contains_key(CONTENT_LENGTH) && (is_object || is_damaged_object)
         }
         _ => has_id || !is_page,
     }
@@ -94,7 +99,10 @@ mod tests {
             ("GET /b/a", 200, OBJECT, PAGE, false),
             ("GET /b/a", 200, "content-length: 4", "soon", false),
             ("GET /b/a", 200, "etag: 1", "mo", false),
-            ("GET /b/a", 200, "x-ms-request-id: 1,content-length: 36", PAGE, true),
+            ("GET /b/a", 200, "x-ms-request-id: 1,content-length: 36", PAGE, false),
+            ("GET /b/a", 200, "x-ms-request-id: 1,content-length: 4", "XOKV", true),
+            ("GET /b/a", 200, OBJECT, "soon", false),
+            ("GET /b/a", 200, "etag: 1,content-length: 0", "", false),
             ("GET /b/a range", 206, "content-range: bytes 8-11/20", "<any", true),
             ("GET /b/a range", 206, "content-range: bytes 8-11/20", "an", false),
             ("GET /b/a range", 200, OBJECT, "soon", false),

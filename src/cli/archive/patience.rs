@@ -10,6 +10,8 @@ pub(super) const MAX_OUTAGE: Duration = Duration::from_secs(120);
 /// The bounds of a pause between two attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// The stalls that double the timeout. Each of these timeouts is tried, also beyond [`MAX_OUTAGE`].
+const DOUBLINGS: u32 = 4;
 /// The length of an outage from which the user hears of it.
 const NOTICEABLE_OUTAGE: Duration = Duration::from_secs(2);
 
@@ -40,16 +42,17 @@ pub(super) struct Pause {
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     has_answered: bool,
-    has_stalled: bool,
+    stalls: u32,
     has_warned: bool,
     /// The time of the first failure since the last answer.
     outage_began_ms: Option<u64>,
 }
 
 impl Patience {
-    /// Returns whether any request has stalled.
-    pub(super) fn has_stalled(&self) -> bool {
-        self.has_stalled
+    /// Returns the factor by which the timeout of a listing has grown. It doubles with each stall, because silence
+    /// usually means a dead connection, but a listing may also take minutes.
+    pub(super) fn timeout_factor(&self) -> u32 {
+        1 << self.stalls.min(DOUBLINGS)
     }
 
     /// Notes an attempt. Returns the pause before the next one, or `None` if its result is final.
@@ -64,16 +67,18 @@ impl Patience {
             Outcome::Unreachable if !self.has_answered => return None,
             Outcome::Unreachable => {}
             Outcome::Throttled => self.has_answered = true,
-            Outcome::Stalled => self.has_stalled = true,
+            Outcome::Stalled => self.stalls += 1,
         }
 
         let began_ms = *self.outage_began_ms.get_or_insert(now_ms);
         let outage = Duration::from_millis(now_ms.saturating_sub(began_ms));
-        if outage >= MAX_OUTAGE {
+        let may_be_slow = outcome == Outcome::Stalled && self.stalls <= DOUBLINGS;
+        if outage >= MAX_OUTAGE && !may_be_slow {
             return None;
         }
 
-        let warns = outage >= NOTICEABLE_OUTAGE && !self.has_warned;
+        let warns =
+            (outage >= NOTICEABLE_OUTAGE || outcome == Outcome::Stalled) && !self.has_warned;
         self.has_warned |= warns;
         Some(Pause { length: (outage / 2).clamp(MIN_PAUSE, MAX_PAUSE), warns })
     }
@@ -103,7 +108,17 @@ mod tests {
     #[test]
     fn a_stalled_request_is_repeated_however_long_it_took() {
         assert_eq!(fail(&mut Patience::default(), Stalled, 20_000).0, 6);
-        assert_eq!(fail(&mut Patience::default(), Stalled, 300_000).0, 2);
+        assert_eq!(fail(&mut Patience::default(), Stalled, 300_000).0, 1 + DOUBLINGS);
+    }
+
+    #[test]
+    fn the_timeout_doubles_with_each_stall() {
+        let mut patience = Patience::default();
+        let factors = [(); 6].map(|()| {
+            patience.after(Stalled, 0);
+            patience.timeout_factor()
+        });
+        assert_eq!(factors, [2, 4, 8, 16, 16, 16]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use indicatif::HumanBytes;
-use mokv_client::Error::{DeadlineExceeded, Invalid, Unavailable};
+use mokv_client::Error::{DeadlineExceeded, Unavailable};
 use mokv_client::{Client, Rates, Top, TopCall, TopRow, prefix_end};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -105,10 +105,9 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
                 screen.extend_from_slice(b"\x1b[?7h");
                 output::print(&screen)?;
             }
-            // `Invalid` means that only members of an older release answer just now.
-            Err(
-                Unavailable { message, .. } | DeadlineExceeded { message } | Invalid { message },
-            ) => tell(&format!("mokv: {message}")),
+            Err(Unavailable { message, .. } | DeadlineExceeded { message }) => {
+                tell(&format!("mokv: {message}"))
+            }
             Err(error) => return Err(error.into()),
         }
         sleep(INTERVAL).await;

@@ -62,7 +62,9 @@ pub struct RecoveryOrder {
 pub enum Objection {
     #[error("{0:?} has a leader, so the cluster works; see `mokv status`")]
     HasLeader(String),
-    #[error("a majority of the voters runs; if it elects no leader, check its disks and links")]
+    #[error(
+        "a majority of the voters runs; if it elects no leader, see `mokv status`, and check its disks and links"
+    )]
     MajorityRuns,
     #[error("{0:?} has a newer log; run `mokv recover` there")]
     NewerLog(String),

@@ -234,7 +234,10 @@ impl<R> Replica<R> {
     pub fn outdated_servers(&self) -> Vec<String> {
         let configuration = self.raft.configuration();
         let counts = |id: &NodeId| configuration.contains(*id) || !configuration.contains(self.id);
-        self.peers.outdated().filter(counts).map(|id| self.name_of(id)).collect()
+        let mut names =
+            Vec::from_iter(self.peers.outdated().filter(counts).map(|id| self.name_of(id)));
+        names.sort();
+        names
     }
 
     /// Returns the name of a server, or its id if neither the log nor gossip has it.

@@ -185,7 +185,10 @@ impl Acceptor {
             Some(tls) => connection.is_peer(tls, None).await,
             None => true,
         };
-        if is_peer && hello.latest < Format::AUTOMATIC {
+        let foreign =
+            hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
+        let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
+        if is_peer && hello.purpose.refuses(hello.latest) {
             // The replica names the member, and the step to take.
             if hello.judge(self.local.node, self.local.cluster.get()).is_ok() {
                 self.local.events.peer_linked(hello.from, hello.latest);
@@ -193,9 +196,6 @@ impl Acceptor {
             self.answer(connection, VERSION_FOR_OUTDATED, Some(Refusal::Version), None).await?;
             return Ok(None);
         }
-        let foreign =
-            hello.foreign_dial(self.local.cluster.get(), connection.host()).filter(|_| is_peer);
-        let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
         let refusal = match (is_peer, predecessor) {
             (true, None) => self.assign_role(id, &hello).err(),
             (true, Some(_)) => Some(Refusal::Superseded),

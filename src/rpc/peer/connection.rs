@@ -20,7 +20,7 @@ use super::hello::{HelloError, MAX_HELLO_BYTES};
 use crate::rpc::stream::{Stream, origin_of};
 use crate::rpc::tls::Tls;
 use crate::runtime::{self, Timer};
-use crate::types::{ClusterId, Successor};
+use crate::types::{ClusterId, PREVIOUS_RELEASE, Successor};
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +57,9 @@ pub(super) enum Broken {
     Untrusted(String),
     #[error("the peer refuses: {0}")]
     Refused(String),
+    /// The release of the peer is too old.
+    #[error("the peer runs a release before {PREVIOUS_RELEASE}")]
+    Outdated,
     #[error("the peer refuses: it was forced into a new cluster, {}", .0.cluster)]
     Superseded(Successor),
     #[error("the peer refuses: {cause}")]

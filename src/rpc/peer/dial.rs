@@ -12,7 +12,7 @@ use crate::rpc::stream::Stream;
 use crate::rpc::tls::Tls;
 use crate::runtime::wait::within;
 use crate::runtime::{Address, Socket};
-use crate::types::{Format, NodeId, outdated_advice};
+use crate::types::{Format, NodeId};
 
 /// Connects to one of the addresses of `target`, and shakes hands with server `to`, or with any
 /// server there if `None`.
@@ -91,9 +91,6 @@ async fn connect(
     })?;
     let answer = within(timeout, shake_hands(&connection, hello)).await;
     let answer = answer.unwrap_or(Err(Broken::TimedOut(timeout)))?;
-    if answer.latest < Format::AUTOMATIC {
-        return Err(Broken::Refused(outdated_advice(&[String::from("it")])));
-    }
     let other = answer.cluster.filter(|theirs| hello.cluster.is_some_and(|ours| ours != *theirs));
     // The acceptor compares the nodes first, but another cluster matters more.
     let refusal = match answer.refusal {
@@ -117,6 +114,7 @@ async fn connect(
             Some(successor) => Broken::Superseded(successor),
             None => Broken::Refused(answer.explain(refusal)),
         }),
+        (None, _) if hello.purpose.refuses(answer.latest) => Err(Broken::Outdated),
         (None, _) => Ok(connection),
     }
 }

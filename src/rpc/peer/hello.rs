@@ -55,6 +55,16 @@ pub(super) enum Purpose {
     Express,
 }
 
+impl Purpose {
+    /// Returns whether a peer with this latest format is too old for such a connection.
+    ///
+    /// Only links are refused. A server that answered no push-pull would count as silent, and a recovery or a
+    /// bootstrap could then make a second cluster beside its own.
+    pub(super) fn refuses(self, latest: Format) -> bool {
+        matches!(self, Purpose::Link | Purpose::Express) && latest < Format::AUTOMATIC
+    }
+}
+
 /// The first frame of every connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hello {

@@ -86,7 +86,10 @@ impl PutTtlRequest {
         let is_listed = self.compared_revisions().any(|revision| revision == present.revision.0);
         let branch = if is_listed { &self.txn.failure } else { &self.txn.success };
         let alarms = cx.replica.alarms();
-        let passes_quota = alarms.quota && !alarms.disk && !store.grows(Puts::Txn(&self.txn));
+        let passes_quota = alarms.quota
+            && !alarms.disk
+            && !cx.replica.is_memory_full()
+            && !store.grows(Puts::Txn(&self.txn));
         let is_accepted = !branch.is_empty() && (!alarms.any() || passes_quota);
 
         (is_own && is_accepted).then_some(lease.id)

@@ -40,6 +40,9 @@ async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
         let addr = &cluster.nodes[0].rpc_addr;
         assert_eq!(cluster.client().health(addr, "").await, Ok(false));
         at(addr, "status").await.says(1, STEP);
+        let recover =
+            format!("recover --dry-run --config-file={}", cluster.nodes[0].config.display());
+        at(addr, &recover).await.says(1, "has a leader, so the cluster works");
         let log = cluster.nodes[0].output();
         assert!(
             log.contains(&format!("node-1 runs {STEP}")) && !log.contains("mokv recover"),

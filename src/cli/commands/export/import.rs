@@ -108,6 +108,8 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         import.store(&client, pairs.by_ref().map(|entry| entry.map_err(wrong))).await
     });
 
+    // Finishing would move the bar to its end, and `keys` reads its position.
+    import.bar.set_length(import.bar.position());
     import.bar.finish_and_clear();
     pairs.dropped().for_each(|what| tell(&format!("mokv: dropped {what}")));
     stored
