@@ -10,7 +10,7 @@ use super::{Outcome, Seen, Tally, run};
 
 const SEEDS: u64 = 24;
 /// Further seeds, for events that those lack.
-const RARE_SEEDS: [u64; 9] = [24, 31, 33, 34, 48, 72, 89, 105, 114];
+const RARE_SEEDS: [u64; 10] = [24, 30, 31, 33, 34, 48, 72, 89, 105, 114];
 const DURATION_MS: u64 = 40_000;
 
 fn silently(plan: Plan) -> Outcome {

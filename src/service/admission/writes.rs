@@ -238,8 +238,11 @@ impl<T> LaneQueue<T> {
         // A burst on an idle cluster waits for one round, and its writes then need one more. Only an older queue
         // shows overload, under which a write with little time to spare would often be late.
         let queue_ms = if self.has_waiting() { now_ms.saturating_sub(self.formed_ms) } else { 0 };
-        let needed_rounds = if waited_ms.max(queue_ms) >= 2 * round_ms { 2 } else { 1 };
-        commits_go_on && waited_ms >= round_ms / 2 && left_ms < needed_rounds * round_ms
+        let is_standing = waited_ms.max(queue_ms) >= 2 * round_ms;
+
+        // With a whole round to spare, a write that has waited for one round would need a deadline above three.
+        let spare_ms = if is_standing { round_ms * 3 / 4 } else { 0 };
+        commits_go_on && waited_ms >= round_ms / 2 && left_ms < round_ms + spare_ms
     }
 
     /// Returns the median of the last rounds.
@@ -293,6 +296,7 @@ mod tests {
 
         assert!(after([300, 300, 300]).is_too_late(1_500, 500, 0));
         assert!(!after([300, 300, 300]).is_too_late(1_300, 700, 0));
+        assert!(!after([300, 300, 300]).is_too_late(1_300, 590, 0), "almost two rounds are left");
         assert!(!after([300, 300, 300]).is_too_late(300, 500, 0), "it is part of a burst");
         assert!(after([300, 300, 300]).is_too_late(300, 200, 0), "no commit is that quick");
         assert!(!after([300, 300, 300]).is_too_late(0, 500, 0), "it has a short deadline");
