@@ -12,7 +12,7 @@ use mokv_test_support::machine::{Machine, until_ready};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
-use mokv_test_support::scrape::metric;
+use mokv_test_support::scrape::http_get;
 use mokv_test_support::{auth, cli};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -186,7 +186,7 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
 #[tokio::test]
 async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
     let mut cluster = Cluster::empty();
-    cluster.settings = "prefix-quotas: [ads/=20kB]\n".into();
+    cluster.settings = "prefix-quotas: [ads/=4kB]\n".into();
     let cluster = cluster.grow(1).await;
     let file = cluster.directory().join("keys.jsonl");
     let line = |number| format!("{{\"key\":\"ads/{number}\",\"value\":\"v\"}}\n");
@@ -219,9 +219,9 @@ async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics
     assert!(du.stdout.contains("(quota of ads/: 90% of 1000 B)"), "{du:?}");
     cli::at(addr, "status").await.says(0, "");
     poll::until("the metrics have the sum", READY_LIMIT, async || {
-        let size = metric(cluster, 0, "mokv_prefix_size_bytes{prefix=\"ads/\"}").await;
-        let quota = metric(cluster, 0, "mokv_prefix_quota_bytes{prefix=\"ads/\"}").await;
-        ensure((size, quota) == (900, 1_000), (size, quota))
+        let page = http_get(&cluster.nodes[0].metrics_addr, "/metrics").await;
+        let lines = ["size_bytes{prefix=\"ads/\"} 900\n", "quota_bytes{prefix=\"ads/\"} 1000\n"];
+        ensure(lines.iter().all(|line| page.contains(&format!("mokv_prefix_{line}"))), ())
     })
     .await;
 }

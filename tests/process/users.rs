@@ -106,7 +106,7 @@ async fn a_mistake_at_the_end_of_a_file_changes_nothing() {
         ("roles: [ap]", "line 8: users.bob.roles: neither"),
         ("password-file: missing", "line 8: users.bob.password-file: ./missing"),
         ("password-file: long", "73 bytes"),
-        ("roles: [", "line 9"),
+        ("roles: [", "line 8: unclosed bracket"),
     ] {
         write(cluster, "users.yaml", &format!("{POLICY}    {field}\n"));
         mokv(cluster, APPLY).await.says(2, error);

@@ -592,7 +592,7 @@ mod tests {
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
              \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null,\
-             \"store_format\":null,\"clock_skew_ms\":null}},\
+             \"store_format\":0,\"clock_skew_ms\":null}},\
              {\"endpoint\":\"b:1\",\
              \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
         );
