@@ -22,6 +22,8 @@ use crate::replica::{Backpressure, WriteKind};
 const SMALL_BYTES: usize = 2 << 10;
 /// The least duration that is assumed for a round. A shorter one says little about the next.
 const MIN_ROUND_MS: u64 = 10;
+/// The rounds for which a queue counts as a burst. Values that each fill the window pass one in a round.
+const BURST_ROUNDS: u64 = 4;
 /// A round was a stall or an election if it took this much longer than twice the usual time.
 const STALL_MS: u64 = 200;
 
@@ -235,14 +237,11 @@ impl<T> LaneQueue<T> {
         let present_ms = self.timed.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms));
         let commits_go_on = self.rounds_ms[0].max(present_ms) <= 2 * round_ms + STALL_MS;
 
-        // A burst on an idle cluster waits for one round, and its writes then need one more. Only an older queue
+        // A burst of large values can wait for some rounds, and each of them then needs one more. Only an older queue
         // shows overload, under which a write with little time to spare would often be late.
         let queue_ms = if self.has_waiting() { now_ms.saturating_sub(self.formed_ms) } else { 0 };
-        let is_standing = waited_ms.max(queue_ms) >= 2 * round_ms;
-
-        // With a whole round to spare, a write that has waited for one round would need a deadline above three.
-        let spare_ms = if is_standing { round_ms * 3 / 4 } else { 0 };
-        commits_go_on && waited_ms >= round_ms / 2 && left_ms < round_ms + spare_ms
+        let needed_rounds = if waited_ms.max(queue_ms) >= BURST_ROUNDS * round_ms { 2 } else { 1 };
+        commits_go_on && waited_ms >= round_ms / 2 && left_ms < needed_rounds * round_ms
     }
 
     /// Returns the median of the last rounds.
@@ -296,7 +295,6 @@ mod tests {
 
         assert!(after([300, 300, 300]).is_too_late(1_500, 500, 0));
         assert!(!after([300, 300, 300]).is_too_late(1_300, 700, 0));
-        assert!(!after([300, 300, 300]).is_too_late(1_300, 590, 0), "almost two rounds are left");
         assert!(!after([300, 300, 300]).is_too_late(300, 500, 0), "it is part of a burst");
         assert!(after([300, 300, 300]).is_too_late(300, 200, 0), "no commit is that quick");
         assert!(!after([300, 300, 300]).is_too_late(0, 500, 0), "it has a short deadline");
@@ -306,6 +304,6 @@ mod tests {
         let mut standing = after([300, 300, 300]);
         let ticket = standing.ticket(1);
         standing.push(client(1), ticket, (), 0);
-        assert!(!standing.is_too_late(300, 500, 300) && standing.is_too_late(300, 500, 600));
+        assert!(!standing.is_too_late(300, 500, 1_100) && standing.is_too_late(300, 500, 1_200));
     }
 }
