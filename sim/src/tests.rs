@@ -41,6 +41,12 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
     }
 }
 
+/// After a force, a member's listed address is not its advertised one, and round trips of a second make it suspect.
+#[test]
+fn a_copy_that_suspects_another_dials_no_original_at_its_listed_address() {
+    assert_eq!(silently(Plan::draw(1_799_172_000_438, 60_000)).violation, None);
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run_and_others_differ() {
     let hashes = |duration_ms| {

@@ -105,8 +105,10 @@ impl Links {
             }
         }
 
-        let updated =
-            configuration.roster.seats.iter().filter(|seat| seat.peer_urls != seat.advertised);
+        // In the log of a copy, the address from `MemberUpdate` leads to a real member too.
+        let may_be_copy = self.is_unconfirmed(configuration, cx.config, cx.peers);
+        let seats = configuration.roster.seats.iter();
+        let updated = seats.filter(|seat| seat.peer_urls != seat.advertised && !may_be_copy);
         let moved =
             Vec::from_iter(updated.filter_map(|seat| Some((NodeId(seat.node), seat.moved_to()?))));
         for (id, addr) in moved.iter().filter(|(id, _)| configuration.contains(*id)) {
