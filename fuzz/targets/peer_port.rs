@@ -41,7 +41,7 @@ impl PeerEvents for Ignored {
     fn dial_refused(&self, _peer: NodeId) {}
     fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
         let (cluster, node) = (dial.cluster.0, dial.to.0);
-        (dial.latest >= Format::SUCCEEDED).then(|| Predecessor { cluster, node, ..Default::default() })
+        node.is_multiple_of(2).then(|| Predecessor { cluster, node, ..Default::default() })
     }
     fn link_up(&self, _peer: NodeId) {}
     fn link_down(&self, _peer: NodeId) {}

@@ -145,10 +145,13 @@ async fn an_import_into_a_full_store_does_not_blame_the_size_of_a_value() {
     let site = Site::found("a", "--quota-backend-bytes 1000").await;
     let addr = site.addr('a');
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    let line = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat(300_000));
-    fs::write(&file, line).expect("it can be written");
 
+    // A put that makes its key no larger would pass, so each try has a new key.
+    let mut key = 0;
     let refused = poll::until("the store is full", READY_LIMIT, async || {
+        key += 1;
+        let line = format!(r#"{{"key":"{key}","value":"{}"}}"#, "x".repeat(300_000));
+        fs::write(&file, line).expect("it can be written");
         let ran = at(&addr, &format!("import {}", file.path().display())).await;
         if ran.code == Some(0) { Err(ran) } else { Ok(ran) }
     })
