@@ -18,7 +18,7 @@ use mokv::rpc::Scheme;
 use mokv::rpc::client::{Backend, CallEnd, ClientAcceptor, Observer, PortConfig, Router, Services, serve};
 use mokv::runtime::{Address, Listener};
 use mokv::service::{CallId, Input, Limits, Method};
-use mokv::{gossip, raft, replica, service, storage, types};
+use mokv::{gossip, raft, replica, service, storage, store, types};
 
 use testing::Solo;
 

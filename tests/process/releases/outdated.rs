@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex};
 
 use mokv_test_support::binary::mokv;
-use mokv_test_support::cli::at;
+use mokv_test_support::cli::{self, at};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::workload::{Ledger, Writers, verify};
@@ -42,7 +42,9 @@ async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
         at(addr, "status").await.says(1, STEP);
         let recover =
             format!("recover --dry-run --config-file={}", cluster.nodes[0].config.display());
-        at(addr, &recover).await.says(1, "has a leader, so the cluster works");
+        cli::run(&mut cli::command(&recover), b"")
+            .await
+            .says(1, "has a leader, so the cluster works");
         let log = cluster.nodes[0].output();
         assert!(
             log.contains(&format!("node-1 runs {STEP}")) && !log.contains("mokv recover"),
