@@ -74,7 +74,7 @@ finishUpgradeAfter: ""
 # to wait until the other members are healthy.
 preStopHook: true
 
-# More settings of the server, by their names in docs/configuration.md: {max-txn-ops: 1024}.
+# More settings of the server, by their names in docs/reference/configuration.md: {max-txn-ops: 1024}.
 config: {}
 # More variables of the members, as in a container.
 extraEnv: []

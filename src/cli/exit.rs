@@ -30,7 +30,7 @@ pub enum Exit {
     Denied = 6,
 }
 
-/// The exit codes, for the end of `--help` and for docs/errors.md.
+/// The exit codes, for the end of `--help` and for docs/reference/errors.md.
 pub(crate) const HELP: &str = "\
 Exit codes:
   0  done

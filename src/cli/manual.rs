@@ -1,5 +1,5 @@
-//! Generates the reference parts of docs/configuration.md, docs/cli.md, docs/etcd-flags.md and
-//! docs/errors.md. Fails if they are stale, or if a link of the manual leads nowhere.
+//! Generates the reference parts of docs/reference/configuration.md, docs/reference/cli.md, docs/reference/etcd-flags.md and
+//! docs/reference/errors.md. Fails if they are stale, or if a link of the manual leads nowhere.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -101,7 +101,7 @@ fn exit_codes() -> impl Iterator<Item = (i32, &'static str)> {
 
 /// Returns the Markdown files of the manual.
 fn pages() -> impl Iterator<Item = PathBuf> {
-    let guides = ["", "docs", "deploy/docker", "deploy/mokv"];
+    let guides = ["", "docs", "docs/reference", "client", "deploy/docker", "deploy/mokv"];
     let for_contributors = ["benches", "jepsen", "sim", "tests", "tests/deploy/kubernetes"];
     guides
         .into_iter()
@@ -190,12 +190,12 @@ fn cell(text: &str) -> String {
 }
 
 fn compare(page: &str, generated: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference").join(page);
     let text = fs::read_to_string(&path).expect("the page exists");
     let (introduction, found) = text.split_once(MARK).expect("the page has the mark");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, [introduction, MARK, generated].concat()).expect("the page is writable");
     } else {
-        assert!(found == generated, "docs/{page} is stale; run this test with UPDATE_DOCS=1");
+        assert!(found == generated, "docs/reference/{page} is stale; run this test with UPDATE_DOCS=1");
     }
 }

@@ -102,7 +102,7 @@ enum Command {
     /// Start a server with etcd's flags, as when named `etcd`
     #[command(disable_help_flag = true)]
     Etcd {
-        /// The flags; `mokv etcd --help` and docs/etcd-flags.md list them
+        /// The flags; `mokv etcd --help` and docs/reference/etcd-flags.md list them
         #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
         flags: Vec<OsString>,
     },

@@ -62,7 +62,7 @@ pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
 pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
-// `cli::manual` generates the tables of docs/errors.md from these.
+// `cli::manual` generates the tables of docs/reference/errors.md from these.
 pub use {
     crate::service::Code,
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},

@@ -402,7 +402,7 @@ mod tests {
 
     #[test]
     fn the_manual_and_the_errors_say_which_times_need_a_unit() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md");
         let page = std::fs::read_to_string(path).expect("the page exists");
         let row = page.lines().find(|line| line.starts_with("| TIME |")).expect("TIME has a row");
         let (_, listed) = row.split_once("refuse").expect("the row lists the exceptions");

@@ -1,5 +1,5 @@
 //! Declares each setting once. Its flag, variable, YAML key, help, line in `mokv config` and row in
-//! docs/configuration.md all come from [`SETTINGS`]. Its default is that of [`Options`].
+//! docs/reference/configuration.md all come from [`SETTINGS`]. Its default is that of [`Options`].
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

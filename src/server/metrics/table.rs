@@ -1,4 +1,4 @@
-//! Lists all metrics. docs/metrics.md has the same list for users.
+//! Lists all metrics. docs/reference/metrics.md has the same list for users.
 
 use std::path::PathBuf;
 use std::sync::Mutex;

@@ -13,7 +13,7 @@ use crate::server::settings::Settings;
 /// The advice for a data directory that does not last. Under systemd's `PrivateTmp=`, even a stop deletes it, so the
 /// data must leave through the running server.
 const KEEP_DATA: &str = "before this server stops, pause all writes and run `mokv snapshot save FILE`; \
-    then set --data-dir to a lasting directory, and restore FILE there (docs/configuration.md#the-data-directory)";
+    then set --data-dir to a lasting directory, and restore FILE there (docs/reference/configuration.md#the-data-directory)";
 
 const NAME: &str = "data directory";
 pub(super) const DISK_SPACE: &str = "disk space";
@@ -40,7 +40,7 @@ pub fn check_data_dir_is_set(settings: &Settings) -> Option<Check> {
             NAME,
             format!("data-dir is not set, and {} holds a member", temporary.display()),
             "stop that member, move its directory to a lasting place, and set data-dir to the new path \
-             (docs/configuration.md#the-data-directory)",
+             (docs/reference/configuration.md#the-data-directory)",
         ));
     }
     Some(Check::fail(

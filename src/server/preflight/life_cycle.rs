@@ -91,6 +91,6 @@ fn check_layout(dir: &str) -> Check {
         ),
         "once the upgrade is finished, stop the server, move any `member` out of the directory, \
          create `member/mokv`, and move all but `fixtures` and `auto-tls` into it; \
-         docs/life-cycle.md has the commands",
+         docs/reference/life-cycle.md has the commands",
     )
 }

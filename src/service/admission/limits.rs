@@ -1,4 +1,4 @@
-//! Every limit for clients. `docs/limits.md` explains those that users can set or must act on.
+//! Every limit for clients. `docs/reference/limits.md` explains those that users can set or must act on.
 //!
 //! Most limits are budgets of memory. Without them, a burst of large requests or a client that reads nothing
 //! would take the memory that the keys need. Each budget is a share of the memory limit, with a floor so that

@@ -80,7 +80,7 @@ def with_table(readme):
 
 def settings() -> dict[str, str]:
     """Returns the kind of each setting's value, from the manual's table of the server's settings."""
-    page = (CHART.parents[1] / "docs/configuration.md").read_text()
+    page = (CHART.parents[1] / "docs/reference/configuration.md").read_text()
     return dict(re.findall(r"^\| `([a-z0-9-]+)` \| (\S+) \| `MOKV_", page, re.MULTILINE))
 
 

@@ -14,7 +14,7 @@ from cluster import DIRECT, Cluster
 from sandbox import HOST, Sandbox, until
 from test_files import ALERTS
 
-METRICS_DOC = dashboard.ROOT / "docs/metrics.md"
+METRICS_DOC = dashboard.ROOT / "docs/reference/metrics.md"
 WRITES = 500
 PUBLISH_DEADLINE_S = 10
 

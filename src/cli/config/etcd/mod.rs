@@ -144,7 +144,7 @@ pub(crate) fn help() -> String {
     )
 }
 
-/// Returns the reference part of docs/etcd-flags.md.
+/// Returns the reference part of docs/reference/etcd-flags.md.
 #[cfg(test)]
 pub(crate) fn manual() -> String {
     let names = |names| Vec::from_iter(table::dashed(names).map(|it| format!("`{it}`"))).join(", ");

@@ -1,4 +1,4 @@
-//! Lists the flags of etcd 3.4 to 3.7, and what becomes of each. The help and docs/etcd-flags.md
+//! Lists the flags of etcd 3.4 to 3.7, and what becomes of each. The help and docs/reference/etcd-flags.md
 //! come from these lists.
 
 /// One flag, without its dashes.
