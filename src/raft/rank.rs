@@ -74,10 +74,8 @@ impl Raft {
         let timing = &self.config.timing;
         let silent_ms = |progress: &Progress| self.now_ms - progress.contact_ms();
 
-        let candidates = leader.progress.iter().filter(|(peer, progress)| {
-            self.may_take_over(**peer)
-                && silent_ms(progress) < timing.election_ms()
-                && is_eligible(**peer)
+        let candidates = leader.progress.iter().filter(|(peer, _)| {
+            self.may_take_over(**peer) && !self.is_silent(**peer) && is_eligible(**peer)
         });
         let best = candidates.max_by_key(|(peer, progress)| {
             let rank = self.rank_of(**peer);

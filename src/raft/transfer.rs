@@ -3,6 +3,9 @@
 //! The leader refuses proposals, waits until its whole log is committed and the target has it, and
 //! tells the target to campaign at once. The vote requests are marked, so voters ignore stickiness
 //! (see `election`). If no new leader is elected in time, the old one continues, and prefers another target.
+//!
+//! That time is long after slow disks, and all writes wait for it. So no transfer waits for a silent target,
+//! unless that was told to campaign.
 
 use thiserror::Error;
 
@@ -45,6 +48,9 @@ pub enum TransferError {
     /// The target is about to be removed.
     #[error("{0} is leaving the cluster; name another voter")]
     Leaving(NodeId),
+    /// The leader has had no contact with the target within the election timeout.
+    #[error("the leader does not reach {0}; name another voter")]
+    Silent(NodeId),
     /// The leader has had no contact with another voter within the election timeout.
     #[error("no other voter can take over")]
     NoTarget,
@@ -80,6 +86,7 @@ impl Raft {
             Some(to) if self.rank_of(to).fitness == Fitness::Leaving => {
                 return Err(TransferError::Leaving(to));
             }
+            Some(to) if self.is_silent(to) => return Err(TransferError::Silent(to)),
             Some(to) => to,
             None => self
                 .best_successor(|id| self.rank_of(id).fitness >= least)
@@ -107,12 +114,15 @@ impl Raft {
         }
     }
 
-    /// Cancels a transfer that has timed out.
+    /// Cancels a transfer that has timed out, or whose target has fallen silent before it was told.
     pub(super) fn expire_transfer(&mut self) {
+        let Role::Leader(leader) = &self.role else { return };
+        let has_failed = leader.transfer.as_ref().is_some_and(|transfer| {
+            self.now_ms >= transfer.deadline_ms || !transfer.is_told && self.is_silent(transfer.to)
+        });
+
         let Role::Leader(leader) = &mut self.role else { return };
-        if let Some(failed) =
-            leader.transfer.take_if(|transfer| self.now_ms >= transfer.deadline_ms)
-        {
+        if let Some(failed) = leader.transfer.take_if(|_| has_failed) {
             leader.failed_transfers.insert(failed.to, self.now_ms);
         }
 
@@ -134,6 +144,13 @@ impl Raft {
         if self.known_leader() == Some(from) && self.may_campaign() {
             self.campaign(true);
         }
+    }
+
+    /// Returns whether this leader has not heard from a peer within the election timeout.
+    pub(super) fn is_silent(&self, peer: NodeId) -> bool {
+        let Role::Leader(leader) = &self.role else { return true };
+        let contact_ms = leader.progress.get(&peer).map(Progress::contact_ms);
+        contact_ms.is_none_or(|at_ms| self.now_ms >= at_ms + self.config.timing.election_ms())
     }
 
     pub(super) fn may_take_over(&self, peer: NodeId) -> bool {

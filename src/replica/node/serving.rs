@@ -6,6 +6,8 @@
 //!               └─ calls and streams are sent away        the others may serve them
 //! ```
 
+use std::cmp::Reverse;
+
 use super::Replica;
 use crate::gossip::State;
 use crate::replica::action::Event;
@@ -160,8 +162,9 @@ impl<R> Replica<R> {
     fn ask_for_another_leader(&mut self, now_ms: u64) {
         let Some(leader) = self.leadership.connected_leader(&self.peers) else { return };
         let is_third = |id: &&NodeId| **id != leader && self.peers.is_connected(**id);
+        let thirds = self.raft.configuration().voters.iter().filter(is_third);
         if self.requests.may_ask_for_leader(now_ms)
-            && let Some(&third) = self.raft.configuration().voters.iter().find(is_third)
+            && let Some(&third) = thirds.min_by_key(|id| Reverse(self.peers.fitness_of(**id)))
             && self.request_transfer(Some(third), now_ms).is_ok()
         {
             self.requests.asked_for_leader(self.raft.timing(), now_ms);
