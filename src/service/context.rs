@@ -31,6 +31,7 @@ pub use super::call_id::CallId;
 use super::claims::Claims;
 use super::error::Error;
 use super::loans::{Loan, Loans};
+use super::quotas::Quotas;
 use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::{Replica, Unready};
@@ -163,6 +164,7 @@ pub(super) struct Shared {
     pub(super) wrong_passwords: Cell<u64>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
+    pub(super) quotas: Quotas,
     pub(super) renewals: RefCell<DeferredRenewals>,
     /// The watches that the running stream has refused for lack of a right or of memory.
     pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
@@ -227,7 +229,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Shared {
-    pub(super) fn new(limits: Limits, jwt: Option<Arc<Jwt>>) -> Shared {
+    pub(super) fn new(limits: Limits, jwt: Option<Arc<Jwt>>, quotas: Quotas) -> Shared {
         let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
         Shared {
             limits,
@@ -248,6 +250,7 @@ impl Shared {
             wrong_passwords: Cell::new(0),
             claims: RefCell::default(),
             loans: RefCell::default(),
+            quotas,
             renewals: RefCell::default(),
             refused_watches: RefCell::default(),
         }
@@ -296,6 +299,11 @@ impl Shared {
 }
 
 impl Progress {
+    /// Returns a short wait, or `error` if the call has no time left.
+    pub(super) fn poll_or(&self, error: Error, now_ms: u64) -> Halt {
+        if now_ms < self.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }
+    }
+
     /// Returns the error of a stream that ends for `cause`. An executed write must not be reported as refused.
     pub(super) fn failure(&self, cause: Error) -> Error {
         match self.executed_at {
@@ -411,6 +419,6 @@ impl Context<'_> {
 
     /// Returns a short wait, or `error` if the call has no time left.
     pub(super) fn poll_or(&self, error: Error) -> Halt {
-        if self.now_ms < self.progress.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }
+        self.progress.poll_or(error, self.now_ms)
     }
 }

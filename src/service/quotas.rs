@@ -3,23 +3,72 @@
 //! Every write is checked when its handler asks for the commit, and again if it has waited for admission. A write of a
 //! group that does not fit becomes an ordinary call.
 
-use super::context::{CallId, Halt, Handled};
-use super::error::Error;
-use crate::replica::{Fit, Replica};
-use crate::store::Puts;
+use std::collections::BTreeMap;
 
-/// Passes puts that fit. Others wait for a read index first: this member may not have applied the delete with which
-/// their client has made room.
-pub(super) fn check(
-    replica: &Replica<CallId>,
-    puts: Puts<'_>,
-    has_read_index: bool,
-) -> Handled<()> {
-    match replica.fit(puts) {
-        Fit::Fits => Ok(()),
-        Fit::Exceeds(quota) if has_read_index => {
-            Err(Error::PrefixQuotaExceeded(Box::new(quota.clone())).into())
+use super::context::{CallId, Halt, Handled, Progress};
+use super::error::{Error, Overload};
+use crate::replica::{Fit, Replica};
+use crate::store::{Puts, Store};
+
+/// The bytes that this member's writes in flight may add to the prefixes with a quota.
+pub(super) struct Quotas {
+    /// By the position of the prefix.
+    pending_bytes: Vec<usize>,
+    /// The positions and the bytes of each such write.
+    writes: BTreeMap<CallId, Vec<(usize, usize)>>,
+}
+
+impl Quotas {
+    pub(super) fn new(replica: &Replica<CallId>) -> Quotas {
+        Quotas { pending_bytes: vec![0; replica.prefix_quotas().count()], writes: BTreeMap::new() }
+    }
+
+    /// Returns whether puts fit, whatever becomes of the writes in flight.
+    pub(super) fn fits(&self, replica: &Replica<CallId>, puts: Puts<'_>) -> bool {
+        replica.fit(puts, &self.pending_bytes) == Fit::Fits
+    }
+
+    /// Passes puts that fit. Before a refusal, they wait for a read index: this member may not have applied the delete
+    /// with which their client has made room.
+    pub(super) fn check(
+        &self,
+        replica: &Replica<CallId>,
+        puts: Puts<'_>,
+        progress: &Progress,
+        now_ms: u64,
+    ) -> Handled<()> {
+        match replica.fit(puts, &self.pending_bytes) {
+            Fit::Fits => Ok(()),
+            Fit::Undecided => Err(progress.poll_or(Overload::Backlog.into(), now_ms)),
+            Fit::Exceeds(quota) if progress.has_read_index => {
+                Err(Error::PrefixQuotaExceeded(Box::new(quota.clone())).into())
+            }
+            Fit::Exceeds(_) | Fit::Unknown => Err(Halt::ReadIndex),
         }
-        Fit::Exceeds(_) | Fit::Unknown => Err(Halt::ReadIndex),
+    }
+
+    /// Counts the puts of a write that is proposed now.
+    pub(super) fn begin(&mut self, id: CallId, puts: Puts<'_>, store: &Store) {
+        store.visit_growth(puts, &mut |position, bytes| {
+            if bytes > 0 {
+                self.pending_bytes[position] += bytes;
+                self.writes.entry(id).or_default().push((position, bytes));
+            }
+        });
+    }
+
+    /// Forgets a write that was applied, or has failed.
+    pub(super) fn end(&mut self, id: CallId) {
+        if self.writes.is_empty() {
+            return;
+        }
+        for (position, bytes) in self.writes.remove(&id).into_iter().flatten() {
+            self.pending_bytes[position] -= bytes;
+        }
+    }
+
+    /// Returns whether no write is counted.
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes.is_empty()
     }
 }

@@ -57,10 +57,11 @@ impl<R> Replica<R> {
         quotas.map(|(position, quota)| (quota, self.store().prefix_bytes(position)))
     }
 
-    /// Compares a client's write with those quotas. The caller refuses it, since nothing checks it later.
+    /// Compares a client's write with those quotas, beside writes in flight that may add `pending_bytes` to each
+    /// prefix. The caller refuses it, since nothing checks it later.
     #[must_use]
-    pub fn fit(&self, puts: Puts<'_>) -> Fit<'_> {
-        fit(&self.config.prefix_quotas, puts, self.store(), self.has_caught_up())
+    pub fn fit(&self, puts: Puts<'_>, pending_bytes: &[usize]) -> Fit<'_> {
+        fit(&self.config.prefix_quotas, puts, self.store(), pending_bytes, self.has_caught_up())
     }
 
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> Conditions {

@@ -22,7 +22,6 @@ use std::sync::Arc;
 use super::records::is_slow;
 use super::writes::Queued;
 use super::{Action, Service};
-use crate::replica::{Fit, Replica};
 use crate::service::admission::writes::Ticket;
 use crate::service::call::{Call, Envelope, Wait, patience_ms};
 use crate::service::call_id::CallId;
@@ -186,6 +185,9 @@ impl Service {
             let write = group.writes.pop_front().expect("it has its budgets");
             len_bytes += write.len_bytes;
             ids.push(write.id);
+            if let Some(puts) = self.puts_under_quotas(&write) {
+                self.shared.quotas.begin(write.id, puts, self.replica.store());
+            }
 
             if self.groups.places.take(write.id).is_none() {
                 self.pending_writes += 1;
@@ -226,8 +228,8 @@ impl Service {
         now_ms: u64,
     ) -> Option<Permits> {
         let write = group.writes.front()?;
-        let replica = &self.replica;
-        if replica.has_prefix_quotas() && !fits_quotas(replica, &write.envelope.request) {
+        let fits = |puts| self.shared.quotas.fits(&self.replica, puts);
+        if !self.puts_under_quotas(write).is_none_or(fits) {
             return None;
         }
         let Some(txn) = write.txn() else { return Some(None) };
@@ -241,6 +243,20 @@ impl Service {
             txn_admission::admit(txn, &mut self.context(write.id, &mut model.progress, now_ms));
         let permits = model.progress.permits.take();
         admitted.ok().map(|()| permits)
+    }
+
+    /// Returns the puts of a write, unless no prefix has a quota.
+    fn puts_under_quotas<'a>(&self, write: &'a SmallWrite) -> Option<Puts<'a>> {
+        match &write.envelope.request {
+            _ if !self.replica.has_prefix_quotas() => None,
+            Request::Set(set) => {
+                Some(Puts::One { key: set.key.as_bytes(), value_bytes: set.value.len() })
+            }
+            Request::Put(put) => Some(Puts::of_request(put)),
+            Request::Txn(txn) => Some(Puts::Txn(txn)),
+            Request::Delete(_) | Request::DeleteRange(_) => None,
+            _ => unreachable!("no other request joins a group"),
+        }
     }
 
     fn context<'a>(
@@ -357,16 +373,4 @@ impl Service {
         call.progress.caller = model.progress.caller;
         call
     }
-}
-
-/// Returns whether a request of a group fits the quotas of its prefixes.
-fn fits_quotas(replica: &Replica<CallId>, request: &Request) -> bool {
-    let puts = match request {
-        Request::Set(set) => Puts::One { key: set.key.as_bytes(), value_bytes: set.value.len() },
-        Request::Put(put) => Puts::of_request(put),
-        Request::Txn(txn) => Puts::Txn(txn),
-        Request::Delete(_) | Request::DeleteRange(_) => return true,
-        _ => unreachable!("no other request joins a group"),
-    };
-    replica.fit(puts) == Fit::Fits
 }

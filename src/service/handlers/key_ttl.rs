@@ -31,7 +31,6 @@ use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, TxnReque
 use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Stream};
 use crate::service::error::{Error, Outcome, Overload};
-use crate::service::quotas;
 use crate::store::{Effect, Puts, StoreError};
 use crate::types::{Command, LeaseCommand};
 
@@ -130,7 +129,7 @@ pub(crate) fn put(
     cx.whole_store()?;
 
     // A put that its prefix refuses must neither grant a lease nor renew one.
-    quotas::check(cx.replica, Puts::Txn(&request.txn), cx.progress.has_read_index)?;
+    cx.shared.quotas.check(cx.replica, Puts::Txn(&request.txn), cx.progress, cx.now_ms)?;
 
     let stage = request.reusable_lease(cx).map_or(PutStage::Granting, PutStage::Renewing);
     Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))

@@ -8,6 +8,7 @@ use crate::proto::mokv::v1::{BrowseRequest, BrowseResponse};
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
 use crate::replica::PrefixQuota;
+use crate::types::Command;
 
 fn limited(quotas: &[(&str, usize)], executors: usize) -> Solo {
     let quota = |&(prefix, bytes): &(&str, usize)| PrefixQuota { prefix: prefix.into(), bytes };
@@ -108,9 +109,12 @@ fn the_puts_of_a_branch_add_up_but_those_of_two_branches_do_not() {
 fn a_prefix_above_its_quota_takes_all_that_adds_nothing_to_it() {
     let mut solo = limited(&[("a/", 100)], 1);
     solo.grant(1, 60);
-    // Neither sees the other, because both are in flight.
-    let puts = ["a/1", "a/2", "a/3"].map(|key| Request::Put(sized(key, 90)));
-    assert!(solo.call_all(HEAD, puts.into()).iter().all(Result::is_ok));
+    // As if other members had accepted them at the same time.
+    for key in ["a/1", "a/2", "a/3"] {
+        let set = Command::Set { key: key.into(), value: vec![7; 87].into() };
+        solo.service.replica.request_write(id(1), set, solo.now_ms);
+    }
+    solo.run(1);
 
     for request in [
         Request::Put(sized("a/1", 90)),
@@ -136,6 +140,27 @@ fn writes_that_waited_for_admission_are_checked_again() {
     .ready();
     let results = solo.call_all(HEAD, (0..50).map(|key| Request::Put(put(key, 100))).collect());
     assert_eq!(results.iter().flatten().count(), 10);
+}
+
+#[test]
+fn a_burst_of_puts_stops_at_the_quota() {
+    let mut solo = limited(&[("k", 1_100)], 1);
+    let results = solo.call_all(HEAD, (0..50).map(|key| Request::Put(put(key, 100))).collect());
+    let refusals = results.iter().filter(|it| matches!(it, Err(Error::PrefixQuotaExceeded(_))));
+    assert_eq!((results.iter().flatten().count(), refusals.count()), (10, 40));
+    assert!(solo.service.is_at_rest());
+
+    let mut server = with_workers(limited(&[("k", 1_100)], 4), Limits::default());
+    server.put(&HEAD, 0..50, 100);
+    assert_eq!(server.answers_within(100).values().flatten().count(), 10);
+    assert!(server.solo.service.is_at_rest());
+}
+
+#[test]
+fn writes_in_flight_that_add_less_than_they_could_cause_no_refusal() {
+    let mut solo = limited(&[("k", 250)], 1);
+    let results = solo.call_all(HEAD, vec![Request::Put(put(0, 100)); 50]);
+    assert_eq!(results.iter().flatten().count(), 50);
 }
 
 #[test]
