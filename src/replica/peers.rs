@@ -174,8 +174,8 @@ impl Peers {
     }
 
     /// Notes that the link to a peer is up, or down.
-    pub(crate) fn set_connected(&mut self, id: NodeId, is_connected: bool) {
-        self.record(id).is_link_up = is_connected;
+    pub(crate) fn set_link_up(&mut self, id: NodeId, is_up: bool) {
+        self.record(id).is_link_up = is_up;
     }
 
     pub(crate) fn is_connected(&self, id: NodeId) -> bool {
@@ -383,7 +383,7 @@ mod tests {
             [PeerMessage::Profile(Profile::default()), PeerMessage::AskReport]
                 .map(|message| peers.allows(&Action::Send { to: id, message }))
         };
-        peers.set_connected(id, true);
+        peers.set_link_up(id, true);
         assert_eq!(allowed(&peers), [true, true], "a missing profile proves nothing");
 
         assert!(peers.mark_outdated(id));

@@ -75,8 +75,8 @@ impl<R> Applier<R> {
         }
         self.finish_upgrade_if_due(requests, cx, now_ms);
         let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
-        let limits = cx.peers.memory_limits(cx.raft.configuration());
-        let limit_bytes = limits.fold(cx.config.max_memory_bytes, usize::min);
+        let limit_bytes =
+            cx.peers.least_memory_bytes(cx.raft.configuration(), cx.config.max_memory_bytes);
         let max_bytes = self.max_history_bytes(limit_bytes, capacity, cx.config);
         let target = self.compaction_target(&rooms, max_bytes, cx.config);
         if target > self.store.compacted() && !requests.has_own_command() {

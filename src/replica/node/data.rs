@@ -347,8 +347,8 @@ impl<R> Replica<R> {
     /// may compact meanwhile, so that is later than the store's first event if a compaction is nearly due.
     #[must_use]
     pub fn first_lasting_event(&self, now_ms: u64) -> Revision {
-        let limits = self.peers.memory_limits(self.raft.configuration());
-        let limit_bytes = limits.fold(self.config.max_memory_bytes, usize::min);
+        let limit_bytes =
+            self.peers.least_memory_bytes(self.raft.configuration(), self.config.max_memory_bytes);
         let foreseen =
             self.applier.foreseen_compaction(limit_bytes, &self.capacity, &self.config, now_ms);
         foreseen.max(self.store().first_event())

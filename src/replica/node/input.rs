@@ -39,11 +39,11 @@ impl<R> Replica<R> {
             }
             Input::LinkUp(peer) => {
                 self.membership.succession.dialed(peer, &mut self.raft);
-                self.peers.set_connected(peer, true);
+                self.peers.set_link_up(peer, true);
                 self.with_membership(now_ms, |membership, cx| membership.links.introduce(peer, cx));
             }
             Input::LinkDown(peer) => {
-                self.peers.set_connected(peer, false);
+                self.peers.set_link_up(peer, false);
                 if self.requests.link_ended(peer, &self.leadership, &self.raft, now_ms) {
                     self.judge_serving(now_ms);
                 }

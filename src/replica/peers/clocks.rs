@@ -76,7 +76,7 @@ mod tests {
 
     fn peers(unix_ms: u64) -> Peers {
         let mut peers = Peers::new(NodeId(1));
-        peers.set_connected(OTHER, true);
+        peers.set_link_up(OTHER, true);
         peers.set_wall_clock(unix_ms, 0);
         peers
     }

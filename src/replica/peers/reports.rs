@@ -73,12 +73,15 @@ impl Peers {
         }
     }
 
-    /// Returns the memory limits that the other members have reported.
-    pub(crate) fn memory_limits(
+    /// Returns the least of this server's memory limit and those that the other members have reported.
+    pub(crate) fn least_memory_bytes(
         &self,
         configuration: &Configuration,
-    ) -> impl Iterator<Item = usize> {
-        configuration.members.keys().filter_map(|id| self.records.get(id)?.max_memory_bytes)
+        own_bytes: usize,
+    ) -> usize {
+        let limits =
+            configuration.members.keys().filter_map(|id| self.records.get(id)?.max_memory_bytes);
+        limits.fold(own_bytes, usize::min)
     }
 
     /// Returns a warning if a non-voter has the lowest of them, and less than 3/4 of this server's `own_bytes`.
@@ -87,7 +90,7 @@ impl Peers {
         configuration: &Configuration,
         own_bytes: usize,
     ) -> Option<Event> {
-        let lowest_bytes = self.memory_limits(configuration).min()?;
+        let lowest_bytes = self.least_memory_bytes(configuration, own_bytes);
         let (_, member) = configuration.members.iter().find(|(id, _)| {
             configuration.roster.holds(**id)
                 && self

@@ -159,7 +159,7 @@ mod tests {
             .flat_map(|(phase, seconds)| (0..seconds * 1_000 / STEP_MS).map(move |_| *phase));
 
         for (now_ms, phase) in (0..).step_by(STEP_MS as usize).zip(steps) {
-            peers.set_connected(PEER, phase != Phase::Down);
+            peers.set_link_up(PEER, phase != Phase::Down);
             if matches!(phase, Phase::Healthy | Phase::WithoutUdp) && now_ms % POLL_MS == 0 {
                 peers.report_received(PEER, report(), now_ms);
             }

@@ -56,7 +56,7 @@ impl Watches {
             return true;
         }
 
-        // The scan stands still once the last watcher is gone.
+        // Events are scanned only while there are watchers, so a stream without any must not wait for that.
         if cx.watchers.scanned() < revision && !self.slots.is_empty() {
             return false;
         }
