@@ -57,8 +57,8 @@ fn check_files(settings: &Settings) -> Result<(), String> {
     let verify = || data_format::verify(&settings.data_dir).map(drop);
     verify().or_else(|_| verify()).map_err(|error| {
         format!(
-            "{error}. Keep it running, save its data with `mokv snapshot save FILE`, and restore that \
-             (docs/restore.md)"
+            "{error}. Keep it running, save its data with `mokv snapshot save --stale FILE`, and restore \
+             that (docs/restore.md)"
         )
     })
 }
