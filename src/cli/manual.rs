@@ -1,5 +1,4 @@
-//! Generates the reference parts of docs/reference/configuration.md, docs/reference/cli.md, docs/reference/etcd-flags.md and
-//! docs/reference/errors.md. Fails if they are stale, or if a link of the manual leads nowhere.
+//! Generates the tables in docs/reference/. Fails if they are stale, or if a link of the manual leads nowhere.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,15 +6,18 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::PossibleValue;
 use clap::{Arg, Args, Command, CommandFactory};
+use prometheus::proto::MetricFamily;
 use strum::VariantArray;
 
-use super::Cli;
 use super::client::{self, ClientArgs};
 use super::commands::lock;
 use super::config::{self, SETTINGS, etcd};
 use super::exit::{self, Exit};
 use super::process::job;
-use crate::server::{Code, EXIT_DISK_FAILED, EXIT_DUPLICATE};
+use super::{Cli, archive};
+use crate::server::{
+    Api, CallError, CallOutcome, Code, EXIT_DISK_FAILED, EXIT_DUPLICATE, all_metrics,
+};
 
 /// The line of a page after which everything is generated.
 const MARK: &str =
@@ -57,11 +59,40 @@ fn the_page_of_errors_is_current() {
         let named = format!("{} `{}`", code as u8, <&str>::from(code));
         by_status.entry(code.http_status()).or_default().push(named);
     }
-    let mut text = "\n## HTTP statuses\n\n| status | gRPC codes |\n|---:|---|\n".to_owned();
+    let mut text = reasons() + &etcd_messages();
+    text += "\n## HTTP statuses\n\n| status | gRPC codes |\n|---:|---|\n";
     text.extend(by_status.iter().map(|(status, it)| format!("| {status} | {} |\n", it.join(", "))));
     text += "\n## Exit codes\n\n| code | meaning |\n|---:|---|\n";
     text.extend(exit_codes().map(|(code, meaning)| format!("| {code} | {} |\n", cell(meaning))));
     compare("errors.md", &text);
+}
+
+#[test]
+fn the_page_of_metrics_is_current() {
+    // A metric is in the first section that has a prefix of its name.
+    const SECTIONS: [(&str, &[&str]); 7] = [
+        ("Consensus", &["mokv_raft_", "mokv_peer_", "mokv_foreign_", "mokv_slow"]),
+        ("Calls", &["mokv_rpc_", "mokv_capacity_"]),
+        ("The log, snapshots and the disk", &["mokv_wal_", "mokv_snapshot_", "mokv_disk_"]),
+        ("Discovery", &["mokv_gossip_"]),
+        ("Certificates", &["mokv_tls_"]),
+        ("The process", &["process_", "mokv_build_", "mokv_executor_", "mokv_log_", "mokv_audit_"]),
+        ("The store", &[""]),
+    ];
+    let (mut text, mut left) = (String::new(), all_metrics());
+    for (heading, prefixes) in SECTIONS {
+        let is_here = |name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let metrics = left.extract_if(.., |it| is_here(&it.desc()[0].fq_name));
+        let rows = metrics.map(|it| metric(&it.collect()[0], &it.desc()[0].variable_labels));
+        text += &metrics_table(heading, rows);
+    }
+
+    let labels = |family: &MetricFamily| {
+        Vec::from_iter(family.get_metric()[0].get_label().iter().map(|it| it.name().to_owned()))
+    };
+    let rows = archive::metrics::all().into_iter().map(|it| metric(&it, &labels(&it)));
+    text += &metrics_table("The archiver", rows);
+    compare("metrics.md", &text);
 }
 
 #[test]
@@ -89,6 +120,48 @@ fn every_link_leads_to_a_file_and_a_heading() {
         }
     }
     assert!(links > 100 && broken.is_empty(), "of {links} links, these are broken: {broken:#?}");
+}
+
+fn reasons() -> String {
+    let mut errors = CallError::examples();
+    errors.sort_by_key(|it| (it.code() as u8, it.reason()));
+
+    let mut rows = Vec::from_iter(errors.iter().map(|error| {
+        let (code, reason) = (<&str>::from(error.code()), error.reason());
+        let outcome = if error.outcome() == CallOutcome::Unknown { "`unknown`" } else { "" };
+        let explanation = error.explanation().expect(reason).trim_end().replace('\n', " ");
+        format!("| `{code}` | `{reason}` | {outcome} | {explanation} |\n")
+    }));
+    rows.dedup();
+
+    let head =
+        "| code | reason | outcome, unless `not_done` | cause and remedy |\n|---|---|---|---|";
+    format!("\n## Reasons\n\n{head}\n{}", rows.concat())
+}
+
+/// Returns the table of the messages that differ in etcd's API.
+fn etcd_messages() -> String {
+    let mut by_message: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for error in CallError::examples() {
+        let message = error.status(Api::Etcd).message;
+        if message != error.to_string() {
+            by_message.entry(message).or_default().push(format!("`{}`", error.reason()));
+        }
+    }
+    let rows =
+        by_message.iter().map(|(message, it)| format!("| {message} | {} |\n", it.join(", ")));
+    let head = "| message in etcd's API | reason |\n|---|---|";
+    format!("\n## Messages of etcd\n\n{head}\n{}", String::from_iter(rows))
+}
+
+fn metrics_table(heading: &str, rows: impl Iterator<Item = String>) -> String {
+    let head = "| metric | type | labels | meaning |\n|---|---|---|---|";
+    format!("\n## {heading}\n\n{head}\n{}", String::from_iter(rows))
+}
+
+fn metric(family: &MetricFamily, labels: &[String]) -> String {
+    let kind = format!("{:?}", family.get_field_type()).to_lowercase();
+    format!("| `{}` | {kind} | {} | {} |\n", family.name(), labels.join(", "), cell(family.help()))
 }
 
 /// Returns the exit codes of the help, with their meanings.
@@ -196,6 +269,9 @@ fn compare(page: &str, generated: &str) {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, [introduction, MARK, generated].concat()).expect("the page is writable");
     } else {
-        assert!(found == generated, "docs/reference/{page} is stale; run this test with UPDATE_DOCS=1");
+        assert!(
+            found == generated,
+            "docs/reference/{page} is stale; run this test with UPDATE_DOCS=1"
+        );
     }
 }

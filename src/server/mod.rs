@@ -62,10 +62,11 @@ pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
 pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
-// `cli::manual` generates the tables of docs/reference/errors.md from these.
+// `cli::manual` generates the tables of errors and of metrics from these.
 pub use {
-    crate::service::Code,
+    crate::service::{Api, Code, Error as CallError, Outcome as CallOutcome},
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
+    metrics::all_metrics,
 };
 
 use crate::replica::startup::{self, AfterRemoval, Home, Refusal, Remedy};

@@ -19,132 +19,187 @@ const LATER: Option<u64> = Some(1_000);
 /// The most bytes of a key or a name that a message quotes. Messages travel in headers.
 const MAX_QUOTED_BYTES: usize = 128;
 
-/// The reason why a call failed. The name of the variant is the `reason` that clients get.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr)]
+/// The reason why a call failed. The name of the variant is the `reason` that clients get, and its doc comment is
+/// its text in the manual.
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    thiserror::Error,
+    IntoStaticStr,
+    strum::EnumCount,
+    strum::EnumMessage,
+)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
-#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
+    /// The store has refused the request.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A case of [`AuthError::PermissionDenied`] with the user and what it lacks. That may quote a key, so only the
-    /// caller gets it.
+    // A case of `AuthError::PermissionDenied` with the user and what it lacks. That may quote a key, so only the
+    // caller gets it.
+    /// No role of the user permits the call, or the certificate names no user. The metadata `detail` names the user
+    /// and the key, and so does the message outside etcd's API.
     #[error("{}", AuthError::PermissionDenied)]
     #[strum(serialize = "PERMISSION_DENIED")]
     Denied(String),
+    /// `Get` of `api.KV` found no such key.
     #[error("the key has no value")]
     KeyNotFound,
+    /// The key is empty or too long.
     #[error("the key has {0} bytes; a key has 1 to {MAX_KEY_BYTES}. Nothing was done")]
     InvalidKey(usize),
+    /// The value is too large.
     #[error("the value has {0} bytes; a value has at most {MAX_VALUE_BYTES}. Nothing was done")]
     ValueTooLarge(usize),
+    /// The write exceeds `max-request-bytes`. Split it.
     #[error("etcdserver: request is too large")]
     RequestTooLarge,
 
+    /// No leader answered in time. Retry. If it lasts, see `mokv status` and the runbook.
     #[error("no leader answered in time; nothing was done. Try again shortly")]
     NoLeader,
-    /// Has the client address of the leader, which is empty if none is known.
+    /// The member knows no leader for this administrative call, or a follower got etcd's `MoveLeader`. The metadata
+    /// `leader_rpc_addr` has the leader's address, which is empty if none is known.
     #[error("this member does not lead; nothing was done. {}", leader_hint(.0))]
     NotLeader(String),
+    /// The member lost the majority, or fell far behind, during the write.
     #[error(
         "the leader changed before the answer came; the write may or may not have been done. Read \
          the key before writing it again"
     )]
     OutcomeUnknown,
+    /// A queue or a budget is full; the metadata has the `cause`. Retry with fewer calls at once.
     #[error("{0}; nothing was done. Send fewer at once, or try again shortly")]
     Overloaded(#[from] Overload),
+    /// The leader or a majority has no disk space. Delete keys, or make room.
     #[error(
         "disk full on the leader or on a majority of the members; nothing was done. Delete keys, \
          or make room on the disks"
     )]
     DiskFull,
+    /// The data has reached `max-memory-bytes` or `quota-bytes`. Delete keys, or raise the limit.
     #[error(
         "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
     )]
     MemoryFull,
+    /// A put would take a prefix beyond its quota. The message names the prefix. Delete keys there; a retry alone
+    /// does not help.
     #[error("prefix quota exceeded: {}", quota_detail(.0))]
     PrefixQuotaExceeded(Box<PrefixQuota>),
+    /// The server is stopping. Use another member.
     #[error("this member is shutting down; nothing was done. Ask another member")]
     ShuttingDown,
+    /// No cluster has admitted the server. Use another member.
     #[error("this member belongs to no cluster yet; nothing was done. Ask another member")]
     NotAMember,
+    /// This member cannot serve, while others may. Use another member.
     #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
     NotServing(Unready),
-    /// A case of `NotServing` that keeps its text in etcd's API.
+    // A case of `NotServing` that keeps its text in etcd's API.
+    /// This member reaches no majority of the voters. Use another member, or see `mokv status`.
     #[error(
         "this member knows no leader, and reaches no majority of the voters; nothing was done. Ask \
          another member, or see `mokv status`"
     )]
     #[strum(serialize = "NOT_SERVING")]
     NoMajority,
+    /// A restored server has data of the first release, and no leader has raised its format yet. Retry later.
     #[error(
         "the store has an old format until a leader upgrades it; nothing was done. Retry later"
     )]
     NotUpgraded,
+    /// A stale read reached a member that has not caught up since it started. Retry, or use another member.
     #[error(
         "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
          was read. Try again later, or ask another member"
     )]
     NotCaughtUp,
+    /// The member lacked memory for what was overwritten during the backup. Retry.
     #[error(
         "too much was overwritten during the backup for the member's memory; try again, or raise \
          max-memory-bytes"
     )]
     BackupEnded,
+    /// During a large response or a hash, the member installed a snapshot, or lacked memory for what was
+    /// overwritten. Start again.
     #[error(
         "too much was overwritten during the read, or a snapshot replaced this member's data; the \
          response is incomplete. Start again"
     )]
     ReadEnded,
 
+    /// Responses of a watch or another endless stream were not read for too long. Resume it.
     #[error("responses to this client were not read for too long; resume the stream")]
     Stalled,
+    /// A watch of a Go client has lost its permission. Create the stream's watches again; that one is refused with
+    /// the reason.
     #[error("permission denied for a watch of this stream; create the watches again")]
     WatchRevoked,
+    /// `RangeStream` neither sorts nor filters by revision. Use `Range`.
     #[error("RangeStream does not support {0}")]
     NotStreamable(&'static str),
+    /// Ask for a shorter lease.
     #[error("etcdserver: too large lease TTL")]
     TtlTooLarge,
+    /// The cluster has as many leases as it may have. Share leases among keys.
     #[error("limit of {} leases reached; nothing was done. Share leases", Limits::MAX_LEASES)]
     TooManyLeases,
+    /// The lease has too many keys to list. Read their range instead.
     #[error("the lease has too many keys to list; read their range instead")]
     TooManyLeasedKeys,
+    /// The key of a waiting `Lock` or `Campaign` was deleted, usually with its lease.
     #[error("mutex: session is expired")]
     SessionExpired,
+    /// The caller's key in the election is gone.
     #[error("election: not leader")]
     NotElected,
+    /// The election has no candidate.
     #[error("election: no leader")]
     NoElectedLeader,
+    /// The request names no leader's key.
     #[error("\"leader\" field must be provided")]
     MissingLeaderKey,
+    /// No member has this name or id. See `mokv servers`.
     #[error("the cluster has no member named {0:?}")]
     NoSuchMember(String),
+    /// A change of the members or of the leader is unsafe or impossible. The message says why.
     #[error("{0}")]
     Refused(String),
+    /// `MoveLeader` names no voter.
     #[error("etcdserver: bad leader transferee")]
     BadTransferee,
+    /// The leader has refused a change of the members.
     #[error(transparent)]
     Change(#[from] ChangeRefusal),
+    /// A change of the members did not finish in time. List them.
     #[error(
         "the members were not changed in time, and may still be; list them before trying again"
     )]
     ChangeUnfinished,
+    /// A removal did not finish in time. See `mokv servers`.
     #[error(
         "the member was not removed in time; that takes a leader and a majority of the other \
          voters. It stays, unless its removal is under way: see `mokv servers`"
     )]
     LeaveUnfinished,
+    /// A change of the leader did not finish in time. See `mokv servers`.
     #[error(
         "the member did not take over leadership in time; see `mokv servers`, and try again or \
          name another member"
     )]
     TransferUnfinished,
+    /// The call needs the certificate of a member or of an administrator.
     #[error(
         "only members, and clients named in --tls-admin-names, may change the members or the \
          leader; use such a certificate"
     )]
     NotAdmin,
+    /// The client sent a password, but access control is off. Go on without a token.
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
+    /// A new cluster with `await-auth` waits for access control. Turn that on, or restore a backup if the cluster
+    /// has lost its data.
     #[error(
         "this cluster has never had a key, and takes none until access control is on; nothing was \
          done. If the cluster has lost its volumes, restore a backup. Otherwise run `mokv auth \
@@ -152,37 +207,50 @@ pub enum Error {
     )]
     AwaitingAuth,
 
+    /// The call's deadline passed. The outcome is `not_done` for a read, and for a write that was not proposed yet.
     #[error("the call's deadline passed; {}", deadline_hint(*.0))]
     DeadlineExceeded(Outcome),
+    /// The client stopped reading a stream, which is incomplete. Start again.
     #[error(
         "the client read too slowly; the response is incomplete. Start again, and read while it \
          comes"
     )]
     Unread,
+    /// The write was executed, but the client has too many unread responses to get its result.
     #[error(
         "the request was executed, but too many responses wait for this client. Read them, or ask \
          for less"
     )]
     Unsent,
+    /// A large delete was executed, but its keys exceed 2 GiB, the user lost a permission meanwhile, or their read
+    /// ended. Read them at the revision before the one in the message.
     #[error(
         "the request was executed at revision {0}, but the deleted keys cannot be returned ({1}); \
          read them at the revision before it"
     )]
     PrevKvsUnsent(u64, &'static str),
+    /// The method is not served.
     #[error("this server has no method {0}")]
     UnknownMethod(String),
+    /// The compression is not gzip.
     #[error("the grpc-encoding {0:?} is not supported; use gzip or identity")]
     UnsupportedEncoding(String),
+    /// Send a smaller request.
     #[error("the message has {0} bytes or more, {1} are allowed. Nothing was done")]
     MessageTooLarge(usize, usize),
+    /// The range is too large for a pipeline. Set a limit, or make the call outside the pipeline.
     #[error("a pipeline reads ranges of up to {0} bytes; set a limit, or make a unary call")]
     RangeTooLarge(usize),
+    /// The request cannot be decoded.
     #[error("the message cannot be decoded: {0}. Nothing was done")]
     MalformedMessage(String),
+    /// A header cannot be decoded.
     #[error("{0}")]
     MalformedHeader(String),
+    /// The client broke the gRPC protocol.
     #[error("{0}. Nothing was done")]
     ProtocolViolation(String),
+    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the server.
     #[error(
         "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\", \
          \"integrity\" or a service of this server"

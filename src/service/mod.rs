@@ -14,7 +14,7 @@
 //!   handlers    one function for each method
 //!   context     the waits of a handler, and streams            response, watchers, loans, claims
 //!   auth        passwords and tokens
-//!   error       every failure, and how clients see it
+//!   error       every failure, and how clients see it; `reasons` lists them for the manual
 //!   user_agent  the clients that need answers of their own
 //!   admission   limits, budgets and turns
 //! ```
@@ -41,6 +41,7 @@ mod methods;
 mod pages;
 pub mod pipeline;
 mod quotas;
+mod reasons;
 mod record;
 mod response;
 mod shards;

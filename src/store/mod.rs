@@ -225,28 +225,30 @@ pub enum Effect {
 }
 
 /// The reason why a request is refused. The texts are etcd's, because clients compare them.
-#[derive(Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq)]
+#[derive(
+    Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumCount, strum::EnumMessage,
+)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum StoreError {
     /// A key is empty.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// A key exceeds [`MAX_KEY_BYTES`].
+    /// A key is too long.
     #[error("etcdserver: key of {0} bytes is too long, 4096 are allowed")]
     LongKey(usize),
-    /// An operation is missing, or needs the present value of a key without one.
+    /// A put with `ignore_value` or `ignore_lease` names a missing key, or an operation is empty.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// A put has a value and keeps the present one.
+    /// A put with `ignore_value` has a value.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// A put has a lease and keeps the present one.
+    /// A put with `ignore_lease` has a lease.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
-    /// A transaction has too many operations.
+    /// A transaction has more operations than `max-txn-ops`. Split it.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOperations,
-    /// A transaction visits too many keys.
+    /// A transaction visits too many keys. Split it.
     #[error("etcdserver: a transaction may read about {MAX_TXN_VISITS} keys or 32 MiB; split it")]
     LargeTxn,
     /// A transaction writes a key twice.
@@ -255,10 +257,10 @@ pub enum StoreError {
     /// The sort order or target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSort,
-    /// There is no such lease.
+    /// The lease has expired or was revoked. Grant a new one.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// A lease has this id already.
+    /// A lease has this id already. Choose another, or 0 to let the server choose.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
     /// The revision is not kept any more.
@@ -267,7 +269,7 @@ pub enum StoreError {
     /// The revision does not exist yet.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// The response would be too large.
+    /// The response would be too large. Set a limit, or read a smaller range.
     #[error("etcdserver: response is too large; set a limit or read a smaller range")]
     LargeResponse,
     /// Access control refuses the request.

@@ -189,28 +189,45 @@ pub enum ChangeKind {
 
 /// The reason why a [`MemberChange`] is refused. The texts are etcd's, because tools compare them.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Enumeration, thiserror::Error, strum::IntoStaticStr,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Enumeration,
+    thiserror::Error,
+    strum::IntoStaticStr,
+    strum::EnumMessage,
+    strum::VariantArray,
 )]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[repr(i32)]
-#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum ChangeRefusal {
+    /// The removal would leave no healthy majority, or the members are being changed. Retry later.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy = 0,
+    /// No member has this name or id. See `mokv servers`.
     #[error("etcdserver: member not found")]
     NoSuchMember = 1,
+    /// A peer URL lacks its scheme, host or port.
     #[error("etcdserver: given member URLs are invalid")]
     InvalidUrls = 2,
+    /// `MemberAdd` or `MemberUpdate` names the peer URL of another member.
     #[error("etcdserver: Peer URLs already exists")]
     UrlExists = 3,
+    /// `MemberPromote` names a voter.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner = 4,
+    /// `MemberPromote` names a learner that has not caught up. Retry later.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     LearnerNotReady = 5,
+    /// The only voter cannot be removed.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     LastVoter = 6,
+    /// The cluster is full. Remove a member.
     #[error("the cluster has as many members as it may have; remove one")]
     TooManyMembers = 7,
+    /// `MemberPromote` names a member with the setting `non-voter`. Restart it without that.
     #[error("the member has the setting non-voter; restart it without that, and promote it then")]
     NonVoter = 8,
 }

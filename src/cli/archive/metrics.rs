@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prometheus::core::Collector;
+use prometheus::proto::MetricFamily;
 use prometheus::{
     Gauge, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
@@ -55,12 +56,19 @@ impl Metrics {
         let opts = |name, help| Opts::new(name, help).namespace("mokv_archive");
         let gauge = |name, help| add(&registry, IntGauge::with_opts(opts(name, help)));
         let counter = |name, help| add(&registry, IntCounter::with_opts(opts(name, help)));
-        let lag = opts("lag_seconds", "The age of the newest state that can be restored");
-        let failures = opts("failures_total", "Failed attempts, which are repeated");
+        let lag = opts(
+            "lag_seconds",
+            "The age of the newest state that can be restored: every write that was acknowledged \
+             earlier is in the archive",
+        );
+        let failures = opts(
+            "failures_total",
+            "Failed attempts, which are repeated: `watch`, `log`, `base`, `check`, `merge` or `prune`",
+        );
         let outlived = opts(
             "outlived_timeline_bytes",
             "The size of an ended timeline beyond its retention; `mokv archive prune URL --timeline N` \
-             deletes it",
+             deletes it. 0 for the timeline that is written",
         );
         let metrics = Metrics {
             current_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
@@ -107,13 +115,23 @@ impl Metrics {
         }
     }
 
+    fn gather(&self) -> Vec<MetricFamily> {
+        let lag_ms = mono_ms().cast_signed() - self.current_ms.get();
+        self.lag.set(lag_ms.max(0) as f64 / 1000.0);
+        self.measure_outlived();
+        self.registry.gather()
+    }
+
     /// Serves the metrics on a thread of their own, so that the lag also grows if the archiver hangs.
     pub(super) fn serve(self: Arc<Self>, addr: SocketAddr) -> io::Result<()> {
         crate::server::serve_metrics(addr, move || {
-            let lag_ms = mono_ms().cast_signed() - self.current_ms.get();
-            self.lag.set(lag_ms.max(0) as f64 / 1000.0);
-            self.measure_outlived();
-            TextEncoder::new().encode_to_string(&self.registry.gather())
+            TextEncoder::new().encode_to_string(&self.gather())
         })
     }
+}
+
+/// Returns each metric, for the manual.
+#[cfg(test)]
+pub(in crate::cli) fn all() -> Vec<MetricFamily> {
+    Metrics::new().gather()
 }

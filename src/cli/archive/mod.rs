@@ -11,7 +11,7 @@ mod clock;
 mod directory;
 mod location;
 pub(super) mod messages;
-mod metrics;
+pub(super) mod metrics;
 mod patience;
 mod proxy;
 mod reader;

@@ -24,6 +24,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use prometheus::TextEncoder;
+use prometheus::core::Collector;
 use strum::VariantArray;
 
 pub(super) use endpoint::serve;
@@ -40,6 +41,12 @@ use table::EtcdMetrics;
 
 /// The interval at which the executors' counts and the replica's status are published.
 pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns each metric of a server but those of etcd, for the manual.
+#[must_use]
+pub fn all_metrics() -> Vec<Box<dyn Collector>> {
+    Metrics::new(Path::new(""), false).into_collectors()
+}
 
 impl Metrics {
     /// Creates the metrics of a server whose data is in `data_dir`.

@@ -1,8 +1,9 @@
-//! Lists all metrics. docs/reference/metrics.md has the same list for users.
+//! Lists all metrics. docs/reference/metrics.md is generated from this list.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use prometheus::core::Collector;
 use prometheus::{
     Counter, CounterVec, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter,
     IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -60,6 +61,12 @@ macro_rules! metrics {
                 )+
                 $set { $($name,)+ registry, $($field),* }
             }
+
+            /// Returns the metrics in the order of this list.
+            #[allow(dead_code, reason = "the manual does not list the series of etcd")]
+            pub(super) fn into_collectors(self) -> Vec<Box<dyn Collector>> {
+                vec![$(Box::new(self.$name)),+]
+            }
         }
     };
 }
@@ -83,7 +90,7 @@ metrics! {
     mokv_peer_round_trip_seconds: GaugeVec[],
     /// The least time by which a member's clock is ahead of this server's; negative if it is behind
     mokv_peer_clock_skew_seconds: GaugeVec["peer", "node_id"],
-    /// The Unix time at which the member's certificate in use, or its CA, expires
+    /// With TLS: the Unix time at which the `member` certificate in use, or its `ca`, expires; of several, the first
     mokv_tls_expiry_timestamp_seconds: IntGaugeVec["certificate"],
     /// 1 if less than a tenth of its lifetime, and less than 90 days, is left
     mokv_tls_expires_soon: IntGaugeVec["certificate"],
@@ -207,7 +214,7 @@ metrics! {
     mokv_disk_size_bytes: IntGauge,
     /// Space available to this server on the data directory's filesystem
     mokv_disk_available_bytes: IntGauge,
-    /// Log lines that were dropped because stderr was closed, full or too slow.
+    /// Log lines that were dropped because stderr was closed, full or too slow
     mokv_log_lines_dropped_total: IntCounter,
     /// Lines of the audit log that were dropped because its file was full, too slow or out of reach
     mokv_audit_lines_dropped_total: IntCounter,

@@ -67,56 +67,78 @@ struct IndexedRole {
 }
 
 /// The reason why access control refuses a call. The texts are etcd's, because clients compare them.
-#[derive(Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq)]
+#[derive(
+    Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumMessage, strum::VariantArray,
+)]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
-#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum AuthError {
-    /// The caller has no credentials, or a new user has no name.
+    /// Access control is on, and the call has no credentials. Or a new user has no name.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
+    /// The token is expired, revoked or another cluster's. Log in again, and repeat the call.
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
-    /// Users or roles have changed since a JWT was signed.
+    /// Users or roles have changed since this JWT was issued. Log in again.
     #[error("etcdserver: revision of auth store is old")]
     OldAuthRevision,
+    /// No role of the user permits the call.
     #[error("etcdserver: permission denied")]
     PermissionDenied,
+    /// The name or the password is wrong, or the user has no password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
+    /// Add the user `root` before `auth enable`.
     #[error("etcdserver: root user does not exist")]
     RootUserMissing,
+    /// Grant the role `root` to the user `root` before `auth enable`.
     #[error("etcdserver: root user does not have root role")]
     RootRoleMissing,
+    /// A user has this name already.
     #[error("etcdserver: user name already exists")]
     UserExists,
+    /// No user has this name.
     #[error("etcdserver: user name not found")]
     UserNotFound,
+    /// A role has this name already.
     #[error("etcdserver: role name already exists")]
     RoleExists,
+    /// No role has this name.
     #[error("etcdserver: role name not found")]
     RoleNotFound,
+    /// The request lacks the role's name.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
+    /// The user does not have this role.
     #[error("etcdserver: role is not granted to the user")]
     RoleNotGranted,
+    /// The request lacks the permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
+    /// The role has no such permission. A permission is named by its exact range.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
+    /// The range of a permission is empty, or the change would remove root or its role while access control is on.
     #[error("etcdserver: invalid auth management")]
     InvalidAuthManagement,
+    /// The name of a user or a role is too long.
     #[error("the name of a user or a role has at most {MAX_NAME_BYTES} bytes")]
     LongName,
+    /// The key or the range end of a permission is too long.
     #[error("the key of a permission has at most 4096 bytes, and its range end 4097")]
     LongPermission,
+    /// The password is too long.
     #[error("bcrypt: password length exceeds 72 bytes")]
     LongPassword,
+    /// `hashedPassword` is no bcrypt hash in base64.
     #[error("the hashed password is not a bcrypt hash in base64")]
     InvalidPasswordHash,
+    /// The user has too many roles. Merge some.
     #[error("a user has at most {MAX_USER_ROLES} roles; merge some")]
     TooManyRoles,
+    /// The role has too many permissions. Grant prefixes instead of keys.
     #[error("the permissions of a role take at most 1 MiB; grant prefixes, or use several roles")]
     TooManyPermissions,
+    /// All users and roles take too much room. Delete some.
     #[error("all users and roles take at most 32 MiB; delete some")]
     TooManyUsers,
 }

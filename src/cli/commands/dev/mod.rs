@@ -65,7 +65,7 @@ pub(crate) struct DevArgs {
     /// A program and its arguments, after two dashes
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// How many nodes [default: 3, or 1 with COMMAND; at least those that have data]
+    /// The number of members [default: 3, or 1 with COMMAND; more if the directory has the data of more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u16>,
     /// Keep data and logs here [default: mokv/dev in the user's data directory; with COMMAND, keep none]

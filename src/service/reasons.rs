@@ -1,0 +1,68 @@
+//! Lists every error, for the table of reasons in docs/reference/errors.md.
+
+use strum::{EnumCount, EnumMessage, VariantArray};
+
+use super::error::{Error, Outcome, Overload};
+use crate::replica::{PrefixQuota, Unready};
+use crate::store::{AuthError, StoreError};
+use crate::types::ChangeRefusal;
+
+impl Error {
+    /// Returns an example of each error that a client can get.
+    #[must_use]
+    pub fn examples() -> Vec<Error> {
+        // Clients get `Denied` in its place.
+        let auth = AuthError::VARIANTS.iter().filter(|it| **it != AuthError::PermissionDenied);
+
+        let mut all = Vec::from(own_examples());
+        all.extend(store_examples().map(Error::from));
+        all.extend(auth.copied().map(Error::from));
+        all.extend(ChangeRefusal::VARIANTS.iter().copied().map(Error::from));
+        all
+    }
+
+    /// Returns the cause and the remedy, as the manual gives them.
+    #[must_use]
+    pub fn explanation(&self) -> Option<&'static str> {
+        match self {
+            Error::Store(StoreError::Auth(error)) => error.get_documentation(),
+            Error::Store(error) => error.get_documentation(),
+            Error::Change(refusal) => refusal.get_documentation(),
+            _ => self.get_documentation(),
+        }
+    }
+}
+
+/// Returns each variant but the two that wrap other errors. With a new one, the length no longer fits.
+#[rustfmt::skip]
+fn own_examples() -> [Error; Error::COUNT - 2] {
+    use Error::*;
+    let text = String::new;
+    let quota = Box::new(PrefixQuota { prefix: text(), bytes: 0 });
+    [
+        Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge,
+
+        NoLeader, NotLeader(text()), OutcomeUnknown, Overloaded(Overload::Backlog), DiskFull, MemoryFull,
+        PrefixQuotaExceeded(quota), ShuttingDown, NotAMember, NotServing(Unready::Stalled), NoMajority,
+        NotUpgraded, NotCaughtUp, BackupEnded, ReadEnded,
+
+        Stalled, WatchRevoked, NotStreamable(""), TtlTooLarge, TooManyLeases, TooManyLeasedKeys,
+        SessionExpired, NotElected, NoElectedLeader, MissingLeaderKey, NoSuchMember(text()),
+        Refused(text()), BadTransferee, ChangeUnfinished, LeaveUnfinished, TransferUnfinished, NotAdmin,
+        AuthNotEnabled, AwaitingAuth,
+
+        DeadlineExceeded(Outcome::Unknown), Unread, Unsent, PrevKvsUnsent(0, ""), UnknownMethod(text()),
+        UnsupportedEncoding(text()), MessageTooLarge(0, 0), RangeTooLarge(0), MalformedMessage(text()),
+        MalformedHeader(text()), ProtocolViolation(text()), UnknownHealthService(text()),
+    ]
+}
+
+/// Returns each variant but the one that wraps an [`AuthError`].
+#[rustfmt::skip]
+fn store_examples() -> [StoreError; StoreError::COUNT - 1] {
+    use StoreError::*;
+    [
+        EmptyKey, LongKey(0), KeyNotFound, ValueProvided, LeaseProvided, TooManyOperations, LargeTxn,
+        DuplicateKey, InvalidSort, LeaseNotFound, LeaseExists, Compacted, FutureRevision, LargeResponse,
+    ]
+}
