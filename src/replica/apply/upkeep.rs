@@ -6,7 +6,7 @@
 //! memory limit, [or more](crate::replica::Config::spare_history_bytes), or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
 //! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
 //!
-//! The memory limit is that of the smallest voter, because a follower cannot compact.
+//! The memory limit is that of the smallest member, because a follower cannot compact.
 //!
 //! A store begins in the first format, and stored data may be in any. Below [format 3](crate::types::Format::SERVED), requests wait for the
 //! [upgrade](super::upgrade), because apply would treat them by the old rules and ignore leases and users.
@@ -109,7 +109,7 @@ impl<R> Applier<R> {
     }
 
     /// Returns the same as it will be soon: a little later, and once an eighth of the most history has been added.
-    /// `limit_bytes` is the memory limit of the smallest voter.
+    /// `limit_bytes` is the memory limit of the smallest member.
     pub(crate) fn foreseen_compaction(
         &self,
         limit_bytes: usize,

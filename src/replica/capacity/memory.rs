@@ -21,6 +21,10 @@
 //! delete of all keys counts as used, as far as it exceeds 1/8 of the limit. Otherwise the delete that should
 //! relieve a full store could get the process killed.
 //!
+//! A limit under 256 MiB would leave keys little room beside the program itself, so the driver
+//! charges at most 1/8 of the limit for [`BASE_BYTES`]. The process can then exceed its limit by up
+//! to 32 MiB before values wait: with a limit of 128 MiB, they wait at 144 MiB.
+//!
 //! Far from the limit, the store is defragmented once its gaps exceed the remaining data by 32 MiB.
 
 use super::Capacity;

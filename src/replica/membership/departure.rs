@@ -19,6 +19,8 @@
 //! is the removed server. It has the address of its replacement, which therefore cannot run. So this server exits with a
 //! failure, and its supervisor starts a third one, which takes that place. But one host name may lead to two machines.
 //! If the replacement goes on answering beside the removed server, that one is a retired machine, and stops as usual.
+//! If the timeout has removed the replacement meanwhile, the leader still recognizes this case for
+//! as long as gossip remembers that server, which is a day.
 //!
 //! A displaced server gossips only with its seeds,
 //! and the cluster keeps no address of a removed member. So a displaced server without a majority asks:

@@ -3,6 +3,14 @@
 //! Unless the unit sets `SystemCallErrorNumber=`, the kernel answers a forbidden call with SIGSYS. That
 //! cannot be caught, and leaves no message. So a call that the program can do without is made only after
 //! this module has been asked. The profiles of container runtimes return errors, and need no such care.
+//!
+//! | calls | used for | without them |
+//! |---|---|---|
+//! | `setpriority` | checking passwords at a low priority | logins compete with other calls |
+//! | `sched_setaffinity` | pinning the executors, with `shards: 0` | the server logs `cannot pin` |
+//! | those of io_uring, in `@aio` | sockets and files | the server logs `using epoll` |
+//!
+//! Under any filter of systemd, a server leaves `setpriority` out, and tries the others in a child.
 
 use std::{env, fs};
 

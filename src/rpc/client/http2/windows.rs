@@ -13,6 +13,13 @@
 //! limit below 1.5 GiB narrows the streams to between 5 and 64 KiB. It does so at a connection's first call of
 //! gRPC, or when the connection has several incomplete requests and its executor has over 100.
 //!
+//! A small member can still refuse a burst: with a limit of 128 MiB, one on 100 connections of
+//! plain HTTP/2, on several hundred new ones of gRPC, or on several pipelines that were idle.
+//!
+//! A stall is proven after half a second. Requests of that connection are then admitted or refused
+//! at once, until 5 to 10 s have passed without several large uploads at a time. They may borrow
+//! half of the free memory. The history is not free, so a member with a long one refuses more.
+//!
 //! SETTINGS never widen a window, because Java's HTTP client does not resume an upload after that.
 //! They narrow only where it is needed, because httpx fails an upload whose window becomes negative.
 //!
