@@ -6,6 +6,16 @@
 //!
 //! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
 //!
+//! A JWT that is older than the last change of users or roles fails calls that name keys. Other
+//! calls fail only if it is older than its user's password, so an administrator can make a series
+//! of changes with one token. After an import or a restore, every change counts as a change of the
+//! password, until a client has logged in with one.
+//!
+//! etcd's Go client hides the reason for a cancelled watch. So a revoked permission ends that
+//! client's whole stream with `UNAVAILABLE` (`handlers/watch.rs`). The client resumes all its
+//! watches, and reports the one that is refused. If a compaction could keep the others from
+//! resuming, the member cancels only the revoked watch, and the program sees no reason.
+//!
 //! With `await-auth`, the same check keeps a new store closed while access control is still off.
 
 use super::auth::token::Credential;

@@ -1,4 +1,5 @@
-//! The model of users, roles and rights, written from `docs/security.md`. It keeps every state.
+//! The model of users, roles and rights, written from `docs/reference/permissions.md`. It keeps
+//! every state.
 
 use std::collections::{BTreeMap, BTreeSet};
 

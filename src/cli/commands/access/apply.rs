@@ -1,4 +1,8 @@
 //! Makes the users and roles of a cluster match a file: `mokv auth apply`.
+//!
+//! A second run changes nothing and revokes no token, because the command logs in with each
+//! password to see whether it is already set. While access control is off, no login can test a
+//! password. Each run then deletes the users that have a `password-file`, and adds them again.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
