@@ -146,7 +146,7 @@ impl Waiting {
             ),
             Waiting::BesideEtcd(finding) => format!(
                 "{finding}, so this server creates no empty cluster. To keep those keys, run it as their owner, with \
-                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/migrate.md). To start \
+                 that directory as --data-dir, or dataSubdirectory=data in the chart (docs/bitnami.md). To start \
                  afresh, rename that directory, and restart"
             ),
             Waiting::BesideGoProgram(finding) => format!(

@@ -43,7 +43,7 @@ after Helm has pointed the Services away from the running pods.
 {{- define "mokv.checkInstalled" -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) }}
 {{- if ne (dig "spec" "selector" "matchLabels" "app.kubernetes.io/component" "" .) "member" }}
-{{- fail (printf "the StatefulSet %s is from another chart, and cannot be upgraded. For Bitnami's etcd, follow docs/migrate.md; for the Go program, docs/go-program.md." .metadata.name) }}
+{{- fail (printf "the StatefulSet %s is from another chart, and cannot be upgraded. For Bitnami's etcd, follow docs/bitnami.md; for the Go program, docs/go-program.md." .metadata.name) }}
 {{- end }}
 {{- $dir := "/var/lib/mokv" }}
 {{- range .spec.template.spec.containers }}

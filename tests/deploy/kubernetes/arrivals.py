@@ -20,7 +20,7 @@ SET = "kv-etcd"
 PODS = [f"{SET}-{ordinal}" for ordinal in range(3)]
 KEYS = 200
 IMAGE = {"REPOSITORY": "mokv", "TAG": "one"}
-MANUAL = ("migrate.md", "Bitnami's chart")
+MANUAL = ("bitnami.md", "Migrate the release")
 
 
 def etcd_image() -> cluster.Image:
@@ -71,7 +71,7 @@ def bitnami_in_parent() -> None:
         helm("install", "kv", str(parent))
         keys = fill_etcd()
         charts.follow(*MANUAL, slice(3), **IMAGE)
-        charts.follow("migrate.md", "Under a parent chart", PARENT=str(parent))
+        charts.follow("bitnami.md", "Under a parent chart", PARENT=str(parent))
         check_members(PODS, keys)
 
         if kubectl("get", "configmap", "parent", "--output=jsonpath={.data.prefix}") != "/routes":
@@ -116,7 +116,7 @@ def swap_without_the_manual() -> None:
         return all("so this server creates no empty cluster" in kubectl("logs", pod) for pod in PODS)
 
     until("all pods name etcd's directory", all_wait, START_LIMIT_S, (Failed,))
-    charts.follow("migrate.md", "If the new pods do not become ready", REVISION="1")
+    charts.follow("bitnami.md", "If the new pods do not become ready", REVISION="1")
 
 
 def fill_etcd() -> list[Any]:

@@ -1,4 +1,7 @@
 //! Decides whether the members and alarms of an etcd cluster allow a migration in place.
+//!
+//! The import reads the members from the database, which can differ from the member list of an
+//! older etcd. For example, 3.5.1 to 3.5.19 store no promotion of a learner.
 
 use std::collections::BTreeSet;
 
