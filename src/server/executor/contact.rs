@@ -4,6 +4,18 @@
 //! keeps or deletes the data directory. A link alone proves nothing, because a removed member has
 //! links until the leader has notified it.
 //!
+//! The script has no time limit. It keeps the data after the first of these texts. After any other,
+//! it deletes the data, and adds the member again:
+//!
+//! - `established TCP streaming connection with remote peer`: the member has a link and serves, or
+//!   has had a link for 5 s.
+//! - `the member has been permanently removed from the cluster`: it has learned of its removal, at
+//!   this start or at an earlier one.
+//! - `"error":"cluster ID mismatch"`: it has had no link, and for 5 s a restored cluster answers at
+//!   the addresses of so many voters that the rest are no majority.
+//! - `"level":"fatal"`: the server fails. It omits this text if it is fenced, if its force is
+//!   refused, or if the directory has etcd's database, which may await its import.
+//!
 //! A mismatch costs the data, so only this server's own links to its members count for it. A stranger
 //! that dials, or a seed in another cluster, says nothing about this server's cluster. Only a restored
 //! cluster counts: one that began empty may be an accident, and this server may have the last data.
