@@ -1,6 +1,6 @@
 # All settings of the chart. A value that is not here, or has a wrong type, is refused
-# (values.schema.json). Each comment is also the description in the schema and in README.md, which a
-# test compares.
+# (values.schema.json). Each comment is also the description in the schema and in
+# docs/reference/chart-values.md, which a test compares.
 
 # For the condition of a chart that depends on this one. This chart does not read it.
 enabled: true

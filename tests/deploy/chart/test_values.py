@@ -182,14 +182,15 @@ class Values(unittest.TestCase):
     def test_the_schema_describes_values_as_their_file_does(self):
         self.assertEqual(dict(schema_descriptions(SCHEMA)), values.descriptions())
 
-    def test_the_readme_lists_all_values(self):
-        readme = (values.CHART / "README.md").read_text()
-        again = "run: tests/deploy/chart/values.py deploy/mokv/README.md"
-        self.assertEqual(readme, values.with_table(readme), again)
+    def test_the_manual_lists_all_values(self):
+        page = (values.CHART.parents[1] / "docs/reference/chart-values.md").read_text()
+        again = "run: tests/deploy/chart/values.py docs/reference/chart-values.md"
+        self.assertEqual(page, values.with_table(page), again)
 
     def test_the_schema_lists_all_settings_of_the_server(self):
         schema = (values.CHART / "values.schema.json").read_text()
-        self.assertEqual(schema, values.with_settings(schema), "run: tests/deploy/chart/values.py deploy/mokv/README.md")
+        again = "run: tests/deploy/chart/values.py docs/reference/chart-values.md"
+        self.assertEqual(schema, values.with_settings(schema), again)
 
     def test_the_chart_installs_the_version_that_is_built(self):
         cargo = (values.CHART.parents[1] / "Cargo.toml").read_text()

@@ -1,7 +1,7 @@
-"""The values of the chart as their file describes them, and the table of them in the README.
+"""The values of the chart as their file describes them, and the table of them in the manual.
 
-`values.py PATH/README.md` writes the table anew, between the two marks in the file, and the server's
-settings in the schema; test_values.py checks both.
+`values.py docs/reference/chart-values.md` writes the table anew, between the two marks in the file, and
+the server's settings in the schema; test_values.py checks both.
 """
 
 import json
@@ -71,9 +71,9 @@ def table():
     return "\n".join(rows)
 
 
-def with_table(readme):
-    """The text of the README with the table as it should be."""
-    before, rest = readme.split(BEGIN)
+def with_table(page):
+    """The text of the page with the table as it should be."""
+    before, rest = page.split(BEGIN)
     after = rest.split(END)[1]
     return f"{before}{BEGIN}\n{table()}\n{END}{after}"
 

@@ -342,7 +342,7 @@ def lose_majority(release: Release) -> None:
 
 def force_by_flag(release: Release) -> None:
     with majority_lost(release, "lost majority, by the flag", emptied=[f"{SET}-0", f"{SET}-2"]):
-        said = charts.follow("old-releases.md", "In the chart, by the flag")
+        said = charts.follow("../deploy/mokv/README.md", "In the chart, by the flag")
         if "the log ends in term" not in said or "forced a new cluster" not in said:
             raise Wrong(f"the recovery says: {said}")
 
