@@ -1,4 +1,4 @@
-//! The procedures of docs/backup.md and of etcd's tools, with the mistakes that operators make in them.
+//! The manual's procedures for repairs, and those of etcd's tools, with operators' mistakes.
 
 use super::{LOOK_US, Operator};
 use crate::disk::Lie;

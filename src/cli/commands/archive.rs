@@ -40,7 +40,7 @@ write to one archive.
 
 For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for another provider \
 AWS_ENDPOINT_URL. For Azure, set AZURE_STORAGE_ACCOUNT, and AZURE_STORAGE_KEY or \
-AZURE_STORAGE_SAS_TOKEN. docs/backup.md lists the variables for roles.";
+AZURE_STORAGE_SAS_TOKEN. docs/reference/archive.md lists the variables for roles.";
 
 const LOG_HELP: &str = "\
 Output, a line a change:

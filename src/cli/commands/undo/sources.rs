@@ -1,4 +1,7 @@
 //! Reads what the keys were before a mistake: from the cluster's history, a backup or an archive.
+//!
+//! etcd sends each revision as one message, which needs memory beside the old values: about 70 MB
+//! for a delete of 600,000 small keys.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
