@@ -5,6 +5,9 @@
 //!
 //! A file ends with a whole line. Space is reserved before each write, and the start of a line that a failed
 //! write or a crash has left is cut off. Where that is impossible, as in a pipe, the line is completed later.
+//!
+//! The file is never synced. A line that a crash has torn counts as dropped. The count of dropped
+//! lines is too low if the server stops while the disk is full.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};

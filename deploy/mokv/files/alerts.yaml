@@ -180,7 +180,7 @@ groups:
           summary: the data of mökv {{ $labels.instance }} needs {{ $value | humanizePercentage }} of the memory it may have
           description: >-
             Means: between 87% and 100% the cluster refuses new values. Reads and deletes go on.
-            Look at: `mokv du`, for the keys that take the memory: docs/runbook.md#memory-is-full.
+            Look at: `mokv du`, for the keys that take the memory.
             Do: delete keys, or give every member more memory.
           runbook: docs/runbook.md#mokvmemoryfilling
 

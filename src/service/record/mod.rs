@@ -8,6 +8,10 @@
 //! ```
 //!
 //! A call that none of these wants costs a few comparisons. No record has a value, a password or a token.
+//!
+//! The audit line of a revoked lease names its keys, and that of a lock or a campaign its name. The
+//! removal of a cancelled lock's key has no line. A request that is too large or cannot be decoded
+//! has a line without its user and keys.
 
 mod ended;
 mod slow;

@@ -2,6 +2,16 @@
 //!
 //! All amounts fade each second, and so does the time that they cover. Their quotient is a moving average
 //! that is right from the first second on.
+//!
+//! A call counts for the first three levels of its key, each of which ends with `/` or `:`. A range
+//! counts for the common start of its keys, and a transaction is shared by its first eight keys.
+//! Events count for the watching client, and for no prefix. A prefix that only repeats a longer one
+//! is not shown.
+//!
+//! A call counts when it ends, and a large response while it is sent. Each request on a stream
+//! counts as a call, and a waiting lock as a watch. A client without a user is named by the common
+//! name of its certificate. The watch of a client that has stopped reading shows as behind only
+//! once that client's HTTP/2 window is full.
 
 use smallvec::SmallVec;
 
