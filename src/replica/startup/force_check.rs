@@ -7,6 +7,11 @@
 //! it may yet find that the cluster works. If they had stopped for good by then, that cluster could lack its majority.
 //!
 //! `mokv recover` has stricter rules, and a member that they refuse runs as before (`membership/recovery.rs`).
+//!
+//! A refusal spends the flag, so that a later restart cannot force a cluster by surprise. At later
+//! starts, a member whose cluster works runs as an ordinary one. A member is fenced if a peer was
+//! forced, or if the rival that it waits for is silent for 30 s. A directory at a new address may
+//! be a copy, so any objection of a peer fences it until `mokv resume`.
 
 use std::collections::BTreeSet;
 

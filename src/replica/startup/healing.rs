@@ -3,6 +3,10 @@
 //! The damaged files may be the last copy, so the server gives up, and changes nothing, if no leader answers
 //! within `heal-timeout`. Each answer that the request is pending, as while another member heals, restarts
 //! that time, up to twenty timeouts in all. A server that knows no other member gives up after 2 s.
+//!
+//! A server that gives up exits with 1 if it found the damage at its start, and with 74 if it found
+//! it later. It also exits with 74, and keeps its quarantined files, if the disk fills during the
+//! copy.
 
 use std::collections::BTreeSet;
 
