@@ -5,9 +5,8 @@
 //! that of an empty cluster, a drill or a neighbour, and the ended one the only backup. So pruning only
 //! reports such a timeline, as [`Outlived`].
 //!
-//! The oldest base that stays is verified before the objects in front of it are deleted. On a
-//! volume that has been full for a whole retention, an archiver may have to delete the log to fit a
-//! new base. Until that is stored, only the old bases can be restored.
+//! On a volume that has been full for a whole retention, an archiver may have to delete the log to
+//! fit a new base. Until that is stored, only the old bases can be restored.
 
 use std::io::{self, Read, Seek};
 use std::sync::Arc;
