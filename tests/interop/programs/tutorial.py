@@ -14,7 +14,7 @@ COMMAND_LIMIT_S = int(os.environ.get("COMMAND_LIMIT_S", "60"))
 # A command, with its here-document, and the lines up to the next command.
 STEP = re.compile(r"^\$ ([^\n]*<<'EOF'\n.*?\nEOF|[^\n]*)\n(.*?)(?=^\$ |^```)", re.DOTALL | re.MULTILINE)
 # What differs between runs: ids, the leader with its term and log positions, and the version.
-VARYING = [r"\b[0-9a-f]{10,16}\b", r"(leader|follower) node-\d \d+ \d+ \d+", r"\S+(?= closed$)"]
+VARYING = [r"\b[0-9a-f]{10,16}\b", r"(leader|follower) node-\d \d+ \d+ \d+", r"(?<= )\d+\.\d+\.\d+$"]
 
 
 def normalize(text: str) -> list[str]:
