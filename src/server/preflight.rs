@@ -73,9 +73,10 @@ pub enum Outcome {
 
 /// The kind of start that the checks precede.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub enum Occasion {
+    /// No server runs with these settings.
     Start,
-    /// This process runs the server, and holds the lock of its data directory until it starts again.
+    /// The server runs, and holds its ports and the lock of its data directory until it starts again.
     Restart,
 }
 
@@ -115,8 +116,11 @@ pub(super) fn run_at(
 
 /// Runs all checks, writes and reads files as a server would, and reports the decision of the next start.
 /// The `warnings` about the settings precede that report.
-pub fn examine(settings: &Settings, warnings: Vec<Check>) -> Vec<Check> {
-    let mut checks = run(settings);
+pub fn examine(settings: &Settings, warnings: Vec<Check>, occasion: Occasion) -> Vec<Check> {
+    let mut checks = match occasion {
+        Occasion::Start => run(settings),
+        Occasion::Restart => restart::run_beside_member(settings),
+    };
     if settings.has_data_dir() {
         checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
     }

@@ -5,6 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use mokv_test_support::binary::mokv;
+use mokv_test_support::cli;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
@@ -109,6 +110,21 @@ async fn a_second_server_on_the_same_data_directory_is_refused_and_the_first_ser
     let error = start_refused(&cluster, second, None).await;
     assert!(error.contains(&*other.to_string_lossy()), "{error}");
     cluster.client().set("still", "here").await.expect("the first one serves on");
+}
+
+#[tokio::test]
+async fn doctor_examines_the_restart_of_a_running_server() {
+    let cluster = Cluster::start(1).await;
+    let doctor = async |flags: &str| {
+        cli::within(cluster.directory(), &format!("doctor --config-file node-0.yaml {flags}")).await
+    };
+    doctor("").await.says(cli::FAILED, "checks failed");
+
+    let report = doctor("--restart").await.ok();
+    assert!(report.contains("is writable\n") && !report.contains(":0/"), "{report}");
+
+    // No machine has an address of 192.0.2.0/24 (RFC 5737).
+    doctor("--restart --listen-ip 192.0.2.1").await.says(cli::FAILED, "failed");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use crate::cli::config::{self, Resolved, ServeArgs};
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer};
 use crate::server::Settings;
-use crate::server::preflight::{self, Check, OtherFiles, Outcome};
+use crate::server::preflight::{self, Check, Occasion, OtherFiles, Outcome};
 
 const HELP: &str = "\
 With etcd's flags, examines the server that `mokv etcd` would start, and says so in its first line: \
@@ -23,6 +23,9 @@ pub(crate) struct DoctorArgs {
     /// plain, table or json (a list of {name, outcome, detail, fix}) [default: plain]
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     output: Option<Format>,
+    /// Examine a server that is running, as before an upgrade: its ports and directory may be in use
+    #[arg(long)]
+    restart: bool,
     /// The word `etcd`, and the flags of etcd
     #[arg(value_name = "ETCD", trailing_var_arg = true)]
     etcd: Vec<OsString>,
@@ -96,7 +99,8 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
         examined(&args.serve, &args.etcd, &env)?;
     warnings.extend(preflight::check_file_access(&settings, &files));
     let mut checks = Vec::from_iter(source);
-    checks.extend(preflight::examine(&settings, warnings));
+    let occasion = if args.restart { Occasion::Restart } else { Occasion::Start };
+    checks.extend(preflight::examine(&settings, warnings, occasion));
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {
         Format::Plain => {

@@ -79,6 +79,9 @@ fn check_usable(dir: &Path, existing: &Path, occasion: Occasion) -> Check {
         may_create_in(existing)
     };
     match usable {
+        Ok(()) if existing == dir && occasion == Occasion::Restart => {
+            Check::ok(NAME, format!("{} is writable", dir.display()))
+        }
         Ok(()) if existing == dir => {
             Check::ok(NAME, format!("{} is writable and not in use", dir.display()))
         }

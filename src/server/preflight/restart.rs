@@ -1,4 +1,4 @@
-//! Checks that a running member could start again, before `mokv recover` restarts it.
+//! Checks that a running member could start again, for `mokv recover` and `mokv doctor --restart`.
 //!
 //! These are the checks of a start. They only leave out the lock and the ports that the member itself holds.
 
@@ -49,6 +49,17 @@ pub(in crate::server) fn check_restart(
     }
 
     if settings.audits() { audit::check(&settings.audit_log) } else { Ok(()) }
+}
+
+/// Runs the checks of a start in another process than that of the member, which is taken to have the same ports.
+pub(super) fn run_beside_member(settings: &Settings) -> Vec<Check> {
+    let network = without_ports_of(settings.network.clone(), settings.network.clone());
+    let mut checks =
+        super::run_before(Occasion::Restart, &Settings { network, ..settings.clone() });
+
+    // That port 0 is free tells the user nothing.
+    checks.retain(|check| check.outcome != Outcome::Ok || !check.name.ends_with(" port"));
+    checks
 }
 
 /// Verifies the data. A member without a leader cannot heal, so its memory may have the last whole copy.
