@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -10,9 +9,10 @@ import sys
 from typing import Any
 
 import emptied_etcd
+import patterns
 import pushed_settings
 from curl_keys import curl, put
-from manual import DOCS
+from manual import files
 from sandbox import Failed, Sandbox, sandbox
 from store import Store
 
@@ -47,7 +47,7 @@ class Application:
         self.services: dict[str, str] = {}
         self.config = ""
 
-        for text, name in re.findall(r"```\w+\n(# (\w+\.\w+)\n.*?)```", (DOCS / "recipes.md").read_text(), re.DOTALL):
+        for name, text in files("recipes.md").items():
             box.write(name, text)
         for name in ["root", "alice"]:
             self.call("auth/user/add", name=name, password=PASSWORD)
@@ -148,8 +148,8 @@ def elect_leaders(app: Application) -> None:
         return max((int(line.split()[-1]) for line in app.printed(name, "leading")), default=0)
 
     def writes_with(fence: int) -> Any:
-        token = app.call("auth/authenticate", name="alice", password=PASSWORD)["token"]
-        variables = {"PATH": os.environ["PATH"], "MEMBERS": app.url(), "SSL_CERT_FILE": app.box.ca, "TOKEN": token}
+        login = f"alice:{PASSWORD}"
+        variables = {"PATH": os.environ["PATH"], "MEMBERS": app.url(), "SSL_CERT_FILE": app.box.ca, "LOGIN": login}
         command = ["bash", "fenced.sh", str(fence), "app/report", "done"]
         ran = subprocess.run(command, cwd=app.box.directory, env=variables, stdout=subprocess.PIPE, check=False)
         has_written = json.loads(ran.stdout)
@@ -218,6 +218,7 @@ def check_that_no_list_lacks_a_living_entry(app: Application) -> None:
 
 
 def main() -> None:
+    patterns.main()
     pushed_settings.main()
     emptied_etcd.main()
     with sandbox("recipes") as box:
