@@ -22,7 +22,7 @@ from sandbox import Sandbox
 
 ROOT = pathlib.Path(__file__).parents[3]
 CONTRACT = ROOT / "tests/tools/python/contract.proto"
-CLIENTS_PAGE = ROOT / "docs" / "clients.md"
+PAGE = ROOT / "docs" / "go-program.md"
 TIMEOUT_S = 10
 box = cluster = None
 
@@ -103,12 +103,12 @@ class Contract(Conformance):
 
 
 def documented(language):
-    """Returns the first example in `language` on the page for clients."""
-    return CLIENTS_PAGE.read_text().split(f"```{language}\n")[1].split("```")[0]
+    """Returns the first example in `language` in the section on `api.KV`."""
+    return PAGE.read_text().split("\n## Call api.KV\n")[1].split(f"```{language}\n")[1].split("```")[0]
 
 
-class ClientsPage(Conformance):
-    """The examples of docs/clients.md do what the page says."""
+class Manual(Conformance):
+    """The examples of docs/go-program.md do what the page says."""
 
     def setUp(self):
         super().setUp()

@@ -1,13 +1,14 @@
 """Runs the example of a pipeline in docs/clients.md."""
 
-import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import tempfile
 import unittest
 
 from cluster import Cluster
+from manual import scripts
 from sandbox import Sandbox
 
 ROOT = pathlib.Path(__file__).parents[3]
@@ -22,8 +23,9 @@ class Example(unittest.TestCase):
     def test_the_example_prints_what_the_page_shows(self):
         cluster = Cluster(self.enterContext(Sandbox())).launch()
         with tempfile.TemporaryDirectory() as directory:
-            os.symlink(ROOT / "proto", f"{directory}/proto")
-            subprocess.run(block("sh").replace("python3", sys.executable), shell=True, cwd=directory, check=True)
+            shutil.copytree(ROOT / "proto", f"{directory}/proto")
+            for *shell, script in scripts("clients.md", "Generate code for Python"):
+                subprocess.run([*shell, script.replace("python3", sys.executable)], cwd=directory, check=True)
             program = block("python").replace("127.0.0.1:8400", cluster.addresses[0])
             printed = subprocess.check_output([sys.executable, "-c", program], cwd=directory, text=True, timeout=60)
         self.assertEqual(printed, block("text"))

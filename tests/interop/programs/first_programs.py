@@ -1,4 +1,4 @@
-"""Runs the examples by the commands of the README, and generates Go from kv.proto."""
+"""Runs the examples by the commands of the README, and the code of docs/clients.md beside etcd's libraries."""
 
 import os
 import shutil
@@ -8,11 +8,47 @@ import unittest
 from pathlib import Path
 
 from cluster import Cluster
-from manual import DOCS, scripts
+from manual import DOCS, files, scripts
 from sandbox import Sandbox
 
 # It includes downloads and a first build.
 LIMIT_S = 900
+PYTHON = os.environ["LIBRARIES_PYTHON"]
+# Each program passes a message of etcd's library through a pipeline's call. A clash of names ends it before that.
+BESIDE_AETCD = """
+import aetcd, grpc, os
+from mokv.v1 import admin_pb2_grpc, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
+
+call = pipeline_pb2.PipelineCall()
+call.put.ParseFromString(aetcd.rpc.PutRequest(key=b"k", value=b"v").SerializeToString())
+channel = grpc.insecure_channel(os.environ["MOKV_ENDPOINTS"].split(",")[0])
+list(pipeline_pb2_grpc.PipelineStub(channel).Run(iter([pipeline_pb2.PipelineRequest(calls=[call])])))
+print(kv_pb2_grpc.KVStub(channel).Get(pipeline_pb2.PipelineCall(get={"key": "k"}).get).value)
+"""
+BESIDE_CLIENTV3 = """package main
+
+import (
+    "fmt"
+
+    _ "example/mokv/admin"
+    "example/mokv/api"
+    "example/mokv/pipeline"
+    "go.etcd.io/etcd/api/v3/etcdserverpb"
+    _ "go.etcd.io/etcd/client/v3"
+    "google.golang.org/protobuf/proto"
+)
+
+func main() {
+    sent := &pipeline.PipelineRequest{Calls: []*pipeline.PipelineCall{
+        {Request: &pipeline.PipelineCall_Get{Get: &api.GetRequest{Key: "a"}}},
+        {Request: &pipeline.PipelineCall_Put{Put: &etcdserverpb.PutRequest{Key: []byte("b")}}},
+    }}
+    bytes, _ := proto.Marshal(sent)
+    var read pipeline.PipelineRequest
+    err := proto.Unmarshal(bytes, &read)
+    fmt.Println(read.Calls[0].GetGet().Key, string(read.Calls[1].GetPut().Key), err)
+}
+"""
 
 
 class FirstPrograms(unittest.TestCase):
@@ -32,13 +68,51 @@ class FirstPrograms(unittest.TestCase):
         printed = self.output(self.box.directory, *command)
         self.assertEqual(printed.count(shown), len(list(self.examples.iterdir())), printed)
 
-    def test_protoc_generates_go_without_options(self) -> None:
+    def generate(self, directory: Path, heading: str, functions: str) -> None:
+        shutil.copytree(DOCS.parent / "proto", directory / "proto")
+        for *shell, script in scripts("clients.md", heading):
+            self.output(directory, *shell, f"{functions}\n{script}")
+
+    def test_generated_go_loads_beside_the_client_of_etcd(self) -> None:
         module = self.examples / "go"
         self.output(module, "go", "build", "google.golang.org/protobuf/cmd/protoc-gen-go")
-        protoc = [sys.executable, "-m", "grpc_tools.protoc", "--plugin=./protoc-gen-go"]
-        self.output(module, *protoc, f"-I{DOCS.parent}/proto", "--go_out=.", "kv.proto")
+        protoc = f'protoc() {{ {sys.executable} -m grpc_tools.protoc --plugin=./protoc-gen-go "$@"; }}'
+        self.generate(module, "Generate code for Go", protoc)
         self.assertIn("\npackage api\n", (module / "mokv/api/kv.pb.go").read_text())
-        self.output(module, "go", "build", "./mokv/api")
+        (module / "main.go").write_text(BESIDE_CLIENTV3)
+        self.assertEqual(self.output(module, "go", "run", "."), "a b <nil>\n")
+
+    def test_generated_python_loads_beside_aetcd(self) -> None:
+        self.generate(self.box.directory, "Generate code for Python", f'python3() {{ {PYTHON} "$@"; }}')
+        self.assertEqual(self.output(self.box.directory, PYTHON, "-c", BESIDE_AETCD), "b'v'\n")
+
+    def test_the_loop_for_aetcd_outlasts_the_restart_of_each_member(self) -> None:
+        endpoints = ",".join(self.cluster.addresses)
+
+        def mokv(*arguments: str) -> None:
+            self.output(self.box.directory, os.environ["MOKV"], "--timeout=60s", *arguments)
+
+        def is_watched() -> bool:
+            """Writes a new value, since the program may have got the last one from its read."""
+            values.append(f"value-{len(values)}")
+            mokv("--user=root:secret", "set", "app/key", values[-1])
+            return any(f"PUT app/key {value}\n" in self.box.log("follow").read_text() for value in values[first:])
+
+        values: list[str] = []
+        mokv("user", "add", "root:secret")
+        mokv("auth", "enable")
+        command = [PYTHON, self.box.write("follow.py", files("clients.md")["follow.py"])]
+        self.box.start("follow", command, MOKV_ENDPOINTS=endpoints, MOKV_USER="root", MOKV_PASSWORD="secret")
+        first = 0
+        self.box.until("the program watches", is_watched)
+
+        for stop in (self.box.terminate, self.box.kill):
+            for member in self.cluster.members:
+                stop(member)
+                first = len(values)
+                self.box.until(f"the program watches without {member}", is_watched)
+                self.cluster.start(member)
+                self.cluster.wait_until_ready()
 
 
 if __name__ == "__main__":
