@@ -8,6 +8,10 @@
 //! A thread that awaits each of many renewals would fall to ten a second, and its leases would expire. It
 //! may use any number of streams and connections, so only its address tells it from a fleet: a renewal is
 //! deferrable only if that address has had no answer for a while. Clients behind one proxy gain nothing.
+//!
+//! That time is 400 ms in a cluster of three. A thread that goes round five or more addresses finds
+//! each quiet again, and can wait at every renewal. A longer time would cost fleets with short TTLs
+//! their shared commits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

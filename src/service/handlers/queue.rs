@@ -4,6 +4,7 @@
 //! other candidate waits for the delete of the key before its own, so a release wakes one.
 //!
 //! A call that ends without the lock withdraws its claim on the key (`store/claim.rs`).
+//! That deletes the key even if it is first in the queue. A shutdown waits up to a second for it.
 
 use bytes::Bytes;
 
