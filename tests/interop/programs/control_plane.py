@@ -3,6 +3,10 @@
 kills   on mökv, while its leader is killed
 mokv    on mökv; prints the members' CPU time and memory
 etcd    the same on etcd
+
+A run fails if the rollout stalls, an object is lost or differs from the watch cache, or a component exits or loses its
+leader lease. Rate limits are raised, and nodes are not scored. When you compare the memory, note that mökv has the
+history of all revisions in its own memory, whereas etcd has its values in the page cache.
 """
 
 import argparse
