@@ -222,6 +222,21 @@ class Programs(unittest.TestCase):
         self.assertEqual((self.read("app/sum").value, self.read("app/count").version), (str(3 * len(done)), len(done)))
         self.assertEqual(max(done.count((window, True)) for window, _ in done), limit)
 
+    def test_one_id_serves_several_keys(self) -> None:
+        self.counter.count(self.cluster, "app/count", "order")
+        sums = [self.balance.add(self.cluster, key, 3, "order") for key in ("app/from", "app/to")]
+        self.counter.count(self.cluster, "app/other", "order")
+        self.assertEqual((sums, self.read("app/to").value, self.read("app/other").version), ([3, 3], "3", 1))
+
+    def test_a_slow_worker_leaves_the_claim_of_the_next(self) -> None:
+        def slow(job_id: str, _task: str) -> str:
+            self.txn.txn(self.cluster, [], [self.txn.put(self.jobs.CLAIMS + job_id, "next")])
+            return "done"
+
+        self.jobs.submit(self.cluster, "job", "task")
+        self.jobs.attempt(self.cluster, "job", slow, LONG_TTL_S)
+        self.assertEqual(self.values(self.jobs.CLAIMS), {"job": "next"})
+
     def test_a_job_keeps_its_first_result_and_never_returns(self) -> None:
         def slow(job_id: str, _task: str) -> str:
             self.assertFalse(self.jobs.attempt(self.cluster, job_id, lambda *_: "unclaimed", LONG_TTL_S))
