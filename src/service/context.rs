@@ -29,12 +29,12 @@ use super::auth::password::{Job, JobResult};
 use super::auth::token::Tokens;
 pub use super::call_id::CallId;
 use super::claims::Claims;
-use super::error::Error;
+use super::error::{Error, Overload};
 use super::loans::{Loan, Loans};
 use super::quotas::Quotas;
 use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::replica::{Replica, Unready};
+use crate::replica::{Fit, Replica, Unready};
 use crate::store::{Applied, AuthError, Effect, Filter, Rights};
 use crate::types::{Command, Format, Revision, UserId};
 
@@ -299,6 +299,19 @@ impl Shared {
 }
 
 impl Progress {
+    /// Passes puts that fit their quotas. Before a refusal, they wait for a read index: this member may not have applied
+    /// the delete with which their client has made room.
+    pub(super) fn require_fit(&self, fit: Fit<'_>, now_ms: u64) -> Handled<()> {
+        match fit {
+            Fit::Fits => Ok(()),
+            Fit::Undecided => Err(self.poll_or(Overload::Backlog.into(), now_ms)),
+            Fit::Exceeds(quota) if self.has_read_index => {
+                Err(Error::PrefixQuotaExceeded(Box::new(quota.clone())).into())
+            }
+            Fit::Exceeds(_) | Fit::Unknown => Err(Halt::ReadIndex),
+        }
+    }
+
     /// Returns a short wait, or `error` if the call has no time left.
     pub(super) fn poll_or(&self, error: Error, now_ms: u64) -> Halt {
         if now_ms < self.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }

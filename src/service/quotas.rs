@@ -1,12 +1,11 @@
-//! Refuses the writes that do not fit the quota of a prefix (`replica/capacity/prefix_quotas.rs`).
+//! Compares writes with the quotas of prefixes, and counts those in flight (`replica/capacity/prefix_quotas.rs`).
 //!
 //! Every write is checked when its handler asks for the commit, and again if it has waited for admission. A write of a
 //! group that does not fit becomes an ordinary call.
 
 use std::collections::BTreeMap;
 
-use super::context::{CallId, Halt, Handled, Progress};
-use super::error::{Error, Overload};
+use super::call_id::CallId;
 use crate::replica::{Fit, Replica};
 use crate::store::{Puts, Store};
 
@@ -23,28 +22,9 @@ impl Quotas {
         Quotas { pending_bytes: vec![0; replica.prefix_quotas().count()], writes: BTreeMap::new() }
     }
 
-    /// Returns whether puts fit, whatever becomes of the writes in flight.
-    pub(super) fn fits(&self, replica: &Replica<CallId>, puts: Puts<'_>) -> bool {
-        replica.fit(puts, &self.pending_bytes) == Fit::Fits
-    }
-
-    /// Passes puts that fit. Before a refusal, they wait for a read index: this member may not have applied the delete
-    /// with which their client has made room.
-    pub(super) fn check(
-        &self,
-        replica: &Replica<CallId>,
-        puts: Puts<'_>,
-        progress: &Progress,
-        now_ms: u64,
-    ) -> Handled<()> {
-        match replica.fit(puts, &self.pending_bytes) {
-            Fit::Fits => Ok(()),
-            Fit::Undecided => Err(progress.poll_or(Overload::Backlog.into(), now_ms)),
-            Fit::Exceeds(quota) if progress.has_read_index => {
-                Err(Error::PrefixQuotaExceeded(Box::new(quota.clone())).into())
-            }
-            Fit::Exceeds(_) | Fit::Unknown => Err(Halt::ReadIndex),
-        }
+    /// Compares puts with the quotas, beside the writes in flight.
+    pub(super) fn fit<'a>(&self, replica: &'a Replica<CallId>, puts: Puts<'_>) -> Fit<'a> {
+        replica.fit(puts, &self.pending_bytes)
     }
 
     /// Counts the puts of a write that is proposed now.

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use super::records::is_slow;
 use super::writes::Queued;
 use super::{Action, Service};
+use crate::replica::Fit;
 use crate::service::admission::writes::Ticket;
 use crate::service::call::{Call, Envelope, Wait, patience_ms};
 use crate::service::call_id::CallId;
@@ -228,7 +229,7 @@ impl Service {
         now_ms: u64,
     ) -> Option<Permits> {
         let write = group.writes.front()?;
-        let fits = |puts| self.shared.quotas.fits(&self.replica, puts);
+        let fits = |puts| self.shared.quotas.fit(&self.replica, puts) == Fit::Fits;
         if !self.puts_under_quotas(write).is_none_or(fits) {
             return None;
         }

@@ -97,7 +97,7 @@ impl Service {
         }
         let Call { envelope, progress, .. } = self.calls.peek(id).expect("the call is open");
         let Some(puts) = puts_of(write, envelope) else { return Ok(()) };
-        self.shared.quotas.check(&self.replica, puts, progress, now_ms)
+        progress.require_fit(self.shared.quotas.fit(&self.replica, puts), now_ms)
     }
 
     /// Returns whether the replica admits the next write of a lane. If not, the lane keeps the reason.

@@ -129,7 +129,8 @@ pub(crate) fn put(
     cx.whole_store()?;
 
     // A put that its prefix refuses must neither grant a lease nor renew one.
-    cx.shared.quotas.check(cx.replica, Puts::Txn(&request.txn), cx.progress, cx.now_ms)?;
+    let fit = cx.shared.quotas.fit(cx.replica, Puts::Txn(&request.txn));
+    cx.progress.require_fit(fit, cx.now_ms)?;
 
     let stage = request.reusable_lease(cx).map_or(PutStage::Granting, PutStage::Renewing);
     Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))
