@@ -115,16 +115,16 @@ async fn a_second_server_on_the_same_data_directory_is_refused_and_the_first_ser
 #[tokio::test]
 async fn doctor_examines_the_restart_of_a_running_server() {
     let cluster = Cluster::start(1).await;
-    let doctor = async |flags: &str| {
-        cli::within(cluster.directory(), &format!("doctor --config-file node-0.yaml {flags}")).await
+    let doctor = async |command: &str| {
+        cli::within(cluster.directory(), &format!("{command} --config-file node-0.yaml")).await
     };
-    doctor("").await.says(cli::FAILED, "checks failed");
+    doctor("doctor").await.says(cli::FAILED, "checks failed");
 
-    let report = doctor("--restart").await.ok();
+    let report = doctor("doctor --restart").await.ok();
     assert!(report.contains("is writable\n") && !report.contains(":0/"), "{report}");
 
     // No machine has an address of 192.0.2.0/24 (RFC 5737).
-    doctor("--restart --listen-ip 192.0.2.1").await.says(cli::FAILED, "failed");
+    doctor("doctor --restart --listen-ip 192.0.2.1").await.says(cli::FAILED, "checks failed");
 }
 
 #[tokio::test]
