@@ -250,6 +250,9 @@ class Programs(unittest.TestCase):
         self.jobs.attempt(worker, "job ö?", slow, LONG_TTL_S)
         producer.deliver_again()
         worker.deliver_again()
+        # The late copy of the claim lasts only until it expires.
+        [claim] = self.txn.call(self.cluster, "range", key=self.txn.encode(self.jobs.CLAIMS + "job ö?"))["kvs"]
+        self.cluster.call("POST", "revoke", f'{{"ID": {claim["lease"]}}}'.encode(), root="/v3/lease/")
         # This worker has the job from an old list.
         self.jobs.attempt(self.cluster, "job ö?", lambda *_: self.fail("a finished job runs"), LONG_TTL_S)
         self.assertEqual((self.values("app/queue/"), self.values("app/results/")), ({}, {"job ö?": "first"}))
