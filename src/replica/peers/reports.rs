@@ -84,7 +84,7 @@ impl Peers {
         limits.fold(own_bytes, usize::min)
     }
 
-    /// Returns a warning if a non-voter has the lowest of them, and less than 3/4 of this server's `own_bytes`.
+    /// Returns a warning if a non-voter has the least memory limit, and less than 3/4 of this server's `own_bytes`.
     pub(crate) fn small_non_voter(
         &self,
         configuration: &Configuration,
