@@ -240,8 +240,9 @@ impl Waiting {
             Waiting::RestoredMinority { found, needed } => format!(
                 "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
                  {found} have met. Start the others, with the same backup or an empty --data-dir, list them in {seeds}, and stop \
-                 the members of the old cluster. An empty server that may found no cluster counts only once all its \
-                 seeds answer; with access control, it must be in that list. To begin with fewer, start this server with --force-new-cluster"
+                 the members of the old cluster. An empty server that is set only to join counts once all its seeds \
+                 answer. With access control, an empty server must be in the list of members. To begin with fewer, \
+                 start this server with --force-new-cluster"
             ),
             Waiting::FrozenMinority { found, needed } => format!(
                 "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \
