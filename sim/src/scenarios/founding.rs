@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use crate::history::Return;
 use crate::plan::Founding;
 use crate::violation::{Property, Violation};
-use crate::world::Restore;
+use crate::world::Backup;
 use mokv::replica::{Role, Unready, Waiting};
 use mokv::types::{
     Acceptor, Ballot, ClusterId, Format, Index, Member, NodeId, Revision, SearchState, ServerInfo,
@@ -317,21 +317,21 @@ fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
     assert_eq!([4, 4, 6, 6].map(|round| ask(&mut cluster, round)), [5, 5, 5, 6].map(Some));
 }
 
-/// Stops a cluster of three that has overwritten a key, empties its machines, and orders a restore.
-fn lost_cluster() -> (Cluster, Restore) {
+/// Stops a cluster of three that has overwritten a key, saves its data, and empties its machines.
+fn lost_cluster() -> (Cluster, Backup) {
     let mut cluster = founders(3, Founding::Together).settle();
     let leader = cluster.leader();
     (0..3).for_each(|_| _ = cluster.write(leader, 0));
     (0..3).for_each(|at| cluster.stop(at));
     let backup = cluster.world.save(leader).expect("it has data");
     (0..3).for_each(|at| cluster.world.wipe(at));
-    let restore = cluster.world.order_restore(backup, &[]);
-    (cluster, restore)
+    (cluster, backup)
 }
 
 #[test]
 fn a_lone_restored_server_is_ready_and_takes_no_write_until_an_empty_one_votes() {
-    let (mut cluster, restore) = lost_cluster();
+    let (mut cluster, backup) = lost_cluster();
+    let restore = cluster.world.order_restore(backup, &[]);
     assert!(cluster.world.restore(0, &restore) && cluster.world.restore(2, &restore));
     cluster.start(0);
     cluster.run_until("it is ready", |it| it.replica(0).is_ready());
@@ -349,7 +349,8 @@ fn a_lone_restored_server_is_ready_and_takes_no_write_until_an_empty_one_votes()
 
 #[test]
 fn restored_founders_with_different_histories_begin_with_one() {
-    let (mut cluster, restore) = lost_cluster();
+    let (mut cluster, backup) = lost_cluster();
+    let restore = cluster.world.order_restore_with_history(backup);
     assert!(
         cluster.world.restore(0, &restore) && cluster.world.restore(1, &restore.without_history())
     );

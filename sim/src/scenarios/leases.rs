@@ -1,12 +1,13 @@
 //! Scenarios in which clients renew leases at all members.
 
 use super::cluster::Cluster;
-use crate::rpc::{Reply, Rpc};
+use crate::rpc::{Caller, Reply, Rpc};
 use crate::server::Input;
 use crate::workload::RequestId;
+use mokv::proto::authpb::UserAddOptions;
 use mokv::proto::etcdserverpb as pb;
 use mokv::service::Request;
-use prost::Message;
+use mokv::store::{AuthError, ROOT};
 
 const MEMBERS: usize = 5;
 /// The clients of the fleet. One of them renews every 5 ms.
@@ -67,32 +68,57 @@ fn a_fleet_shares_commits_and_a_thread_that_goes_round_five_members_waits_only_a
     assert!(waits <= MEMBERS, "{waits} of its renewals have waited");
 }
 
+/// Turns access control on. Root may renew lease 1, and ann may not, because it has a key.
+fn with_guarded_lease() -> Cluster {
+    let mut cluster = Cluster::settled(3);
+    let user = |name: &str| {
+        let options = Some(UserAddOptions { no_password: true });
+        let name = name.into();
+        Request::UserAdd(pb::AuthUserAddRequest { name, options, ..Default::default() })
+    };
+
+    for request in [
+        Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 600 }),
+        Request::Put(pb::PutRequest { key: "a".into(), lease: 1, ..Default::default() }),
+        user("ann"),
+        user(ROOT),
+        Request::UserGrantRole(pb::AuthUserGrantRoleRequest {
+            user: ROOT.into(),
+            role: ROOT.into(),
+        }),
+        Request::AuthEnable(pb::AuthEnableRequest {}),
+    ] {
+        cluster.call(0, request);
+    }
+    cluster.run_for(1_000);
+    cluster
+}
+
+/// The result of a renewal says only whether it was permitted, so each follower serves another user.
 #[test]
 fn the_renewals_of_two_followers_in_one_entry_get_their_own_results() {
-    let mut cluster = Cluster::settled(3);
-    let followers = cluster.followers();
+    let mut cluster = with_guarded_lease();
+    let users = Vec::from_iter(cluster.followers().into_iter().zip([ROOT, "ann"]));
 
-    // Lease N lives for N hundred seconds.
-    let renewal = |id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
-    let mut streams = Vec::new();
-    for (id, at) in (1..=6).zip(followers.repeat(3)) {
-        cluster.call(at, Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 100 * id }));
-        streams.push((id, (at, cluster.world.open(at, Rpc::new(id as u8, renewal(id))))));
-    }
-
-    for round in 1..=20 {
-        for &(id, (at, call)) in &streams {
-            cluster.world.tell(at, Input::Continue(call, Some(Box::new(renewal(id)))));
+    let mut calls = Vec::new();
+    for client in 0..40 {
+        for (at, user) in users.repeat(3) {
+            let rpc = Rpc::new(client, renewal()).by(Caller::Certificate(user));
+            let call = cluster.world.open(at, rpc);
+            cluster.renew((at, call));
+            calls.push((user, call));
         }
-        cluster.run_until("all are answered", |cluster| {
-            streams.iter().all(|(_, stream)| cluster.answers(*stream) == round)
-        });
+        cluster.run_for(1);
     }
-    for (id, (_, call)) in streams {
-        for response in &cluster.world.sessions.scripted[&call] {
-            let Reply::Message(message) = response else { panic!("the stream has ended") };
-            let renewed = pb::LeaseKeepAliveResponse::decode(message.clone()).expect("it decodes");
-            assert_eq!((renewed.id, renewed.ttl), (id, 100 * id));
+    cluster.run_for(1_000);
+
+    for (user, call) in calls {
+        match (user, &cluster.world.sessions.scripted[&call][..]) {
+            (ROOT, [Reply::Message(_)]) => {}
+            ("ann", [Reply::End(Err(error))]) => {
+                assert_eq!(*error, AuthError::PermissionDenied.into());
+            }
+            (_, replies) => panic!("the renewal of {user} gets {replies:?}"),
         }
     }
 }

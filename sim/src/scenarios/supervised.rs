@@ -172,6 +172,7 @@ fn a_copy_at_another_address_dials_no_member() {
 fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
     cluster.world.watch.is_unattended = true;
     let copies = cluster.world.clone_hosts(originals);
+    let mut listings = Vec::new();
     for _ in 0..2 {
         copies.iter().for_each(|at| cluster.world.start_in(*at, 0));
         cluster.run_for(12_000);
@@ -184,10 +185,15 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
 
             let replica = cluster.replica(asked);
             let counts = [replica.listed_servers().len(), replica.listed_seats().len()];
-            assert_eq!(counts, [copies.len(); 2], "a copy names a real member");
-            assert_eq!(replica.caveat(), Some(Caveat::Unconfirmed));
+            listings.push((counts, replica.caveat()));
         }
         copies.iter().for_each(|at| cluster.world.kill(*at));
+    }
+
+    // An earlier failure here would hide whether the world sees the links of the second start.
+    for (counts, caveat) in listings {
+        assert_eq!(counts, [copies.len(); 2], "a copy names a real member");
+        assert_eq!(caveat, Some(Caveat::Unconfirmed));
     }
     assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
 }

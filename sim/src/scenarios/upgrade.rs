@@ -1,9 +1,11 @@
 //! Scenarios with an upgrade from the previous release: the way back, and its end.
 
 use super::cluster::Cluster;
+use crate::model::Model;
 use crate::plan::{Fault, Founding, Plan};
 use mokv::replica::{Finishing, Unready};
-use mokv::types::{Format, Profile};
+use mokv::store::Store;
+use mokv::types::{Command, Format, Profile, Revision};
 
 const OLD: Format = crate::plan::OLD_FORMAT;
 const NEW: Format = Format::LATEST;
@@ -186,6 +188,20 @@ fn an_outdated_server_joins_once_it_is_upgraded() {
 
     restart_in_generation(&mut cluster, added, Profile::GENERATION);
     cluster.run_until("it votes", |cluster| cluster.voters().contains(&added));
+}
+
+/// No server of this release logs a write in the first format, so the log is replayed without a cluster.
+#[test]
+fn the_history_of_a_log_in_the_first_format_begins_with_its_upgrade() {
+    let set = |value: &'static str| Command::Set { key: "a".into(), value: value.into() };
+    let delete = Command::Delete { key: "missing".into() };
+    let (mut store, mut model) = (Store::new(0, false, usize::MAX), Model::default());
+
+    for command in [set("1"), set("2"), delete, Command::Upgrade(NEW), set("3")] {
+        assert_eq!(store.apply(&command), model.apply(&command), "{command:?}");
+    }
+    assert!(model.is_in(&store));
+    assert_eq!((store.compacted(), model.compacted()), (Revision(4), 4));
 }
 
 fn restart_in_generation(cluster: &mut Cluster, at: usize, generation: u32) {

@@ -24,6 +24,8 @@ pub(crate) struct Backup {
 pub(crate) struct Restore {
     backup: Backup,
     target: Target,
+    /// The `--bump-revision` of `mokv snapshot restore`.
+    least_bump: u64,
     pub(crate) genesis: usize,
     /// The machines that `etcdutl` lists.
     listed: Vec<usize>,
@@ -103,14 +105,23 @@ impl World {
     pub(crate) fn order_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
         let genesis = self.watch.expect_restore(backup.source, members, listed.is_empty());
-        Restore { backup, target: Target::unlimited(Kind::Mokv), genesis, listed: listed.to_vec() }
+        let (target, listed) = (Target::unlimited(Kind::Mokv), listed.to_vec());
+        Restore { backup, target, least_bump: Bump::DEFAULT_LEAST, genesis, listed }
+    }
+
+    /// Begins a `mokv snapshot restore --bump-revision=0`, which keeps the revision and the history.
+    #[cfg(test)]
+    pub(crate) fn order_restore_with_history(&mut self, backup: Backup) -> Restore {
+        let genesis = self.watch.expect_restore(backup.source, self.plan.expected(), false);
+        let target = Target::unlimited(Kind::Mokv);
+        Restore { backup, target, least_bump: 0, genesis, listed: Vec::new() }
     }
 
     /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
     pub(crate) fn restore(&mut self, at: usize, restore: &Restore) -> bool {
         let unix_ms = self.hosts[at].clock.wall_ms(self.now_us);
         let mut restore = restore.clone();
-        restore.target.bump = Bump { least: Bump::DEFAULT_LEAST, unix_ms };
+        restore.target.bump = Bump { least: restore.least_bump, unix_ms };
         let (backup, seed) = (restore.saved(0, Vec::new()).open(), self.prng.next_u64());
         let intent = self.hosts[at].intent(&self.plan);
         self.hosts[at].restore = Some(restore.genesis);
