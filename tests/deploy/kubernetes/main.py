@@ -486,6 +486,8 @@ def auth(release: Release) -> None:
         release.upgrade(**users.VALUES)
         release.has_users = True
         helm("test", "kv", "--hide-notes")
+        # The value also gives the members `await-auth`, so their pods are replaced.
+        release.settle()
         check_rights()
 
 
