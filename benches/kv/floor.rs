@@ -23,7 +23,7 @@ use std::process::Command;
 
 use mokv_test_support::ports::free_ports;
 use nix::fcntl::OFlag;
-use nix::poll::{PollFd, PollFlags, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::http2::{self, DATA, END_STREAM, FRAME_PREFIX, MESSAGE_PREFIX, PREFACE};
 use crate::store::{self, Server, Store};
@@ -106,8 +106,8 @@ pub(crate) fn member(arguments: &[String]) -> Result<()> {
     loop {
         let first = client.as_ref().map_or(listener.as_fd(), |it| it.link.socket.as_fd());
         let sockets = [first, peers[0].socket.as_fd(), peers[peers.len() - 1].socket.as_fd()];
-        let mut polled = sockets.each_ref().map(|it| PollFd::new(it, PollFlags::POLLIN));
-        poll(&mut polled[..=peers.len()], -1)?;
+        let mut polled = sockets.map(|it| PollFd::new(it, PollFlags::POLLIN));
+        poll(&mut polled[..=peers.len()], PollTimeout::NONE)?;
         let is_ready = polled.map(|it| it.any() == Some(true));
         let (mut new, mut appended, mut committed) = (Puts::default(), Puts::default(), 0);
         match &mut client {

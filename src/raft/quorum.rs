@@ -56,7 +56,7 @@ fn agreed_by<T: Ord + Copy>(
     voters: &BTreeSet<NodeId>,
     value_of: &impl Fn(NodeId) -> T,
 ) -> Option<T> {
-    let mut values: SmallVec<[T; 8]> = voters.iter().map(|&voter| value_of(voter)).collect();
+    let mut values: SmallVec<T, 8> = voters.iter().map(|&voter| value_of(voter)).collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
     // In descending order, n / 2 + 1 voters have reached the value at n / 2: a majority.
     values.get(values.len() / 2).copied()

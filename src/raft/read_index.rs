@@ -124,7 +124,7 @@ impl Raft {
         let Some(index) = self.readable_commit() else { return };
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.reads.start(index, self.now_ms) {
-            let quickest = SmallVec::<[NodeId; 8]>::from_slice(&leader.reads.quickest);
+            let quickest = SmallVec::<NodeId, 8>::from(&leader.reads.quickest[..]);
             let is_enough = self.is_majority_with(&quickest);
             self.send_heartbeats(|peer| !is_enough || quickest.contains(&peer));
             self.finish_read_rounds();

@@ -137,7 +137,7 @@ pub(crate) fn interface_addresses() -> Vec<IpAddr> {
 /// Returns the address of an interface, if another machine could dial it without a scope.
 fn reachable(interface: InterfaceAddress) -> Option<IpAddr> {
     let address = interface.address.filter(|_| interface.flags.contains(InterfaceFlags::IFF_UP))?;
-    let v4 = address.as_sockaddr_in().map(|it| Ipv4Addr::from(it.ip()).into());
+    let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
     let v6 = address.as_sockaddr_in6().map(|it| it.ip()).filter(|ip| !ip.is_unicast_link_local());
     v4.or(v6.map(IpAddr::V6)).filter(|ip| !ip.is_loopback())
 }

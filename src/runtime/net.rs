@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use std::{fmt, fs, io};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use nix::libc::{EINPROGRESS, MSG_NOSIGNAL};
-use nix::poll::{PollFd, PollFlags, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::net::{RecvFlags, recv, recvfrom};
 use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
@@ -188,7 +189,7 @@ impl Socket {
 
 fn is_closed(socket: &socket2::Socket) -> bool {
     let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
-    poll(&mut [PollFd::new(socket, closed)], 0) == Ok(1)
+    poll(&mut [PollFd::new(socket.as_fd(), closed)], PollTimeout::ZERO) == Ok(1)
 }
 
 impl AsyncRead for Socket {

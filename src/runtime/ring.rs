@@ -171,7 +171,7 @@ impl Ring {
             // SAFETY: the ring outlives this call.
             let fd = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
             let polled =
-                ppoll(&mut [PollFd::new(&fd, PollFlags::POLLIN)], timeout.map(Into::into), None);
+                ppoll(&mut [PollFd::new(fd, PollFlags::POLLIN)], timeout.map(Into::into), None);
             expect_entered(polled.map(|_| 0).map_err(Into::into));
         }
     }

@@ -9,7 +9,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
@@ -20,7 +20,7 @@ use futures_lite::FutureExt;
 use glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Shares, TaskQueueHandle};
 use io_uring::{IoUring, Probe};
 use nix::poll::PollFlags;
-use nix::sys::eventfd::{EfdFlags, eventfd};
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use slab::Slab;
 
 use super::Priority;
@@ -58,7 +58,7 @@ struct Tasks {
 struct Inbox {
     /// The woken tasks, and whether the executor needs the bell to notice them.
     state: Mutex<(Vec<usize>, bool)>,
-    bell: OwnedFd,
+    bell: EventFd,
 }
 
 /// Wakes a task from any thread. After the task's end it may wake another, which does no harm.
@@ -85,7 +85,7 @@ impl Executor {
         probe()?;
         let builder = LocalExecutorBuilder::default().preempt_timer(UNUSED_SLICE).io_memory(0);
         let executor = builder.make().map_err(|error| io::Error::other(error.to_string()))?;
-        let bell = eventfd(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        let bell = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
         Ok(Executor(
             executor,
             Ring::new(features)?,
@@ -202,7 +202,7 @@ async fn react(inbox: Arc<Inbox>) {
             with_ring(Ring::make_room);
             if bell.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
                 // This fails only if the bell has not rung.
-                let _ = rustix::io::read(&inbox.bell, &mut [0; 8]);
+                let _ = inbox.bell.read();
                 bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
             }
             let may_sleep = with_tasks(|tasks| tasks.take_wakes(true));
@@ -283,7 +283,7 @@ impl Wake for TaskWaker {
         state.0.push(*key);
         if mem::take(&mut state.1) {
             drop(state);
-            rustix::io::write(&inbox.bell, &1u64.to_ne_bytes()).expect("the bell is read");
+            inbox.bell.write(1).expect("the bell is read");
         }
     }
 }

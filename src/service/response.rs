@@ -61,7 +61,7 @@ impl<M: Message> Encode for M {
 
 /// One `api.GetResponse` for each version.
 #[derive(Debug)]
-pub struct Values(pub SmallVec<[Version; 1]>);
+pub struct Values(pub SmallVec<Version, 1>);
 
 impl Encode for Values {
     fn messages(&self) -> usize {
@@ -84,13 +84,13 @@ impl Encode for Values {
 #[derive(Debug)]
 pub struct KeyValues {
     tag: u8,
-    versions: SmallVec<[Version; 1]>,
+    versions: SmallVec<Version, 1>,
     keys_only: bool,
     len_bytes: usize,
 }
 
 impl KeyValues {
-    pub(super) fn new(tag: u8, versions: SmallVec<[Version; 1]>, keys_only: bool) -> KeyValues {
+    pub(super) fn new(tag: u8, versions: SmallVec<Version, 1>, keys_only: bool) -> KeyValues {
         let field_bytes = |version| delimited_len(len_of(&key_value(version, keys_only)));
         let len_bytes = versions.iter().map(field_bytes).sum();
         KeyValues { tag, versions, keys_only, len_bytes }
@@ -119,7 +119,7 @@ pub struct SmallRange {
 impl SmallRange {
     pub(super) fn new(
         summary: RangeResponse,
-        versions: SmallVec<[Version; 1]>,
+        versions: SmallVec<Version, 1>,
         keys_only: bool,
     ) -> SmallRange {
         let kvs = KeyValues::new(KVS, versions, keys_only);

@@ -34,7 +34,7 @@ const SURVEY_FINDS: usize = 40;
 pub(super) struct Watchers<C> {
     all: Slab<Watcher<C>>,
     /// The parked watchers, by the hash of their prefix.
-    parked: BTreeMap<u32, SmallVec<[Slot; 4]>>,
+    parked: BTreeMap<u32, SmallVec<Slot, 4>>,
     /// The number of ranges, by the length of their prefix.
     prefix_lengths: BTreeMap<usize, usize>,
     /// The number of watchers that are not parked, by their next revision.
@@ -53,7 +53,7 @@ pub(super) struct Watchers<C> {
 struct Waking {
     cause: Cause,
     /// Keys of the index. The last one is next.
-    hashes: SmallVec<[u32; 4]>,
+    hashes: SmallVec<u32, 4>,
     /// The watchers of that key are visited from the last to the first, and this many are left. A
     /// removal moves only the last one, so it hides none.
     left: usize,
@@ -335,7 +335,7 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Returns the keys of the index that have watchers that may want the events of a key.
-    fn hashes_of(&self, key: &[u8]) -> SmallVec<[u32; 4]> {
+    fn hashes_of(&self, key: &[u8]) -> SmallVec<u32, 4> {
         let prefixes = self.prefix_lengths.range(..key.len()).map(|(len, _)| &key[..*len]);
         let hashes = prefixes.chain([key]).map(crc32fast::hash);
         hashes.filter(|hash| self.parked.contains_key(hash)).collect()

@@ -36,7 +36,7 @@ const KEY_BYTES: usize = 112;
 const CLAIM_BYTES: usize = 56;
 
 /// In ascending order.
-type Ids = SmallVec<[u64; 2]>;
+type Ids = SmallVec<u64, 2>;
 
 /// The claims on all keys. Each of these keys exists, and has a lease.
 #[derive(Debug, Default)]

@@ -56,7 +56,7 @@ struct PageCount {
 impl Counting {
     /// Begins to count a range without the help of other reads.
     pub(super) fn new((start, end): (&[u8], Option<&[u8]>), revision: Revision) -> Counting {
-        let (start, end) = (Key::from_slice(start), end.map(Key::from_slice));
+        let (start, end) = (Key::from(start), end.map(Key::from));
         Counting { revision, start, end, count: 0, spent: 0, undone: None, page: None }
     }
 }
@@ -135,7 +135,7 @@ impl Store {
         counting.spent += (self.work() - began) as usize;
         let Some(next) = next else { return true };
 
-        counting.start = Key::from_slice(next);
+        counting.start = Key::from(next);
         if counting.spent >= budget {
             let after = self.trimmed + self.events.len() as u64;
             counting.count += self.count(&counting.start, end).cast_signed();

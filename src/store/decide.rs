@@ -53,7 +53,7 @@ pub(super) struct Deciding {
     omits_reads: bool,
     pub(super) plan: VecDeque<Step>,
     /// The last one is next.
-    tasks: SmallVec<[Task; 2]>,
+    tasks: SmallVec<Task, 2>,
     /// The keys that it may still be charged for.
     pub(super) left: usize,
     /// The bytes that its sorts by value may still be charged for.

@@ -46,7 +46,7 @@ pub struct Event {
 }
 
 /// Events in the order of their revisions. A watcher that keeps up usually gets one.
-pub type Events = SmallVec<[Event; 1]>;
+pub type Events = SmallVec<Event, 1>;
 
 /// The work that is left for a turn. A read makes progress even without any.
 #[derive(Clone, Copy, Debug)]

@@ -34,7 +34,7 @@ const MERGED_KEYS: usize = MAX_CHUNK_KEYS / 2;
 pub(super) const GROWTH_KEYS: usize = 32;
 
 /// A key. Short ones need no allocation.
-pub(super) type Key = SmallVec<[u8; 16]>;
+pub(super) type Key = SmallVec<u8, 16>;
 
 /// The chunk and position at which a key was last seen. It may have moved since.
 #[derive(Clone, Copy, Debug, Default)]
@@ -150,7 +150,7 @@ impl Order {
     ) {
         let mut versions = versions.peekable();
         while let Some((first, _)) = versions.peek() {
-            let bound = Key::from_slice(first.key());
+            let bound = Key::from(first.key());
             let (last_bound, last) = self.bounds.last_key_value().expect("there is a last chunk");
             let last = &self.chunks[*last];
             let last_key = last.versions.last().map_or(&last_bound[..], Version::key);

@@ -23,7 +23,7 @@ pub const PREFETCH_KEYS: usize = 32;
 /// The size of a cache line on most processors.
 pub(super) const LINE_BYTES: usize = 64;
 
-pub(super) type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
+pub(super) type Batch<T> = SmallVec<T, PREFETCH_KEYS>;
 
 /// Checked commands that are applied one after another, by [`Store::begin_next`].
 #[derive(Debug)]

@@ -181,7 +181,7 @@ impl Store {
         let mut uncounted = None;
         let paused = self.work.walk(keys, until, |newest| {
             if found.is_full(request) {
-                uncounted = counts.then(|| Key::from_slice(newest.key()));
+                uncounted = counts.then(|| Key::from(newest.key()));
                 return false;
             }
             self.at(newest, *revision).inspect(|version| add(found, *version));
@@ -191,11 +191,11 @@ impl Store {
         if put_from > Revision(0) && next.is_none() {
             // The keys that were passed count too.
             *count = 0;
-            uncounted = Some(Key::from_slice(&request.key));
+            uncounted = Some(Key::from(&request.key[..]));
         }
         let Some(reached) = uncounted else { return next.is_none() };
 
-        let rest = Rest { revision: *revision, goal: Goal::End(end.map(Key::from_slice)), reached };
+        let rest = Rest { revision: *revision, goal: Goal::End(end.map(Key::from)), reached };
         self.begin_count(reading, rest, until)
     }
 
@@ -221,11 +221,11 @@ impl Store {
             found.len() < found.most
         });
         *visited_from = least.map(<[u8]>::to_vec);
-        let Some(reached) = least.filter(|_| found.len() == found.most).map(Key::from_slice) else {
+        let Some(reached) = least.filter(|_| found.len() == found.most).map(Key::from) else {
             return paused.is_none();
         };
 
-        let rest = Rest { revision, goal: Goal::Start(Key::from_slice(&request.key)), reached };
+        let rest = Rest { revision, goal: Goal::Start(Key::from(&request.key[..])), reached };
         self.begin_count(reading, rest, until)
     }
 

@@ -27,8 +27,10 @@ async fn the_log_the_status_and_a_metric_show_clock_skew() {
     let mut cluster = Cluster::start(1).await;
     let [source, library] = ["clock.c", "clock.so"].map(|name| cluster.directory().join(name));
     std::fs::write(&source, LATE_CLOCK).expect("the test's directory is writable");
-    let built =
-        Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    let built = Command::new("cc")
+        .args(["-std=gnu23", "-shared", "-fPIC", "-o"])
+        .args([&library, &source])
+        .status();
     assert!(built.expect("there is a C compiler").success());
     cluster.add_node();
     let (late, mut command) = (&cluster.nodes[1], Command::new(mokv()));

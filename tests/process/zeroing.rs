@@ -16,7 +16,7 @@ const WRITERS: usize = 16;
 const VALUE_BYTES: usize = 100_000;
 
 /// Builds `slow_disk.c`, and writes a program `server` that starts `$MOKV` with it.
-const BUILD: &str = r#"cc -shared -fPIC -Wall -Werror -o slow_disk.so "$SOURCE"
+const BUILD: &str = r#"cc -std=gnu23 -shared -fPIC -Wall -Werror -o slow_disk.so "$SOURCE"
 printf '#!/bin/sh\nLD_PRELOAD="%s/slow_disk.so" WRITES="%s/writes" MOKV_IO=epoll exec "%s" "$@"\n' "$PWD" "$PWD" "$MOKV" >server
 chmod +x server"#;
 

@@ -239,7 +239,7 @@ impl Writer {
     async fn arrive(self: Rc<Self>, per_second: f64) {
         let began = Instant::now();
         let mut puts = JoinSet::new();
-        for number in 0.. {
+        for number in 0..usize::MAX {
             sleep_until(began + Duration::from_secs_f64(number as f64 / per_second)).await;
             let writer = Rc::clone(&self);
             puts.spawn_local(

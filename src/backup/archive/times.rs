@@ -98,7 +98,7 @@ pub(super) fn find(catalog: &Catalog, time_ms: u64) -> Result<(u64, u64, Option<
             let is_brief = before.is_some_and(|(_, sent_ms)| until_ms - sent_ms <= TOLERANCE_MS);
             Doubt::Unwatched { revision, until_ms, is_brief }
         });
-    Ok((revision, era, Some(doubt).filter(|_| !is_exact)))
+    Ok((revision, era, (!is_exact).then_some(doubt)))
 }
 
 /// Returns true if `base` has no log, and that of another era leads through its revision and past `time_ms`.

@@ -84,13 +84,22 @@ impl Proxies {
 
 /// Parses the URL of a web proxy. With an `@` after the host, a part of the password would pass for that host.
 fn web_proxy(url: &str) -> Option<Proxy> {
-    Proxy::new(url).ok().filter(|proxy| {
-        matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https)
-            && proxy
-                .uri()
-                .authority()
-                .is_some_and(|it| it.as_str().matches('@').eq(url.matches('@')))
-    })
+    let proxy = Proxy::new(url).ok()?;
+    let is_web = matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
+    let is_whole = proxy.uri().authority()?.as_str().matches('@').eq(url.matches('@'));
+    if is_web && is_whole { tunnel(&proxy) } else { None }
+}
+
+/// Uses `CONNECT` for `http` URLs too. A proxy that forwards requests may answer them from its cache.
+fn tunnel(proxy: &Proxy) -> Option<Proxy> {
+    let mut tunnel = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
+    if let Some(username) = proxy.username() {
+        tunnel = tunnel.username(username);
+    }
+    if let Some(password) = proxy.password() {
+        tunnel = tunnel.password(password);
+    }
+    tunnel.force_tunnel(true).build().ok()
 }
 
 #[cfg(test)]
@@ -131,6 +140,20 @@ mod tests {
             let proxies = Proxies::new(|name| (name == "https_proxy").then(|| url.to_owned()));
             let name = proxies.describe(&Uri::from_static("https://bucket.test"));
             assert_eq!(name.as_deref(), expected, "{url}");
+        }
+    }
+
+    #[test]
+    fn a_proxy_is_a_tunnel_with_the_credentials_of_its_url() {
+        for (url, expected) in [
+            ("a:3128", (None, None)),
+            ("http://token@a", (Some("token"), None)),
+            ("http://:secret@a", (Some(""), Some("secret"))),
+            ("https://us%3Aer:p%40ss%2541@[::1]", (Some("us:er"), Some("p@ss%41"))),
+        ] {
+            let proxy = web_proxy(url).expect(url);
+            assert!(proxy.force_tunnel(), "{url}");
+            assert_eq!((proxy.username(), proxy.password()), expected, "{url}");
         }
     }
 

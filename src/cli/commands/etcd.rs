@@ -3,10 +3,10 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::path::Path;
 
-use nix::unistd::dup2;
+use nix::unistd::dup2_stderr;
 
 use super::serve;
 use crate::cli::config::etcd::{Flags, Plan, help, plan};
@@ -47,7 +47,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     let Plan { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         let file = open_log(&output).map_err(CliError::Usage)?;
-        dup2(file.as_raw_fd(), io::stderr().as_raw_fd())
+        dup2_stderr(&file)
             .map_err(|error| CliError::Failed(format!("cannot redirect the log: {error}")))?;
     }
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));

@@ -110,7 +110,6 @@ impl Rebuilt {
 
     /// Returns the state as the parts of a backup, which lacks the key of tokens. A `revision` above the store's
     /// drops the history: a client that has seen a lost revision then learns that it must list again.
-    #[must_use]
     pub fn into_parts(self, revision: Revision) -> Parts {
         let Rebuilt { cluster, meta, mut store } = self;
         assert!(revision >= store.revision(), "a revision never falls");

@@ -208,7 +208,7 @@ impl Buffers {
         !self.parts.is_empty()
     }
 
-    fn next_slices(&self) -> SmallVec<[IoSlice<'_>; 8]> {
+    fn next_slices(&self) -> SmallVec<IoSlice<'_>, 8> {
         self.parts.iter().take(MAX_WRITTEN_PARTS).map(|part| IoSlice::new(part)).collect()
     }
 

@@ -41,7 +41,7 @@ pub(in crate::service) struct Sample<'a> {
 pub(super) struct Table(HashTable<Row>);
 
 pub(super) struct Row {
-    pub(super) name: SmallVec<[u8; 32]>,
+    pub(super) name: SmallVec<u8, 32>,
     pub(super) usage: Usage,
     source: Arc<Source>,
     user: UserId,
@@ -82,7 +82,7 @@ impl Table {
         }
         let Sample { source, user, method, key, range_end } = sample;
         let (source, key, range_end) = (Arc::clone(source), key.to_vec(), range_end.to_vec());
-        let (name, lead) = (SmallVec::from_slice(name), usage.weight());
+        let (name, lead) = (SmallVec::from(name), usage.weight());
         self.insert(Row { name, usage, source, user, method, key, range_end, lead });
     }
 

@@ -57,7 +57,7 @@ impl Tally {
 
     /// Counts a call, or a part of it. The keys of `sample` are taken from `request`.
     pub(in crate::service) fn add(&mut self, sample: Sample<'_>, request: &Request, usage: Usage) {
-        let mut spans = SmallVec::<[Span<'_>; 2]>::new();
+        let mut spans = SmallVec::<Span<'_>, 2>::new();
         visit_spans(request, &mut |span| {
             if spans.len() < MAX_SPANS && spans.iter().all(|it| it.key != span.key) {
                 spans.push(span);

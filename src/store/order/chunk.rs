@@ -51,7 +51,7 @@ impl Chunk {
         let hints = self.hints.split(&self.versions, &versions);
         let deleted = self.deleted.split_off(middle.min(self.deleted.len()));
         let Chunk { counted_from, put_at, section, .. } = *self;
-        let bound = Key::from_slice(versions[0].key());
+        let bound = Key::from(versions[0].key());
         (bound, Chunk { versions, live, deleted, counted_from, put_at, hints, section })
     }
 

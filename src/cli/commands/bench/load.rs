@@ -169,7 +169,7 @@ impl Load {
     /// Makes one call, unless the load has stopped.
     async fn call(&self, client: &Client, key: u64, puts: bool) -> Option<Result<(), Error>> {
         let take = |left: u64| left.checked_sub(self.put_bytes());
-        if puts && self.left_bytes.fetch_update(Relaxed, Relaxed, take).is_err() {
+        if puts && self.left_bytes.try_update(Relaxed, Relaxed, take).is_err() {
             self.stop(Stop::Memory);
         }
         let key = self.stopped().is_none().then(|| format!("{}{key}", self.prefix))?;

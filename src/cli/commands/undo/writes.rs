@@ -42,7 +42,7 @@ pub(super) async fn write(
 ) -> Result<(), CliError> {
     if let Some(revision) = write_at_once(client, steps).await? {
         done.written = steps.iter().filter(|step| step.action.is_write()).count();
-        done.revisions = Some((revision, revision)).filter(|_| done.written > 0);
+        done.revisions = (done.written > 0).then_some((revision, revision));
         return Ok(());
     }
 

@@ -73,7 +73,7 @@ pub(super) struct Piped {
     id: u64,
     stage: PipedStage,
     /// The parts of the response so far.
-    result: Result<SmallVec<[Response; 1]>, Error>,
+    result: Result<SmallVec<Response, 1>, Error>,
 }
 
 enum PipedStage {

@@ -132,7 +132,7 @@ impl Grants {
         }
 
         let mut settings = std::mem::take(&mut self.settings);
-        for setting in settings.chunks_exact_mut(SETTING_BYTES) {
+        for setting in settings.as_chunks_mut::<SETTING_BYTES>().0 {
             if setting.starts_with(&INITIAL_WINDOW_SIZE) {
                 setting[2..].copy_from_slice(&self.stream_bytes.to_be_bytes());
             }
