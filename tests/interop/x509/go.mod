@@ -1,3 +1,3 @@
 module mokv/x509
 
-go 1.26
+go 1.27
