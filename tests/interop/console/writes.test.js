@@ -105,7 +105,7 @@ test("/kv/ serves bytes to its own origin only, and never a page or a script", a
   assert.equal(new URL(page.url()).pathname, "/ui/");
   // This page has no content security policy.
   await page.goto(`${first().url}/livez`);
-  /** @type {(url: string, init?: RequestInit) => Promise<unknown>} */
+  /** @type {(url: string, init?: { method?: string, body?: string, mode?: RequestMode }) => Promise<unknown>} */
   const ask = (url, init) => page.evaluate((it) => fetch(it.url, it.init).then(async (got) => [got.status, got.ok && (await got.text())], () => "blocked"), { url, init });
   const script = "document.title = 'run'";
   const html = `<!doctype html><script>${script}</script>`;
