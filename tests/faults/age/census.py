@@ -5,7 +5,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from machines import PEER_PORT, Machine, run
 
@@ -15,8 +15,6 @@ OUTCOME = re.compile(r"[{,](code|reason|cause)=")
 POOLS = ("mokv-disk", "iou-wrk")
 # At four samples a second, these outlast the second after which the allocator returns free pages.
 STEADY_SAMPLES = 16
-
-T = TypeVar("T")
 
 
 class Usage(NamedTuple):
@@ -31,7 +29,7 @@ class Usage(NamedTuple):
 Census = dict[str, Usage]
 
 
-def read_all(paths: Iterable[Path], read: Callable[[Path], T]) -> Iterator[T]:
+def read_all[T](paths: Iterable[Path], read: Callable[[Path], T]) -> Iterator[T]:
     """Skips the files, descriptors and threads that vanish meanwhile."""
     for path in paths:
         with suppress(FileNotFoundError, ProcessLookupError):

@@ -74,7 +74,8 @@ class Network:
         )
 
         library, calendar = box.directory / "calendar.so", box.write("calendar", "\0" * 8)
-        run("cc", "-shared", "-fPIC", "-O", "-Wall", "-Werror", "-o", library, Path(__file__).with_name("calendar.c"))
+        source = Path(__file__).with_name("calendar.c")
+        run("cc", "-std=gnu23", "-shared", "-fPIC", "-O", "-Wall", "-Werror", "-o", library, source)
         self.variables = {**INHERITED, "LD_PRELOAD": str(library), "CALENDAR": calendar}
         with open(calendar, "r+b") as file:
             self._calendar = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -120,7 +121,7 @@ class Machine:
     def restore(self, backup: Path, *options: str) -> None:
         run(os.environ["MOKV"], "snapshot", "restore", backup, *self._identity, *flags(**SETTINGS), *options)
 
-    def start(self, seeds: Sequence["Machine"], **settings: object) -> None:
+    def start(self, seeds: Sequence[Machine], **settings: object) -> None:
         settings["start_join_addrs"] = ",".join(f"{seed.host}:{PEER_PORT}" for seed in seeds) or None
         server = [os.environ["MOKV"], *self._identity, *self.network.tls, *flags(**SETTINGS | settings)]
         # On loopback, all servers dial from one address. So `cut_off` tells their packets apart by the group.

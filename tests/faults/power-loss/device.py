@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
 
-import fusepy
+from fuse import FUSE, FuseOSError, Operations
 
 from sandbox import until
 
@@ -54,7 +54,7 @@ def mounted(image: Path, path: Path) -> Iterator[None]:
         unmount(path)
 
 
-class Recorder(fusepy.Operations):
+class Recorder(Operations):
     """Serves the image, one request at a time."""
 
     use_ns = True
@@ -79,7 +79,7 @@ class Recorder(fusepy.Operations):
 
     def note(self, offset: int, data: bytes) -> None:
         if os.writev(self.record, [EVENT.pack(offset, len(data)), data]) < EVENT.size + len(data):
-            raise fusepy.FuseOSError(errno.ENOSPC)
+            raise FuseOSError(errno.ENOSPC)
 
 
 class Device:
@@ -155,4 +155,4 @@ def store_some(writes: list[tuple[int, bytes]], image: Path, random: Random) -> 
 
 if __name__ == "__main__":
     home = Path(sys.argv[1])
-    fusepy.FUSE(Recorder(home), str(home / "fuse"), foreground=True, nothreads=True, direct_io=True, big_writes=True)
+    FUSE(Recorder(home), str(home / "fuse"), foreground=True, nothreads=True, direct_io=True, big_writes=True)

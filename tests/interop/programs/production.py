@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import ssl
+import sys
 import urllib.parse
 
 import procedures
@@ -50,7 +51,7 @@ assert context.verify_flags & ssl.VERIFY_X509_STRICT
 context.load_cert_chain("tls/root/tls.crt", "tls/root/tls.key")
 urllib.request.urlopen("{url}/version", context=context)
 """
-    succeed(box, f"'{os.environ['STRICT_PYTHON']}' -c '{program}'")
+    succeed(box, f"'{sys.executable}' -c '{program}'")
 
     # The console of one member must report the wrong certificate of another.
     succeed(box, "mokv tls member node-2 elsewhere.example.com --renew")

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 HOST = "127.0.0.1"
 # Above those that Linux gives to outgoing connections, and those of tests/support/ports.rs and tests/interop/etcd/cluster.
@@ -29,7 +29,6 @@ SANDBOX_MAX_PAUSE_S = 0.25
 WAIT_LIMIT_S = 120
 LOG_TAIL_LINES = 20
 
-T = TypeVar("T")
 # A function is called only after a timeout, so it can quote logs.
 Description = str | Callable[[], str]
 
@@ -47,7 +46,7 @@ def flags(**values: object) -> list[str]:
     return [f"--{name.replace('_', '-')}={value}" for name, value in values.items() if value is not None]
 
 
-def until(
+def until[T](
     what: Description,
     condition: Callable[[], T | None],
     limit_s: float = WAIT_LIMIT_S,
@@ -188,7 +187,7 @@ class Sandbox:
             if process.poll() is not None:
                 raise Failed(f"{name} exited with status {process.returncode}:\n{self.tail(name)}")
 
-    def until(self, what: Description, condition: Callable[[], T | None], limit_s: float = WAIT_LIMIT_S) -> T:
+    def until[T](self, what: Description, condition: Callable[[], T | None], limit_s: float = WAIT_LIMIT_S) -> T:
         """Waits as the function `until` does. Retries after an `OSError`, and fails at once if a program exits."""
 
         def checked() -> T | None:
