@@ -12,11 +12,15 @@ jobs:
     timeout-minutes: 70
     steps:
       - uses: actions/checkout@v7
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         id: rust
         with:
           components: clippy, rustfmt
       - uses: mamba-org/setup-micromamba@v3
+        with:
+          environment-name: tools
+          create-args: python=3.15 gcc=16 gxx=16
+      - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
       # CI checks each entry against its own key, so any earlier cache will do.
       - uses: actions/cache@v6
         with:

@@ -36,11 +36,19 @@ jobs:
         with:
           # `make upgrade` builds the releases from the history.
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: llvm-tools
           targets: aarch64-unknown-linux-gnu
       - uses: mamba-org/setup-micromamba@v3
+        with:
+          environment-name: tools
+          create-args: python=3.15 gcc=16 gxx=16
+      - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       - run: sudo apt-get update && sudo apt-get install --yes ipset leiningen
       # In a user namespace, root cannot enter a home that is closed to other users.
       - run: chmod o+x "$HOME"
