@@ -212,8 +212,8 @@ var model = porcupine.Model{
 		}
 		return partitions
 	},
-	Init: func() interface{} { return register{} },
-	Step: func(state, in, out interface{}) (bool, interface{}) {
+	Init: func() any { return register{} },
+	Step: func(state, in, out any) (bool, any) {
 		if in := in.(input); in.write {
 			return true, in.after
 		}
