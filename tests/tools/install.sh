@@ -285,16 +285,13 @@ unpack_debian() {
         printf '%s\n' ./*.deb | xargs -I{} dpkg -x {} . && rm ./*.deb && touch complete)
 }
 
-# Lets cargo build for arm64: with the installed Rust if it has that target, or else with Debian's.
-install_rust_for_arm64() {
-    local usr=$tools/rust-arm64/usr
+# Lets cargo build for arm64.
+install_linker_for_arm64() {
+    [[ -d $(rustc --print target-libdir --target aarch64-unknown-linux-gnu) ]] ||
+        { echo "Rust cannot compile for arm64 yet: rustup target add aarch64-unknown-linux-gnu" >&2; return 77; }
     install_programs aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu || return
     [[ -e /usr/aarch64-linux-gnu/lib/libc.a ]] || install_packages libc6-dev-arm64-cross || return
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
-    if [[ -d $(rustc --print target-libdir --target aarch64-unknown-linux-gnu) ]]; then return; fi
-    unpack_debian rust-arm64 'libstd-rust.*|lib(llvm|z3|edit|xml|icu)[0-9-]+' \
-        rustc-web libstd-rust-web-dev:arm64 || return
-    export RUSTC=$usr/bin/rustc LD_LIBRARY_PATH=$usr/lib/x86_64-linux-gnu
 }
 
 # The Python client of tests/tools/python/contract.proto, in $generated. It needs install_python python.
