@@ -16,10 +16,13 @@
         [op (assoc this :gen gen, :start (or start (:time op)))])))
 
   (update [this test context event]
-    (cond-> (assoc this :gen (gen/update gen test context event))
-      (= :nemesis (:process event))   (assoc :nemesis-events (conj nemesis-events event))
-      (:healed? event)                (assoc :faults (nemesis/without-effect faults nemesis-events))
-      (and awaited? (awaited? event)) (assoc :awaited? nil))))
+    ; Until its first operation, a phase gets the last completions of the phase before it.
+    (if-not start
+      this
+      (cond-> (assoc this :gen (gen/update gen test context event))
+        (= :nemesis (:process event))   (assoc :nemesis-events (conj nemesis-events event))
+        (:healed? event)                (assoc :faults (nemesis/without-effect faults nemesis-events))
+        (and awaited? (awaited? event)) (assoc :awaited? nil)))))
 
 (defn until-complete
   "Returns the operations of `gen` until `limit-s` has passed, each of `faults` has taken effect and was healed,
