@@ -277,6 +277,8 @@ def image(tags: list[str], programs: dict[str, Path], settings: dict[str, Any]) 
     ldd: list[str | Path] = ["ldd", "/bin/true", *programs.values()]
     linked = subprocess.run(ldd, capture_output=True, text=True, check=False).stdout
     files = programs | {os.path.normpath(path): Path(path) for path in re.findall(r"(/\S+) \(0x", linked)}
+    # The loader needs it for libraries outside its own directories, such as those of a newer GCC.
+    files["/etc/ld.so.cache"] = Path("/etc/ld.so.cache")
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, path in files.items():
