@@ -240,7 +240,8 @@ def pod_0_down(release: Release, **values: str) -> Iterator[None]:
 
 def until_image_is_missing(pod: str) -> None:
     waiting = "--output=jsonpath={.status.containerStatuses[0].state.waiting.reason}"
-    until("the image is missing", lambda: "Image" in kubectl("get", "pod", f"{SET}-{pod}", waiting), SETTLE_LIMIT_S)
+    reason = ["get", "pod", f"{SET}-{pod}", "--ignore-not-found", waiting]
+    until("the image is missing", lambda: "Image" in kubectl(*reason), SETTLE_LIMIT_S)
 
 
 def restart(release: Release) -> None:
