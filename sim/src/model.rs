@@ -64,10 +64,10 @@ impl Model {
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Raises the revision to `first`, and drops the history, as a restore or a force must.
+    /// Raises the revision to `first`, and drops the history, as a restore or a force must. A watch may start at `first`.
     pub(super) fn bump_to(&mut self, first: Revision) {
         self.revision = first.0.cast_signed();
-        self.compacted = self.revision;
+        self.compacted = self.revision - 1;
     }
 
     /// Returns whether a store has the revision, the present keys and the leases of this model.

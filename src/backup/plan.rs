@@ -67,9 +67,13 @@ pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
         // Otherwise an earlier value of a skipped key would become its live one.
         Kind::Mokv => sizes.first_within(target.share_bytes()).max(sizes.oversized.last_revision()),
     };
+
+    // The bump may also be an earlier one, to whose revision etcd has compacted.
+    let first = first.max(compacted);
+    let is_bumped = last > revision || survey.bumped_to == Some(first);
     Ok(Plan {
         warnings,
-        first: first.max(compacted),
+        first: if is_bumped { Bump::compacted_at(Revision(first)).0 } else { first },
         last,
         format: format(survey),
         keys: sizes.keys,

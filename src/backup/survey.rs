@@ -34,6 +34,10 @@ pub(super) struct Survey {
     /// The first revision at which the source has all keys, and its last one.
     pub(super) compacted: u64,
     pub(super) revision: u64,
+    /// The revision of the last bump, if a file of etcd shows one.
+    pub(super) bumped_to: Option<u64>,
+    /// `etcdutl` has just bumped the file: no etcd has served it since.
+    pub(super) is_newly_bumped: bool,
     pub(super) leases: usize,
     pub(super) sizes: Sizes,
 }

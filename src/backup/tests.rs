@@ -8,7 +8,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Store;
 use crate::types::{
-    AuthPart, ClusterId, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, Role,
+    AuthPart, ClusterId, Command, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, Role,
     SnapshotMeta,
 };
 
@@ -105,8 +105,8 @@ fn files_bases_and_logs_follow_one_plan() {
         (member(370_000), "2 keys, 5-7", "2 keys, 5-7"),
         (member(160_000), "2 keys, 7-7", "2 keys, 7-7"),
         (member(130_000), "2 keys, 7-7, warned", "refused"),
-        (bumped(100, 160_000), "2 keys, 500-500", "2 keys, 500-500"),
-        (bumped(100, 130_000), "2 keys, 500-500, warned", "refused"),
+        (bumped(100, 160_000), "2 keys, 499-500", "2 keys, 499-500"),
+        (bumped(100, 130_000), "2 keys, 499-500, warned", "refused"),
         (bumped(MAX_BUMPED_REVISION, usize::MAX), "refused", "refused"),
     ] {
         for logged in FILE_BASE_LOG {
@@ -183,8 +183,29 @@ fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
         let target = Target { bump: bump(1), ..Target::unlimited(kind) };
         let mut bumped =
             bytes_of(source(kind, None, &items).restore(&target, quiet).unwrap().1, kind);
-        assert_eq!(inspect(&mut bumped).expect("it is intact").compacted, 500);
+        assert_eq!(inspect(&mut bumped).expect("it is intact").compacted, 499);
         assert!(matches!(at_3(open(bumped)), Err(Error::Compacted(3))));
+    }
+}
+
+#[test]
+fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format() {
+    let items = history(&[("a", 1), ("b", 1), ("a", 0)]);
+    let target = Target { bump: bump(1), ..member(usize::MAX) };
+    let mut bumped = load(source(Kind::Mokv, None, &items).restore(&target, quiet).unwrap().1).unwrap();
+    for kind in [Kind::Mokv, Kind::Etcd] {
+        let mut file = Vec::new();
+        save(&mut bumped, ClusterId(1), SnapshotMeta::default(), kind, &mut file).unwrap();
+        let backup = open(Cursor::new(file));
+        assert_eq!(backup.bump_after_etcdutl(u64::MAX), Bump::NONE, "etcdutl has not bumped it");
+
+        let mut store = store_of(backup);
+        assert_eq!((store.len(), store.first_event().0, store.revision().0), (1, 500, 500));
+
+        // That revision has no deletes to give up.
+        store.replay(Command::Compact(store.revision()));
+        store.forget_deletes();
+        assert_eq!((store.compacted().0, store.first_event().0), (500, 500));
     }
 }
 

@@ -15,6 +15,7 @@ use crate::prng::Prng;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::StateHash;
+use crate::types::{Bump, Revision};
 
 /// A verified source of a restore.
 pub struct Backup {
@@ -60,8 +61,9 @@ impl Backup {
         max_table_bytes: usize,
         progress: &impl Progress,
     ) -> Result<Backup, Error> {
-        let etcd::Head { contents, mut warnings, bytes, compacted, auth_revision, auth_excess } =
+        let etcd::Head { contents, mut warnings, bytes, compaction, auth_revision, auth_excess } =
             head;
+        let compacted = compaction.revision();
         let progress = |done| progress("reading", done, bytes);
         let (sizes, keys) = Sizes::measure(&mut reader, compacted, max_table_bytes, progress)?;
         let orphans = keys.iter().filter(|it| keys.is_orphan(it)).map(|it| &it.key);
@@ -87,6 +89,8 @@ impl Backup {
             auth_excess,
             compacted,
             revision,
+            bumped_to: reader.bumped_to(),
+            is_newly_bumped: revision == compacted && compaction.awaits(reader.bumped_to()),
             leases,
             sizes,
             ..Survey::default()
@@ -149,6 +153,18 @@ impl Backup {
     #[must_use]
     pub fn compacted(&self) -> u64 {
         self.survey.compacted
+    }
+
+    /// Returns the bump for a directory that `etcdutl` has restored, at the wall clock `unix_ms`.
+    ///
+    /// An operator who has given `etcdutl` a bump wants revisions to rise. But the usual billion stays far below the
+    /// revision that an earlier restore or recovery took from the clock. Without a bump, the history stays.
+    #[must_use]
+    pub fn bump_after_etcdutl(&self, unix_ms: u64) -> Bump {
+        if !self.survey.is_newly_bumped {
+            return Bump::NONE;
+        }
+        Bump::to_clock(Revision(self.survey.revision), unix_ms)
     }
 
     /// Returns whether access control is on in the backup.

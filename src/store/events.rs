@@ -5,7 +5,7 @@
 use smallvec::SmallVec;
 
 use super::event_index::candidates;
-use super::range::contains;
+use super::range::{contains, upper_bound};
 use super::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::Revision;
 
@@ -133,6 +133,15 @@ impl Store {
     #[must_use]
     pub fn is_watched(&self) -> bool {
         self.watched.is_some()
+    }
+
+    /// Returns whether a key in the range of `filter` has a value.
+    #[must_use]
+    pub fn has_key_in(&self, filter: &Filter) -> bool {
+        if filter.range_end.is_empty() {
+            return self.get(&filter.key).is_some();
+        }
+        self.count(&filter.key, upper_bound(&filter.range_end)) > 0
     }
 
     /// Returns the first revision from which on no event has been freed.

@@ -209,7 +209,8 @@ impl Store {
     /// Gives up the events of the last revision, if that is compacted and has only deletes. They can
     /// be as large as the deleted keys, and a full store accepts no write that would outdate them.
     pub fn forget_deletes(&mut self) {
-        if self.compacted == self.revision && self.last_put < self.revision {
+        let has_events = self.events.back().is_some_and(|last| last.revision() == self.revision);
+        if self.compacted == self.revision && has_events && self.last_put < self.revision {
             self.forgotten_before = self.forgotten_before.max(self.next_revision());
         }
     }

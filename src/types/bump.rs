@@ -5,7 +5,11 @@
 //! not prevent that: two restores of one backup would continue at the same revision. So the wall clock gives the
 //! revision, at a rate that exceeds a cluster's average rate of writes.
 //!
-//! That number fits the 47 bits of [`MAX_BUMPED_REVISION`] until 2070, and the 14 digits that Lua prints until 2057.
+//! The revision at which the cluster continues has no events, and neither has the one before it. That one becomes the
+//! compacted revision, because a store cannot tell an empty compacted revision from one whose deletes it has given up.
+//! It would cancel the watch of a client that lists the keys and then watches from the list's revision.
+//!
+//! The clock's number fits the 47 bits of [`MAX_BUMPED_REVISION`] until 2070, and the 14 digits that Lua prints until 2057.
 
 use super::{MAX_BUMPED_REVISION, Revision};
 
@@ -45,6 +49,24 @@ impl Bump {
     /// The least rise if the operator names none. The clock alone decides then.
     pub const DEFAULT_LEAST: u64 = 1;
 
+    /// Returns the bump that raises a revision to the clock's number, and keeps a higher one.
+    #[must_use]
+    pub fn to_clock(revision: Revision, unix_ms: u64) -> Bump {
+        let bump = Bump { least: Bump::DEFAULT_LEAST, unix_ms };
+        if bump.is_clock_ahead_of(revision) { bump } else { Bump::NONE }
+    }
+
+    /// Returns the compacted revision of a store that a bump has raised to `revision`.
+    #[must_use]
+    pub fn compacted_at(revision: Revision) -> Revision {
+        revision.prev()
+    }
+
+    /// Returns true if the clock's number would leave the compacted revision above all writes.
+    fn is_clock_ahead_of(self, revision: Revision) -> bool {
+        Bump::compacted_at(Revision(by_clock(self.unix_ms))) > revision
+    }
+
     /// Returns the revision at which a store with this `revision` continues.
     ///
     /// # Errors
@@ -55,13 +77,13 @@ impl Bump {
             return Ok(revision);
         }
 
-        let by_clock = unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS);
+        let by_clock = by_clock(unix_ms);
         if by_clock > MAX_BUMPED_REVISION {
             return Err(BumpError::Clock);
         }
 
         // A clock that is behind still advances, so its last digits tell two attempts apart.
-        let start = if by_clock > revision.0 {
+        let start = if self.is_clock_ahead_of(revision) {
             by_clock
         } else {
             revision.0 + FALLBACK + unix_ms * REVISIONS_PER_MS % FALLBACK
@@ -81,6 +103,10 @@ impl Bump {
     }
 }
 
+fn by_clock(unix_ms: u64) -> u64 {
+    unix_ms.saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,8 +123,28 @@ mod tests {
     fn the_clock_gives_the_revision() {
         assert_eq!(bumped(800, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
         assert_eq!(bumped(800, 1_000_000_000, NOW_MS + 1), Ok(BY_CLOCK + 100));
-        assert_eq!(bumped(BY_CLOCK - 1, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
+        assert_eq!(bumped(BY_CLOCK - 2, Bump::DEFAULT_LEAST, NOW_MS), Ok(BY_CLOCK));
         assert_eq!(bumped(800, 0, u64::MAX), Ok(800));
+    }
+
+    #[test]
+    fn the_compacted_revision_is_never_that_of_a_write() {
+        for revision in BY_CLOCK - 3..BY_CLOCK + 3 {
+            let raised = Revision(bumped(revision, Bump::DEFAULT_LEAST, NOW_MS).unwrap());
+            assert!(Bump::compacted_at(raised).0 > revision, "{revision}");
+        }
+    }
+
+    #[test]
+    fn a_raise_to_the_clock_keeps_a_higher_revision() {
+        for (revision, unix_ms, expected) in [
+            (1_000_000_800, NOW_MS, BY_CLOCK),
+            (BY_CLOCK + 5, NOW_MS, BY_CLOCK + 5),
+            (1_000_000_800, 0, 1_000_000_800),
+        ] {
+            let raised = Bump::to_clock(Revision(revision), unix_ms).apply(Revision(revision));
+            assert_eq!(raised, Ok(Revision(expected)));
+        }
     }
 
     #[test]

@@ -195,6 +195,30 @@ async fn repeated_restores_and_forces_use_no_revision_twice() {
 }
 
 #[tokio::test]
+async fn a_watch_starts_at_the_revision_of_a_list_after_a_restore_and_a_force() {
+    let mut cluster = Cluster::start(1).await;
+    let (file, addr) =
+        (backup_of(&cluster).display().to_string(), cluster.nodes[0].rpc_addr.clone());
+    cluster.client().set("k", "saved").await.expect("it serves");
+    run(&["snapshot", "save", &file, "--endpoints", &addr]).await;
+
+    for is_forced in [false, true] {
+        cluster.kill_all();
+        if is_forced {
+            let config = &cluster.nodes[0].config;
+            let text = fs::read_to_string(config).unwrap() + "force-new-cluster: true\n";
+            fs::write(config, text).unwrap();
+            cluster.start_node(0);
+            cluster.wait_until_ready().await;
+        } else {
+            start_from(&mut cluster, &file, &[]).await;
+        }
+        let listed = cluster.status(0).await.expect("it serves").revision;
+        assert_eq!(first_watched_write(&cluster, listed).await, listed + 1);
+    }
+}
+
+#[tokio::test]
 async fn members_that_are_restored_in_turn_form_one_cluster() {
     let mut cluster = Cluster::start(3).await;
     let saved = cluster.client().set("k", "v").await.expect("the cluster serves");

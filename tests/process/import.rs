@@ -9,6 +9,7 @@ use mokv::backup::{Backup, Error, Kind, Target};
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_test_support::binary::mokv;
+use mokv_test_support::backup::first_watched_write;
 use mokv_test_support::cli::{self, Ran, at, command};
 use mokv_test_support::cluster::Cluster;
 use mokv_test_support::fixtures::{fixture, start_from, start_with};
@@ -166,9 +167,15 @@ async fn a_bump_raises_the_revision_and_keeps_the_keys() {
     assert_eq!(all["kvs"], recorded("deleted")[0].3["kvs"]);
     let first: u64 = all["header"]["revision"].as_str().unwrap().parse().unwrap();
     assert!(first >= 1005, "{first}");
-    at(addr, &format!("get kept --revision {}", first - 1)).await.says(1, "compacted");
-    at(addr, &format!("watch kept --revision {first}")).await.says(1, "were compacted");
-    assert_eq!(cluster.client().set("k", "v").await, Ok(first + 1));
+    at(addr, &format!("get kept --revision {}", first - 2)).await.says(1, "compacted");
+    at(addr, &format!("watch kept --revision {}", first - 1)).await.says(1, "were compacted");
+    assert_eq!(first_watched_write(&cluster, first).await, first + 1);
+}
+
+#[tokio::test]
+async fn a_watch_starts_at_the_revision_to_which_etcd_was_bumped() {
+    let cluster = start_from("marked", "").await;
+    assert_eq!(first_watched_write(&cluster, 1017).await, 1018);
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use mokv_test_support::backup::restore;
+use mokv_test_support::backup::{restore, revision_by_clock};
 use mokv_test_support::cli;
 use mokv_test_support::cluster::READY_LIMIT;
 use mokv_test_support::machine::until_logged;
@@ -60,6 +60,37 @@ async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     "abc".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_ready("abc").await;
     assert_eq!(site.get('c', "kept", 0), "v");
+}
+
+fn revision(site: &Site, name: char) -> u64 {
+    let header = &site.ok(name, "kv/txn", &json!({}))["header"];
+    header["revision"].as_str().and_then(|it| it.parse().ok()).expect("it is a number")
+}
+
+#[tokio::test]
+async fn what_etcdutl_has_bumped_rises_to_the_clock_once() {
+    let (mut site, earliest) = (Site::new(), revision_by_clock());
+    site.unpack_bumped();
+    "ab".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("ab").await;
+    let first = revision(&site, 'a');
+    assert!((earliest..=revision_by_clock()).contains(&first), "{first}");
+
+    // The clock of a later start gives a higher number, which the cluster must not take.
+    "ca".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_voters("abc").await;
+    for name in "abc".chars() {
+        assert_eq!((revision(&site, name), site.get(name, "kept", first)), (first, "v".into()));
+    }
+}
+
+#[tokio::test]
+async fn what_etcdutl_has_restored_without_a_bump_keeps_its_revision_and_history() {
+    let mut site = Site::new();
+    site.unpack_etcdutl();
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("abc").await;
+    assert_eq!((revision(&site, 'a'), site.get('a', "x-large", 5)), (5, String::new()));
 }
 
 #[tokio::test]

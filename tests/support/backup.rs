@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mokv_client::Client;
-use mokv_client::etcdserverpb::RangeRequest;
+use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use mokv_client::mvccpb::KeyValue;
 use tokio::process::Command;
 
@@ -53,4 +53,14 @@ pub async fn restore(site: &mut Site, name: char, file: &str, flags: &str) {
     let _ = fs::remove_dir_all(site.dir(name));
     let line = format!("snapshot restore {file} --data-dir {name}.etcd --node-name {name} {flags}");
     site.run(line.trim_end()).await.ok();
+}
+
+/// Watches the key `k` from a revision, and writes it. Returns the revision of the first event.
+pub async fn first_watched_write(cluster: &Cluster, from: u64) -> u64 {
+    let (client, start_revision) = (cluster.client(), from.cast_signed());
+    let request = WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() };
+    let mut watch = client.watch(request).await.expect("the cluster serves");
+    client.set("k", "watched").await.expect("the cluster serves");
+    let events = watch.next().await.expect("the revision is kept");
+    events[0].kv.as_ref().expect("an event has a key").mod_revision.cast_unsigned()
 }

@@ -97,9 +97,18 @@ impl Site {
 
     /// Writes what `etcdutl` has restored for the members `a`, `b` and `c`, with its old times.
     pub fn unpack_etcdutl(&self) {
-        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/import/etcdutl.tar.gz");
+        self.unpack("etcdutl");
+    }
+
+    /// Does the same for a restore with a bump of a billion.
+    pub fn unpack_bumped(&self) {
+        self.unpack("bumped");
+    }
+
+    fn unpack(&self, name: &str) {
+        let archive = format!("{}/../fixtures/import/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let mut tar = std::process::Command::new("tar");
-        let status = tar.args(["-xzf", archive]).current_dir(self.machine.path()).status();
+        let status = tar.args(["-xzf", &archive]).current_dir(self.machine.path()).status();
         assert!(status.expect("tar is installed").success());
     }
 

@@ -91,3 +91,28 @@ fn a_restore_of_etcdutl_keeps_its_revision_even_if_it_is_forced() {
         assert_eq!(cluster.next_revision(0), Revision(3));
     }
 }
+
+#[test]
+fn a_late_copy_that_etcdutl_has_bumped_never_shows_its_higher_revision() {
+    let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+    let backup = cluster.save_and_spoil();
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+    let restore = cluster.world.order_bumped_restore(backup, &ALL);
+    let import = |cluster: &mut Cluster, at| {
+        cluster.run_for(1_000);
+        cluster.world.restore_as_etcdutl(at, &restore);
+        cluster.switch_on(at);
+    };
+
+    import(&mut cluster, 0);
+    import(&mut cluster, 1);
+    let written = cluster.next_revision(0);
+    assert!(written > Revision(1 << 32), "{written}");
+
+    import(&mut cluster, 2);
+    cluster.run_until("it shows a revision", |it| {
+        it.world.hosts[2].server().is_some() && it.replica(2).has_caught_up()
+    });
+    assert_eq!(cluster.replica(2).store().revision(), written);
+    assert_eq!(cluster.next_revision(2), written.next());
+}

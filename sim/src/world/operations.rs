@@ -24,7 +24,7 @@ pub(crate) struct Backup {
 pub(crate) struct Restore {
     backup: Backup,
     target: Target,
-    /// The `--bump-revision` of `mokv snapshot restore`.
+    /// The `--bump-revision` of `mokv snapshot restore` or of `etcdutl`.
     least_bump: u64,
     pub(crate) genesis: usize,
     /// The machines that `etcdutl` lists.
@@ -60,11 +60,12 @@ impl Restore {
         Restore { target: Target { memory_bytes: 0, ..self.target }, ..self.clone() }
     }
 
-    fn saved(&self, listed: usize, others: Vec<Seat>) -> Saved {
+    fn saved(&self, unix_ms: u64, listed: usize, others: Vec<Seat>) -> Saved {
+        let target = Target { bump: Bump { least: self.least_bump, unix_ms }, ..self.target };
         let (file, quiet) = (Cursor::new(self.backup.file.clone()), |_, _, _| {});
         let backup = backup::Backup::open(file, false, usize::MAX, &quiet).expect("it is intact");
-        let origin = backup.origin(&self.target);
-        let parts = backup.restore(&self.target, quiet).and_then(|(_, parts)| parts.collect());
+        let origin = backup.origin(&target);
+        let parts = backup.restore(&target, quiet).and_then(|(_, parts)| parts.collect());
         let parts = parts.expect("a backup of mökv is never refused");
         Saved { parts, origin, listed, others, etcd_id: 0, urls: Vec::new() }
     }
@@ -106,6 +107,15 @@ impl World {
         let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
         let genesis = self.watch.expect_restore(backup.source, members, listed.is_empty());
         let (target, listed) = (Target::unlimited(Kind::Mokv), listed.to_vec());
+        let least_bump = if listed.is_empty() { Bump::DEFAULT_LEAST } else { 0 };
+        Restore { backup, target, least_bump, genesis, listed }
+    }
+
+    /// Begins an `etcdutl snapshot restore --bump-revision`, which each server raises to its own clock.
+    #[cfg(test)]
+    pub(crate) fn order_bumped_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
+        let genesis = self.watch.expect_restore(backup.source, listed.len(), true);
+        let (target, listed) = (Target::unlimited(Kind::Mokv), listed.to_vec());
         Restore { backup, target, least_bump: Bump::DEFAULT_LEAST, genesis, listed }
     }
 
@@ -119,10 +129,8 @@ impl World {
 
     /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
     pub(crate) fn restore(&mut self, at: usize, restore: &Restore) -> bool {
-        let unix_ms = self.hosts[at].clock.wall_ms(self.now_us);
-        let mut restore = restore.clone();
-        restore.target.bump = Bump { least: restore.least_bump, unix_ms };
-        let (backup, seed) = (restore.saved(0, Vec::new()).open(), self.prng.next_u64());
+        let backup = restore.saved(self.hosts[at].clock.wall_ms(self.now_us), 0, Vec::new()).open();
+        let seed = self.prng.next_u64();
         let intent = self.hosts[at].intent(&self.plan);
         self.hosts[at].restore = Some(restore.genesis);
         let result = self.in_dir(at, |dir| startup::restore(dir, &intent, backup, seed));
@@ -153,7 +161,7 @@ impl World {
     pub(super) fn listed_for(&self, at: usize, restore: &Restore) -> Saved {
         let seat = |other: &usize| Seat { id: *other as u64 + 1, ..self.hosts[*other].seat() };
         let others = restore.listed.iter().filter(|other| **other != at).map(seat).collect();
-        restore.saved(restore.listed.len(), others)
+        restore.saved(self.hosts[at].clock.wall_ms(self.now_us), restore.listed.len(), others)
     }
 
     /// Moves all but `member` out of the data directory.

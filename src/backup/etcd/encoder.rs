@@ -19,7 +19,7 @@ use super::{ETCD_VERSION, LeaseRecord};
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
 use crate::store::{Page, Store, Version, messages};
-use crate::types::{AuthPart, Revision, SnapshotMeta};
+use crate::types::{AuthPart, Bump, Revision, SnapshotMeta};
 
 /// All buckets of etcd, in the order of their names.
 const BUCKETS: [&str; 10] = [
@@ -77,6 +77,8 @@ pub(crate) struct EtcdEncoder {
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
     /// The revision of the last version, and its number within that revision.
     last: (Revision, u64),
+    /// The revision of the store, if a bump may have given it.
+    bumped_to: Option<Revision>,
     /// The records that this pass has yet to visit, and those for the next pass.
     records: [Records; 2],
     /// The position in [`BUCKETS`].
@@ -100,6 +102,8 @@ impl EtcdEncoder {
             runs: Vec::new(),
             heads: BinaryHeap::new(),
             last: Default::default(),
+            bumped_to: (Bump::compacted_at(meta.revision) == compacted && compacted > Revision(0))
+                .then_some(meta.revision),
             records: Default::default(),
             bucket: 0,
             writer: BoltWriter::new(None),
@@ -206,7 +210,9 @@ impl EtcdEncoder {
 
     /// Passes the next version to the writer, and returns its size.
     fn visit_version(&mut self) -> Option<usize> {
-        let Reverse((revision, run, position)) = self.heads.pop()?;
+        let Some(Reverse((revision, run, position))) = self.heads.pop() else {
+            return self.visit_bump();
+        };
         self.last = (revision, if revision == self.last.0 { self.last.1 + 1 } else { 0 });
         let (mut key, mut item) = (place(revision, self.last.1), self.runs[run].item(position)?);
         if item.version == 0 {
@@ -217,6 +223,15 @@ impl EtcdEncoder {
         self.writer.push(&key, len_bytes, |out| item.encode(out).expect("the buffer grows"));
         self.advance(run, position + 1);
         Some(len_bytes)
+    }
+
+    /// Passes an empty record to the writer if no version has the store's revision, as `etcdutl` does for a bump.
+    /// etcd takes its revision from the last record.
+    fn visit_bump(&mut self) -> Option<usize> {
+        let revision = self.bumped_to.filter(|revision| *revision > self.last.0)?;
+        self.last = (revision, 0);
+        self.writer.push(&place(revision, 0), 0, |_| {});
+        Some(0)
     }
 
     /// Passes the next record of a small bucket to the writer, and returns its size.

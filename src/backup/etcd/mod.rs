@@ -5,7 +5,7 @@
 //! ```text
 //!  bucket     key                                           value
 //!  key        revision u64, `_`, step u64, `t` if a delete  mvccpb.KeyValue; a delete has only the key
-//!             the same, from `etcdutl --bump-revision`      nothing
+//!             the same, at the revision of a bump           nothing
 //!  lease      id                                            leasepb.Lease
 //!  meta       finishedCompactRev, scheduledCompactRev       a revision, as in `key`
 //!  auth       authEnabled, authRevision                     u8, u64

@@ -35,10 +35,29 @@ pub(crate) struct Head {
     pub(crate) warnings: Vec<String>,
     /// The size of the file without its SHA-256.
     pub(crate) bytes: u64,
-    pub(crate) compacted: u64,
+    pub(crate) compaction: Compaction,
     pub(crate) auth_revision: u64,
     /// The reason why a store cannot hold the users and roles.
     pub(crate) auth_excess: Option<String>,
+}
+
+/// The revisions of the last compaction that was begun, and of the last one that has ended.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Compaction {
+    scheduled: u64,
+    finished: u64,
+}
+
+impl Compaction {
+    /// Returns the first revision that can be read.
+    pub(crate) fn revision(self) -> u64 {
+        self.scheduled.max(self.finished)
+    }
+
+    /// Returns whether the compaction of a bump has yet to run. `etcdutl` schedules it, and etcd's start runs it.
+    pub(crate) fn awaits(self, bumped_to: Option<u64>) -> bool {
+        bumped_to == Some(self.scheduled) && self.finished != self.scheduled
+    }
 }
 
 /// Returns the parts of a file. Their header is blank: the plan fills it in.
@@ -46,6 +65,7 @@ pub(crate) struct Reader<R> {
     bolt: Bolt<R>,
     bytes: u64,
     revision: u64,
+    bumped_to: Option<u64>,
     /// The parts that come before the items, and the number of those that were returned.
     front: (Vec<SnapshotPart>, usize),
     /// `None` after the footer.
@@ -57,6 +77,8 @@ struct History {
     cursor: Cursor,
     /// The revision of the last record that was read.
     revision: u64,
+    /// The revision of the last such record that is a bump.
+    bumped_to: Option<u64>,
 }
 
 impl<R: Read + Seek> Reader<R> {
@@ -85,8 +107,8 @@ impl<R: Read + Seek> Reader<R> {
              lack the last commit",
         );
         let warnings = warning.into_iter().chain(lost_commit).map(str::to_owned).collect();
-        let (bytes, compacted) = (len_bytes - len_bytes % SECTOR_BYTES, read_meta(&mut bolt)?);
-        let mut head = Head { warnings, bytes, compacted, ..Head::default() };
+        let (bytes, compaction) = (len_bytes - len_bytes % SECTOR_BYTES, read_meta(&mut bolt)?);
+        let mut head = Head { warnings, bytes, compaction, ..Head::default() };
         let leases = read_leases(&mut bolt, max_memory_bytes)?;
         head.contents.leases = leases.len() as u64;
         let auth = read_auth(&mut bolt, &mut head, max_memory_bytes)?;
@@ -95,13 +117,18 @@ impl<R: Read + Seek> Reader<R> {
         front.extend(auth.into_iter().map(SnapshotPart::Auth));
         front.extend(leases.chunks(PART_LEASES).map(|part| SnapshotPart::Leases(part.to_vec())));
         // A compaction may have removed the last change.
-        let revision = compacted.max(1);
-        Ok((Reader { bolt, bytes, revision, front: (front, 0), history: None }, head))
+        let revision = compaction.revision().max(1);
+        Ok((Reader { bolt, bytes, revision, bumped_to: None, front: (front, 0), history: None }, head))
     }
 
     /// Returns the revision of the file, once a pass has ended.
     pub(crate) fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns the revision of the last bump, once a pass has ended.
+    pub(crate) fn bumped_to(&self) -> Option<u64> {
+        self.bumped_to
     }
 }
 
@@ -124,6 +151,7 @@ impl<R: Read + Seek> PartReader for Reader<R> {
             items.push(item);
         }
         self.revision = self.revision.max(history.revision);
+        self.bumped_to = self.bumped_to.max(history.bumped_to);
         self.history.take_if(|_| items.is_empty());
         Ok(Some(if items.is_empty() { SnapshotPart::Footer } else { SnapshotPart::Items(items) }))
     }
@@ -135,7 +163,7 @@ impl<R: Read + Seek> PartReader for Reader<R> {
 
 impl History {
     fn open(bolt: &mut Bolt<impl Read + Seek>) -> Result<History, Error> {
-        Ok(History { cursor: bucket(bolt, "key")?, revision: 0 })
+        Ok(History { cursor: bucket(bolt, "key")?, revision: 0, bumped_to: None })
     }
 
     /// Returns the next change. A delete has version 0.
@@ -149,6 +177,7 @@ impl History {
             if !is_bump {
                 break (revision, is_delete, value);
             }
+            self.bumped_to = Some(revision);
         };
         let mod_revision = revision.cast_signed();
         let item = KeyValue::decode(value).ok().filter(|item| !item.key.is_empty());
@@ -174,7 +203,7 @@ pub(crate) fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
     let (len_bytes, mut oversized) = (file.seek(SeekFrom::End(0))?, OversizedKeys::default());
     let mut bolt = Bolt::open(file, len_bytes)?;
     check_hash(bolt.file(), len_bytes, &|_, _, _| {})?;
-    let (compacted, mut history) = (read_meta(&mut bolt)?, History::open(&mut bolt)?);
+    let (compacted, mut history) = (read_meta(&mut bolt)?.revision(), History::open(&mut bolt)?);
     while let Some(item) = history.next(&mut bolt)? {
         oversized.add(&item);
     }
@@ -214,15 +243,14 @@ fn check_hash(
     if digest.finish().as_ref() == expected { Ok(()) } else { Err(Error::Hash) }
 }
 
-/// Checks the version of the schema. Returns the revision of the last compaction that was begun.
-fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<u64, Error> {
+/// Checks the version of the schema. Returns the state of the compaction.
+fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<Compaction, Error> {
     let mut cursor = bucket(bolt, "meta")?;
-    let mut compacted = 0;
+    let mut compaction = Compaction::default();
     while let Some((key, value)) = bolt.next(&mut cursor)? {
         match &key[..] {
-            b"finishedCompactRev" | b"scheduledCompactRev" => {
-                compacted = compacted.max(read_revision(&value, "meta")?.0);
-            }
+            b"finishedCompactRev" => compaction.finished = read_revision(&value, "meta")?.0,
+            b"scheduledCompactRev" => compaction.scheduled = read_revision(&value, "meta")?.0,
             b"storageVersion" => {
                 let text = String::from_utf8_lossy(&value);
                 let mut numbers = text.split('.').map(|number| number.parse().ok());
@@ -241,7 +269,7 @@ fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<u64, Error> {
             _ => {}
         }
     }
-    Ok(compacted)
+    Ok(compaction)
 }
 
 /// Returns the revision of a change, and whether that is a delete.

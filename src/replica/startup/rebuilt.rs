@@ -6,7 +6,7 @@ use super::files::Parts;
 use crate::storage::{Disk, FileName, Recovered, RecoveryError, SnapshotPart, read_parts};
 use crate::store::{Page, Reader, Store, messages};
 use crate::types::{
-    AuthPart, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
+    AuthPart, Bump, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
 };
 
 /// The payload of one page.
@@ -117,7 +117,7 @@ impl Rebuilt {
         let meta = SnapshotMeta { revision, ..meta };
         let (mut compacted, keys) = (store.history_start(), store.len());
         if is_bumped && let Some(start) = &mut compacted {
-            start.revision = meta.revision;
+            start.revision = Bump::compacted_at(revision);
         }
 
         let mut view = Some(store.open_snapshot(Reader::Server));

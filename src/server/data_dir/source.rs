@@ -49,9 +49,12 @@ pub(super) fn import(
         );
     }
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
-    let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
+    let mut target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
     let (own, etcd_id, origin) = if let Some(own) = etcd::restored_for(dir, wal_dir) {
-        (own, 0, verified.origin(&target))
+        // The members share their origin even if only some of their clocks raise the revision.
+        let origin = verified.origin(&target);
+        target.bump = verified.bump_after_etcdutl(machine::unix_ms());
+        (own, 0, origin)
     } else {
         let frozen = etcd::member(dir, wal_dir)?.filter(|member| member.is_frozen);
         let own = frozen.ok_or(backup::Error::Changed)?.id;

@@ -22,7 +22,7 @@ use crate::service::error::{Error, Overload};
 use crate::service::loans::Loan;
 use crate::service::response::{Encode, Several, WatchPart};
 use crate::service::watchers::{Options, Slot};
-use crate::store::{Allowance, Cursor, Events, Filter, StoreError};
+use crate::store::{Allowance, Cursor, Events, Filter, Store, StoreError};
 use crate::types::{Format, Revision};
 use parting::Parting;
 use rights::check_rights;
@@ -41,6 +41,10 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
 const OVERTAKEN_INTERVAL_MS: u64 = 100;
 /// The next revision of such a watch until then.
 const NEVER: Revision = Revision(i64::MAX as u64);
+/// No member lags this many revisions behind its cluster.
+const MAX_LAG: u64 = 1_000_000_000;
+/// No store reaches this revision. A client that starts a watch there wants no events.
+const UNREACHABLE: Revision = Revision(1 << 53);
 
 pub(crate) fn watch(
     _: &WatchRequest,
@@ -327,7 +331,7 @@ impl Watches {
         }
         let mut next = if start == Revision(0) { store.revision().next() } else { start };
         let (takes_fragments, mut takes_progress) = (request.fragment, request.progress_notify);
-        if next < store.first_event() {
+        if next < store.first_event() || has_gone_back(store, &filter, start) {
             if self.overtaken.is_empty() {
                 self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
             }
@@ -357,7 +361,9 @@ impl Watches {
             && !allowance.is_spent()
             && let Some(id) = self.overtaken.pop_first()
         {
-            self.cancel(id, cx.replica.store().first_event(), String::new(), cx);
+            // A store that has gone back may never have been compacted, and clients take 0 for no compaction.
+            let first = cx.replica.store().first_event().max(Revision(1));
+            self.cancel(id, first, String::new(), cx);
             allowance.spend(4, RESPONSE_BYTES);
         }
     }
@@ -547,6 +553,14 @@ impl Watches {
     fn send(&mut self, response: WatchResponse) {
         self.out.0.push(WatchPart::new(Events::new()).first(response, 0));
     }
+}
+
+/// Returns whether a watch from `start` has followed a later state of the keys in its range, which an operator has
+/// replaced by an earlier one. Such a watch would stay silent for ever, so it ends as compacted.
+///
+/// A store without these keys may have come back empty by mistake. Its watchers stay, and so keep their state.
+fn has_gone_back(store: &Store, filter: &Filter, start: Revision) -> bool {
+    start.0 > store.revision().0 + MAX_LAG && start < UNREACHABLE && store.has_key_in(filter)
 }
 
 fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchResponse {

@@ -204,6 +204,34 @@ impl Solo {
 }
 
 #[test]
+fn a_watch_far_ahead_of_the_store_ends_as_compacted_if_its_range_has_a_key() {
+    let mut solo = ready(Limits::default());
+    solo.write(Request::Put(put(0, 1)));
+    solo.write(Request::Put(put(1, 1)));
+    let delete = pb::DeleteRangeRequest { key: put(1, 0).key, ..Default::default() };
+    solo.write(Request::DeleteRange(delete));
+
+    let far = 4 + 1_000_000_000 + 1;
+    let from = |start_revision, request| WatchCreateRequest { start_revision, ..request };
+    let ending = [all_from(far), from(far, of_key(0)), all_from((1 << 53) - 1)];
+    let deleted_range = WatchCreateRequest { range_end: "l".into(), ..of_key(1) };
+    let staying = [
+        all_from(far - 1),
+        all_from(1 << 53),
+        all_from(i64::MAX),
+        from(far, of_key(1)),
+        from(far, of_key(2)),
+        from(far, deleted_range),
+    ];
+    let mut responses = solo.watch(ending.into_iter().chain(staying));
+    responses.extend(solo.read::<WatchResponse>(200));
+
+    responses.retain(|response| response.canceled);
+    let ended = Vec::from_iter(responses.iter().map(|it| (it.watch_id, it.compact_revision)));
+    assert_eq!(ended, [(0, 1), (1, 1), (2, 1)]);
+}
+
+#[test]
 fn a_shutdown_reports_progress_only_to_watches_that_could_not_resume() {
     for compacts in [false, true] {
         let mut solo = ready(Limits { turn_keys: 8, ..Limits::default() });
