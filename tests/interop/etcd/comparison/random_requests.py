@@ -18,10 +18,10 @@ MAX_DEPTH = 3
 class Requests:
     """Random requests around the revisions that exist."""
 
-    def __init__(self) -> None:
+    def __init__(self, revision: int = 1, compacted: int = 1) -> None:
         self.random = random.Random(int(os.environ.get("SEED", "1")))
-        self.revision = 1
-        self.compacted = 1
+        self.revision = revision
+        self.compacted = compacted
 
     def next(self) -> tuple[str, Any]:
         """Returns the name of a method and a request for it."""

@@ -16,6 +16,13 @@ from cluster import Cluster
 from sandbox import Sandbox
 
 DEADLINE_S = 30
+ETCD = [os.environ["ETCD"]]
+CHANNEL_OPTIONS = [
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_http_proxy", 0),
+]
 METHODS = {
     method.name: method
     for module in (rpc_pb2, lock_pb2, election_pb2)
@@ -114,19 +121,25 @@ class Stream:
         return self.responses.get(timeout=timeout_s)
 
 
+class Member:
+    """A new cluster of one member, and its client. Without a `program`, it runs mökv with its own settings."""
+
+    def __init__(self, box: Sandbox, name: str, program: list[str]) -> None:
+        self.box, self.name = box, name
+        self.cluster = Cluster(box, [name], program, log_level="error", watch_progress_notify_interval="200ms")
+        self.command = self.cluster.commands[name]
+        address = self.cluster.endpoints[name]
+        self.server = Server(name, address, grpc.insecure_channel(address, CHANNEL_OPTIONS))
+
+    def start(self) -> None:
+        self.cluster.launch(lambda _: isinstance(self.server.ask("Range", key=b"ready"), Message))
+
+
 @contextlib.contextmanager
 def running(name: str) -> Iterator[Server]:
     """Runs a new cluster of one member."""
-    etcd = [os.environ["ETCD"], "--unsafe-no-fsync"] if name == "etcd" else []
-    options = [
-        ("grpc.max_receive_message_length", -1),
-        ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.use_local_subchannel_pool", 1),
-        ("grpc.enable_http_proxy", 0),
-    ]
     with Sandbox() as box:
-        cluster = Cluster(box, [name], etcd, log_level="error", watch_progress_notify_interval="200ms")
-        with grpc.insecure_channel(cluster.endpoints[name], options) as channel:
-            server = Server(name, cluster.endpoints[name], channel)
-            cluster.launch(lambda _: isinstance(server.ask("Range", key=b"ready"), Message))
-            yield server
+        member = Member(box, name, [*ETCD, "--unsafe-no-fsync"] if name == "etcd" else [])
+        with member.server.channel:
+            member.start()
+            yield member.server

@@ -71,10 +71,14 @@ class Watches(Stream):
 
 
 def compare_random_watches(server: Server) -> None:
-    requests, watches = Requests(), Watches(server)
+    random_watches(server, Requests(), rounds=20)
+
+
+def random_watches(server: Server, requests: Requests, rounds: int) -> None:
+    watches = Watches(server)
     watches.create(**ALL_KEYS, prev_kv=True)
     ids: list[int] = []
-    for _ in range(20):
+    for _ in range(rounds):
         for _ in range(60):
             method, request = requests.next()
             if method.startswith("Range") and requests.once_in(3):
