@@ -32,7 +32,8 @@ pub(crate) fn snapshot(
         cx.replica.reader().retain_pages(&view);
     }
     let (status, store) = (cx.replica.status(), cx.replica.store());
-    let meta = SnapshotMeta { index: status.applied, term: status.term, ..SnapshotMeta::default() };
+    let (index, term, revision) = (status.applied, status.term, store.revision());
+    let meta = SnapshotMeta { index, term, revision, ..SnapshotMeta::default() };
     let encoder = match is_own {
         true => Encoder::Native(Some(Box::new(snapshot))),
         false => Encoder::Etcd(Box::new(EtcdEncoder::new(&meta, view.revision()))),
