@@ -163,22 +163,22 @@ class Comparison:
             for fields in (ALL, {**self.history.range(), "limit": 2}, {**self.history.range(), "count_only": True}):
                 self.call("KV", "Range", {**fields, "revision": revision})
         if self.first > 1:
-            found = answer(self.mokv, "KV", "Range", {**ALL, "revision": self.first - 1})
+            # Only the revision of a bump has no events. mökv keeps the one before it, which has none either.
+            is_bumped = not any(self.etcd.events([{**ALL, "start_revision": self.first}], self.first))
+            found = answer(self.mokv, "KV", "Range", {**ALL, "revision": self.first - 1 - is_bumped})
             self.same("the revision before the first is compacted", True, COMPACTED in str(found))
         self.watches(last)
         self.leases()
 
     def watches(self, last: int) -> None:
         filters = [ALL, *({"key": key} for key in KEYS), *(self.history.range() for _ in range(3))]
-        # mökv refuses a watch from a compacted revision without events, and has no values from before that revision.
-        first = self.first + (not any(self.etcd.events([{**ALL, "start_revision": self.first}], self.first)))
+        # mökv has no values from before the compacted revision.
         later = self.history.random.randint(self.first + 1, last + 1)
-        watches = [{**it, "start_revision": first} for it in filters]
+        watches = [{**it, "start_revision": self.first} for it in filters]
         watches += [{**it, "start_revision": later, "prev_kv": True} for it in filters if later <= last]
-        if first <= last:
-            for watch, *events in zip(watches, self.etcd.events(watches, last), self.mokv.events(watches, last)):
-                self.same(watch, *events)
-                self.events += len(events[0])
+        for watch, *events in zip(watches, self.etcd.events(watches, last), self.mokv.events(watches, last)):
+            self.same(watch, *events)
+            self.events += len(events[0])
 
     def leases(self) -> None:
         stores = (self.etcd, self.mokv)

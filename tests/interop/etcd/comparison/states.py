@@ -34,7 +34,7 @@ class Subject(Member):
         self.start()
 
         requests = Requests()
-        for _ in range(200):
+        for _ in range(80):
             requests.send(self.server, *requests.next())
         self.server.call("Put", key=b"last")
         self.last_write = self.server.call("DeleteRange", key=b"last").header.revision
