@@ -8,8 +8,8 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
 use crate::store::Store;
 use crate::types::{
-    AuthPart, ClusterId, Command, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, Role,
-    SnapshotMeta,
+    AuthPart, ClusterId, Command, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
+    Revision, Role, SnapshotMeta,
 };
 
 const LEASE: Lease = Lease { id: 7, ttl_s: 600, left_ms: Some(20_000) };
@@ -192,7 +192,8 @@ fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
 fn a_watch_may_start_at_a_bumped_revision_also_after_a_backup_in_either_format() {
     let items = history(&[("a", 1), ("b", 1), ("a", 0)]);
     let target = Target { bump: bump(1), ..member(usize::MAX) };
-    let mut bumped = load(source(Kind::Mokv, None, &items).restore(&target, quiet).unwrap().1).unwrap();
+    let mut bumped =
+        load(source(Kind::Mokv, None, &items).restore(&target, quiet).unwrap().1).unwrap();
     for kind in [Kind::Mokv, Kind::Etcd] {
         let mut file = Vec::new();
         save(&mut bumped, ClusterId(1), SnapshotMeta::default(), kind, &mut file).unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use mokv_client::{Client, WatchError};
-use mokv_test_support::backup::{all, revision_by_clock, run, start_from};
+use mokv_test_support::backup::{all, first_watched_write, revision_by_clock, run, start_from};
 use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};

@@ -118,7 +118,10 @@ impl<R: Read + Seek> Reader<R> {
         front.extend(leases.chunks(PART_LEASES).map(|part| SnapshotPart::Leases(part.to_vec())));
         // A compaction may have removed the last change.
         let revision = compaction.revision().max(1);
-        Ok((Reader { bolt, bytes, revision, bumped_to: None, front: (front, 0), history: None }, head))
+        Ok((
+            Reader { bolt, bytes, revision, bumped_to: None, front: (front, 0), history: None },
+            head,
+        ))
     }
 
     /// Returns the revision of the file, once a pass has ended.

@@ -6,7 +6,8 @@ use super::files::Parts;
 use crate::storage::{Disk, FileName, Recovered, RecoveryError, SnapshotPart, read_parts};
 use crate::store::{Page, Reader, Store, messages};
 use crate::types::{
-    AuthPart, Bump, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
+    AuthPart, Bump, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta,
+    StoredLog,
 };
 
 /// The payload of one page.
