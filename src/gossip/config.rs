@@ -18,7 +18,7 @@ pub struct Identity {
     pub name: String,
     /// The cluster of this member; `None` before it has joined one.
     pub cluster: Option<ClusterId>,
-    /// The address as this member sees it, never `0.0.0.0`. Release 0.10.0 requires it in each update.
+    /// The address as this member sees it, never `0.0.0.0`. The encoding of each update has it.
     pub addr: SocketAddr,
     /// `host:port` for Raft peers, at most 255 bytes. The host may be a DNS name.
     pub peer_addr: String,

@@ -3,7 +3,7 @@
 use strum::{IntoStaticStr, VariantArray};
 use thiserror::Error;
 
-use crate::types::{HUNG_DISK_MS, PREVIOUS_RELEASE};
+use crate::types::HUNG_DISK_MS;
 
 /// The advice for a cluster that has lost its majority.
 pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
@@ -75,11 +75,6 @@ pub enum Unready {
     DiskHung = 10,
     #[error("it refuses the other members, whose release is too old")]
     Outdated = 11,
-    #[error(
-        "the leader keeps the store in a format of a release before {PREVIOUS_RELEASE}; remove the member that is down \
-         with `mokv remove --force`, or stop all members and upgrade them together"
-    )]
-    OldFormat = 12,
 }
 
 impl Unready {

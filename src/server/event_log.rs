@@ -191,7 +191,7 @@ fn record_serving(sent_away: Option<Unready>) {
     let advice = match reason {
         Unready::DiskFull => "free some space, or enlarge the volume",
         Unready::Stalled => "check the disk, and the MTU of the path from the leader",
-        Unready::Outdated | Unready::OldFormat => "see docs/upgrade.md",
+        Unready::Outdated => "see docs/upgrade.md",
         _ => "check the MTU of the path to the leader",
     };
     warn!("sending the clients of this member to the others, because {reason}; {advice}");

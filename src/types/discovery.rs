@@ -87,7 +87,7 @@ pub struct SearchState {
     pub seeds: Vec<String>,
     /// It will not vote, so it counts for no ballot.
     pub is_non_voter: bool,
-    /// It has `bootstrap`, and may use it. Release 0.10.0 does not state this.
+    /// It has `bootstrap`, and may use it.
     pub bootstraps_alone: bool,
 }
 

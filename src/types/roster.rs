@@ -145,8 +145,7 @@ pub struct Profile {
     /// It has started again by itself after its removal for silence, so it must replace no member.
     #[prost(bool, tag = "12")]
     pub is_rejoining: bool,
-    /// The node ids of the servers that it refuses as the leader, because it does not expect them. Release 0.10.0
-    /// ignores this field.
+    /// The node ids of the servers that it refuses as the leader, because it does not expect them.
     #[prost(fixed64, repeated, tag = "13")]
     pub unexpected: Vec<u64>,
 }
@@ -353,9 +352,9 @@ impl Seat {
 
 impl Profile {
     /// The [`generation`](Profile::generation) of this release.
-    pub const GENERATION: u32 = 4;
+    pub const GENERATION: u32 = 5;
     /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no message with an older one.
-    pub const OLDEST_GENERATION: u32 = 3;
+    pub const OLDEST_GENERATION: u32 = 4;
 
     /// Returns whether a roster can hold the URLs.
     #[must_use]

@@ -187,7 +187,6 @@ fn each_enum_has_its_released_numbers() {
     check_numbers! { Unready:
         Stopping => 0, NotAdmitted => 1, NoLeader => 2, DiskFull => 3, Stalled => 4, Undelivered => 5,
         CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9, DiskHung => 10, Outdated => 11,
-        OldFormat => 12,
     }
     check_numbers! { Role:
         Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6, NonVoter => 7,
@@ -266,20 +265,15 @@ fn in_cluster(cluster: u64, change: impl FnOnce(&mut MemberState)) -> ServerInfo
     ServerInfo::new(NodeId(1), member()).in_state(ServerState::Member(state))
 }
 
-/// Adds the fields that all senders have. Each member also says that it admits non-voters.
-fn with_sender(from: &ServerInfo, pin: &str) -> String {
-    format!("{SENDER} {pin} {}", if from.cluster().is_some() { "900201" } else { "" })
-}
-
 fn check_request(request: StateRequest, pin: &str) {
     let encode = |request: &StateRequest| request.clone().into_bytes();
-    let pin = with_sender(&request.from, pin);
+    let pin = format!("{SENDER} {pin}");
     check(request, &pin, encode, StateRequest::from_bytes);
 }
 
 fn check_reply(reply: StateReply, pin: &str) {
     let encode = |reply: &StateReply| reply.clone().into_bytes();
-    let pin = with_sender(&reply.from, pin);
+    let pin = format!("{SENDER} {pin}");
     check(reply, &pin, encode, StateReply::from_bytes);
 }
 

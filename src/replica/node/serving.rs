@@ -42,8 +42,6 @@ impl<R> Replica<R> {
             Unready::Undelivered
         } else if self.raft.is_hung() {
             Unready::DiskHung
-        } else if self.lacks_upgrade() {
-            Unready::OldFormat
         } else if !self.is_current() || self.raft.awaits_snapshot() || !self.store().is_ordered() {
             Unready::CatchingUp
         } else if !votes() && !applied.roster.holds(self.id) {
@@ -75,12 +73,11 @@ impl<R> Replica<R> {
             || self.requests.lacks_majority()
             || self.storage().log_room() < LogRoom::Deletes
             || self.is_restored()
-            || self.requests.awaits_upgrade()
             || !self.is_admitted();
         has_outage.then(|| self.unready())?.filter(|reason| match reason {
             Unready::NotAdmitted => !self.requests.awaits_first_entry(),
             Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
-            Unready::Outdated | Unready::OldFormat => true,
+            Unready::Outdated => true,
             Unready::NoMajority => self.requests.has_given_majority_up(),
             // A log with room for deletes still follows the leader, and only new values are refused.
             Unready::DiskFull => {
@@ -111,15 +108,6 @@ impl<R> Replica<R> {
     /// The advice for a lost majority would make a second cluster beside theirs.
     fn is_cut_off_by_release(&self) -> bool {
         self.leadership.leader.is_none() && !self.outdated_servers().is_empty()
-    }
-
-    /// Returns whether the leader keeps the store in a format that this server does not serve. Only a leader of the
-    /// previous release does that, while a member of an even older one is down.
-    fn lacks_upgrade(&self) -> bool {
-        self.requests.awaits_upgrade()
-            && !self.is_leader()
-            && self.applier.applied().term >= self.leadership.term
-            && self.pace.now_ms() >= self.leadership.since_ms + self.timing().call_ms()
     }
 
     fn is_admitted(&self) -> bool {

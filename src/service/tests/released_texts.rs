@@ -42,7 +42,7 @@ fn released_commands_recognize_a_certificate_of_no_administrator() {
 fn an_unready_member_and_a_pipeline_have_their_released_reasons() {
     let names: Vec<&str> = (0..).map_while(Unready::from_repr).map(Into::into).collect();
     let released = "STOPPING NOT_ADMITTED NO_LEADER DISK_FULL STALLED UNDELIVERED CATCHING_UP \
-                    NOT_VOTING NO_MAJORITY RESTORED DISK_HUNG OUTDATED OLD_FORMAT";
+                    NOT_VOTING NO_MAJORITY RESTORED DISK_HUNG OUTDATED";
     assert_eq!(names.join(" "), released);
     assert_eq!(Error::RangeTooLarge(1).reason(), "RANGE_TOO_LARGE");
 }

@@ -83,9 +83,7 @@ struct Wire {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
-    /// Every member sets this. A non-voter of release 0.10.0 joins no cluster without it.
-    #[prost(bool, tag = "34")]
-    admits_non_voters: bool,
+    // The previous release sends tag 34, and ignores it.
     #[prost(fixed64, repeated, tag = "35")]
     surviving: Vec<u64>,
     #[prost(message, optional, tag = "36")]
@@ -219,7 +217,6 @@ impl Wire {
                 replaces: member.replaces.iter().map(|cluster| cluster.0).collect(),
                 forces: member.forcing,
                 members: member.members,
-                admits_non_voters: true,
                 log_end: member.log_end,
                 ..sender
             },

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use strum::VariantArray;
 
 use super::reports::doctor;
-use super::{PREVIOUS, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, executable, fixtures, run};
+use super::{
+    PREVIOUS, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, executable, fixtures, run,
+};
 
 const FILE: &str = "life-cycle.tar.gz";
 const FORCE: &str = "--force-new-cluster";
@@ -90,6 +92,11 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
 
 #[tokio::test]
 async fn recorded_states_of_the_latest_release_keep_their_data() {
+    upgrade_recorded(V0_11).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_release_0_10_keep_their_data() {
     upgrade_recorded(V0_10).await;
 }
 

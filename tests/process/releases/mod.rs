@@ -43,9 +43,10 @@ const V0_7: &str = "7f0ce54f";
 const V0_8: &str = "90579c84";
 const V0_9: &str = "ef673f15";
 const V0_10: &str = "24fbe96c";
+const V0_11: &str = "35f98f52";
 
 /// The only release with which this build forms a cluster.
-const PREVIOUS: &str = V0_10;
+const PREVIOUS: &str = V0_11;
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";

@@ -119,25 +119,20 @@ async fn leases_locks_and_users_outlast_an_upgrade() {
         let steps = async |load: &_, cluster: &mut _, writers: &_| {
             upgrade(load, cluster, signal, writers).await
         };
-        let (mut cluster, ledger) = under_load(PREVIOUS, steps).await;
+        let (mut cluster, ledger) = under_load(steps).await;
         way_back::go_back_through_etcd_format(&mut cluster).await;
         verify(&ledger, &cluster).await;
     }
 }
 
-/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The release `founder` has
-/// created it. The steps must add a user for each member. Checks that nothing is lost, and turns access control off.
+/// Runs `steps` on a cluster of the previous release, with writers, leases, locks and users. The steps must add a user
+/// for each member. Checks that nothing is lost, and turns access control off.
 async fn under_load(
-    founder: &str,
     steps: impl AsyncFnOnce(&Load, &mut Cluster, &Writers),
 ) -> (Cluster, Arc<Mutex<Ledger>>) {
     let mut cluster = Cluster::empty();
-    (cluster.binary, cluster.settings) = (executable(founder), "bcrypt-cost: 4\n".into());
+    (cluster.binary, cluster.settings) = (released(), "bcrypt-cost: 4\n".into());
     let mut cluster = cluster.grow(3).await;
-    cluster.kill_all();
-    cluster.binary = released();
-    (0..3).for_each(|number| cluster.start_node(number));
-    cluster.wait_until_ready().await;
 
     let load = Load::start(&cluster).await;
     let ledger = Arc::new(Mutex::new(Ledger::default()));

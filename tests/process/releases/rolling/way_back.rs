@@ -18,17 +18,12 @@ use tokio::process::Command;
 
 use super::{Load, released, restart, store_format, under_load};
 use crate::releases::contents::fill_log;
-use crate::releases::{PREVIOUS, V0_3};
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
-async fn an_upgrade_is_undone_in_each_served_format() {
-    // The previous release keeps a cluster of 0.3.0 in its format for a day.
-    let founders = [(PREVIOUS, Format::AUTOMATIC), (V0_3, Format::SERVED)];
-    let runs = founders.into_iter().flat_map(|it| [(it, Signal::TERM), (it, Signal::KILL)]);
-    for ((founder, format), signal) in runs {
-        let (mut cluster, ledger) = under_load(founder, async |load, cluster, writers| {
-            assert_eq!(store_format(&load.root).await, format);
+async fn an_upgrade_is_undone() {
+    for signal in [Signal::TERM, Signal::KILL] {
+        let (mut cluster, ledger) = under_load(async |load, cluster, writers| {
             undo(load, cluster, signal, writers).await;
             assert_eq!(store_format(&load.root).await, Format::AUTOMATIC);
         })

@@ -1,4 +1,4 @@
-# The default values of the release 24fbe96c.
+# The default values of the release 35f98f52.
 enabled: true
 replicas: 3
 storage: 1Gi
@@ -30,7 +30,6 @@ minVoters: 3
 deadServerTimeoutMs: 600000
 finishUpgradeAfter: ""
 preStopHook: true
-leaveOnScaleDown: true
 config: {}
 extraEnv: []
 extraVolumes: []
