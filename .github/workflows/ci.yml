@@ -21,6 +21,8 @@ jobs:
           environment-name: tools
           create-args: python=3.15 gcc=16 gxx=16
       - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
+      # With its specs, this GCC links static programs that crash.
+      - run: rm "$MAMBA_ROOT_PREFIX"/envs/tools/lib/gcc/*/*/specs
       # CI checks each entry against its own key, so any earlier cache will do.
       - uses: actions/cache@v6
         with:

@@ -16,6 +16,19 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: llvm-tools
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          environment-name: tools
+          create-args: python=3.15 gcc=16
+      - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
+      # With its specs, this GCC links static programs that crash. Its own glibc is frozen, and built for newer processors.
+      - name: Let GCC link static programs with Ubuntu's glibc
+        run: |
+          cd "$MAMBA_ROOT_PREFIX/envs/tools"
+          rm lib/gcc/*/*/specs
+          sysroot=$(echo ./*-conda-linux-gnu/sysroot)
+          rm -r "$sysroot"
+          ln -s / "$sysroot"
       - name: Check that the tag is the version
         run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid mokv | sed 's/.*[#@]//')"
       - run: sudo apt-get update && sudo apt-get install --yes dnsmasq-base

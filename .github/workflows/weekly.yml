@@ -45,6 +45,16 @@ jobs:
           environment-name: tools
           create-args: python=3.15 gcc=16 gxx=16
       - run: echo "$MAMBA_ROOT_PREFIX/envs/tools/bin" >>"$GITHUB_PATH"
+      # With its specs, this GCC links static programs that crash. Its own glibc is frozen, and built for newer processors.
+      - name: Let GCC link static programs with Ubuntu's glibc
+        # libFuzzer finds this GCC's libstdc++ by the rpath of those specs.
+        if: ${{ !startsWith(matrix.targets, 'fuzz') }}
+        run: |
+          cd "$MAMBA_ROOT_PREFIX/envs/tools"
+          rm lib/gcc/*/*/specs
+          sysroot=$(echo ./*-conda-linux-gnu/sysroot)
+          rm -r "$sysroot"
+          ln -s / "$sysroot"
       - uses: actions/setup-java@v5
         with:
           distribution: temurin

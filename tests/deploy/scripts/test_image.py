@@ -1,16 +1,27 @@
 """deploy/docker/build: what it says when something is missing, and what it asks of cargo. The commands
-are stand-ins, and the build ends at cargo: tests/deploy/containers builds and runs the image itself."""
+are stand-ins, and the build ends before docker's: tests/deploy/containers builds and runs the image itself."""
 
-from stand_ins import ScriptTest
+import shutil
+
+from stand_ins import ROOT, ScriptTest
 
 CROSS_COMPILER = "aarch64-linux-gnu-gcc"
 
+# The program that CRASHES names fails.
+CARGO = """
+[[ $1 == build ]] || exit 1
+[[ $* =~ --target\\ ([^ ]+)\\ --target-dir\\ ([^ ]+) ]]
+program=${BASH_REMATCH[2]}/${BASH_REMATCH[1]}/release/mokv
+[[ $* != *check-static* ]] || program=${program%/release/*}/debug/check-static
+echo "linker ${CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER:-}, $RUSTFLAGS" >>"$CALLS"
+printf '%s\\n' '#!/usr/bin/env bash' '[[ ${0##*/} != "$CRASHES" ]]' | install -D /dev/stdin "$program"
+"""
+
 
 class Image(ScriptTest):
-    script = "deploy/docker/build"
-    system = ("dirname", "python3")
+    system = ("dirname", "install", "mkdir", "python3", "rm", "sed")
     stand_ins = {
-        "cargo": 'echo "linker ${CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER:-}, $RUSTFLAGS" >>"$CALLS"; exit 1',
+        "cargo": CARGO,
         "cc": "",
         CROSS_COMPILER: "",
         "docker": "",
@@ -18,6 +29,21 @@ class Image(ScriptTest):
         "rustc": "echo /",
         "uname": "echo x86_64",
     }
+
+    def setUp(self):
+        super().setUp()
+        # The script writes below the root of its checkout.
+        checkout = self.bin.parent / "checkout"
+        for file in ("deploy/docker/build", "deploy/docker/image.sh", "packaging/check-static", "tests/tools/script.sh"):
+            (checkout / file).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / file, checkout / file)
+        self.script = checkout / "deploy/docker/build"
+
+    def build(self, **variables):
+        return self.run_script(HOME="/home/user", **variables)
+
+    def has_called(self, start):
+        return any(call.startswith(start) for call in self.made_calls())
 
     def test_a_tool_that_is_missing_is_named_with_where_it_comes_from(self):
         sources = {
@@ -43,7 +69,21 @@ class Image(ScriptTest):
     def test_a_daemon_that_does_not_answer_is_told_before_the_long_build(self):
         done = self.run_script(fails="docker version")
         self.assert_fails(done, "the Docker daemon does not answer: start it")
-        self.assertFalse([call for call in self.made_calls() if call.startswith("cargo")])
+        self.assertFalse(self.has_called("cargo"))
+
+    def test_a_compiler_whose_static_programs_crash_is_named_before_the_long_build(self):
+        self.assert_fails(self.build(CRASHES="check-static"), "links static programs that crash", "specs")
+        self.assertFalse(self.has_called("cargo build --release"))
+
+    def test_a_binary_that_crashes_gets_no_image(self):
+        self.assert_fails(self.build(CRASHES="mokv"), "mokv does not run")
+        self.assertFalse(self.has_called("cargo pkgid"))
+
+    def test_no_program_of_another_architecture_is_run(self):
+        for program in ("check-static", "mokv"):
+            with self.subTest(program):
+                self.build(ARCH="arm64", CRASHES=program)
+                self.assertTrue(self.has_called("cargo pkgid"))
 
     def test_the_binary_is_static_and_for_the_architecture_asked_for(self):
         for arch, target, linker in (
@@ -51,7 +91,8 @@ class Image(ScriptTest):
             ("arm64", "aarch64-unknown-linux-gnu", CROSS_COMPILER),
         ):
             with self.subTest(arch):
-                self.run_script(ARCH=arch, HOME="/home/user")
-                call, environment = self.made_calls()[-2:]
+                self.build(ARCH=arch)
+                call, environment, next_step = self.made_calls()[-3:]
+                self.assertTrue(next_step.startswith("cargo pkgid"))
                 self.assertIn(f"cargo build --release --locked --target {target} ", call)
                 self.assertTrue(environment.startswith(f"linker {linker}, -C target-feature=+crt-static "))

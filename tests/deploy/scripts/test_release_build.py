@@ -8,13 +8,20 @@ from stand_ins import STAND_IN, ScriptTest
 
 TARGET = "x86_64-unknown-linux-gnu"
 
-# The binary contains the flags of its build.
+# The binary contains the flags of its build. The program that CRASHES names fails.
 CARGO = f"""
-if [[ $1 == build ]]; then
-    mkdir -p "$CARGO_TARGET_DIR/dist-build/{TARGET}/dist"
-    echo "${{CARGO_ENCODED_RUSTFLAGS//$'\\x1f'/|}}" >"$CARGO_TARGET_DIR/dist-build/{TARGET}/dist/mokv"
+write() {{
+    local program=$CARGO_TARGET_DIR/dist-build/$1
+    mkdir -p "${{program%/*}}"
+    printf '#!/usr/bin/env bash\\n[[ ${{0##*/}} != "$CRASHES" ]] # %s\\n' "${{CARGO_ENCODED_RUSTFLAGS//$'\\x1f'/|}}" >"$program"
+    chmod +x "$program"
+}}
+if [[ $* == *check-static* ]]; then
+    write check-static/{TARGET}/debug/check-static
+elif [[ $1 == build ]]; then
+    write {TARGET}/dist/mokv
 else
-    echo "trained $(<"$MOKV_BINARY")" >>"$CALLS"
+    echo "trained $(sed -n 2p "$MOKV_BINARY")" >>"$CALLS"
     mkdir -p "${{LLVM_PROFILE_FILE%/*}}"
     : >"${{LLVM_PROFILE_FILE/\\%p/$$}}"
 fi
@@ -23,7 +30,7 @@ fi
 
 class ReleaseBuild(ScriptTest):
     script = "packaging/build"
-    system = ("cp", "dirname", "mkdir", "realpath", "rm", "sed")
+    system = ("chmod", "cp", "dirname", "mkdir", "realpath", "rm", "sed")
     stand_ins: ClassVar[dict[str, str]] = {
         "cargo": CARGO,
         "llvm-profdata": 'echo "LLVM version 22.1.0"',
@@ -43,7 +50,7 @@ class ReleaseBuild(ScriptTest):
         return [call for call in self.made_calls() if call.startswith(start)]
 
     def assert_built_without_a_profile(self) -> None:
-        [call] = self.calls_of("cargo")
+        [_check, call] = self.calls_of("cargo")
         self.assertIn(f"cargo build --profile dist --locked --target {TARGET} ", call)
         self.assertIn("+crt-static", self.binary.read_text())
         self.assertNotIn("-Cprofile", self.binary.read_text())
@@ -80,6 +87,14 @@ class ReleaseBuild(ScriptTest):
     def test_it_can_be_turned_off(self) -> None:
         self.assert_done(self.build(PGO="off"))
         self.assert_built_without_a_profile()
+
+    def test_a_compiler_whose_static_programs_crash_is_named_before_the_long_build(self) -> None:
+        self.assert_fails(self.build(CRASHES="check-static"), "links static programs that crash", "specs")
+        self.assertEqual(self.calls_of("cargo build --profile"), [])
+
+    def test_a_binary_that_crashes_is_not_delivered(self) -> None:
+        self.assert_fails(self.build(CRASHES="mokv", PGO="off"), "mokv does not run")
+        self.assertFalse(self.binary.exists())
 
     def test_a_failed_training_leaves_no_binary(self) -> None:
         self.assertEqual(self.build(fails="cargo run").returncode, 1)
