@@ -46,12 +46,9 @@ build: ## Build target/release/mokv
 	$(need_compilers)
 	$(CARGO) build --release --locked --package mokv
 
-# The tools of rustc's own LLVM; others may not read its profiles.
-LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin
 dist: ## Write a release to target/dist: static binary, completions, systemd unit, chart, checksums; PGO=off is quicker
 	rm -rf target/dist
-	$(with_tools) [[ $${PGO:-} == off || -x $(LLVM)/llvm-profdata ]] || \
-		install_conda llvm-tools "$$(rustc -vV | sed -n 's/^LLVM version: //p')" || true; packaging/dist target/dist
+	packaging/dist target/dist
 
 fmt: ## Format the sources
 	$(CARGO) fmt --all
