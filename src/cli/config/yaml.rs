@@ -2,11 +2,14 @@
 //!
 //! YAML makes the number 2024.1 of `2024.10`. So the tree is built from the parser's events, which
 //! have each scalar as it is written.
+//!
+//! The parser reads YAML 1.2, and etcd reads YAML 1.1. A file is refused where that would silently
+//! change its meaning.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::{fmt, mem};
 
-use granit_parser::{Event, Parser, StrInput, Tag};
+use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
 
 use crate::cli::input::marks;
 use crate::cli::input::values::is_in_use;
@@ -18,6 +21,8 @@ const MAX_DEPTH: usize = 32;
 const MAX_TREE_BYTES: usize = 128 << 20;
 /// The memory of a node, without its text.
 const NODE_BYTES: usize = 96;
+/// NEL, and the separators of lines and paragraphs. They end a line in YAML 1.1, but not in 1.2.
+const UNUSUAL_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
 
 /// The keys and values of a file or of a section, in their order.
 pub(in crate::cli) type Mapping = Vec<(Node, Node)>;
@@ -27,7 +32,6 @@ pub(in crate::cli) enum Node {
     Scalar(Scalar),
     List(Vec<Node>),
     Mapping(Mapping),
-    Tagged,
 }
 
 #[derive(Clone, Debug)]
@@ -52,7 +56,6 @@ impl Node {
             Node::Scalar(scalar) => Some(scalar.line),
             Node::List(items) => items.first()?.line(),
             Node::Mapping(entries) => entries.first()?.0.line(),
-            Node::Tagged => None,
         }
     }
 
@@ -138,7 +141,6 @@ impl fmt::Display for Node {
             Node::Scalar(Scalar { kind: Type::Text, .. }) => "a text",
             Node::List(_) => "a list",
             Node::Mapping(_) => "keys of its own",
-            Node::Tagged => "a tagged value",
         })
     }
 }
@@ -178,8 +180,8 @@ pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
         let line = yaml[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
         format!("line {line}: it is not UTF-8; save the file in that encoding")
     })?;
-    let events = Parser::new_from_str(text);
-    let mut reader = Reader { events, anchors: BTreeMap::new(), bytes: 0, line: 1 };
+    check_line_breaks(text)?;
+    let mut reader = Reader { events: parser(text), anchors: BTreeMap::new(), bytes: 0, line: 1 };
 
     let mut documents = Vec::new();
     while let Some(root) = reader.node(0).map_err(|it| format!("line {}: {it}", reader.line))? {
@@ -198,9 +200,67 @@ pub(in crate::cli) fn entry(key: &str, value: &str) -> String {
         && value.chars().all(|it| it.is_ascii_alphanumeric() || "/.-_:".contains(it))
         && !value.ends_with(':')
         && Type::of_unquoted(value) == Type::Text;
-    match is_plain {
-        true => format!("{key}: {value}\n"),
-        false => format!("{key}: {}\n", serde_json::Value::from(value)),
+    if is_plain {
+        return format!("{key}: {value}\n");
+    }
+
+    let mut quoted = serde_json::Value::from(value).to_string();
+    for mark in UNUSUAL_BREAKS {
+        quoted = quoted.replace(mark, &escape(mark));
+    }
+    format!("{key}: {quoted}\n")
+}
+
+/// Returns the spelling of one of the [`UNUSUAL_BREAKS`] in double quotes.
+fn escape(mark: char) -> String {
+    format!("\\u{:04X}", u32::from(mark))
+}
+
+fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    // As in etcd, a block at the end of a file gets no line break that the file lacks.
+    let options = granit_parser::options! { block_scalar_eof_without_line_feed: true };
+    Parser::new_from_str_with_options(text, options)
+}
+
+/// Refuses a file whose meaning depends on whether the [`UNUSUAL_BREAKS`] end a line. A comment that
+/// ends in one would hide the next line, which etcd reads and an editor may show.
+fn check_line_breaks(text: &str) -> Result<(), String> {
+    let Some((at, mark)) = text.char_indices().find(|(_, it)| UNUSUAL_BREAKS.contains(it)) else {
+        return Ok(());
+    };
+
+    // YAML 1.1 keeps a separator between two words of a scalar, where a usual line break becomes a space.
+    let events = |text| {
+        parser(text).map(|next| {
+            let (event, _) = next.ok()?;
+            let words = event.scalar().map(|(it, _)| it.replace(['\u{2028}', '\u{2029}'], " "));
+            Some((mem::discriminant(&event), event.alias_id(), words))
+        })
+    };
+    let with_usual_breaks = text.replace(UNUSUAL_BREAKS, "\n");
+    if events(text).eq(events(&with_usual_breaks)) {
+        return Ok(());
+    }
+
+    Err(format!(
+        "line {}: it has U+{:04X}, which only some programs take for a line break; replace each by \
+         a usual line break, or write {} in double quotes if it is meant",
+        text[..at].split('\n').count(),
+        u32::from(mark),
+        escape(mark),
+    ))
+}
+
+/// Returns the parser's error, with a remedy if the cause is invisible.
+fn explain(error: &ScanError) -> String {
+    match error.kind() {
+        ErrorKind::TabInBlockIndentation
+        | ErrorKind::TabInIndentation
+        | ErrorKind::TabAtBlockScalarStart
+        | ErrorKind::TabInPlainScalar => {
+            "a tab indents it; use spaces, also inside brackets and quotes".to_owned()
+        }
+        _ => error.info(),
     }
 }
 
@@ -220,7 +280,7 @@ impl Reader<'_> {
         let event = loop {
             let Some(next) = self.events.next() else { return Ok(None) };
             self.line = next.as_ref().map_or_else(|it| *it.marker(), |(_, span)| span.start).line();
-            match next.map_err(|error| error.info())?.0 {
+            match next.map_err(|error| explain(&error))?.0 {
                 Event::SequenceEnd { .. } | Event::MappingEnd { .. } => return Ok(None),
                 event if event.is_node() => break event,
                 _ => {}
@@ -229,6 +289,11 @@ impl Reader<'_> {
         if let Some(anchor) = event.alias_id() {
             let original = self.anchors.get(&anchor).ok_or("an alias is within its own anchor")?;
             return copy(original, depth, &mut self.bytes).map(Some);
+        }
+
+        // A tag can change a value, as `!!binary` does, or be part of a key that must not be ignored.
+        if let Some(tag) = event.tag().filter(|tag| tag.is_custom()) {
+            return Err(format!("the tag {} is not supported; remove it", quote(tag.original())));
         }
 
         charge(event.scalar().map_or(0, |(text, _)| text.len()), depth, &mut self.bytes)?;
@@ -249,7 +314,6 @@ impl Reader<'_> {
             _ => Node::List(self.children(depth)?),
         };
 
-        let node = if event.tag().is_some_and(Tag::is_custom) { Node::Tagged } else { node };
         if let Some(anchor) = event.anchor_id() {
             self.anchors.insert(anchor, copy(&node, depth, &mut self.bytes)?);
         }
@@ -289,7 +353,6 @@ fn copy(node: &Node, depth: usize, bytes: &mut usize) -> Result<Node, String> {
             Node::Mapping(entries) => pending.extend(
                 entries.iter().flat_map(|(key, value)| [(key, depth + 1), (value, depth + 1)]),
             ),
-            Node::Tagged => {}
         }
         charge(text_bytes, depth, bytes)?;
     }
@@ -357,6 +420,63 @@ mod tests {
     }
 
     #[test]
+    fn a_block_at_the_end_of_a_file_gains_no_line_break() {
+        for header in ["|", ">", "|+", ">-"] {
+            assert_eq!(read(&format!("a: {header}\n  app/")).as_deref(), Ok("a=app/"), "{header}");
+        }
+        assert_eq!(read("a: |\n  app/\n").as_deref(), Ok("a=app/\n"));
+    }
+
+    #[test]
+    fn an_unusual_line_break_is_refused_where_it_changes_the_meaning() {
+        for mark in UNUSUAL_BREAKS {
+            for yaml in [
+                "a: 1\n# a comment$b: 2\n",
+                "a: 1\nb: 2 # a comment$c: 3",
+                "a: 1\nb: [x, # a comment$ y,\n z]",
+                "a: |-\n  x$b: 2",
+                "a: 1\nb: 'x $ y'",
+                "a: 1\nb: 2$c: 3$",
+            ] {
+                let error = read(&yaml.replace('$', &mark.to_string())).expect_err(yaml);
+                let cause = format!("line 2: it has U+{:04X}", u32::from(mark));
+                assert!(error.starts_with(&cause), "{yaml}: {error}");
+            }
+        }
+        // etcd reads this one as a space.
+        assert!(read("a: 'x\u{85}y'").is_err_and(|error| error.contains(r"write \u0085")));
+    }
+
+    #[test]
+    fn an_unusual_line_break_is_accepted_where_it_changes_nothing() {
+        for (yaml, expected) in [
+            ("# a comment\u{85}\na: 1 # another\u{2028}", "a=1"),
+            ("# a comment\u{2029}# another\na: 1", "a=1"),
+            ("a: 'x\u{2028}y'\nb: \"x\u{2029}y\"", "a=x\u{2028}y b=x\u{2029}y"),
+            (r#"a: "x\u0085y""#, "a=x\u{85}y"),
+        ] {
+            assert_eq!(read(yaml).as_deref(), Ok(expected), "{yaml}");
+        }
+    }
+
+    #[test]
+    fn tabs_that_indent_and_unknown_tags_are_refused_by_their_cause() {
+        for (yaml, expected) in [
+            ("a: [\n\tx\n]", "line 2: a tab indents it; use spaces"),
+            ("a: {\n\tx: 1\n}", "line 2: a tab indents it; use spaces"),
+            ("a:\n\tb: 1", "line 2: a tab indents it; use spaces"),
+            ("a: |\n\tx", "line 2: a tab indents it; use spaces"),
+            ("a: 1\nb: !!python/unicode 'x'", "line 2: the tag \"!!python/unicode\" is not"),
+            ("a: 1\n!!python/unicode 'b': x", "line 2: the tag \"!!python/unicode\" is not"),
+            ("a: [!!binary eA==]", "line 1: the tag \"!!binary\" is not supported; remove it"),
+            ("!!merge <<: {a: 1}", "line 1: the tag \"!!merge\" is not"),
+        ] {
+            let error = read(yaml).expect_err(yaml);
+            assert!(error.starts_with(expected), "{yaml}: {error}");
+        }
+    }
+
+    #[test]
     fn aliases_and_nesting_are_bounded() {
         let chain = (1..100).map(|number| format!("a{number}: &a{number} [*a{}]\n", number - 1));
         for (yaml, expected) in [
@@ -387,8 +507,9 @@ mod tests {
     #[test]
     fn a_written_entry_is_read_back() {
         assert_eq!(entry("a", "node-1.test:8401"), "a: node-1.test:8401\n");
+        let breaks = "a\u{85}b \u{2028} c\u{2029}";
         for value in
-            ["", "null", "1.10", "[::1]:1", "a: b #c", "a:", "“ö”", " \"\\\n", "*a", "/a/b"]
+            ["", "null", "1.10", "[::1]:1", "a: b #c", "a:", "“ö”", " \"\\\n", "*a", "/a/b", breaks]
         {
             let read = documents(entry("a", value).as_bytes()).expect(value);
             assert_eq!(read[0][0].1.name(), Some(value));
