@@ -211,8 +211,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
 
 fn read_key(path: &Path) -> Result<KeyPair, String> {
     let key = pem::private_key(&pem::read(path).map_err(about(path))?).map_err(about(path))?;
-    let advice = "the key is not in PKCS #8; convert it with `openssl pkey -in OLD -out NEW`";
-    KeyPair::try_from(&key).map_err(|_| about(path)(advice))
+    KeyPair::try_from(&key).map_err(about(path))
 }
 
 /// Returns certificates in PEM. A copy of their file could also contain the CA's key.
@@ -246,4 +245,28 @@ fn write(folder: &Path, name: &str, contents: impl AsRef<[u8]>) -> Result<(), St
 
 fn about<E: Display>(path: &Path) -> impl Fn(E) -> String {
     move |problem| format!("{}: {problem}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::encoding::AsDer;
+    use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+
+    use super::*;
+
+    #[test]
+    fn a_key_in_the_form_of_openssl_ecparam_signs() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ca, path) = (CaFolder(dir.path()), dir.path().join(CA_KEY));
+        ca.create(1).unwrap();
+
+        let pkcs8 = read_key(&path).unwrap().serialize_der();
+        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &pkcs8).unwrap();
+        let body = BASE64.encode(key.private_key().as_der().unwrap().as_ref());
+        let text =
+            format!("-----BEGIN EC PRIVATE KEY-----\n{body}\n-----END EC PRIVATE KEY-----\n");
+        std::fs::write(&path, text).unwrap();
+
+        assert_eq!(ca.renew(2), Ok(()));
+    }
 }

@@ -15,6 +15,10 @@ use super::rules::Flaw;
 const UNSUPPORTED_SIGNATURE: &str = "the certificate has an unsupported signature, such as one with \
     SHA-1; sign it again with ECDSA, Ed25519 or RSA, and SHA-256, SHA-384 or SHA-512";
 
+/// The start of an Ed25519 key as ring 0.16 wrote it: version 2 of PKCS #8, in 83 bytes. The standard
+/// form has 81, because it has no explicit tag around the public key.
+const ED25519_OF_RING: &[u8] = b"\x30\x53\x02\x01\x01\x30\x05\x06\x03\x2b\x65\x70";
+
 /// Reads a file of PEM or base64, without byte order marks, indentation and `#` comments. Neither
 /// encoding uses these characters, and a PEM parser silently skips a block that follows them.
 ///
@@ -64,6 +68,11 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     })?;
     match rustls::crypto::aws_lc_rs::sign::any_supported_type(&key) {
         Ok(_) => Ok(key),
+        Err(_) if key.secret_der().starts_with(ED25519_OF_RING) => {
+            Err("the Ed25519 key has the non-standard form of the library ring 0.16; convert it \
+                 (docs/reference/certificates.md#accepted-keys)"
+                .into())
+        }
         Err(_) => {
             Err("unsupported key; use ECDSA P-256, P-384 or P-521, Ed25519, or RSA of 2048 to 8192 bits"
                 .into())
@@ -190,6 +199,9 @@ fn explain_webpki(error: &webpki::Error) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
+    use aws_lc_rs::signature::Ed25519KeyPair;
     use base64::Engine;
 
     use super::*;
@@ -232,6 +244,26 @@ mod tests {
             let error = private_key(text.as_bytes()).expect_err(cause);
             assert!(error.contains(cause), "{error}");
         }
+    }
+
+    #[test]
+    fn an_ed25519_key_of_ring_is_refused_by_its_form() {
+        let key = Ed25519KeyPair::generate().expect("a key");
+        let read = |der: &[u8]| {
+            let body = base64::engine::general_purpose::STANDARD.encode(der);
+            let text = format!("-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n");
+            private_key(text.as_bytes())
+        };
+        let standard = key.to_pkcs8().expect("version 2");
+        let standard = standard.as_ref();
+        assert_matches!(read(standard), Ok(_));
+
+        let (private, public) = (&standard[2..48], &standard[51..]);
+        let of_ring = [b"\x30\x53", private, b"\xa1\x23\x03\x21\x00", public].concat();
+        assert_matches!(read(&of_ring), Err(error) if error.contains("ring 0.16; convert it"));
+
+        // The manual's conversion.
+        assert_matches!(read(&[b"\x30\x2e\x02\x01\x00", &of_ring[5..48]].concat()), Ok(_));
     }
 
     #[test]
