@@ -2,11 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
+    EcdsaSigningAlgorithm,
+};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
 use rustls::pki_types::PrivateKeyDer;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
-use yasna::models::ObjectIdentifier;
 
 use crate::rpc::tls::pem;
 use crate::service::Jwt;
@@ -84,16 +87,25 @@ fn key_pair(algorithm: Algorithm, text: &[u8]) -> Result<(EncodingKey, Vec<u8>),
     let public =
         signer.public_key().and_then(|info| key_bits(&info)).ok_or("it has no public key")?;
     let signing = match (algorithm, &key) {
-        (Algorithm::ES256 | Algorithm::ES384, PrivateKeyDer::Sec1(key)) => {
-            EncodingKey::from_ec_der(&to_pkcs8(algorithm, key.secret_sec1_der()))
-        }
-        (Algorithm::ES256 | Algorithm::ES384, key) => EncodingKey::from_ec_der(key.secret_der()),
+        (Algorithm::ES256, key) => ecdsa_key(&ECDSA_P256_SHA256_FIXED_SIGNING, key)
+            .ok_or("it is no ECDSA key on P-256, as the sign-method needs")?,
+        (Algorithm::ES384, key) => ecdsa_key(&ECDSA_P384_SHA384_FIXED_SIGNING, key)
+            .ok_or("it is no ECDSA key on P-384, as the sign-method needs")?,
         (Algorithm::EdDSA, key) => EncodingKey::from_ed_der(key.secret_der()),
         (_, PrivateKeyDer::Pkcs1(key)) => EncodingKey::from_rsa_der(key.secret_pkcs1_der()),
         _ => EncodingKey::from_rsa_pem(text)
             .map_err(|_| "it is no RSA key, as the sign-method needs")?,
     };
     Ok((signing, public))
+}
+
+/// Returns a key on `curve` in PKCS #8, the only form that signs. `openssl ecparam` writes another.
+fn ecdsa_key(
+    curve: &'static EcdsaSigningAlgorithm,
+    key: &PrivateKeyDer<'_>,
+) -> Option<EncodingKey> {
+    let key = EcdsaKeyPair::from_private_key_der(curve, key.secret_der()).ok()?;
+    Some(EncodingKey::from_ec_der(key.to_pkcs8v1().ok()?.as_ref()))
 }
 
 /// Returns the bits of the first public key in a PEM file, which may be that of a certificate.
@@ -111,13 +123,38 @@ fn key_bits(info: &[u8]) -> Option<Vec<u8>> {
     Some(SubjectPublicKeyInfo::from_der(info).ok()?.1.subject_public_key.data.to_vec())
 }
 
-/// Wraps a key of `openssl ecparam` (RFC 5915) in the only form that signs (RFC 5208).
-fn to_pkcs8(algorithm: Algorithm, key: &[u8]) -> Vec<u8> {
-    let curve: &[u64] = if algorithm == Algorithm::ES256 {
-        &[1, 2, 840, 10045, 3, 1, 7]
-    } else {
-        &[1, 3, 132, 0, 34]
-    };
-    let kind = [&[1, 2, 840, 10045, 2, 1], curve].map(ObjectIdentifier::from_slice);
-    yasna::encode_der(&(0_u16, kind.to_vec(), key.to_vec()))
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::encoding::AsDer;
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD as BASE64;
+
+    use super::*;
+
+    #[test]
+    fn an_ecdsa_key_signs_in_both_forms_but_only_on_its_curve() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let load = |method: &str| {
+            let private_key = Some(file.path().to_owned());
+            JwtConfig { method: method.to_owned(), private_key, ..JwtConfig::default() }.load()
+        };
+
+        for (curve, method, other) in [
+            (&ECDSA_P256_SHA256_FIXED_SIGNING, "ES256", "ES384"),
+            (&ECDSA_P384_SHA384_FIXED_SIGNING, "ES384", "ES256"),
+        ] {
+            let key = EcdsaKeyPair::generate(curve).unwrap();
+            for (label, body) in [
+                ("PRIVATE KEY", BASE64.encode(key.to_pkcs8v1().unwrap())),
+                ("EC PRIVATE KEY", BASE64.encode(key.private_key().as_der().unwrap().as_ref())),
+            ] {
+                let text = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
+                std::fs::write(file.path(), text).unwrap();
+
+                // Loading signs a token, and verifies it.
+                std::assert_matches!(load(method), Ok(_), "{label}");
+                std::assert_matches!(load(other), Err(it) if it.contains("no ECDSA key on P-"));
+            }
+        }
+    }
 }

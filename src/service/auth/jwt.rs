@@ -100,3 +100,27 @@ impl fmt::Debug for Jwt {
         out.debug_struct("Jwt").field("algorithm", &self.algorithm).finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_field_of_the_header_is_refused_only_if_it_is_critical() {
+        let signing = EncodingKey::from_secret(b"secret").unwrap();
+        let verifying = DecodingKey::from_secret(b"secret").unwrap();
+        let jwt = Jwt::new(Algorithm::HS256, None, verifying, 1).unwrap();
+        let is_accepted = |header: &Header| {
+            let claims = serde_json::json!({ "username": "alice", "revision": 1 });
+            let token = jsonwebtoken::encode(header, &claims, &signing).unwrap();
+            jwt.read(token.as_bytes()).is_some()
+        };
+
+        let mut header = Header::new(Algorithm::HS256);
+        header.extras.insert("tenant", "a");
+        assert!(is_accepted(&header));
+
+        header.crit = Some(vec!["tenant".to_owned()]);
+        assert!(!is_accepted(&header));
+    }
+}
