@@ -55,7 +55,7 @@ FULL := interop package lower-bounds sim scenarios process-long process-matrix m
 	migrate undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
 interop-full release-check: export SEEDS = 500
-interop-full release-check: export OTHER_HELM = v4.3.1
+interop-full release-check: export OTHER_HELM = v4.3.3
 interop-full release-check: export SUITES = .|e2e
 interop-full release-check: export E2E_TEST_MINIMAL = false
 release-check: override export PGO = on
@@ -194,8 +194,7 @@ lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
 
 scripts: ## Check the scripts of deploy/ and packaging/, with stand-ins for docker, kind, kubectl, helm and cargo
 	$(call step,$@)
-	@$(with_tools) install_programs python3:python3
-	tests/deploy/scripts/run
+	$(with_tools) install_python3; tests/deploy/scripts/run
 
 conformance: server ## Drive a cluster with stock gRPC clients: Python's grpcio, and ghz
 	$(call step,$@)
@@ -205,7 +204,7 @@ etcd-compat: server ## Run the tests of etcd and python-etcd3, a comparison with
 	$(call step,$@)
 	tests/interop/etcd/run $(TOOLS) $(SERVER) '$(SUITES)'
 
-chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.1 must render the same
+chart: server ## Test the Helm chart: lint, bad values, and Kubernetes' schemas; OTHER_HELM=v4.3.3 must render the same
 	$(call step,$@)
 	tests/deploy/chart/run $(TOOLS) $(SERVER) $(OTHER_HELM)
 
@@ -383,12 +382,10 @@ large: release-server process-tests ## Measure writes beside snapshots and lists
 ##@ Further targets for containers and Kubernetes
 
 seccomp: ## Write deploy/docker/seccomp.json: Docker's default profile and io_uring
-	$(call need,python3,Debian package python3)
-	deploy/docker/seccomp/generate
+	$(with_tools) install_python3; deploy/docker/seccomp/generate
 
 containers: ## Test the image: confined, and as three members that are cut off, killed and moved
-	$(call need,python3,Debian package python3)
-	tests/deploy/containers/run
+	$(with_tools) install_python3; tests/deploy/containers/run
 
 CONTROL_PLANE_ARGS ?=
 control-plane: release-server ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under leader kills, and beside etcd

@@ -55,10 +55,16 @@ jobs:
           sysroot=$(echo ./*-conda-linux-gnu/sysroot)
           rm -r "$sysroot"
           ln -s / "$sysroot"
-      - uses: actions/setup-java@v5
+      - uses: actions/setup-java@v6
         with:
           distribution: temurin
           java-version: 25
+      # The runner's older Maven fetches it.
+      - name: Install Maven 3.10
+        working-directory: ${{ runner.temp }}
+        run: |
+          mvn --batch-mode dependency:unpack -Dartifact=org.apache.maven:apache-maven:3.10.3:tar.gz:bin -DoutputDirectory=.
+          echo "$PWD/apache-maven-3.10.3/bin" >>"$GITHUB_PATH"
       - run: sudo apt-get update && sudo apt-get install --yes ipset leiningen
       # In a user namespace, root cannot enter a home that is closed to other users.
       - run: chmod o+x "$HOME"

@@ -110,14 +110,14 @@ class Load:
             except Exception as error:
                 self.problems.append(f"a client's call failed: {error!r}")
 
-    def _write(self, client: "Client", key: str) -> None:
+    def _write(self, client: Client, key: str) -> None:
         client.call("Set", kv_pb2.SetRequest(key=key, value=value_of(key)))
         self.written.append(key)
         now = time.monotonic()
         self.longest_gap_s = max(self.longest_gap_s, now - self._last_write)
         self._last_write = now
 
-    def _read(self, client: "Client", _: str) -> None:
+    def _read(self, client: Client, _: str) -> None:
         if not self.written:
             return
         key = random.choice(self.written)
