@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::advice::FlagNames;
 use super::waiting::Waiting;
-use crate::types::{ClusterId, Format, Profile, Seat};
+use crate::types::{ClusterId, Configuration, Format, Profile, Seat};
 use crate::{gossip, raft};
 
 /// The rule by which a server may found a cluster, if none of its seeds has one.
@@ -38,6 +38,13 @@ pub struct MembershipPolicy {
     pub open_joins: bool,
 }
 
+impl MembershipPolicy {
+    /// Returns whether a member gossips an address that needs a confirmation, and is not in the log yet.
+    pub(crate) fn is_moving(&self, member: &gossip::Member, logged: &Configuration) -> bool {
+        self.confirm_moves && logged.has_elsewhere(member.id, &member.peer_addr)
+    }
+}
+
 /// A limit for the size of the keys with one prefix, and of their values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrefixQuota {
@@ -58,6 +65,27 @@ pub enum Presence {
     Foreign,
     /// Only the data directory has the address, which is another machine's. The directory may be a copy.
     Displaced,
+}
+
+/// The answer of a start to whether its data directory may be a copy. `startup/standing.rs` has the rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// Nothing suggests a copy.
+    InPlace,
+    /// The server has its logged address and no seeds, and that address is not known to be its machine's. It is behind
+    /// NAT, or is a copy with the settings of its original.
+    Unproven,
+    /// The server has another address or machine than its log says. It was moved or copied.
+    Moved,
+    /// The same without `confirm-moves`, so it counts as moved.
+    Accepted,
+}
+
+impl Standing {
+    /// Returns whether the server must keep away from the members of its log.
+    pub(crate) fn may_be_copy(self) -> bool {
+        matches!(self, Standing::Unproven | Standing::Moved)
+    }
 }
 
 /// The settings of a replica.
@@ -83,6 +111,8 @@ pub struct Config {
     pub profile: Profile,
     /// The relation of its address to its machine.
     pub presence: Presence,
+    /// Whether its data directory may be a copy.
+    pub standing: Standing,
     /// The reason why a server with this data directory founds no empty cluster, whatever `bootstrap` says.
     pub bootstrap_ban: Option<Waiting>,
     /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).

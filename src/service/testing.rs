@@ -111,6 +111,7 @@ impl Solo {
             quota_bytes: None,
             prefix_quotas: Vec::new(),
             presence: crate::replica::Presence::Local,
+            standing: crate::replica::Standing::InPlace,
             is_force_spent: false,
             was_quota_enforced: false,
             history_bytes: 1 << 20,

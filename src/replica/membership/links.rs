@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use super::scope::Scope;
 use crate::gossip::State;
 use crate::raft::Raft;
-use crate::replica::config::{Config, Presence};
+use crate::replica::config::{Config, Presence, Standing};
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
 use crate::types::{Configuration, NodeId, StateRequest};
@@ -30,30 +30,17 @@ pub(crate) enum Links {
 
 impl Links {
     pub(super) fn new(config: &Config, raft: &Raft) -> Links {
-        let (own, configuration) = (&config.gossip.identity, raft.configuration());
-        let is_away = match config.presence {
-            Presence::Local => false,
-            Presence::Foreign | Presence::Unknown => {
-                config.start_join_addrs.iter().all(|seed| *seed == own.peer_addr)
-            }
-            Presence::Displaced => true,
-        };
-        let has_moved = is_away || configuration.has_elsewhere(own.id, &own.peer_addr);
-        let has_others = configuration.members.keys().any(|id| *id != own.id);
-
-        let may_be_copy = config.membership.confirm_moves && has_moved && has_others;
-        if may_be_copy { Links::Displaced } else { Links::InPlace }
+        // A sole member has no peer of an original to keep away from. Servers that join it later are its own.
+        let has_others = raft.configuration().members.keys().any(|id| *id != config.raft.id);
+        if config.standing.may_be_copy() && has_others { Links::Displaced } else { Links::InPlace }
     }
 
     /// Notes the request of another server. A displaced member sends it to the address that the log has for this one.
     pub(super) fn asked<R>(&mut self, request: &StateRequest, cx: &Scope<'_, R>) {
-        let (own, configuration) = (&cx.config.gossip.identity, cx.raft.configuration());
         let is_to_logged_addr = request.former_addr.is_some()
             && request.from.cluster() == cx.cluster
-            && request.from.id != own.id;
-        let has_moved = cx.config.presence == Presence::Displaced
-            || configuration.has_elsewhere(own.id, &own.peer_addr);
-        if is_to_logged_addr && !has_moved {
+            && request.from.id != cx.id();
+        if is_to_logged_addr && cx.config.standing == Standing::Unproven {
             *self = Links::InPlace;
         }
     }

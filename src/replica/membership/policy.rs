@@ -128,13 +128,12 @@ impl View<'_> {
     /// may be copies. With their addresses in the log, they would dial the original members after a restart.
     fn awaited(&self) -> impl Iterator<Item = NodeId> {
         let Configuration { voters, learners, .. } = self.configuration;
-        let is_displaced = |id: &NodeId| {
-            let known = self.gossip.get(id);
-            known.is_some_and(|it| self.configuration.has_elsewhere(*id, &it.peer_addr))
+        let is_moving = |id: &NodeId| {
+            self.gossip.get(id).is_some_and(|it| self.policy.is_moving(it, self.configuration))
         };
-        let may_be_copy = self.policy.confirm_moves && is_displaced(&self.local);
+        let may_be_copy = is_moving(&self.local);
         // A voter at its logged address is no copy. Beside one, a dead learner must not delay a move.
-        let awaits_learners = voters.iter().all(is_displaced);
+        let awaits_learners = voters.iter().all(is_moving);
         let members = voters.iter().chain(learners.iter().filter(move |_| awaits_learners));
         members.copied().filter(move |id| may_be_copy && self.located(*id).is_none())
     }

@@ -5,13 +5,38 @@
 
 use super::Replica;
 use crate::replica::status::ServerView;
-use crate::types::{NodeId, Seat};
+use crate::types::{Configuration, Member, NodeId, Seat};
 
 impl<R> Replica<R> {
     /// Returns whether this server is displaced, and its move is not confirmed yet.
     #[must_use]
     pub fn may_be_copy(&self) -> bool {
         self.membership.links.is_unconfirmed(self.raft.configuration(), &self.config, &self.peers)
+    }
+
+    /// Returns the members of the latest configuration, by id. Clients get the [listed](Replica::listed_servers) ones.
+    #[must_use]
+    pub fn servers(&self) -> Vec<ServerView> {
+        let configuration @ Configuration { voters, outgoing, members, .. } =
+            self.raft.configuration();
+
+        // Until a move is confirmed, the log's addresses are dead, or lead from copies to their originals.
+        let witnesses = self.leadership.leader.into_iter().chain([self.id]);
+        let mut witnesses = witnesses.filter_map(|id| self.gossip.member(id));
+        let is_moving = self.may_be_copy()
+            || witnesses.any(|member| self.config.membership.is_moving(member, configuration));
+        let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
+
+        let view = |(id, member): (&NodeId, &Member)| ServerView {
+            id: *id,
+            name: member.name.clone(),
+            peer_addr: current(id).map_or(&member.peer_addr, |it| &it.peer_addr).clone(),
+            rpc_addr: current(id).map_or(&member.rpc_addr, |it| &it.rpc_addr).clone(),
+            is_leader: self.leadership.leader == Some(*id),
+            is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
+            is_non_voter: self.is_non_voter(*id),
+        };
+        members.iter().map(view).collect()
     }
 
     /// Returns those of the [servers](Replica::servers) that clients may call.

@@ -11,10 +11,10 @@ use crate::replica::apply::Finishing;
 use crate::replica::capacity::{Pressure, Rooms, Usage};
 use crate::replica::message::{Condition, PeerMessage};
 use crate::replica::report::{MemberProgress, Report};
-use crate::replica::status::{Alarms, Contents, Role, ServerView, Slowness, Status};
+use crate::replica::status::{Alarms, Contents, Role, Slowness, Status};
 use crate::storage::Storage;
 use crate::store::{Store, StoreReads, Version};
-use crate::types::{Configuration, Format, Lease, Member, NodeId, QuotaState, Timing};
+use crate::types::{Format, Lease, NodeId, QuotaState, Timing};
 use crate::{gossip, raft};
 
 /// The size of the unapplied writes that cannot change the cost of a transaction by much.
@@ -118,34 +118,6 @@ impl<R> Replica<R> {
     pub fn has_caught_up(&self) -> bool {
         self.requests.has_caught_up(&self.raft) && self.store().is_ordered()
             || self.is_outnumbered()
-    }
-
-    /// Returns the members of the latest configuration, by id. Clients get only the [listed](Replica::listed_servers) ones.
-    #[must_use]
-    pub fn servers(&self) -> Vec<ServerView> {
-        let configuration @ Configuration { voters, outgoing, members, .. } =
-            self.raft.configuration();
-        // Until a move is confirmed, the log's addresses are dead, or lead from copies to their originals.
-        let mut witnesses = self
-            .leadership
-            .leader
-            .into_iter()
-            .chain([self.id])
-            .filter_map(|id| self.gossip.member(id));
-        let is_moving = self.may_be_copy()
-            || self.config.membership.confirm_moves
-                && witnesses.any(|it| configuration.has_elsewhere(it.id, &it.peer_addr));
-        let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
-        let view = |(id, member): (&NodeId, &Member)| ServerView {
-            id: *id,
-            name: member.name.clone(),
-            peer_addr: current(id).map_or(&member.peer_addr, |it| &it.peer_addr).clone(),
-            rpc_addr: current(id).map_or(&member.rpc_addr, |it| &it.rpc_addr).clone(),
-            is_leader: self.leadership.leader == Some(*id),
-            is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
-            is_non_voter: self.is_non_voter(*id),
-        };
-        members.iter().map(view).collect()
     }
 
     fn role(&self, raft: &raft::Status<'_>) -> Role {

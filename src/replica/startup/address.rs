@@ -76,6 +76,12 @@ impl Listing {
         let addr = configuration.members.get(&node)?.peer_addr.clone();
         Some(Listing::Logged(addr, configuration.roster.seat_of(node).cloned().map(Box::new)))
     }
+
+    /// Returns whether a log has only other addresses than `addr` for the server.
+    pub(super) fn is_elsewhere(&self, addr: &str) -> bool {
+        let Listing::Logged(logged, seat) = self else { return false };
+        logged != addr && !seat.as_ref().is_some_and(|seat| seat.is_at(addr))
+    }
 }
 
 impl PeerSettings {

@@ -10,6 +10,7 @@ use super::legacy;
 use super::refusal::Refusal;
 use super::state::Directory;
 use super::table::{self, Intent, Step};
+use crate::replica::config::Standing;
 use crate::storage::{BLOCK_BYTES, Recovered, RecoveryError, Storage, remains};
 use crate::types::{Configuration, StoredLog};
 
@@ -30,6 +31,8 @@ pub struct Decision {
     pub listing: Option<Listing>,
     /// The address. It is final unless the step only [finishes earlier work](Step::is_preliminary).
     pub advertised: Advertised,
+    /// Whether the directory may be a copy.
+    pub(super) standing: Standing,
     /// The recovered files, if the step opens or forces them.
     pub(super) log: Log,
 }
@@ -54,7 +57,8 @@ impl Decision {
             _ => state.etcd_member.clone().map(listing_in_etcd),
         };
         let advertised = intent.peers.advertise(listing.as_ref(), lookup);
-        Ok(Decision { state, step, listing, advertised, log })
+        let standing = Standing::of(&advertised, listing.as_ref(), intent);
+        Ok(Decision { state, step, listing, advertised, standing, log })
     }
 }
 
@@ -100,7 +104,8 @@ pub fn import_bytes(snapshot_bytes: u64, listed: usize, intent: &Intent) -> u64 
     copies * (snapshot_bytes + intent.segment_bytes + FOUNDER_BYTES)
 }
 
-/// Refuses a founder that could not write its copy in `dir` again, as it must after its vote locks etcd out.
+/// Refuses a founder that could not write its copy in `dir` again. After its vote, etcd cannot start here, and the
+/// founder must write that copy.
 pub(super) fn check_room(files: &impl Files, dir: &str, intent: &Intent) -> Result<(), Refusal> {
     let names = files.names(dir)?.into_iter().filter(|name| is_data(name));
     let copy_bytes: u64 =

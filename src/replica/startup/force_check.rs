@@ -23,7 +23,7 @@ use super::files::{Files, Folder};
 use super::layout::Home;
 use super::refusal::{Refusal, Remedy};
 use super::table::Intent;
-use crate::replica::config::Presence;
+use crate::replica::config::Standing;
 use crate::replica::membership::recovery::{
     MemberLog, Objection, Survivors, WATCH_MS, serves_in_place,
 };
@@ -48,8 +48,7 @@ pub(super) struct ForceCheck {
     own: ServerInfo,
     state: MemberState,
     pub(super) advertised: Advertised,
-    /// The directory is not at its stored address, so it may be a copy.
-    is_displaced: bool,
+    standing: Standing,
     /// The addresses to ask beside the seeds.
     pub(super) members: Vec<String>,
     /// The members that have answered, and are not being forced.
@@ -75,7 +74,7 @@ impl ForceCheck {
     /// Begins the check for the member of a decision. Returns `None` if the server has no cluster.
     pub(super) fn new(
         files: &impl Files,
-        Decision { state, advertised, log, .. }: Decision,
+        Decision { state, advertised, standing, log, .. }: Decision,
         intent: &Intent,
     ) -> Result<Option<Self>, Refusal> {
         let home = state.home;
@@ -93,9 +92,7 @@ impl ForceCheck {
         }
 
         let configuration = found.configuration;
-        let is_displaced = advertised.presence == Presence::Displaced
-            || configuration.has_elsewhere(id, &advertised.addr);
-        let is_apart = intent.confirm_moves && is_displaced;
+        let is_apart = standing == Standing::Moved;
         let others = configuration.members.iter().filter(|(other, _)| **other != id && !is_apart);
         let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
 
@@ -114,7 +111,7 @@ impl ForceCheck {
             own: intent.describe(id, &advertised.addr),
             state,
             advertised,
-            is_displaced,
+            standing,
             members,
             running: BTreeSet::new(),
             rivals: None,
@@ -205,7 +202,9 @@ impl ForceCheck {
         let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
         let refusal = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce);
         if let Some(refusal) = refusal.or_else(|| self.rivals.as_mut()?.refusal(now_ms)) {
-            return Err(if self.is_displaced { refusal.of_copy() } else { refusal });
+            // Even without `confirm-moves`, the copy of a drill must not go on to run as the member.
+            let has_moved = matches!(self.standing, Standing::Moved | Standing::Accepted);
+            return Err(if has_moved { refusal.of_copy() } else { refusal });
         }
 
         if is_over && self.rivals.is_none() {

@@ -3,6 +3,7 @@
 //! The damaged files may be the last copy, so the server gives up, and changes nothing, if no leader answers
 //! within `heal-timeout`. Each answer that the request is pending, as while another member heals, restarts
 //! that time, up to twenty timeouts in all. A server that knows no other member gives up after 2 s.
+//! One that may be a copy at the address of its original first waits until another server reaches it (`standing`).
 //!
 //! A server that gives up exits with 1 if it found the damage at its start, and with 74 if it found
 //! it later. It also exits with 74, and keeps its quarantined files, if the disk fills during the
@@ -14,7 +15,7 @@ use bytes::Bytes;
 
 use super::address::Advertised;
 use super::table::Intent;
-use crate::replica::config::{MAX_MEMBERS, Presence};
+use crate::replica::config::{MAX_MEMBERS, Standing};
 use crate::replica::seeds::Seeds;
 use crate::storage::{Identity, Remains};
 use crate::types::{ClusterId, Format, HealAnswer, HealReply, HealRequest, NodeId};
@@ -33,6 +34,8 @@ pub(super) struct HealRequester {
     /// The addresses at which this server would ask itself.
     local: [String; 2],
     members: BTreeSet<String>,
+    /// The members must not be asked yet, because the advertised address may lead to another server.
+    is_unproven: bool,
     /// The senders of gossip. They may be all that a server without seeds knows.
     heard: BTreeSet<String>,
     /// The servers whose reply is outstanding.
@@ -55,17 +58,19 @@ impl HealRequester {
         node: NodeId,
         intent: &Intent,
         advertised: &Advertised,
+        standing: Standing,
         remains: Remains,
         free_bytes: u64,
     ) -> Self {
         // The leader would take a copy with the stored address for its original.
-        let is_apart = intent.confirm_moves && advertised.presence == Presence::Displaced;
-        let server = intent.server(if is_apart { &intent.peers.addr } else { &advertised.addr });
+        let has_moved = standing == Standing::Moved;
+        let server = intent.server(if has_moved { &intent.peers.addr } else { &advertised.addr });
         let listed = remains.node.filter(|id| remains.configuration.contains(*id));
         let is_elsewhere =
             listed.is_some_and(|id| remains.configuration.has_elsewhere(id, &server.peer_addr));
         let members = remains.configuration.members.into_iter();
         let others = members.filter(|(id, _)| Some(*id) != remains.node);
+        let members = BTreeSet::from_iter(others.map(|(_, member)| member.peer_addr));
         HealRequester {
             request: HealRequest {
                 node: node.0,
@@ -80,7 +85,8 @@ impl HealRequester {
                 is_elsewhere,
             },
             local: [server.peer_addr.clone(), intent.addr.to_string()],
-            members: others.map(|(_, member)| member.peer_addr).collect(),
+            is_unproven: standing == Standing::Unproven && !members.is_empty(),
+            members,
             timeout_ms: intent.heal_timeout_ms,
             ..HealRequester::default()
         }
@@ -91,8 +97,14 @@ impl HealRequester {
         self.members.iter().cloned().collect()
     }
 
+    /// Notes that another server has sent something to the address of this one.
+    pub(super) fn reached(&mut self) {
+        self.is_unproven = false;
+    }
+
     /// Notes the sender of a gossip packet.
     pub(super) fn heard_from(&mut self, addr: String) {
+        self.reached();
         if self.heard.len() < MAX_LEARNED {
             self.is_alone &= !self.heard.insert(addr);
         }
@@ -101,6 +113,10 @@ impl HealRequester {
     /// Returns the push-pulls to send, given the addresses of the seeds and the members.
     pub(super) fn requests(&mut self, seeds: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         self.pending_ms = self.pending_ms.max(*self.began_ms.get_or_insert(now_ms));
+        if self.is_unproven {
+            return Vec::new();
+        }
+
         let others = seeds
             .resolved
             .iter()
@@ -140,6 +156,9 @@ impl HealRequester {
             || waited_ms / MAX_TIMEOUTS >= self.timeout_ms;
         if self.outcome.is_some() {
             self.outcome.clone()
+        } else if self.is_unproven {
+            let reason = "no member has reached this server, so it may be a copy; if it is none, give it seeds";
+            is_late.then(|| Err(reason.to_owned()))
         } else if self.is_alone && (is_late || waited_ms >= ALONE_MS) {
             Some(Err("this server knows no other member".to_owned()))
         } else {

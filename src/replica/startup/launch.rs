@@ -3,7 +3,7 @@
 use super::address::Advertised;
 use super::layout::Home;
 use crate::raft;
-use crate::replica::config::{Rejoin, Restored};
+use crate::replica::config::{Rejoin, Restored, Standing};
 use crate::replica::waiting::Waiting;
 use crate::storage::{DiskOp, FileName, Storage};
 use crate::types::{ClusterId, Index, NodeId, Revision};
@@ -15,6 +15,8 @@ pub struct Launch {
     pub home: Home,
     /// Its address for peers.
     pub advertised: Advertised,
+    /// Whether its directory may be a copy.
+    pub standing: Standing,
     /// Its storage.
     pub storage: Storage,
     /// Must be durable before the server sends any message.

@@ -21,7 +21,7 @@
 //! | `foreign` | recognizes the data of other programs |
 //! | `settings` | derives the intent and the configuration of the replica |
 //! | `table`, `refusal` | choose the next step |
-//! | `address`, `decision` | choose the advertised address, and combine it with the step |
+//! | `address`, `standing`, `decision` | choose the advertised address, judge whether the directory may be a copy, and combine both with the step |
 //! | `sequence`, `launch` | execute the steps, and define their results |
 //! | `restore`, `force`, `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
 //! | `salvaged` | rebuilds a store from the intact parts of damaged files |
@@ -50,6 +50,7 @@ mod salvaged;
 mod sequence;
 mod settings;
 mod stage;
+mod standing;
 mod state;
 mod switch;
 mod table;

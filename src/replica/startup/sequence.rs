@@ -26,7 +26,7 @@ use super::table::{Conversion, Intent, Step};
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::action::Founded;
-use crate::replica::config::Restored;
+use crate::replica::config::{Restored, Standing};
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::membership::recovery::{Objection, RecoveryOrder, WATCH_MS};
 use crate::replica::seeds::Seeds;
@@ -293,12 +293,12 @@ impl Startup {
 
     /// Returns the reply to a push-pull, if it gets one.
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
-        let request = StateRequest::from_bytes(request)?;
+        let request = StateRequest::from_bytes(request);
         match self.inquiry.as_mut()? {
-            Inquiry::Leader(check) => return Some(check.asked(&request)),
-            Inquiry::Seat(member, ..) => member.meet(request.from),
-            Inquiry::Copies(listening) => return Some(listening.asked(request)),
-            Inquiry::Heal(..) => {}
+            Inquiry::Leader(check) => return Some(check.asked(&request?)),
+            Inquiry::Seat(member, ..) => member.meet(request?.from),
+            Inquiry::Copies(listening) => return Some(listening.asked(request?)),
+            Inquiry::Heal(requester, _) => requester.reached(),
         }
         None
     }
@@ -431,11 +431,13 @@ impl Startup {
         files: &mut impl Files,
         decision: Decision,
     ) -> Result<Option<Launch>, Refusal> {
-        let Decision { state, advertised, log, .. } = decision;
+        let Decision { state, advertised, standing, log, .. } = decision;
         let home = state.home;
         let (refusal, finding) = match (self.intent.damage.take(), log) {
             (Some(finding), _) => (Refusal::damaged(&finding, home), finding),
-            (None, Ok(found)) => return self.launch(files, state, advertised, found).map(Some),
+            (None, Ok(found)) => {
+                return self.launch(files, state, advertised, standing, found).map(Some);
+            }
             (None, Err(error)) if !error.is_damage() => {
                 return Err(Refusal::unrecovered(&error, home));
             }
@@ -452,6 +454,7 @@ impl Startup {
             self.new.node,
             &self.intent,
             &advertised,
+            standing,
             remains,
             files.free_bytes(),
         );
@@ -485,6 +488,7 @@ impl Startup {
         files: &mut impl Files,
         state: Directory,
         advertised: Advertised,
+        standing: Standing,
         found: Option<Recovered<StoredLog>>,
     ) -> Result<Launch, Refusal> {
         if state.frozen_copy().is_some() && !files.has(layout::GUARD)? {
@@ -525,6 +529,7 @@ impl Startup {
             recovery,
             home: state.home,
             advertised,
+            standing,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
             bootstrap_ban,
             rejoins: self.intent.rejoin.clone(),

@@ -221,6 +221,7 @@ impl EffectiveSettings {
             listed: self.listed.clone(),
             profile: self.profile(launch),
             presence: launch.advertised.presence,
+            standing: launch.standing,
             bootstrap_ban: launch.bootstrap_ban.clone(),
             is_force_spent: member.force_new_cluster
                 && !launch.restored.as_ref().is_some_and(|copy| copy.is_forced),
