@@ -34,7 +34,8 @@ impl World {
         self.tally.starts += 1;
         let seeded = self.hosts[at].seeded.as_ref();
         let is_seed = |host: &&Host| {
-            host.number != at && seeded.is_none_or(|seeds| seeds.contains(&host.number))
+            let is_on_same_side = host.copy_of.is_some() == self.hosts[at].copy_of.is_some();
+            host.number != at && seeded.map_or(is_on_same_side, |it| it.contains(&host.number))
         };
         self.hosts[at].join_addrs =
             self.hosts.iter().filter(is_seed).map(Host::peer_addr).collect();

@@ -4,6 +4,9 @@
 //! reach the members of its original. So it dials only the servers that gossip knows, and those that have dialed it.
 //! Until its move is confirmed, it also names no other members to its clients, which would go on to call them.
 //!
+//! If one of its seeds is another logged member, the server would reach the members anyway. So while that seed is down,
+//! the logged members serve as further seeds. It tries its own former address first: a running original ends its copy there.
+//!
 //! A copy may also keep the address of its original, if it listens on all addresses. A member behind NAT looks the
 //! same, and so does one whose name does not tell its address. Such a server counts as displaced only if it has no
 //! seeds. The members then find it by dialing it. If all of them wait so, each gets the questions that the others
@@ -68,12 +71,27 @@ impl Links {
     }
 
     /// Returns whether this server contacts a member at its address in the log.
-    pub(super) fn trusts_log<R>(self, id: NodeId, cx: &Scope<'_, R>) -> bool {
+    fn trusts_log<R>(self, id: NodeId, cx: &Scope<'_, R>) -> bool {
         let is_caller = || {
             cx.peers.has_dialed_from_home(id, cx.raft.configuration())
                 && cx.gossip.member(id).is_none()
         };
         id != cx.id() && (self == Links::InPlace || is_caller())
+    }
+
+    /// Returns the addresses in the log with which this server gossips, beside its seeds.
+    pub(super) fn logged_seeds<R>(self, cx: &mut Scope<'_, R>) -> Vec<String> {
+        let seeks_members = self == Links::Displaced
+            && cx.config.standing == Standing::Moved
+            && cx.leadership.leader.is_none()
+            && has_member_as_seed(cx);
+
+        // The delay until a majority counts as missing lets the original answer, before any peer hears of its copy.
+        let is_seed = |id: NodeId| {
+            self.trusts_log(id, cx) || seeks_members && (id == cx.id() || cx.lacks_majority)
+        };
+        let seeds = cx.raft.configuration().members.iter().filter(|(id, _)| is_seed(**id));
+        seeds.map(|(_, member)| member.peer_addr.clone()).collect()
     }
 
     /// Keeps links to all members of the configuration, and to all living servers of the cluster in
@@ -124,6 +142,28 @@ impl Links {
             cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
         }
     }
+}
+
+/// Returns whether a seed in the settings leads to the logged address of another member. Looks names up if needed.
+///
+/// The addresses from `MemberUpdate` do not count, because copies may have given them to each other.
+fn has_member_as_seed<R>(cx: &mut Scope<'_, R>) -> bool {
+    let own = &cx.config.gossip.identity;
+    let seeds = &cx.config.start_join_addrs;
+    let others = cx.raft.configuration().members.iter().filter(|(id, _)| **id != own.id);
+    let logged = others.map(|(_, member)| &member.peer_addr);
+
+    // This server may have taken the address of another member.
+    let book = &mut cx.peers.addresses;
+    let is_member = |seed: &String| {
+        !book.are_same(seed, &own.peer_addr) && logged.clone().any(|addr| book.are_same(seed, addr))
+    };
+    let has_member = seeds.iter().any(is_member);
+
+    if !seeds.is_empty() {
+        book.want(seeds.iter().chain(logged).chain([&own.peer_addr]).cloned(), cx.now_ms);
+    }
+    has_member
 }
 
 /// Returns whether a member is dialed at the address from `MemberUpdate`, rather than the one that it advertises.

@@ -169,9 +169,7 @@ impl Membership {
             return;
         }
 
-        let logged = cx.raft.configuration().members.iter();
-        let trusted = logged.filter(|(id, _)| self.links.trusts_log(**id, cx));
-        let mut members = Vec::from_iter(trusted.map(|(_, member)| member.peer_addr.clone()));
+        let mut members = self.links.logged_seeds(cx);
         members.extend(self.departures.take_former_addrs());
         cx.output.push(Action::ResolveSeeds { members });
     }
