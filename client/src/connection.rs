@@ -57,6 +57,8 @@ struct State {
 pub(crate) struct Lineage {
     pub(crate) id: String,
     pub(crate) former_ids: Vec<String>,
+    /// The id of the server that has reported them. Empty if a proxy hides it.
+    pub(crate) node_id: String,
 }
 
 impl Connection {
@@ -103,7 +105,11 @@ impl Connection {
                 Ok(status) if status.get_ref().cluster_id.is_empty() => Err(None),
                 Ok(status) => {
                     let status = status.into_inner();
-                    Ok(Lineage { id: status.cluster_id, former_ids: status.former_cluster_ids })
+                    Ok(Lineage {
+                        id: status.cluster_id,
+                        former_ids: status.former_cluster_ids,
+                        node_id: status.node_id,
+                    })
                 }
                 Err(status) if status.source().is_some() => Err(Some(status)),
                 Err(status)
@@ -142,7 +148,7 @@ impl Connection {
     pub(crate) fn assume_cluster(&self, id: &str) {
         self.state
             .cluster
-            .set(Lineage { id: id.to_owned(), former_ids: Vec::new() })
+            .set(Lineage { id: id.to_owned(), former_ids: Vec::new(), node_id: "a1".to_owned() })
             .expect("the connection is new");
     }
 }

@@ -4,7 +4,8 @@
 //! learns the others from `GetServers`. It sends writes to the leader, which must see them anyway,
 //! and distributes reads over the other voters. It uses a learned address only while it has a
 //! connection on which the server reported the same cluster id. So it also works through a tunnel,
-//! where those addresses lead nowhere or to another cluster.
+//! where those addresses lead nowhere or to another cluster. It calls the only member of a cluster
+//! where that has answered, because a copy of its directory may advertise the original's address.
 //!
 //! ```text
 //!   set, delete, txn ─────────► leader        another member only if the leader is unreachable

@@ -212,8 +212,22 @@ impl Pool {
         }
     }
 
-    /// Stores the members of `cluster`, unless it is another cluster or none has a valid address.
-    pub(crate) fn learn(&self, cluster: &str, servers: &[Server], non_voters: &[Server]) {
+    /// Stores the members that the server at `from` lists, unless it has another `cluster` or none has a valid address.
+    pub(crate) fn learn(
+        &self,
+        from: &str,
+        cluster: &str,
+        servers: &[Server],
+        non_voters: &[Server],
+    ) {
+        // A copy of a sole member advertises the address of its original, and has the same ids.
+        let servers = match servers {
+            [sole] if self.answers_at(sole, from) => {
+                &[Server { rpc_addr: from.to_owned(), ..sole.clone() }]
+            }
+            _ => servers,
+        };
+
         let usable = |server: &&Server| normalize(&server.rpc_addr).is_ok();
         let servers: Vec<&Server> = servers.iter().filter(usable).collect();
         if servers.is_empty() || !self.options.discover {
@@ -242,6 +256,13 @@ impl Pool {
         let known: BTreeSet<&String> =
             servers.iter().map(|server| &server.rpc_addr).chain(&self.seeds).collect();
         state.connections.retain(|addr, _| known.contains(addr));
+    }
+
+    /// Returns false if another server than `member` is known to answer at `addr`, such as one that joins or leaves.
+    fn answers_at(&self, member: &Server, addr: &str) -> bool {
+        let state = self.lock();
+        let found = state.connections.get(addr).and_then(Connection::lineage);
+        found.is_none_or(|found| found.node_id.is_empty() || found.node_id == member.node_id)
     }
 
     /// Notes that the connection to `addr` failed.
@@ -348,7 +369,7 @@ mod tests {
     }
 
     fn learn(pool: &Pool, servers: &[Server]) {
-        pool.learn("ours", servers, &[]);
+        pool.learn("seed:1", "ours", servers, &[]);
         for addr in pool.claim_unverified() {
             pool.connection(&addr).expect("valid").assume_cluster("ours");
             pool.end_verification(&addr);
@@ -357,7 +378,7 @@ mod tests {
 
     fn answer(addr: &str, id: &str, former_ids: &[&str]) -> (String, Lineage) {
         let former_ids = former_ids.iter().map(ToString::to_string).collect();
-        (addr.to_owned(), Lineage { id: id.to_owned(), former_ids })
+        (addr.to_owned(), Lineage { id: id.to_owned(), former_ids, ..Lineage::default() })
     }
 
     fn pool_of_three() -> Pool {
@@ -387,10 +408,34 @@ mod tests {
         assert_eq!(both, ["a:1", "c:1"]);
     }
 
+    /// Returns a pool whose seed leads to the node `a1`, and has listed only this member.
+    fn pool_of_one(node_id: &str) -> Pool {
+        let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
+        pool.connection("seed:1").expect("valid").assume_cluster("ours");
+        learn(&pool, &[Server { node_id: node_id.to_owned(), ..server("a:1", true, true) }]);
+        pool
+    }
+
+    #[tokio::test]
+    async fn a_sole_member_is_called_where_it_has_answered_until_its_cluster_grows() {
+        let pool = pool_of_one("a1");
+        assert_eq!(pool.addresses(), ["seed:1"]);
+        assert_eq!(pool.choose(Intent::Write, Some("seed:1")), "seed:1");
+
+        learn(&pool, &[server("a:1", false, true), server("b:1", true, true)]);
+        assert_eq!(pool.choose(Intent::Write, None), "b:1");
+    }
+
+    #[tokio::test]
+    async fn a_server_that_has_left_passes_its_clients_to_the_last_member() {
+        assert_eq!(pool_of_one("b2").choose(Intent::Write, None), "a:1");
+    }
+
     #[tokio::test]
     async fn a_learned_address_is_not_chosen_unless_it_has_shown_the_same_cluster_id() {
         let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
         pool.learn(
+            "seed:1",
             "ours",
             &[server("foreign:1", true, true), server("silent:1", false, true)],
             &[],
@@ -461,7 +506,7 @@ mod tests {
         let pool = pool_of_three();
         learn(&pool, &[server("", true, true), server("d:1", false, true)]);
         assert_eq!(pool.choose(Intent::Write, None), "d:1");
-        learn(&pool, &[server("nowhere", true, true)]);
+        learn(&pool, &[server("nowhere", true, true), server("", false, true)]);
         assert_eq!(pool.choose(Intent::Write, None), "d:1");
     }
 

@@ -336,7 +336,7 @@ impl Client {
         let request = this.request(());
         let response = KvClient::new(this.channel).get_servers(request).await?.into_inner();
         if let Some(cluster) = &this.cluster {
-            self.pool.learn(cluster, &response.servers, &response.non_voters);
+            self.pool.learn(&this.addr, cluster, &response.servers, &response.non_voters);
         }
         Ok(response)
     }
