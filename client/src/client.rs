@@ -241,7 +241,8 @@ impl Client {
         Ok(List(self.call(Intent::Read, open).await?))
     }
 
-    /// Returns the members of the cluster, as the member that answers knows them.
+    /// Returns the members of the cluster, as the member that answers knows them. If that one has a new address and may
+    /// be a copy, the members that it has not reached have an empty `rpc_addr`.
     ///
     /// # Errors
     /// When no member answered in time.

@@ -249,6 +249,6 @@ impl Kv for Service {
         _request: Request<()>,
     ) -> Result<Response<GetServersResponse>, Status> {
         let servers = self.with(|script| script.servers.clone());
-        Ok(Response::new(GetServersResponse { servers, non_voters: Vec::new() }))
+        Ok(Response::new(GetServersResponse { servers, ..GetServersResponse::default() }))
     }
 }

@@ -328,16 +328,17 @@ impl Client {
         self.pool.claim_unverified().into_iter().map(spawn).collect()
     }
 
-    /// Calls `GetServers`, and stores the members in the pool.
+    /// Calls `GetServers`, and stores the members in the pool. The result has the unconfirmed ones among `servers`.
     pub(crate) async fn learn_members(
         &self,
         this: Try,
     ) -> Result<GetServersResponse, tonic::Status> {
         let request = this.request(());
-        let response = KvClient::new(this.channel).get_servers(request).await?.into_inner();
+        let mut response = KvClient::new(this.channel).get_servers(request).await?.into_inner();
         if let Some(cluster) = &this.cluster {
             self.pool.learn(&this.addr, cluster, &response.servers, &response.non_voters);
         }
+        response.servers.append(&mut response.unconfirmed);
         Ok(response)
     }
 

@@ -27,7 +27,7 @@ let latest;
  * Links to the console of another member. An address that is no URL of HTTP stays text.
  * @type {(member: Member, label: Node | string) => Node | string}
  */
-function consoleLink({ client_url }, label) {
+function consoleLink({ client_url = "" }, label) {
   return /^https?:\/\/[\w.:[\]-]+$/.test(client_url) ? h("a", { href: `${client_url}/ui/` }, label) : label;
 }
 
@@ -83,7 +83,7 @@ function memberRow(member, overview, leader) {
     {},
     h("td", { title: `ID ${node_id}${report ? `, applied index ${count(report.applied_index)}` : ""}` }, nameLabel(member.name), node_id === overview.node_id && h("span", { class: "tag" }, "this page")),
     h("td", {}, h("span", { class: `state ${report ? (ROLE_TONES[role] ?? "warn") : "bad"}` }, role)),
-    h("td", { class: "mono" }, consoleLink(member, nameLabel(member.client_url.replace(/^\w+:\/\//, "")))),
+    h("td", { class: "mono" }, consoleLink(member, nameLabel(member.client_url?.replace(/^\w+:\/\//, "") ?? "–"))),
     numberCell(lag === undefined ? "–" : count(lag > 0n ? lag : 0n)),
     ...(own ?? [h("td", { colspan: 2 }), h("td", { class: "muted", colspan: 5 }, silence)]),
   );

@@ -14,7 +14,7 @@ import { toFields } from "./ranges.js";
  *   max_memory_bytes?: Int64, uptime_ms?: Int64, calls?: Bucket[], slow_disk_ms?: Int64, slow_link_ms?: Int64,
  *   slow_peer_id?: string, data_bytes?: Int64, disk_bytes?: Int64, free_disk_bytes?: Int64, unready?: string,
  *   certificate_warnings?: string[] }} Report
- * @typedef {{ node_id: string, name: string, client_url: string, is_voter?: boolean, report?: Report,
+ * @typedef {{ node_id: string, name: string, client_url?: string, is_voter?: boolean, report?: Report,
  *   progress?: { match_index?: Int64, silent_ms?: Int64 } }} Member
  * @typedef {{ cluster_id?: string, node_id: string, leader_id?: string, term?: Int64, revision?: Int64,
  *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[], recovering?: boolean,

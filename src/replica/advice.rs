@@ -54,7 +54,7 @@ pub enum Caveat {
     Displaced,
     /// It is displaced, and its cluster has removed it.
     Removed,
-    /// It serves at a new address, and names only some of the members to clients.
+    /// It serves at a new address, and gives clients the addresses of only some members.
     Unconfirmed,
     /// Its settings may be from before a move.
     ForeignAddress,
@@ -82,8 +82,8 @@ impl Caveat {
                  directory away, and add it as a new member",
             ),
             Caveat::Unconfirmed => format!(
-                "it has a new address, and lists only the members that it has reached, but some are missing; the \
-                 leader's log names them. Start them with the new addresses as their seeds ({seeds}), or remove them"
+                "it has a new address, and has not reached all members since, so it lists some without an address. \
+                 Start them with the new addresses as their seeds ({seeds}), or remove them"
             ),
             Caveat::ForeignAddress => format!(
                 "it advertises an address that its machine does not have; if it has moved, give its new address \

@@ -34,6 +34,12 @@ fn keep_addresses(cluster: &mut Cluster, machines: &[usize]) {
     }
 }
 
+/// Returns the number of members that a server lists, and of those that have an address.
+fn count_addresses(cluster: &Cluster, at: usize) -> [usize; 2] {
+    let servers = cluster.replica(at).listed_servers();
+    [servers.len(), servers.iter().filter(|server| !server.rpc_addr.is_empty()).count()]
+}
+
 #[test]
 fn members_without_flags_keep_their_addresses() {
     keep_addresses(&mut with_flags(Founding::Majority, PeerFlags::Missing), &ALL);
@@ -101,5 +107,5 @@ fn a_moved_member_names_a_dead_one_once_it_reaches_those_that_have_stayed() {
     [1, 2, 3, 0].into_iter().for_each(|at| cluster.start(at));
 
     cluster.run_until("it serves", |it| it.replica(0).is_serving());
-    assert_eq!(cluster.replica(0).listed_servers().len(), 5);
+    assert_eq!(count_addresses(&cluster, 0), [5, 5]);
 }

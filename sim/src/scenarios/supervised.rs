@@ -184,7 +184,12 @@ fn rehearse(cluster: &mut Cluster, originals: &[usize]) {
             assert_eq!(listed.map(|it| (it.peer_addr, it.rpc_addr)), Some(addrs));
 
             let replica = cluster.replica(asked);
-            let counts = [replica.listed_servers().len(), replica.listed_seats().len()];
+            let (servers, seats) = (replica.listed_servers(), replica.listed_seats());
+            assert_eq!([servers.len(), seats.len()], [replica.servers().len(); 2]);
+            let counts = [
+                servers.iter().filter(|server| !server.rpc_addr.is_empty()).count(),
+                seats.iter().filter(|seat| !seat.client_urls.is_empty()).count(),
+            ];
             listings.push((counts, replica.caveat()));
         }
         copies.iter().for_each(|at| cluster.world.kill(*at));

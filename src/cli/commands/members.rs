@@ -16,7 +16,9 @@ const SERVERS_HELP: &str = "\
 Output:
   table  NAME, ADDRESS, ROLE, NODE ID; the role is leader, voter, learner or non-voter (the default)
   plain  the same, tab-separated, without a header
-  json   a list of {\"name\", \"rpc_addr\", \"role\", \"node_id\"}";
+  json   a list of {\"name\", \"rpc_addr\", \"role\", \"node_id\"}
+
+A server at a new address gives no address for a member that it has not reached yet: - in a table, and \"\" in JSON.";
 
 /// Prints the members of the cluster.
 #[derive(Debug, clap::Args)]
@@ -141,10 +143,14 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
     client.range(RangeRequest::new("\0")).await?;
 
     let members = client.member_list().await?.members;
+    let servers = client.servers().await?;
+
+    // A member without a confirmed address has no URLs for clients either.
+    let is_reserved = |member: &Member| {
+        member.client_urls.is_empty() && servers.iter().all(|server| server.id != member.name)
+    };
     match members.iter().find(|member| overlap(&member.peer_urls, urls)) {
-        Some(Member { id, client_urls, .. }) if client_urls.is_empty() => {
-            Ok(client.member_remove(*id).await?)
-        }
+        Some(member) if is_reserved(member) => Ok(client.member_remove(member.id).await?),
         Some(Member { name, .. }) => Err(CliError::Failed(format!(
             "{} has joined at that address; remove it with `mokv leave` or `mokv remove`",
             quote(name)
@@ -239,7 +245,8 @@ fn print_servers(
     let role =
         |server: &Server| if non_voters.contains(server) { "non-voter" } else { role(server) };
     let row = |server: &Server| {
-        let fields = [server.id.as_str(), &server.rpc_addr, role(server), &server.node_id];
+        let addr = if server.rpc_addr.is_empty() { "-" } else { &server.rpc_addr };
+        let fields = [server.id.as_str(), addr, role(server), &server.node_id];
         fields.map(|field| escape(field.as_bytes()).into_owned())
     };
     let header = ["NAME", "ADDRESS", "ROLE", "NODE ID"];

@@ -26,7 +26,8 @@ Asks every endpoint, and every member those know of. Through a tunnel or port-fo
 unreachable member counts as healthy if it answers the leader and has stored the committed log.
 
 Output:
-  table  a line a member; one that does not answer says so (the default)
+  table  a line a member; one that does not answer says so, and has no endpoint if its address
+         is not confirmed after a move (the default)
   plain  the same, tab-separated, without the header
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
@@ -106,12 +107,15 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
             members = client.servers().await?;
             beyond_tunnel = discover(client, &status, &members, &mut answers).await;
         }
-        let faults = settle(client, &mut answers).await;
+        let mut faults = settle(client, &mut answers).await;
+        let unlocated = unlocated(&members, &answers);
+        faults.splice(..0, unlocated.iter().map(|member| lacks_address(member)));
         let mut shown = [&answers[..], &beyond_tunnel].concat();
         shown.sort_by(|a, b| a.0.cmp(&b.0));
         let mut printer = Printer::stdout();
         let format = args.client.output.unwrap_or(Format::Table);
-        let printed = print_status(&mut printer, format, &shown).and_then(|()| printer.finish());
+        let printed =
+            print_status(&mut printer, format, &shown, &unlocated).and_then(|()| printer.finish());
         if !beyond_tunnel.is_empty() {
             let (count, total) = (beyond_tunnel.len(), members.len());
             tell(&format!(
@@ -127,6 +131,16 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         // A closed pipe counts as success, so it must not hide a fault.
         printed
     })
+}
+
+/// Returns the members that cannot be asked: they are listed without an address, and no endpoint leads to them.
+fn unlocated<'a>(members: &'a [Server], answers: &[Answer]) -> Vec<&'a Server> {
+    let is_silent = |member: &Server| answered(answers).all(|(_, it)| it.node_id != member.node_id);
+    members.iter().filter(|member| member.rpc_addr.is_empty() && is_silent(member)).collect()
+}
+
+fn lacks_address(member: &Server) -> String {
+    format!("{} has no confirmed address: the server that lists it has not reached it", member.id)
 }
 
 /// Says how many committed entries each non-voter has yet to apply.
@@ -219,7 +233,8 @@ async fn discover(
         let (client, member, cluster) = (client.clone(), member.clone(), source.cluster_id.clone());
         async move { (ask_member(&client, &member, &cluster).await, member) }
     };
-    let asked: JoinSet<_> = members.iter().filter(|it| !is_asked(it)).map(ask_one).collect();
+    let located = members.iter().filter(|member| !member.rpc_addr.is_empty());
+    let asked: JoinSet<_> = located.filter(|it| !is_asked(it)).map(ask_one).collect();
     let found = asked.join_all().await;
     let mut alive = Vec::new();
     // Where the advertised addresses work, a member must also answer clients.
@@ -416,9 +431,17 @@ fn print_status(
     printer: &mut Printer<impl Write>,
     format: Format,
     answers: &[Answer],
+    unlocated: &[&Server],
 ) -> Result<(), CliError> {
-    let lines: Vec<_> = answers.iter().map(status_line).collect();
-    let mut rows = answers.iter().map(status_row);
+    let unlocated_lines = unlocated.iter().map(|member| StatusLine {
+        endpoint: "",
+        error: Some(lacks_address(member)),
+        status: None,
+    });
+    let lines = Vec::from_iter(answers.iter().map(status_line).chain(unlocated_lines));
+
+    let unlocated_rows = unlocated.iter().map(|member| unreachable_row("-", &member.id));
+    let mut rows = answers.iter().map(status_row).chain(unlocated_rows);
     match format {
         Format::Plain => rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t")))),
         Format::Table | Format::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
@@ -448,13 +471,13 @@ fn status_row((endpoint, answer): &Answer) -> [String; 9] {
             if s.recovering { dash() } else { s.keys.to_string() },
             escape(s.version.as_bytes()).into_owned(),
         ],
-        Err(_) => {
-            let mut row: [String; 9] = std::array::from_fn(|_| dash());
-            row[0] = escape(endpoint.as_bytes()).into_owned();
-            row[2] = "unreachable".to_owned();
-            row
-        }
+        Err(_) => unreachable_row(endpoint, "-"),
     }
+}
+
+fn unreachable_row(endpoint: &str, name: &str) -> [String; 9] {
+    [endpoint, name, "unreachable", "-", "-", "-", "-", "-", "-"]
+        .map(|field| escape(field.as_bytes()).into_owned())
 }
 
 fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
@@ -582,12 +605,12 @@ mod tests {
     #[test]
     fn a_silent_member_has_a_line_of_its_own() {
         assert_eq!(
-            printed(|p| print_status(p, Format::Plain, &answers())),
+            printed(|p| print_status(p, Format::Plain, &answers(), &[])),
             "a:1\tnode-1\tcandidate\t-\t3\t10\t9\t5\t0.1.0\n\
              b:1\t-\tunreachable\t-\t-\t-\t-\t-\t-\n"
         );
         assert_eq!(
-            printed(|p| print_status(p, Format::Json, &answers())),
+            printed(|p| print_status(p, Format::Json, &answers(), &[])),
             "[{\"endpoint\":\"a:1\",\"error\":null,\"status\":{\"name\":\"node-1\",\"node_id\":\"a1\",\
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\

@@ -1,7 +1,8 @@
-//! Chooses the members that clients are told of.
+//! Describes the members for clients, and leaves out each address that is not confirmed.
 //!
-//! Clients call the members that a server names. The log of a copy has the addresses of the real members, so a
-//! client of the copy would change the real cluster. `membership/links.rs` says which servers may be copies.
+//! Clients call the addresses that a server names. The log of a copy has those of the real members, so a client of the
+//! copy would change the real cluster. `membership/links.rs` says which servers may be copies. The members themselves
+//! are always listed, because an operator must see a lost one, and needs its id to remove it.
 
 use super::Replica;
 use crate::replica::status::ServerView;
@@ -39,35 +40,41 @@ impl<R> Replica<R> {
         members.iter().map(view).collect()
     }
 
-    /// Returns those of the [servers](Replica::servers) that clients may call.
+    /// Returns the [servers](Replica::servers). One that clients must not call has an empty `rpc_addr`.
     #[must_use]
     pub fn listed_servers(&self) -> Vec<ServerView> {
         let mut servers = self.servers();
         if self.may_be_copy() {
-            servers.retain(|server| self.is_reached(server.id));
+            for server in servers.iter_mut().filter(|server| !self.is_reached(server.id)) {
+                server.rpc_addr.clear();
+            }
         }
         servers
     }
 
-    /// Returns the [seats](Replica::seats) of the same members, and the reservations.
+    /// Returns the [seats](Replica::seats). Those of the same members have no URLs for clients.
     #[must_use]
     pub fn listed_seats(&self) -> Vec<Seat> {
         let mut seats = self.seats();
-        if self.may_be_copy() {
-            let is_member = |seat: &Seat| self.raft.configuration().contains(NodeId(seat.node));
-            seats.retain(|seat| !is_member(seat) || self.is_reached(NodeId(seat.node)));
+        if !self.may_be_copy() {
+            return seats;
+        }
 
-            for seat in &mut seats {
-                if let Some(profile) = self.peers.profile_or_own(NodeId(seat.node), &self.config) {
-                    seat.peer_urls.clone_from(&profile.peer_urls);
-                }
+        let configuration = self.raft.configuration();
+        for seat in seats.iter_mut().filter(|seat| configuration.contains(NodeId(seat.node))) {
+            let id = NodeId(seat.node);
+            if let Some(profile) = self.peers.profile_or_own(id, &self.config) {
+                seat.peer_urls.clone_from(&profile.peer_urls);
+            }
+            if !self.is_reached(id) {
+                seat.client_urls.clear();
             }
         }
         seats
     }
 
-    /// Returns whether the lists for clients lack a member.
-    pub(super) fn hides_members(&self) -> bool {
+    /// Returns whether the lists for clients lack the address of a member.
+    pub(super) fn hides_addresses(&self) -> bool {
         let mut members = self.raft.configuration().members.keys();
         self.may_be_copy() && members.any(|id| !self.is_reached(*id))
     }

@@ -86,7 +86,7 @@ impl<R> Replica<R> {
     pub fn caveat(&self) -> Option<Caveat> {
         match self.unready() {
             Some(reason) => self.membership.caveat(reason, &self.config, &self.peers),
-            None if self.hides_members() => Some(Caveat::Unconfirmed),
+            None if self.hides_addresses() => Some(Caveat::Unconfirmed),
             None => role_caveat(&self.applier.applied().configuration, &self.config),
         }
     }

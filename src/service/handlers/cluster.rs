@@ -19,7 +19,8 @@ pub(crate) fn member_list(
         cx.read(false)?;
     }
     let members = members(cx);
-    if members.is_empty() {
+    let has_no_url = members.iter().all(|member| member.client_urls.is_empty());
+    if members.is_empty() || has_no_url && cx.replica.may_be_copy() {
         // A client that follows the members would drop all its endpoints.
         return Err(Error::NotAMember.into());
     }

@@ -80,14 +80,10 @@ pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
         await_leader(cx)?;
     }
 
-    Ok(api::GetServersResponse {
-        servers: all
-            .clone()
-            .filter(|member| !member.is_non_voter || member.id == own)
-            .map(server)
-            .collect(),
-        non_voters: all.filter(|member| member.is_non_voter).map(server).collect(),
-    })
+    let near = all.clone().filter(|member| !member.is_non_voter || member.id == own);
+    let (unconfirmed, servers) = near.map(server).partition(|member| member.rpc_addr.is_empty());
+    let non_voters = all.filter(|member| member.is_non_voter).map(server).collect();
+    Ok(api::GetServersResponse { servers, non_voters, unconfirmed })
 }
 
 /// Waits for an election, until the call's time or the handover of a stopping server is over.

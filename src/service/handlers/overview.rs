@@ -65,7 +65,7 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
 impl Collecting {
     fn member(&self, server: ServerView, cx: &Context<'_>) -> v1::MemberOverview {
         let progress = self.progress.iter().flatten().find(|it| it.id == server.id);
-        let seat = cx.replica.seats().into_iter().find(|seat| seat.node == server.id.0);
+        let seat = cx.replica.listed_seats().into_iter().find(|seat| seat.node == server.id.0);
         let mut report = cx.replica.report_of(server.id, cx.now_ms);
         if let Some(report) = &mut report
             && report.role.is_learner()
