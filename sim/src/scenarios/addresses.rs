@@ -1,10 +1,12 @@
-//! Scenarios in which the peer URLs in etcd's flags are missing or outdated.
+//! Scenarios in which members move, or the peer URLs in etcd's flags are missing or outdated.
 
 use super::cluster::Cluster;
+use super::healing::{damage_log, heals};
 use super::recovery::{ALL, SAVED};
 use crate::host::PeerFlags;
 use crate::plan::Founding;
 use mokv::replica::Caveat;
+use mokv::replica::startup::Remedy;
 
 /// Returns three members, whose next starts get these flags and no seeds.
 fn with_flags(founding: Founding, flags: PeerFlags) -> Cluster {
@@ -108,4 +110,63 @@ fn a_moved_member_names_a_dead_one_once_it_reaches_those_that_have_stayed() {
 
     cluster.run_until("it serves", |it| it.replica(0).is_serving());
     assert_eq!(count_addresses(&cluster, 0), [5, 5]);
+}
+
+#[test]
+fn moved_members_list_a_lost_voter_without_its_address_until_it_answers() {
+    let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+    ALL.into_iter().for_each(|at| cluster.stop(at));
+    ALL.into_iter().for_each(|at| (0..2).for_each(|_| cluster.world.hosts[at].move_away()));
+    [0, 1].into_iter().for_each(|at| cluster.switch_on(at));
+    assert_eq!([0, 1].map(|at| cluster.served(at)), [SAVED; 2]);
+    cluster.run_for(1_000);
+    assert_eq!([0, 1].map(|at| count_addresses(&cluster, at)), [[3, 2]; 2]);
+
+    cluster.switch_on(2);
+    cluster.run_until("all have addresses", |it| count_addresses(it, 0) == [3, 3]);
+}
+
+/// Stops the first two members, and starts the second one's directory on a new machine, which gets the number 3.
+/// After `move_away`, the logged name would still lead to it.
+fn moved_beside_dead_member(seeds: &[usize]) -> Cluster {
+    let mut cluster = with_flags(Founding::Together, PeerFlags::Current);
+    [0, 1].into_iter().for_each(|at| cluster.stop(at));
+    let moved = cluster.world.clone_hosts(&[1])[0];
+    let host = &mut cluster.world.hosts[moved];
+    (host.copy_of, host.named_after, host.seeded) = (None, Some(1), Some(seeds.to_vec()));
+    cluster.switch_on(moved);
+    cluster
+}
+
+#[test]
+fn a_moved_member_finds_a_running_peer_while_its_seed_is_down() {
+    let mut cluster = moved_beside_dead_member(&[0]);
+    assert_eq!([2, 3].map(|at| cluster.served(at)), [SAVED; 2]);
+}
+
+#[test]
+fn a_moved_directory_stays_apart_unless_a_seed_is_another_member() {
+    for seeds in [&[][..], &[1]] {
+        let mut cluster = moved_beside_dead_member(seeds);
+        cluster.run_for(20_000);
+        assert!(cluster.world.peers_of(3).is_empty(), "{seeds:?}");
+        assert!(cluster.replica(3).gossip().is_alone(), "{seeds:?}");
+    }
+}
+
+#[test]
+fn a_member_behind_nat_is_not_forced_beside_its_working_cluster() {
+    let mut cluster = with_flags(Founding::Majority, PeerFlags::Translated);
+    cluster.force(0);
+    assert_eq!(cluster.refused(0), Remedy::Unforce);
+}
+
+#[test]
+fn a_damaged_member_behind_nat_heals_without_seeds() {
+    let mut cluster = with_flags(Founding::Majority, PeerFlags::Translated);
+    let at = cluster.followers()[0];
+    cluster.write(cluster.leader(), 0);
+    cluster.run_for(500);
+    let old = damage_log(&mut cluster, at);
+    heals(&mut cluster, at, old);
 }

@@ -220,7 +220,7 @@ fn written(size: usize) -> Cluster {
 }
 
 /// Restarts a server with a damaged log. Returns its id.
-fn damage_log(cluster: &mut Cluster, at: usize) -> NodeId {
+pub(super) fn damage_log(cluster: &mut Cluster, at: usize) -> NodeId {
     cluster.world.kill(at);
     cluster.world.hosts[at].disk.flip(FIRST_SEGMENT, FIRST_BLOCK);
     cluster.world.hosts[at].lied = Some(Answer::Detect);
@@ -236,7 +236,7 @@ fn diverge(cluster: &mut Cluster, at: usize) -> NodeId {
 }
 
 /// Waits until the server with the id `old` was replaced by one that votes and has the key.
-fn heals(cluster: &mut Cluster, at: usize, old: NodeId) {
+pub(super) fn heals(cluster: &mut Cluster, at: usize, old: NodeId) {
     cluster.run_until("it has healed", |cluster| {
         let is_new = cluster.runs(at) && cluster.id(at) != old;
         let has_replaced = || cluster.replica(at).raft().configuration().has_removed(old);

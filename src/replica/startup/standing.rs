@@ -35,11 +35,15 @@ impl Standing {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::IpAddr;
 
     use super::*;
+    use crate::replica::seeds::Seeds;
+    use crate::replica::startup::healing::HealRequester;
     use crate::replica::startup::{EffectiveSettings, MemberSettings, PeerSettings};
-    use crate::types::{Seat, Timing};
+    use crate::storage::Remains;
+    use crate::types::{NodeId, Seat, Timing};
     use Standing::{Accepted, InPlace, Moved, Unproven};
 
     /// The machine has only the address of the name `here`.
@@ -47,8 +51,8 @@ mod tests {
         (host != "unknown").then(|| Vec::from_iter((host == "here").then(|| [10, 0, 0, 1].into())))
     }
 
-    /// Returns the standing with and without `confirm-moves`. The server listens on all addresses.
-    fn standings(given: Option<&str>, listing: Option<Listing>, seeds: &[&str]) -> [Standing; 2] {
+    /// Returns the intent of a server that listens on all addresses. Its flags may have no address.
+    fn intent(given: Option<&str>, seeds: &[&str]) -> Intent {
         let addr = given.unwrap_or("127.0.0.1:1");
         let peers = PeerSettings {
             addr: addr.to_owned(),
@@ -57,8 +61,6 @@ mod tests {
             listeners: vec![([0; 4], 1).into()],
             socket_files: Vec::new(),
         };
-        let advertised = peers.advertise(listing.as_ref(), &lookup);
-
         let start_join_addrs = seeds.iter().map(ToString::to_string).collect();
         let settings = EffectiveSettings {
             member: MemberSettings { start_join_addrs, ..MemberSettings::named("n".to_owned()) },
@@ -71,10 +73,7 @@ mod tests {
             max_memory_bytes: 1,
             executors: 1,
         };
-        [true, false].map(|confirm_moves| {
-            let intent = Intent { confirm_moves, ..settings.intent() };
-            Standing::of(&advertised, listing.as_ref(), &intent)
-        })
+        settings.intent()
     }
 
     fn urls(addr: &str) -> Vec<String> {
@@ -115,8 +114,33 @@ mod tests {
             ("another machine without flags", None, logged("there:1"), none, Moved),
             ("the same with seeds", None, logged("there:1"), seed, Moved),
         ] {
-            let unconfirmed = if expected == Moved { Accepted } else { InPlace };
-            assert_eq!(standings(given, listing, seeds), [expected, unconfirmed], "{case}");
+            let mut intent = intent(given, seeds);
+            let advertised = intent.peers.advertise(listing.as_ref(), &lookup);
+            assert_eq!(Standing::of(&advertised, listing.as_ref(), &intent), expected, "{case}");
+
+            intent.confirm_moves = false;
+            let expected = if expected == Moved { Accepted } else { InPlace };
+            assert_eq!(Standing::of(&advertised, listing.as_ref(), &intent), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn an_unproven_server_asks_to_heal_only_once_another_has_reached_it() {
+        let intent = intent(Some("there:1"), &[]);
+        let advertised = intent.peers.advertise(None, &lookup);
+        let mut remains = Remains { node: Some(NodeId(1)), ..Remains::default() };
+        for (id, addr) in [(1, "there:1"), (2, "peer:1")] {
+            remains.configuration.members.insert(NodeId(id), intent.server(addr));
+        }
+        let mut server = HealRequester::new(NodeId(9), &intent, &advertised, Unproven, remains, 0);
+        let found = Seeds { resolved: vec![server.members()], unresolved: Vec::new() };
+
+        assert_eq!(server.requests(&found, 0), []);
+        assert_eq!(server.outcome(intent.heal_timeout_ms - 1), None);
+        let outcome = server.outcome(intent.heal_timeout_ms);
+        assert_matches!(outcome, Some(Err(reason)) if reason.contains("give it seeds"));
+
+        server.reached();
+        assert_matches!(&server.requests(&found, 1)[..], [(to, _)] if to == "peer:1");
     }
 }
