@@ -70,7 +70,7 @@ fn a_restarted_survivor_is_recovered_twice_beside_empty_replacements() {
         assert!(revision > used, "{revision}");
         used = revision;
         assert_eq!([0, 1, 2].map(|at| cluster.served(at)), [SAVED; 3]);
-        assert_eq!(cluster.replica(0).store().compacted(), revision);
+        assert_eq!(cluster.replica(0).store().first_event(), revision);
         assert!(!cluster.has_file(0, "forced"));
         cluster = cluster.settle();
     }
@@ -204,7 +204,7 @@ fn a_crash_at_any_step_leaves_the_old_cluster_or_the_new_one() {
         assert_eq!(cluster.served(0), SAVED, "{crash:?}");
         let store = cluster.replica(0).store();
         assert!(store.revision() > Revision(1 << 32), "{crash:?}");
-        assert_eq!(store.compacted(), store.revision(), "{crash:?}");
+        assert_eq!(store.first_event(), store.revision(), "{crash:?}");
         cluster.world.watch.counts[Seen::CrashInDirectory] > 0
     };
     assert!(crashes.take_while(strikes).count() > 50, "the force changes the directory");

@@ -152,7 +152,7 @@ fn a_member_that_heals_is_not_forced_and_its_salvage_has_the_data() {
     cluster.recover();
     assert_eq!(cluster.world.watch.counts[Seen::Salvage], 1);
     let model = cluster.world.watch.model();
-    assert_eq!(model.revision() - model.compacted(), 3, "a write through each");
+    assert_eq!(model.revision() - model.first_sure_event(), 3, "a write through each");
     let created = cluster.replica(at).store().get(b"k0").map(|key| key.item().created);
     assert_eq!(created, SAVED, "the key is that of the salvage");
 }
