@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::{Backup, EtcdLog, Kind, StoredCluster, Target, load};
+use mokv::backup::{Backup, EtcdLog, Kind, Label, StoredCluster, Target, load};
 
 /// The snapshot without its SHA-256, which would only take time.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -28,6 +28,7 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     }
     file.truncate(file.len().saturating_sub(cut_bytes.into()));
     _ = StoredCluster::read(Cursor::new(&file));
+    _ = Label::read(Cursor::new(&file)).and_then(|it| it.is_continued_by(Cursor::new(&file)));
     let Ok(backup) = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
     let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
     // The limit leaves room for some of the history.

@@ -15,6 +15,7 @@
 pub mod archive;
 mod error;
 pub(crate) mod etcd;
+mod label;
 mod limits;
 pub mod native;
 mod plan;
@@ -31,6 +32,7 @@ mod writer;
 pub use crate::types::{Bump, BumpError, MAX_BUMPED_REVISION};
 pub use error::Error;
 pub use etcd::{ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember};
+pub use label::Label;
 pub use limits::Oversized;
 pub use plan::{Plan, Target, recommended_memory_bytes};
 pub use replay::Changes;

@@ -7,6 +7,7 @@ use std::io::{Read, Seek, SeekFrom};
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::error::Error;
+use super::label::Label;
 use super::source::{PIECE_BYTES, PartReader, Summary};
 use super::survey::Survey;
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart, SnapshotSummary};
@@ -134,6 +135,16 @@ impl<R: Read + Seek> PartReader for Reader<R> {
 
     fn read_bytes(&self) -> u64 {
         self.read_bytes
+    }
+}
+
+/// Reads the header of a backup.
+pub(super) fn label(file: impl Read + Seek) -> Result<Label, Error> {
+    match Reader::open(file)?.decode()? {
+        Some(SnapshotPart::Header { cluster, meta, .. }) => {
+            Ok(Label { cluster: cluster.to_string(), revision: meta.revision.0, last_change: None })
+        }
+        _ => Err(Error::NoBackup),
     }
 }
 

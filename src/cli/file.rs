@@ -1,19 +1,27 @@
 //! Writes the large files of commands, so that a failure leaves the old ones intact, and others can use the disk.
 
 use std::borrow::Borrow;
+use std::ffi::OsStr;
 use std::fmt::Display;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{PROC_SUPER_MAGIC, statfs};
 use tempfile::NamedTempFile;
 
-use super::exit::CliError;
+use super::exit::{CliError, tell};
 use super::quoting::shown;
 
 /// The bytes between two flushes of a [`Paced`] file.
 const FLUSH_BYTES: usize = 8 << 20;
+/// The start and the end of the name of a file that is being written.
+const PART: (&str, &str) = ("mokv-", ".part");
+/// Stands between the name of a file that was set aside and its number. A job that deletes `*.mokv` spares it.
+const KEPT: &str = ".kept-";
+/// The most bytes of a name that remain before [`KEPT`]. File systems allow 255 in all.
+const MAX_KEPT_NAME_BYTES: usize = 235;
 
 /// A file that is flushed in steps. The flush of a gigabyte holds up all other writes to the disk for seconds.
 pub(super) struct Paced<F> {
@@ -62,18 +70,64 @@ pub(super) fn replace<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
+    replace_or_keep(path, write, |_, _| None)
+}
+
+/// Does what [`replace`] does, but first renames the old file and warns, if `reason_to_keep` returns a text.
+/// That function gets the paths of the old file and of the complete new one.
+pub(super) fn replace_or_keep<T>(
+    path: &Path,
+    write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
+    reason_to_keep: impl FnOnce(&Path, &Path) -> Option<String>,
+) -> Result<T, CliError> {
     let (dir, failed) = (directory_of(path), |error: io::Error| about(path, error));
-    let part = tempfile::Builder::new()
-        .prefix("mokv-")
-        .suffix(".part")
-        .tempfile_in(dir)
-        .map_err(failed)?;
+    let part =
+        tempfile::Builder::new().prefix(PART.0).suffix(PART.1).tempfile_in(dir).map_err(failed)?;
     let result = write(&part)?;
     part.as_file().sync_all().map_err(failed)?;
+
+    // Replacing a link leaves its target as it is.
+    if path.symlink_metadata().is_ok_and(|old| old.is_file())
+        && let Some(reason) = reason_to_keep(path, part.path())
+        && let Some(kept) = set_aside(path).map_err(failed)?
+    {
+        tell(&format!(
+            "mokv: warning: renamed the old {} to {}: {reason}",
+            shown(path),
+            shown(kept)
+        ));
+    }
+
     part.persist(path).map_err(|error| failed(error.error))?;
     // A directory may be writable and not readable.
     File::open(dir).map_or(Ok(()), |dir| dir.sync_all()).map_err(failed)?;
     Ok(result)
+}
+
+/// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just renamed it.
+fn set_aside(path: &Path) -> io::Result<Option<PathBuf>> {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    let name = OsStr::from_bytes(&name[..name.len().min(MAX_KEPT_NAME_BYTES)]);
+
+    // An empty file reserves the name. Not all file systems have links, or a rename that replaces nothing.
+    let mut number = 1u64;
+    let kept = loop {
+        let mut kept = path.with_file_name(name);
+        kept.as_mut_os_string().push(format!("{KEPT}{number}"));
+        match File::create_new(&kept) {
+            Ok(_) => break kept,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(error),
+        }
+    };
+
+    let Err(error) = fs::rename(path, &kept) else { return Ok(Some(kept)) };
+    // Over NFS, a rename can fail after it has taken effect.
+    if kept.metadata()?.len() > 0 {
+        return Ok(Some(kept));
+    }
+    fs::remove_file(&kept)?;
+    if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {

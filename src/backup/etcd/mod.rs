@@ -14,11 +14,13 @@
 //! ```
 
 pub(crate) mod bolt;
+mod change;
 mod encoder;
 mod frozen;
 mod log;
 mod reader;
 
+pub(crate) use change::{Change, label};
 pub(crate) use encoder::EtcdEncoder;
 pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use log::EtcdLog;

@@ -247,7 +247,7 @@ fn check_hash(
 }
 
 /// Checks the version of the schema. Returns the state of the compaction.
-fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<Compaction, Error> {
+pub(super) fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<Compaction, Error> {
     let mut cursor = bucket(bolt, "meta")?;
     let mut compaction = Compaction::default();
     while let Some((key, value)) = bolt.next(&mut cursor)? {
@@ -276,7 +276,7 @@ fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<Compaction, Error> {
 }
 
 /// Returns the revision of a change, and whether that is a delete.
-fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u64, bool), Error> {
+pub(super) fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u64, bool), Error> {
     let is_delete = match (bytes.get(8), bytes.get(17..)) {
         (Some(b'_'), Some(mark @ (b"" | b"t"))) => !mark.is_empty(),
         _ => return Err(Error::Record(bucket)),

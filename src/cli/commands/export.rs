@@ -5,6 +5,7 @@
 pub(in crate::cli) mod format;
 mod import;
 mod leases;
+mod replaced;
 
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
@@ -29,6 +30,7 @@ Writes the keys of one revision, a line each, whatever --output says:
 A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"base64\". \
 A key with a lease also has \"lease\", its id, and \"ttl\", the seconds that it has left; 0 if it has ended since. \
 The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
+An export without keys first renames a FILE that has some to FILE.kept-N, and warns. \
 `mokv snapshot save` also keeps history and revisions.";
 
 /// Writes keys and values as JSON Lines.
@@ -64,7 +66,8 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     let (keys, skipped) = if path == Path::new("-") || path == Path::new("/dev/stdout") {
         write_lines(args, io::stdout().lock(), CliError::stdout)?
     } else if let Some(target) = file::regular_target(path).map_err(failed)? {
-        file::replace(&target, |part| write_lines(args, part.as_file(), failed))?
+        let write = |part: &tempfile::NamedTempFile| write_lines(args, part.as_file(), failed);
+        file::replace_or_keep(&target, write, replaced::reason_to_keep)?
     } else {
         write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed)?
     };

@@ -1,0 +1,54 @@
+//! Finds the last change of a snapshot of etcd, and looks for it in another snapshot.
+
+use std::io::{Read, Seek, SeekFrom};
+
+use bytes::Bytes;
+
+use super::bolt::Bolt;
+use super::reader::{bucket, read_meta, read_revision};
+use crate::backup::error::Error;
+use crate::backup::label::Label;
+
+/// A record of the bucket `key`. All members of a cluster store the same bytes.
+#[derive(Debug)]
+pub(crate) struct Change {
+    revision: u64,
+    record: (Bytes, Bytes),
+}
+
+impl Change {
+    /// Returns whether a snapshot has this change, or has compacted its revision.
+    pub(crate) fn may_be_in(&self, file: impl Read + Seek) -> Result<bool, Error> {
+        let mut bolt = open(file)?;
+        if read_meta(&mut bolt)?.revision() >= self.revision {
+            return Ok(true);
+        }
+
+        let mut cursor = bucket(&mut bolt, "key")?;
+        while let Some(record) = bolt.next(&mut cursor)? {
+            if record.0 >= self.record.0 {
+                return Ok(record == self.record);
+            }
+        }
+        Ok(false)
+    }
+}
+
+pub(crate) fn label(file: impl Read + Seek) -> Result<Label, Error> {
+    let mut bolt = open(file)?;
+    let cursor = bucket(&mut bolt, "key")?;
+    let last_change = match bolt.last(cursor)? {
+        Some(record) => Some(Change { revision: read_revision(&record.0, "key")?.0, record }),
+        None => None,
+    };
+
+    // A compaction may have removed the last change.
+    let written = last_change.as_ref().map_or(1, |change| change.revision);
+    let revision = written.max(read_meta(&mut bolt)?.revision());
+    Ok(Label { cluster: "etcd".to_owned(), revision, last_change })
+}
+
+fn open<R: Read + Seek>(mut file: R) -> Result<Bolt<R>, Error> {
+    let len_bytes = file.seek(SeekFrom::End(0))?;
+    Bolt::open(file, len_bytes)
+}
