@@ -1,10 +1,11 @@
-//! Tests that `data-dir` has no default, and the advice for a member in the temporary directory.
+//! Tests that `data-dir` has no default and takes no quotes, and the advice for a member in the temporary directory.
 
 use std::fs;
 use std::path::Path;
 
 use mokv_test_support::cli::{self, FAILED, Ran};
 use mokv_test_support::cluster::Cluster;
+use mokv_test_support::site::Site;
 use rustix::process::Signal;
 
 const USAGE: i32 = 2;
@@ -64,4 +65,57 @@ async fn a_member_in_the_temporary_directory_is_named_and_serves_after_its_move(
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     assert_eq!(cluster.client().get("key").await.expect("it was kept").value, "value");
+}
+
+#[tokio::test]
+async fn a_path_within_quotes_is_refused_from_every_source() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let dir = dir.path();
+    fs::write(dir.join("config"), "data-dir: '\"/v\"'").expect("it is writable");
+    // An empty directory of that name is no exception.
+    fs::create_dir(dir.join("'v'")).expect("it is writable");
+
+    for (line, variable, origin) in [
+        ("serve --data-dir=\"/v\"", None, "--data-dir"),
+        ("serve --data-dir='v'", None, "--data-dir"),
+        ("serve --data-dir=“/v”/mokv", None, "--data-dir"),
+        ("serve", Some("MOKV_DATA_DIR"), "MOKV_DATA_DIR"),
+        ("serve --config-file config", None, "config: data-dir"),
+        ("serve --data-dir v", Some("MOKV_AUDIT_LOG"), "MOKV_AUDIT_LOG"),
+        ("etcd --data-dir=\"/v\"", None, "--data-dir"),
+        ("etcd", Some("ETCD_DATA_DIR"), "ETCD_DATA_DIR"),
+        ("etcd", Some("MOKV_DATA_DIR"), "MOKV_DATA_DIR"),
+        ("etcd --config-file config", None, "data-dir"),
+        ("etcd", Some("ETCD_WAL_DIR"), "ETCD_WAL_DIR"),
+        ("etcd", Some("ETCD_LOG_OUTPUTS"), "ETCD_LOG_OUTPUTS"),
+    ] {
+        let doctor = format!("doctor {line}").replace(" serve", "");
+        for line in [&doctor, line] {
+            let mut command = cli::command(line);
+            command.current_dir(dir).envs(variable.map(|name| (name, "\"stderr\"")));
+            let ran = cli::run(&mut command, b"").await;
+            ran.says(USAGE, "has quotes");
+            ran.says(USAGE, origin);
+        }
+    }
+    for line in ["snapshot restore b", "snapshot save b", "dev"] {
+        run(dir, &format!("{line} --data-dir=\"v\"")).await.says(USAGE, "has quotes");
+    }
+    assert_eq!(fs::read_dir(dir).expect("it exists").count(), 2);
+}
+
+#[tokio::test]
+async fn a_directory_with_quotes_opens_if_it_holds_data() {
+    let mut site = Site::found("a", "--data-dir=./\"/v\"").await;
+    site.put('a', "key", "value");
+    site.start('a', "a", "--data-dir=\"/v\"");
+    site.until_ready("a").await;
+    assert_eq!(site.get('a', "key", 0), "value");
+
+    // etcd has made this one, and a server has opened this log.
+    site.unpack_etcdutl();
+    fs::rename(site.dir('b'), site.machine.path().join("'b'")).expect("it can be moved");
+    fs::write(site.machine.path().join("'log'"), "").expect("it is writable");
+    let ran = site.run("doctor etcd --data-dir='b' --log-outputs='log'").await;
+    assert!(ran.stdout.contains("'b'") && !ran.stderr.contains("has quotes"), "{ran:?}");
 }

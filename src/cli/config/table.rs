@@ -309,7 +309,10 @@ const fn path(value_name: &'static str) -> Kind<PathBuf> {
     Kind {
         value_name,
         shape: Shape::Text,
-        parse: |text| values::expand_home(text.into()),
+        parse: |text| {
+            values::check_quotes(text.as_ref())?;
+            values::expand_home(text.into())
+        },
         show: |path| path.to_string_lossy().into_owned(),
     }
 }

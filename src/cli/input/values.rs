@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mokv_client::Keys;
 
-use crate::cli::quoting::quote;
+use super::marks;
+use crate::cli::quoting::{quote, shown};
 use crate::duration;
 use crate::server::data_dir::has_data;
 use crate::server::data_dir::was_member;
@@ -89,18 +90,50 @@ pub(crate) fn data_dir() -> impl TypedValueParser<Value = PathBuf> {
 pub(crate) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| {
         let mut nodes = path.read_dir().into_iter().flatten().flatten();
-        match path.starts_with("~") && nodes.any(|node| has_data(&node.path())) {
-            // A new node must not expand it either.
-            true => Ok(Path::new(".").join(path)),
-            false => below_home(path),
+        if (path.starts_with("~") || is_quoted(&path)) && nodes.any(|node| has_data(&node.path())) {
+            // A new node must not expand or refuse it either.
+            return Ok(Path::new(".").join(path));
         }
+        expand_data_dir(path)
     })
 }
 
-/// Replaces a leading `~` with the home directory, unless the path as written holds a server's data:
-/// release 0.1 created a directory named `~`.
+/// Replaces a leading `~` with the home directory, and refuses a path within quotes. Does neither if the path as
+/// written holds data: release 0.1 created a directory named `~`, and etcd creates one with the quotes.
 pub(crate) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
-    if path.starts_with("~") && has_data(&path) { Ok(path) } else { below_home(path) }
+    if path.starts_with("~") && has_data(&path) {
+        return Ok(path);
+    }
+    if is_quoted(&path) && !(has_data(&path) || was_member(&path) || path.join("member").is_dir()) {
+        return Err(kept_quotes(&path));
+    }
+    below_home(path)
+}
+
+/// Refuses a path within quotes, unless a file has that name. A server would silently create a log of that name.
+pub(crate) fn check_quotes(path: &Path) -> Result<(), String> {
+    if is_quoted(path) && !path.exists() { Err(kept_quotes(path)) } else { Ok(()) }
+}
+
+/// Returns whether a path begins with a part within straight quotes, or with any quote before a full path.
+fn is_quoted(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let mut rest = text.chars();
+    match rest.next() {
+        Some(quote @ ('"' | '\'')) if rest.as_str().contains(quote) => true,
+        Some(first) if matches!(first, '"' | '\'') || marks::is_quote(first) => {
+            rest.as_str().starts_with(['/', '~'])
+        }
+        _ => false,
+    }
+}
+
+fn kept_quotes(path: &Path) -> String {
+    format!(
+        "{} has quotes, so it would be below the working directory; remove them, since `docker run --env-file` \
+         and a command without a shell pass them on",
+        shown(path)
+    )
 }
 
 /// Replaces a leading `~` with the home directory, unless the path as written is a file.

@@ -102,6 +102,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             _ => drop(it.layer.insert(setting, given.clone())),
         }
     }
+    it.check_quotes()?;
     it.clients()?;
     let listed = it.peers(name)?;
     let defaults = Settings {
@@ -148,6 +149,18 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
 }
 
 impl Translation<'_> {
+    /// Refuses quotes in the paths that no setting parses, and in which a wrong name causes no error.
+    fn check_quotes(&self) -> Result<(), String> {
+        let wal_dir = self.flags.get("wal-dir").map(|given| given.text.clone());
+        let log = self.flags.list("log-outputs").into_iter().next();
+        for (name, path) in [("wal-dir", wal_dir), ("log-outputs", log)] {
+            if let Some(path) = path {
+                values::check_quotes(path.as_ref()).map_err(|it| self.flags.fault(name, it))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Gives a setting a value. An error about it names `flag`.
     fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
         self.layer.insert(setting, Given::new(text.to_string(), self.flags.origin(flag)));
