@@ -14,6 +14,8 @@ pub struct Label {
     pub cluster: String,
     /// The revision of the last change.
     pub revision: u64,
+    /// False if the file ends without a SHA-256: it is truncated, or from a data directory.
+    pub has_hash: bool,
     /// The last change of a snapshot of etcd, which stands in for its cluster.
     pub(super) last_change: Option<etcd::Change>,
 }

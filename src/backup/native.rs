@@ -140,18 +140,10 @@ impl<R: Read + Seek> PartReader for Reader<R> {
 
 /// Reads the header of a backup.
 pub(super) fn label(file: impl Read + Seek) -> Result<Label, Error> {
-    match Reader::open(file)?.decode()? {
-        Some(SnapshotPart::Header { cluster, meta, .. }) => {
-            Ok(Label { cluster: cluster.to_string(), revision: meta.revision.0, last_change: None })
-        }
-        _ => Err(Error::NoBackup),
-    }
-}
-
-/// Returns the cluster in the header of a backup, or `None` for any other file.
-pub fn cluster_of(file: impl Read + Seek) -> Option<String> {
-    match Reader::open(file).ok().filter(Reader::has_digest)?.decode() {
-        Ok(Some(SnapshotPart::Header { cluster, .. })) => Some(cluster.to_string()),
-        _ => None,
-    }
+    let mut reader = Reader::open(file)?;
+    let Some(SnapshotPart::Header { cluster, meta, .. }) = reader.decode()? else {
+        return Err(Error::NoBackup);
+    };
+    let (cluster, revision) = (cluster.to_string(), meta.revision.0);
+    Ok(Label { cluster, revision, has_hash: reader.has_digest(), last_change: None })
 }

@@ -130,6 +130,13 @@ fn set_aside(path: &Path) -> io::Result<Option<PathBuf>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
+/// Returns whether [`replace_or_keep`] has given a file this name: to write it, or to set it aside.
+pub(super) fn is_part_or_kept(name: &OsStr) -> bool {
+    let name = name.to_string_lossy();
+    let is_kept = name.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with(KEPT);
+    is_kept || name.starts_with(PART.0) && name.ends_with(PART.1)
+}
+
 pub(super) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

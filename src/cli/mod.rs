@@ -48,6 +48,7 @@ mod input;
 #[cfg(test)]
 mod manual;
 mod output;
+mod packing;
 mod process;
 mod quoting;
 

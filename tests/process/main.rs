@@ -35,6 +35,7 @@
 //! | `pause`        | a leader that was paused serves no stale read                           |
 //! | `membership`   | members join and leave under load                                       |
 //! | `backup`       | a backup under load holds one revision; damaged ones are refused        |
+//! | `backup_files` | no save or export destroys a better file; `--keep`; packed backups      |
 //! | `undo`         | a mistake is undone from the history, a backup or an archive            |
 //! | `archive`      | any moment of an archive is restored, also after faults and damage      |
 //! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
@@ -68,6 +69,7 @@ mod archive;
 mod auth;
 mod back_end;
 mod backup;
+mod backup_files;
 mod bad_input;
 mod bad_start;
 mod cached_gets;

@@ -5,7 +5,7 @@ use std::io::{Read, Seek, SeekFrom};
 use bytes::Bytes;
 
 use super::bolt::Bolt;
-use super::reader::{bucket, read_meta, read_revision};
+use super::reader::{SECTOR_BYTES, bucket, read_meta, read_revision};
 use crate::backup::error::Error;
 use crate::backup::label::Label;
 
@@ -34,7 +34,8 @@ impl Change {
     }
 }
 
-pub(crate) fn label(file: impl Read + Seek) -> Result<Label, Error> {
+pub(crate) fn label(mut file: impl Read + Seek) -> Result<Label, Error> {
+    let has_hash = !file.seek(SeekFrom::End(0))?.is_multiple_of(SECTOR_BYTES);
     let mut bolt = open(file)?;
     let cursor = bucket(&mut bolt, "key")?;
     let last_change = match bolt.last(cursor)? {
@@ -45,7 +46,7 @@ pub(crate) fn label(file: impl Read + Seek) -> Result<Label, Error> {
     // A compaction may have removed the last change.
     let written = last_change.as_ref().map_or(1, |change| change.revision);
     let revision = written.max(read_meta(&mut bolt)?.revision());
-    Ok(Label { cluster: "etcd".to_owned(), revision, last_change })
+    Ok(Label { cluster: "etcd".to_owned(), revision, has_hash, last_change })
 }
 
 fn open<R: Read + Seek>(mut file: R) -> Result<Bolt<R>, Error> {

@@ -25,7 +25,7 @@ use crate::types::{AuthPart, ClusterId, Lease, MAX_BUMPED_REVISION, Role, Snapsh
 /// The newest version of etcd whose files are known.
 const NEWEST: (u32, u32) = (3, 7);
 /// The size of a database is a multiple of this.
-const SECTOR_BYTES: u64 = 512;
+pub(super) const SECTOR_BYTES: u64 = 512;
 
 /// The facts about a file that are not in its history.
 #[derive(Default)]

@@ -1,38 +1,41 @@
 //! Saves and restores backups: `mokv snapshot save`, `restore`, `status` and `convert`.
 
-use std::fs;
-use std::io::{self, BufRead, BufReader, IsTerminal, Write};
+mod keep;
+mod save;
+
+use std::fs::File;
+use std::io::{self, BufReader, IsTerminal, Write};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
-use crate::backup::{
-    self, Backup, Bump, BumpError, Kind, MAX_BUMPED_REVISION, Summary, Target, native,
-};
+use crate::backup::{self, Backup, Bump, BumpError, Kind, MAX_BUMPED_REVISION, Summary, Target};
 use crate::cli::archive::{Archive, is_archive};
 use crate::cli::client::ClientArgs;
 use crate::cli::config::{self, ServeArgs};
 use crate::cli::exit::{CliError, tell};
-use crate::cli::file::{self, about, directory_of};
+use crate::cli::file::{self, about};
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{Format, Printer, progress};
+use crate::cli::packing;
 use crate::cli::quoting::shown;
-use crate::server::backup::{self as files, Verifier};
+use crate::server::backup as files;
 use crate::server::memory_limit_bytes;
+use save::{SAVE_HELP, Source, save, save_to_stdout};
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Save all keys and their history to a file, while clients go on
+    #[command(after_help = SAVE_HELP)]
     Save {
         /// The new file, or - for standard output
         file: PathBuf,
         #[command(flatten)]
         source: Source,
-        /// Then remove the oldest backups of this cluster beside it with the same extension, and keep this many
+        /// Then keep only this many of this cluster's backups whose names differ from FILE in their digits alone
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         keep: Option<u32>,
         #[command(flatten)]
@@ -127,28 +130,6 @@ pub(crate) enum To {
     Etcd,
 }
 
-// The origin of a backup, if it is not a member that reaches a quorum.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Source {
-    /// Save the member's own data, which may lack acknowledged writes; needs no quorum
-    #[arg(long, conflicts_with = "data_dir")]
-    stale: bool,
-    /// Read this data directory of a stopped server, instead of asking a member
-    #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::data_dir())]
-    data_dir: Option<PathBuf>,
-    /// Save what is intact in a corrupt data directory, and report what is missing: the last state
-    /// before the corruption (consistent, the default), or also the data behind it (all)
-    #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
-    salvage: Option<Extent>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Extent {
-    Consistent,
-    All,
-}
-
 pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
     match command {
         SnapshotCommand::Save { file, source, keep, client } if file.as_os_str() == "-" => {
@@ -230,48 +211,33 @@ impl Input {
 
     /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
     pub(super) fn verify(&self) -> Result<(Backup, Option<NamedTempFile>), CliError> {
-        let failed = |error: io::Error| about(&self.file, error);
-        let open = || fs::File::open(&self.file).map(BufReader::new);
-        let mut stream: Box<dyn BufRead> = if self.file.as_os_str() == "-" {
+        let file = &self.file;
+        let copy = if file.as_os_str() == "-" {
             if io::stdin().is_terminal() {
                 return Err(CliError::Usage(
                     "a backup is binary; redirect standard input, or name a file".into(),
                 ));
             }
-            Box::new(io::stdin().lock())
-        } else if self.file.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
-            Box::new(open().map_err(failed)?)
+            packing::copy(file, io::stdin().lock())?
+        } else if file.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
+            let pipe = File::open(file).map_err(|error| about(file, error))?;
+            packing::copy(file, BufReader::new(pipe))?
         } else {
-            match verify(&self.file, self.skip_hash_check) {
-                Err(_)
-                    if self.file.is_file() && open().is_ok_and(|mut file| is_gzip(&mut file)) =>
-                {
-                    Box::new(open().map_err(failed)?)
-                }
-                verified => return Ok((verified?, None)),
+            let error = match verify(file, self.skip_hash_check) {
+                Ok(backup) => return Ok((backup, None)),
+                Err(error) => error,
+            };
+            match packing::open_gzipped(file) {
+                Some(gzipped) => packing::copy(file, gzipped)?,
+                None => return Err(packing::refusal(file).unwrap_or(error)),
             }
         };
-        if is_gzip(&mut stream) {
-            stream = Box::new(BufReader::new(MultiGzDecoder::new(stream)));
-        }
-        let dir = std::env::temp_dir();
-        let copy = NamedTempFile::new()
-            .and_then(|mut copy| io::copy(&mut stream, &mut copy).map(|_| copy));
-        let copy = copy.map_err(|error| {
-            let what = match error.kind() {
-                io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
-                    "the gzipped file is incomplete or damaged".to_owned()
-                }
-                _ => format!("cannot unpack it in {} (TMPDIR)", shown(&dir)),
-            };
-            about(&self.file, format!("{what}: {error}"))
-        })?;
-        Ok((verify_as(&self.file, copy.path(), self.skip_hash_check)?, Some(copy)))
-    }
-}
 
-fn is_gzip(stream: &mut impl BufRead) -> bool {
-    stream.fill_buf().is_ok_and(|front| front.starts_with(&[0x1f, 0x8b, 8]))
+        match verify_as(file, copy.path(), self.skip_hash_check) {
+            Ok(backup) => Ok((backup, Some(copy))),
+            Err(error) => Err(packing::refusal_of_copy(file, copy.path()).unwrap_or(error)),
+        }
+    }
 }
 
 /// Refuses another kind of file, such as a device, which would be replaced.
@@ -279,159 +245,6 @@ fn check_target(path: &Path) -> Result<(), CliError> {
     let target = file::regular_target(path).map_err(|error| about(path, error))?;
     let refusal = || CliError::Usage(format!("{} is not a file; give another name", shown(path)));
     target.map(drop).ok_or_else(refusal)
-}
-
-/// The reason why another member may have later writes than a backup.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Caveat {
-    /// It is from a running member that need not have a quorum.
-    Stale,
-    /// It is from a stopped member, whose log ends with this entry.
-    Stopped { term: u64, index: u64 },
-}
-
-fn save(
-    file: &Path,
-    source: &Source,
-    keep: Option<u32>,
-    client: &ClientArgs,
-) -> Result<(), CliError> {
-    if source.salvage.is_some() && file.exists() {
-        let why = format!("{} exists, and may have more data; give a new name", shown(file));
-        return Err(CliError::Usage(why));
-    }
-    check_target(file)?;
-    if keep.is_some() && file.extension().is_none() {
-        let why = "--keep finds other backups by their extension; give the file one";
-        return Err(CliError::Usage(why.to_owned()));
-    }
-
-    let (caveat, summary) =
-        file::replace(file, |part| copy_verified(source, client, Verifier::of_file(part), file))?;
-    print(Printer::stdout(), &summary, client.output)?;
-    if let Some(Caveat::Stopped { term, index }) = caveat {
-        tell(&format!(
-            "mokv: the log ends in term {term}, at index {index}; among several members, the highest \
-             term and then the highest index has the newest data"
-        ));
-    }
-
-    match keep {
-        Some(_) if summary.etcd.is_some() => tell(
-            "mokv: warning: --keep removes nothing: snapshots of etcd name no cluster, so the others \
-             may be of another one; remove old ones yourself",
-        ),
-        Some(_) if caveat == Some(Caveat::Stale) => {
-            tell("mokv: --keep removes nothing: others may have more")
-        }
-        Some(keep) => remove_older(file, &summary.cluster, keep as usize)?,
-        None => {}
-    }
-    Ok(())
-}
-
-fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
-    if io::stdout().is_terminal() {
-        let why = "a backup is binary; redirect standard output, or name a file";
-        return Err(CliError::Usage(why.to_owned()));
-    }
-    let (out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
-    let (_, summary) = copy_verified(source, client, out, name)?;
-    print(Printer::new(io::stderr()), &summary, client.output)
-}
-
-/// Does what [`copy`] does, and also returns the contents.
-fn copy_verified(
-    source: &Source,
-    client: &ClientArgs,
-    mut out: Verifier<'_, impl Write>,
-    name: &Path,
-) -> Result<(Option<Caveat>, Summary), CliError> {
-    let caveat = copy(source, client, &mut out, name)?;
-    let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
-    warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", shown(name))));
-    Ok((caveat, summary))
-}
-
-/// Writes a backup to `out`, which errors call `name`.
-fn copy(
-    source: &Source,
-    client: &ClientArgs,
-    out: &mut impl Write,
-    name: &Path,
-) -> Result<Option<Caveat>, CliError> {
-    let Some(dir) = &source.data_dir else {
-        download(client, source.stale, out, name)?;
-        return Ok(source.stale.then_some(Caveat::Stale));
-    };
-    let copied = match source.salvage {
-        None => files::copy_stopped(dir, out),
-        Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
-            // A closed stderr must not end the salvage.
-            let _ = writeln!(io::stderr(), "{finding}");
-        })
-        .map(|()| None),
-    };
-
-    let last = copied.map_err(|error| about(dir, error))?;
-    Ok(last.map(|(index, term)| Caveat::Stopped { term: term.0, index: index.0 }))
-}
-
-fn download(
-    client: &ClientArgs,
-    is_stale: bool,
-    out: &mut impl Write,
-    name: &Path,
-) -> Result<(), CliError> {
-    // Under another name, the old data replaces no better backup.
-    let advice = client.advice("snapshot save").operand("stale.mokv").flag("stale");
-    client.run(async |client| {
-        let mut backup = if is_stale {
-            client.backup_stale().await?
-        } else {
-            client.backup().await.inspect_err(|error| {
-                if matches!(error, mokv_client::Error::Unavailable { .. }) {
-                    tell(&format!("mokv: to save the member's own data instead, run `{advice}`"));
-                }
-            })?
-        };
-        if is_stale {
-            tell(&format!("mokv: saving the data of {}", backup.source()));
-        }
-
-        let (progress, mut saved) = (progress(), 0);
-        while let Some((bytes, left)) = backup.next().await? {
-            out.write_all(&bytes).map_err(|error| about(name, error))?;
-            saved += bytes.len() as u64;
-            progress("saving", saved, saved + left);
-        }
-        Ok(())
-    })
-}
-
-/// Removes the oldest backups of `cluster` beside a new one, which is always kept.
-fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError> {
-    let dir = directory_of(path);
-    let failed = |error: io::Error| about(dir, error);
-    let mut backups = Vec::new();
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let other = entry.map_err(failed)?.path();
-        let metadata = fs::symlink_metadata(&other).map_err(failed)?;
-        let is_new = other.file_name() == path.file_name();
-        if metadata.is_file()
-            && !is_new
-            && other.extension() == path.extension()
-            && fs::File::open(&other)
-                .ok()
-                .and_then(native::cluster_of)
-                .is_some_and(|id| id == cluster)
-        {
-            backups.push((metadata.modified().map_err(failed)?, other));
-        }
-    }
-    backups.sort_unstable();
-    let older = (backups.len() + 1).saturating_sub(keep);
-    backups[..older].iter().try_for_each(|(_, backup)| fs::remove_file(backup)).map_err(failed)
 }
 
 fn restore(

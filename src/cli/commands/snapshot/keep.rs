@@ -1,0 +1,185 @@
+//! Removes the oldest backups of a series: `mokv snapshot save --keep`.
+//!
+//! A series is the backups of one cluster in one directory whose names differ only in their runs of digits. A
+//! cluster that has come back empty has a new id, so its schedule removes no backup of the earlier one.
+//!
+//! Several hosts may save into one directory at once, and they share no lock. All rank the backups in the same
+//! order, and each removes a backup only if it sees enough of a higher rank. So none removes one of the highest.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, DirEntry, File};
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+use crate::backup::Label;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::{self, about, directory_of};
+use crate::cli::quoting::shown;
+
+/// A backup in the directory. The order of the fields gives its rank, in which a wrong clock decides little.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Saved {
+    revision: u64,
+    modified: SystemTime,
+    name: OsString,
+    cluster: String,
+}
+
+#[derive(Default)]
+struct Plan<'a> {
+    removed: Vec<&'a Saved>,
+    /// The backups that the user may expect to be counted, each with the reason why it is not.
+    uncounted: Vec<(&'a Saved, &'static str)>,
+}
+
+/// Removes the backups beyond `keep` in the series of the new one at `path`, and prints their names.
+pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
+    let dir = directory_of(path);
+    let backups = list(dir).map_err(|error| about(dir, error))?;
+    // A later save may have removed the new backup, and has then removed the older ones too.
+    let Some(new) = backups.iter().find(|backup| Some(&*backup.name) == path.file_name()) else {
+        return Ok(());
+    };
+
+    let Plan { removed, uncounted } = plan(&backups, new, keep);
+    if let Some((example, reason)) = uncounted.iter().max() {
+        let (count, example) = (uncounted.len(), shown(path.with_file_name(&example.name)));
+        tell(&format!(
+            "mokv: warning: --keep has not counted {count} other backups, such as {example}, {reason}; \
+             remove those that you no longer need"
+        ));
+    }
+
+    for backup in removed {
+        let path = path.with_file_name(&backup.name);
+        match fs::remove_file(&path) {
+            Ok(()) => tell(&format!("mokv: removed {}", shown(&path))),
+            // Another save has removed it.
+            Err(_) if !path.exists() => {}
+            Err(error) => return Err(about(&path, format!("--keep cannot remove it: {error}"))),
+        }
+    }
+    Ok(())
+}
+
+fn plan<'a>(backups: &'a [Saved], new: &Saved, keep: usize) -> Plan<'a> {
+    let (mut plan, mut series) = (Plan::default(), Vec::new());
+    for backup in backups {
+        let is_named_alike = pattern(&backup.name) == pattern(&new.name);
+        let reason = match (backup.cluster == new.cluster, is_named_alike) {
+            (false, false) => continue,
+            (false, true) => "which is of another cluster",
+            (true, false) => "whose name differs in more than its digits",
+            // The store has gone back. If these counted, they would leave no room for its new backups.
+            (true, true) if backup.revision > new.revision && backup.modified < new.modified => {
+                "which has a higher revision"
+            }
+            (true, true) => {
+                series.push(backup);
+                continue;
+            }
+        };
+        plan.uncounted.push((backup, reason));
+    }
+
+    series.sort_unstable();
+    series.truncate(series.len().saturating_sub(keep));
+    series.retain(|backup| *backup < new && backup.modified <= new.modified);
+    Plan { removed: series, ..plan }
+}
+
+/// Returns a name with a `0` in place of each run of digits.
+fn pattern(name: &OsStr) -> Vec<u8> {
+    let runs = name.as_encoded_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+    runs.map(|run| if run[0].is_ascii_digit() { b'0' } else { run[0] }).collect()
+}
+
+fn list(dir: &Path) -> io::Result<Vec<Saved>> {
+    let mut backups = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        backups.extend(read(&entry?));
+    }
+    Ok(backups)
+}
+
+/// Returns `None` for all but a backup that a save has named, and for a file that has just been removed.
+fn read(entry: &DirEntry) -> Option<Saved> {
+    let (name, metadata) = (entry.file_name(), entry.metadata().ok()?);
+    if !metadata.is_file() || file::is_part_or_kept(&name) {
+        return None;
+    }
+
+    let label = Label::read(File::open(entry.path()).ok()?).ok()?;
+    let Label { cluster, revision, has_hash, .. } = label;
+    has_hash.then_some(Saved { revision, modified: metadata.modified().ok()?, name, cluster })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn saved(name: &str, revision: u64, second: u64) -> Saved {
+        let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+        Saved { revision, modified, name: name.into(), cluster: "a".to_owned() }
+    }
+
+    /// Returns the removed and the uncounted names, after the save of the last backup.
+    fn outcome(backups: &[Saved], keep: usize) -> [Vec<&str>; 2] {
+        let Plan { removed, uncounted } = plan(backups, backups.last().unwrap(), keep);
+        let uncounted = uncounted.into_iter().map(|(backup, _)| backup).collect();
+        [removed, uncounted].map(|list| list.iter().map(|it| it.name.to_str().unwrap()).collect())
+    }
+
+    #[test]
+    fn names_of_a_series_differ_only_in_their_runs_of_digits() {
+        for (first, second, are_alike) in [
+            ("9.mokv", "10.mokv", true),
+            ("2026-12-31T23:59", "2027-01-01T00:00", true),
+            ("k8s-mokv-backup-29989620.mokv", "k8s-mokv-backup-29991060.mokv", true),
+            ("daily-1.mokv", "hourly-1.mokv", false),
+            ("2027-01-08.mokv", "2027-01-08-13.mokv", false),
+            ("1.mokv", "1-before-upgrade.mokv", false),
+            ("a.mokv", "a1.mokv", false),
+        ] {
+            assert_eq!(pattern(first.as_ref()) == pattern(second.as_ref()), are_alike, "{first}");
+        }
+    }
+
+    #[test]
+    fn saves_at_once_leave_the_highest_ranks_whatever_each_sees() {
+        let all = || [("1", 5, 1), ("2", 5, 3), ("3", 5, 3), ("4", 6, 2), ("5", 7, 4)];
+        for (keep, seen) in (1..=4).flat_map(|keep| (1..32).map(move |seen| (keep, seen))) {
+            let visible = all().into_iter().enumerate().filter(|(at, _)| seen >> at & 1 == 1);
+            let backups = Vec::from_iter(visible.map(|(_, it)| saved(it.0, it.1, it.2)));
+            for new in &backups {
+                for removed in plan(&backups, new, keep).removed {
+                    assert!(all()[..5 - keep].iter().any(|it| removed.name == it.0), "{removed:?}");
+                    assert!(removed.name != new.name && removed.modified <= new.modified);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_store_that_has_gone_back_rotates_only_what_it_has() {
+        let backups = [saved("1", 90, 1), saved("2", 99, 2), saved("3", 5, 3), saved("4", 6, 4)];
+        assert_eq!(outcome(&backups, 2), [vec![], vec!["1", "2"]]);
+        assert_eq!(outcome(&backups, 1), [vec!["3"], vec!["1", "2"]]);
+    }
+
+    #[test]
+    fn a_backup_with_a_wrong_time_stays_and_displaces_no_later_one() {
+        let backups = [saved("1", 1, 99), saved("2", 2, 2), saved("3", 3, 3), saved("4", 4, 4)];
+        assert_eq!(outcome(&backups, 2), [vec!["2"], vec![]]);
+    }
+
+    #[test]
+    fn another_cluster_is_named_only_if_it_has_the_names_of_the_series() {
+        let foreign = |name| Saved { cluster: "b".to_owned(), ..saved(name, 1, 1) };
+        let backups = [foreign("a-1"), foreign("b-1"), saved("a-2", 2, 2)];
+        assert_eq!(outcome(&backups, 1), [vec![], vec!["a-1"]]);
+    }
+}

@@ -1,0 +1,227 @@
+//! Writes a backup of a member or of a data directory: `mokv snapshot save`.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use super::keep::remove_older;
+use super::{check_target, print};
+use crate::backup::{self, Label, Summary};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::{self, about};
+use crate::cli::output::{Printer, progress};
+use crate::cli::packing;
+use crate::cli::quoting::shown;
+use crate::server::backup::{self as files, Verifier};
+
+pub(super) const SAVE_HELP: &str = "\
+If FILE is a backup of another cluster, or has a higher revision, the command first renames it to FILE.kept-N, and \
+warns. --keep never removes such a file, and prints the names of those that it removes.";
+
+// The origin of a backup, if it is not a member that reaches a quorum.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Source {
+    /// Save the member's own data, which may lack acknowledged writes; needs no quorum
+    #[arg(long, conflicts_with = "data_dir")]
+    stale: bool,
+    /// Read this data directory of a stopped server, instead of asking a member
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::data_dir())]
+    data_dir: Option<PathBuf>,
+    /// Save what is intact in a corrupt data directory, and report what is missing: the last state
+    /// before the corruption (consistent, the default), or also the data behind it (all)
+    #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
+    salvage: Option<Extent>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Extent {
+    Consistent,
+    All,
+}
+
+/// The reason why another member may have later writes than a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caveat {
+    /// It is from a running member that need not have a quorum.
+    Stale,
+    /// It is from a stopped member, whose log ends with this entry.
+    Stopped { term: u64, index: u64 },
+}
+
+pub(super) fn save(
+    file: &Path,
+    source: &Source,
+    keep: Option<u32>,
+    client: &ClientArgs,
+) -> Result<(), CliError> {
+    if source.salvage.is_some() && file.exists() {
+        let why = format!("{} exists, and may have more data; give a new name", shown(file));
+        return Err(CliError::Usage(why));
+    }
+    check_target(file)?;
+
+    // Only a member with a quorum is sure to have all that was saved before this command began.
+    let (before, is_current) = (version_of(file), !source.stale && source.data_dir.is_none());
+    let (caveat, summary) = file::replace_or_keep(
+        file,
+        |part| copy_verified(source, client, Verifier::of_file(part), file),
+        |old, new| reason_to_keep(old, new, is_current && version_of(old) != before),
+    )?;
+    print(Printer::stdout(), &summary, client.output)?;
+    if let Some(Caveat::Stopped { term, index }) = caveat {
+        tell(&format!(
+            "mokv: the log ends in term {term}, at index {index}; among several members, the highest \
+             term and then the highest index has the newest data"
+        ));
+    }
+
+    match keep {
+        Some(_) if summary.etcd.is_some() => tell(
+            "mokv: warning: --keep removes nothing: snapshots of etcd name no cluster, so the others \
+             may be of another one; remove old ones yourself",
+        ),
+        Some(_) if caveat == Some(Caveat::Stale) => {
+            tell("mokv: --keep removes nothing: others may have more")
+        }
+        Some(keep) => remove_older(file, keep as usize)?,
+        None => {}
+    }
+    Ok(())
+}
+
+/// Returns what changes when a file is replaced.
+fn version_of(path: &Path) -> Option<(u64, SystemTime)> {
+    let metadata = path.metadata().ok()?;
+    Some((metadata.ino(), metadata.modified().ok()?))
+}
+
+/// Returns the reason to keep the file `old`, which the backup in `new` is about to replace.
+///
+/// With `is_overtaken`, another save has written `old` during this one. Its revision may then be higher although
+/// nothing was lost, and hosts with the same schedule would pile up renamed files.
+fn reason_to_keep(old: &Path, new: &Path, is_overtaken: bool) -> Option<String> {
+    let compare = |old: &Path| -> Result<Option<String>, backup::Error> {
+        let (was, is) = (Label::read(File::open(old)?)?, Label::read(File::open(new)?)?);
+        if was.is_continued_by(File::open(new)?)?
+            || is_overtaken && is.is_continued_by(File::open(old)?)?
+        {
+            return Ok(None);
+        }
+
+        let cause = if was.cluster != is.cluster {
+            format!(
+                "it is a backup of the cluster {}, and the new one of {}",
+                was.cluster, is.cluster
+            )
+        } else if was.revision > is.revision {
+            format!("it has revision {}, and the new backup only {}", was.revision, is.revision)
+        } else {
+            format!("the new backup has another history at revision {}", was.revision)
+        };
+        Ok(Some(format!("{cause}; check that the cluster has its data")))
+    };
+
+    let unknown =
+        |error: &dyn Display| Some(format!("it may be a backup, but cannot be read: {error}"));
+    let mut compared = compare(old);
+    if compared.is_err()
+        && let Some(gzipped) = packing::open_gzipped(old)
+    {
+        match packing::copy(old, gzipped) {
+            Ok(copy) => compared = compare(copy.path()),
+            Err(error) => return unknown(&error),
+        }
+    }
+
+    match compared {
+        Ok(reason) => reason,
+        Err(error) if error.is_damage() => None,
+        // Another save has just renamed it, and may write a new one at once.
+        Err(backup::Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => unknown(&error),
+    }
+}
+
+pub(super) fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
+    if io::stdout().is_terminal() {
+        let why = "a backup is binary; redirect standard output, or name a file";
+        return Err(CliError::Usage(why.to_owned()));
+    }
+    let (out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
+    let (_, summary) = copy_verified(source, client, out, name)?;
+    print(Printer::new(io::stderr()), &summary, client.output)
+}
+
+/// Does what [`copy`] does, and also returns the contents.
+fn copy_verified(
+    source: &Source,
+    client: &ClientArgs,
+    mut out: Verifier<'_, impl Write>,
+    name: &Path,
+) -> Result<(Option<Caveat>, Summary), CliError> {
+    let caveat = copy(source, client, &mut out, name)?;
+    let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
+    warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", shown(name))));
+    Ok((caveat, summary))
+}
+
+/// Writes a backup to `out`, which errors call `name`.
+fn copy(
+    source: &Source,
+    client: &ClientArgs,
+    out: &mut impl Write,
+    name: &Path,
+) -> Result<Option<Caveat>, CliError> {
+    let Some(dir) = &source.data_dir else {
+        download(client, source.stale, out, name)?;
+        return Ok(source.stale.then_some(Caveat::Stale));
+    };
+    let copied = match source.salvage {
+        None => files::copy_stopped(dir, out),
+        Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
+            // A closed stderr must not end the salvage.
+            let _ = writeln!(io::stderr(), "{finding}");
+        })
+        .map(|()| None),
+    };
+
+    let last = copied.map_err(|error| about(dir, error))?;
+    Ok(last.map(|(index, term)| Caveat::Stopped { term: term.0, index: index.0 }))
+}
+
+fn download(
+    client: &ClientArgs,
+    is_stale: bool,
+    out: &mut impl Write,
+    name: &Path,
+) -> Result<(), CliError> {
+    // Under another name, the old data replaces no better backup.
+    let advice = client.advice("snapshot save").operand("stale.mokv").flag("stale");
+    client.run(async |client| {
+        let mut backup = if is_stale {
+            client.backup_stale().await?
+        } else {
+            client.backup().await.inspect_err(|error| {
+                if matches!(error, mokv_client::Error::Unavailable { .. }) {
+                    tell(&format!("mokv: to save the member's own data instead, run `{advice}`"));
+                }
+            })?
+        };
+        if is_stale {
+            tell(&format!("mokv: saving the data of {}", backup.source()));
+        }
+
+        let (progress, mut saved) = (progress(), 0);
+        while let Some((bytes, left)) = backup.next().await? {
+            out.write_all(&bytes).map_err(|error| about(name, error))?;
+            saved += bytes.len() as u64;
+            progress("saving", saved, saved + left);
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,141 @@
+//! Unpacks gzipped input, and names the other kinds of packed files, which would otherwise pass for damaged ones.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::Path;
+
+use flate2::bufread::MultiGzDecoder;
+use tempfile::NamedTempFile;
+
+use super::exit::CliError;
+use super::file::{about, absolute};
+use super::quoting::{shell_word, shown};
+
+/// The size of the header of a tar file, whose magic number comes last.
+const FRONT_BYTES: u64 = 512;
+
+/// A kind of packed file.
+struct Packing {
+    name: &'static str,
+    /// The offset of the magic number, and its bytes.
+    magic: (usize, &'static [u8]),
+    /// Unpacks the file `{FILE}` into the empty directory `{DIR}`.
+    command: &'static str,
+}
+
+const GZIP: Packing =
+    Packing { name: "gzip", magic: (0, b"\x1f\x8b\x08"), command: "gzip -dc <{FILE} >{DIR}/file" };
+const TAR: Packing =
+    Packing { name: "tar", magic: (257, b"ustar"), command: "tar -xf {FILE} -C {DIR}" };
+const TAR_GZ: Packing = Packing { name: "tar and gzip", ..TAR };
+const PACKINGS: [Packing; 8] = [
+    GZIP,
+    TAR,
+    Packing { name: "zip", magic: (0, b"PK\x03\x04"), command: "unzip {FILE} -d {DIR}" },
+    Packing { name: "7z", magic: (0, b"7z\xbc\xaf\x27\x1c"), command: "7z x -o{DIR} {FILE}" },
+    Packing { name: "xz", magic: (0, b"\xfd7zXZ\0"), command: "xz -dc <{FILE} >{DIR}/file" },
+    Packing {
+        name: "zstd",
+        magic: (0, b"\x28\xb5\x2f\xfd"),
+        command: "zstd -dc <{FILE} >{DIR}/file",
+    },
+    Packing {
+        name: "lz4",
+        magic: (0, b"\x04\x22\x4d\x18"),
+        command: "lz4 -dc <{FILE} >{DIR}/file",
+    },
+    Packing { name: "bzip2", magic: (4, b"1AY&SY"), command: "bzip2 -dc <{FILE} >{DIR}/file" },
+];
+
+impl Packing {
+    fn begins(&self, front: &[u8]) -> bool {
+        let (offset, magic) = self.magic;
+        front.get(offset..).is_some_and(|rest| rest.starts_with(magic))
+    }
+}
+
+/// Opens a regular file, if it is gzipped.
+pub(super) fn open_gzipped(path: &Path) -> Option<BufReader<File>> {
+    let mut file = BufReader::new(open_regular(path)?);
+    is_gzip(&mut file).then_some(file)
+}
+
+/// Copies a stream that errors call `name` to a temporary file, and unpacks it if it is gzipped.
+pub(super) fn copy(name: &Path, mut stream: impl BufRead) -> Result<NamedTempFile, CliError> {
+    let copy = NamedTempFile::new().and_then(|mut copy| {
+        if is_gzip(&mut stream) {
+            io::copy(&mut MultiGzDecoder::new(stream), &mut copy)?;
+        } else {
+            io::copy(&mut stream, &mut copy)?;
+        }
+        Ok(copy)
+    });
+
+    copy.map_err(|error| {
+        let what = match error.kind() {
+            io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
+                "the gzipped file is incomplete or damaged".to_owned()
+            }
+            _ => format!("cannot unpack it in {} (TMPDIR)", shown(std::env::temp_dir())),
+        };
+        about(name, format!("{what}: {error}"))
+    })
+}
+
+/// Returns the error for a regular file, if it is packed.
+///
+/// The first bytes of a valid input may resemble a magic number, so ask only after the input was refused.
+pub(super) fn refusal(path: &Path) -> Option<CliError> {
+    let has_tar = |file| TAR.begins(&front_of(MultiGzDecoder::new(file)));
+    let packing = if open_gzipped(path).is_some_and(has_tar) { TAR_GZ } else { packing_of(path)? };
+    Some(advise(path, &packing, true))
+}
+
+/// Returns the error for the input `name`, if its [`copy`] is still packed.
+pub(super) fn refusal_of_copy(name: &Path, copy: &Path) -> Option<CliError> {
+    let packing = packing_of(copy)?;
+    let is_file = name != Path::new("-") && name.is_file();
+    if is_file { refusal(name) } else { Some(advise(name, &packing, false)) }
+}
+
+fn packing_of(path: &Path) -> Option<Packing> {
+    let front = front_of(open_regular(path)?);
+    PACKINGS.into_iter().find(|packing| packing.begins(&front))
+}
+
+fn advise(name: &Path, packing: &Packing, is_file: bool) -> CliError {
+    // A new directory keeps the command from overwriting a file, and the keys from other users.
+    let mut dirs = (1..).map(|number| format!("unpacked-{number}"));
+    let dir = dirs
+        .find(|dir| Path::new(dir).symlink_metadata().is_err())
+        .expect("the numbers do not end");
+
+    // tar takes the start of a relative path with a colon for a host.
+    let (first, file) = if is_file {
+        ("", shell_word(absolute(name)))
+    } else {
+        ("save it as FILE, ", "FILE".into())
+    };
+    let command = packing.command.replace("{DIR}", &dir).replace("{FILE}", &file);
+    let problem = format!(
+        "it is packed with {}; {first}unpack it with `mkdir -m 700 {dir} && {command}`, and give the file in {dir}",
+        packing.name
+    );
+    about(name, problem)
+}
+
+/// Opens no pipe, which would wait for a writer.
+fn open_regular(path: &Path) -> Option<File> {
+    if path.is_file() { File::open(path).ok() } else { None }
+}
+
+fn is_gzip(stream: &mut impl BufRead) -> bool {
+    stream.fill_buf().is_ok_and(|front| GZIP.begins(front))
+}
+
+/// Returns the first bytes that can be read.
+fn front_of(input: impl Read) -> Vec<u8> {
+    let mut front = Vec::new();
+    let _damaged = input.take(FRONT_BYTES).read_to_end(&mut front);
+    front
+}

@@ -1,0 +1,288 @@
+//! Tests that no save or export destroys a better file, which backups `--keep` removes, and packed backups.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mokv_test_support::cli::{self, FAILED, Ran, command};
+use mokv_test_support::cluster::Cluster;
+use mokv_test_support::fixtures::fixture;
+use mokv_test_support::site::Site;
+use tokio::process::Command;
+use tokio::task::JoinSet;
+
+/// A sole member, and a directory for its files.
+struct Schedule {
+    cluster: Cluster,
+    dir: PathBuf,
+}
+
+impl Schedule {
+    async fn start() -> Schedule {
+        let cluster = Cluster::start(1).await;
+        let dir = cluster.directory().join("files");
+        fs::create_dir(&dir).expect("it is writable");
+        let schedule = Schedule { cluster, dir };
+        schedule.run("set app/k v").await.ok();
+        schedule
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = command(line);
+        command.env("MOKV_ENDPOINTS", &self.cluster.nodes[0].rpc_addr).current_dir(&self.dir);
+        command
+    }
+
+    async fn run(&self, line: &str) -> Ran {
+        cli::run(&mut self.command(line), b"").await
+    }
+
+    async fn come_back_empty(&mut self) {
+        self.cluster.kill_all();
+        fs::remove_dir_all(&self.cluster.nodes[0].data_dir).expect("it was a member");
+        self.cluster.start_node(0);
+        self.cluster.wait_until_ready().await;
+    }
+
+    fn read(&self, name: &str) -> Vec<u8> {
+        fs::read(self.dir.join(name)).expect(name)
+    }
+
+    fn write(&self, name: &str, contents: impl AsRef<[u8]>) {
+        fs::write(self.dir.join(name), contents).expect(name);
+    }
+
+    fn names(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.dir).expect("it exists").flatten();
+        let mut names = Vec::from_iter(entries.map(|it| it.file_name().display().to_string()));
+        names.sort();
+        names
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_that_comes_back_empty_replaces_and_rotates_no_good_file() {
+    let mut schedule = Schedule::start().await;
+    let mut good = Vec::new();
+    for loss in 1..=2 {
+        schedule.run("set app/k v").await.ok();
+        for line in ["snapshot save latest --keep 1", "export keys"] {
+            schedule.run(line).await.ok();
+        }
+        good.extend(["latest", "keys"].map(|it| (format!("{it}.kept-{loss}"), schedule.read(it))));
+        schedule.run(&format!("snapshot save day-{loss}0 --keep 1")).await.ok();
+        schedule.come_back_empty().await;
+
+        let saved = schedule.run("snapshot save latest --keep 1").await;
+        saved.says(0, &format!("warning: renamed the old latest to latest.kept-{loss}"));
+        schedule.run("export keys").await.says(0, "warning: renamed the old keys");
+        for day in 1..=3 {
+            schedule.run("snapshot save latest --keep 1").await.ok();
+            schedule.run("export keys").await.ok();
+            let dated = schedule.run(&format!("snapshot save day-{loss}{day} --keep 1")).await;
+            dated.says(0, "has not counted");
+        }
+    }
+
+    assert!(good.iter().all(|(name, contents)| schedule.read(name) == *contents));
+    assert_eq!(
+        schedule.names().join(" "),
+        "day-10 day-20 day-23 keys keys.kept-1 keys.kept-2 latest latest.kept-1 latest.kept-2"
+    );
+
+    schedule.run("set app/k v").await.ok();
+    schedule.run("export keys").await.ok();
+    schedule.cluster.kill_all();
+    let (names, latest) = (schedule.names(), schedule.read("latest"));
+    for line in ["snapshot save latest --keep 1", "export keys --prefix none"] {
+        schedule.run(&format!("{line} --timeout 50ms")).await.says(4, "");
+    }
+    assert!(schedule.names() == names && schedule.read("latest") == latest);
+}
+
+#[tokio::test]
+async fn an_earlier_state_of_the_same_cluster_replaces_and_rotates_no_later_one() {
+    let mut schedule = Schedule::start().await;
+    schedule.cluster.kill_all();
+    assert!(shell(schedule.cluster.directory(), "cp -a node-0 old").await);
+    schedule.cluster.start_node(0);
+    schedule.cluster.wait_until_ready().await;
+    schedule.run("set app/k later").await.ok();
+    for name in ["latest", "1"] {
+        schedule.run(&format!("snapshot save {name}")).await.ok();
+    }
+    assert!(shell(&schedule.dir, "gzip <latest >packed").await);
+
+    for name in ["latest", "packed"] {
+        let saved = schedule.run(&format!("snapshot save {name} --data-dir ../old")).await;
+        saved.says(0, "it has revision 3, and the new backup only 2");
+    }
+    schedule.run("snapshot save 2 --data-dir ../old --keep 1").await.ok();
+    assert_eq!(schedule.names().join(" "), "1 2 latest latest.kept-1 packed packed.kept-1");
+}
+
+#[tokio::test]
+async fn a_backup_in_the_format_of_etcd_and_one_under_the_name_of_an_export_are_kept() {
+    let schedule = Schedule::start().await;
+    let (backup, long) = (fixture("users-3.7.db"), "x".repeat(255));
+    for line in ["snapshot save a", "export b", &format!("snapshot save {long}")] {
+        schedule.write(line.rsplit(' ').next().unwrap(), &backup);
+        schedule.run(line).await.says(0, "warning: renamed the old");
+    }
+    let kept = schedule.names().into_iter().filter(|name| schedule.read(name) == backup);
+    assert_eq!(kept.count(), 3);
+}
+
+#[tokio::test]
+async fn a_snapshot_of_etcd_is_continued_only_by_one_with_its_last_change() {
+    // Both stores pass the revision of the first snapshot. Their snapshots name no cluster.
+    let (site, other) = (Site::found("a", "").await, Site::found("a", "").await);
+    let mut files = Vec::new();
+    for (site, key) in [(&site, "setting"), (&site, "setting"), (&other, "lock"), (&other, "lock")]
+    {
+        site.put('a', key, "v");
+        site.save('a', "db");
+        files.push(fs::read(site.machine.path().join("db")).expect("it was saved"));
+    }
+    site.put('a', "setting", "v");
+    site.ok('a', "kv/compaction", &serde_json::json!({"revision": 4, "physical": true}));
+    site.save('a', "db");
+    files.push(fs::read(site.machine.path().join("db")).expect("it was saved"));
+
+    let open = |at: usize| std::io::Cursor::new(&files[at]);
+    let first = mokv::backup::Label::read(open(0)).expect("it is a backup");
+    assert_eq!((&*first.cluster, first.revision), ("etcd", 2));
+    let continue_it = [0, 1, 2, 3, 4].map(|at| first.is_continued_by(open(at)).unwrap());
+    assert_eq!(continue_it, [true, true, false, false, true]);
+
+    let second = mokv::backup::Label::read(open(1)).expect("it is a backup");
+    assert!(!second.is_continued_by(open(0)).unwrap());
+}
+
+#[tokio::test]
+async fn ordinary_saves_and_exports_rename_nothing() {
+    let schedule = Schedule::start().await;
+    schedule.write("backup", [1; 4096 + 32]);
+    schedule.write("none", "# no keys\n");
+    std::os::unix::fs::symlink("/dev/null", schedule.dir.join("pipe")).expect("it is writable");
+
+    for change in ["set app/l v", "get app/l", "delete app/l"] {
+        schedule.run(change).await.ok();
+        for line in [
+            "snapshot save backup",
+            "export keys",
+            "export none --prefix x",
+            "export pipe --prefix x",
+        ] {
+            let ran = schedule.run(line).await;
+            assert!(ran.code == Some(0) && !ran.stderr.contains("warning"), "{line}: {ran:?}");
+        }
+    }
+    assert_eq!(schedule.names(), ["backup", "keys", "none", "pipe"]);
+}
+
+#[tokio::test]
+async fn a_save_that_another_overtakes_renames_nothing() {
+    let schedule = Schedule::start().await;
+    let client = schedule.cluster.client();
+    let load = async {
+        loop {
+            client.set("app/k", "v").await.expect("the server serves");
+        }
+    };
+    let saves = async {
+        for _ in 0..10 {
+            at_once(["snapshot save today"; 3].map(|line| schedule.command(line))).await;
+        }
+    };
+    tokio::select! { () = load => {}, () = saves => {} }
+    assert_eq!(schedule.names(), ["today"]);
+}
+
+#[tokio::test]
+async fn keep_removes_and_names_only_older_backups_of_its_series() {
+    let schedule = Schedule::start().await;
+    for name in ["daily-01.mokv", "before-upgrade.mokv", "db-backup-99.mokv", "db-backup-100.mokv"]
+    {
+        schedule.run(&format!("snapshot save {name}")).await.ok();
+    }
+    schedule.write("db-backup-1.mokv", &schedule.read("daily-01.mokv")[..4096]);
+    schedule.write("db-backup-2.mokv.kept-1", schedule.read("daily-01.mokv"));
+
+    let ran = schedule.run("snapshot save db-backup-101.mokv --keep 2").await;
+    let [warning, removed] = *ran.stderr.lines().collect::<Vec<_>>() else { panic!("{ran:?}") };
+    assert!(warning.starts_with("mokv: warning: --keep has not counted 2 other"), "{warning}");
+    assert_eq!(removed, "mokv: removed db-backup-99.mokv");
+    assert_eq!(schedule.names().len(), 6);
+}
+
+#[tokio::test]
+async fn saves_at_once_all_succeed_and_leave_enough_backups() {
+    let schedule = Schedule::start().await;
+    for (round, keep) in [3, 3, 3, 3, 1, 1, 1, 1, 1, 1].into_iter().enumerate() {
+        let line = |host| format!("snapshot save {round}-host{host}.mokv --keep {keep}");
+        at_once([1, 2, 3].map(|host| schedule.command(&line(host)))).await;
+
+        let names = schedule.names();
+        assert!(names.len() >= keep, "{names:?}");
+        assert!(names.iter().all(|name| name.starts_with(&format!("{round}-"))), "{names:?}");
+    }
+}
+
+/// Runs commands together. Each must succeed without a warning.
+async fn at_once(commands: [Command; 3]) {
+    let runs = commands.map(|mut command| async move { cli::run(&mut command, b"").await });
+    for ran in JoinSet::from_iter(runs).join_all().await {
+        assert!(ran.code == Some(0) && !ran.stderr.contains("warning"), "{ran:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_packed_backup_is_refused_with_a_command_that_unpacks_it() {
+    let schedule = Schedule::start().await;
+    schedule.run("snapshot save file").await.ok();
+    let name = "a:1 b";
+    for (number, (pack, kind)) in (1..).zip([
+        ("tar -c file", "tar;"),
+        ("tar -cz file", "tar and gzip"),
+        ("gzip <file | gzip", "gzip"),
+        ("zip -q - file", "zip"),
+        ("xz <file", "xz"),
+        ("zstd <file", "zstd"),
+        ("bzip2 <file", "bzip2"),
+        ("lz4 <file", "lz4"),
+    ]) {
+        // Only tar and gzip are on every machine.
+        if !shell(&schedule.dir, &format!("{pack} >'{name}'")).await {
+            assert!(number > 3, "{pack}");
+            continue;
+        }
+
+        let mut refusal = String::new();
+        for line in [
+            "snapshot restore --data-dir new",
+            "history k --from",
+            "undo --all --from",
+            "import",
+            "snapshot status",
+        ] {
+            let ran = cli::run(schedule.command(line).arg(name), b"").await;
+            ran.says(FAILED, &format!("it is packed with {kind}"));
+            refusal = ran.stderr;
+        }
+        let piped =
+            cli::run(&mut schedule.command("snapshot status -"), &schedule.read(name)).await;
+        piped.says(FAILED, "save it as FILE");
+
+        assert!(
+            shell(&schedule.dir, refusal.split('`').nth(1).expect(&refusal)).await,
+            "{refusal}"
+        );
+        let dir = refusal.trim_end().rsplit(' ').next().expect(&refusal);
+        schedule.run(&format!("snapshot status {dir}/file")).await.ok();
+    }
+}
+
+async fn shell(dir: &Path, line: &str) -> bool {
+    let output = Command::new("sh").args(["-c", line]).current_dir(dir).output().await;
+    output.expect("sh is installed").status.success()
+}
