@@ -558,7 +558,8 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
         assert_eq!(revision(&client).await, before[0].revision() + 1);
     }
     desk.write("all", desk.read("all").replace("held", "taken"));
-    desk.run("import all").await.says(0, "app/lock has lost its lease, and has a new one");
+    desk.run("import all").await.says(0, "skipped 1 keys that have a value; a line with a lease");
+    assert_eq!(client.get_prefix("app/lock").await.unwrap(), before);
     desk.write("all", r#"{"key":"app/lock","value":"mine"}"#);
     desk.run("import all").await.says(0, "app/lock has lost its lease, and no longer expires");
 
@@ -571,4 +572,6 @@ async fn an_import_keeps_the_leases_of_equal_values_and_names_those_that_it_remo
     desk.user = format!("alice:{}", auth::PASSWORD);
     desk.write("blind", r#"{"key":"box","value":"1"}"#);
     desk.run("import blind").await.says(0, "may not read");
+    desk.write("blind", r#"{"key":"box","value":"2","lease":"7","ttl":600}"#);
+    desk.run("import blind").await.says(0, "skipped 1 keys with a lease, which this user may not");
 }

@@ -36,6 +36,7 @@
 //! | `membership`   | members join and leave under load                                       |
 //! | `backup`       | a backup under load holds one revision; damaged ones are refused        |
 //! | `backup_files` | no save or export destroys a better file; `--keep`; packed backups      |
+//! | `import_formats`| `mokv import` reads etcdctl and Consul, and its advice works           |
 //! | `undo`         | a mistake is undone from the history, a backup or an archive            |
 //! | `archive`      | any moment of an archive is restored, also after faults and damage      |
 //! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
@@ -102,6 +103,7 @@ mod healing;
 mod history;
 mod http2;
 mod import;
+mod import_formats;
 mod joins;
 mod logs;
 mod lost_majority;

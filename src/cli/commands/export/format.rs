@@ -1,9 +1,16 @@
-//! The formats of an import: the JSON Lines of `mokv export`, and the array of `consul kv export`.
+//! The formats of an import: the JSON Lines of `mokv export`, Consul's array, and the output of etcdctl.
 //!
-//! A `[` at the start of a line begins an array, so exports may be joined. The reader holds one line or
-//! one entry at a time.
+//! The start of each line shows its format, so files may be joined. The reader holds one line or one entry at a time.
+//! It guesses no encoding: where a value may be text or base64, the error says how to convert either.
 
-use std::io::{self, BufRead, BufReader, Read};
+mod consul;
+mod etcdctl;
+mod scanner;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io::Read;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -17,12 +24,14 @@ use crate::cli::commands::lease;
 use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
 use crate::server::MAX_KEY_BYTES;
+use consul::Consul;
+use scanner::Scanner;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
 const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_STORED_BYTES) + 1024;
 /// The longest time to live that servers grant.
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
-const GOOD_LINE: &str = r#"write one {"key":"TEXT","value":"TEXT"} on each line"#;
+const GOOD_LINE: &str = r#"write one {"key":"TEXT","value":"TEXT"} on each line, with "encoding":"base64" if the value is base64"#;
 
 /// A key of an import.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -66,42 +75,24 @@ enum Encoding {
     Base64,
 }
 
-/// An element of Consul's array.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ConsulEntry {
-    key: String,
-    /// Required: in other arrays, a value that resembles base64 may be text.
-    flags: u64,
-    value: String,
-    namespace: Option<String>,
-    partition: Option<String>,
-}
-
 /// The keys and values of an import. An error names its line; the caller must stop at the first.
 pub struct Pairs<'a> {
-    input: CountedLines<'a>,
-    expected: Expected,
-    /// The first of Consul's keys with flags, and their number.
-    flagged: Option<(Bytes, u64)>,
-    /// The namespace and the partition of Consul's entries.
-    scope: Option<[String; 2]>,
+    input: Scanner<'a>,
+    within: Within,
+    consul: Consul,
+    /// The keys of etcdctl that were skipped for their lease.
+    leased: Tally,
 }
 
-#[derive(Clone, Copy)]
-enum Expected {
-    Line,
-    /// An entry of an array, or its end.
-    Entry,
-    /// The comma after an entry, or the end of the array.
-    Comma,
+enum Within {
+    Lines,
+    Array { is_first: bool },
+    Response(etcdctl::Response),
 }
 
-struct CountedLines<'a> {
-    text: BufReader<Box<dyn Read + 'a>>,
-    /// The number of the line with the next byte.
-    line: u64,
-}
+/// The first of some keys, and their number.
+#[derive(Default)]
+struct Tally(Option<(Bytes, u64)>);
 
 impl Entry {
     /// Returns the size of the key and the value.
@@ -128,79 +119,65 @@ impl Line<i64> {
 impl<'a> Pairs<'a> {
     /// Reads UTF-8, or UTF-16 with a byte order mark.
     pub fn new(input: impl Read + 'a) -> Pairs<'a> {
-        let text: Box<dyn Read + 'a> = Box::new(crate::text::decoded(input));
-        let input = CountedLines { text: BufReader::new(text), line: 1 };
-        Pairs { input, expected: Expected::Line, flagged: None, scope: None }
+        let (consul, leased) = Default::default();
+        Pairs { input: Scanner::new(input), within: Within::Lines, consul, leased }
     }
 
-    /// Describes what the entries so far had beside their keys and values.
+    /// Describes what the input so far had beside the returned keys and values.
     pub(super) fn dropped(&self) -> impl Iterator<Item = String> {
-        let flags = self.flagged.iter().map(|(key, count)| match count {
-            1 => format!("Consul's flags of {}", shown(key)),
-            _ => format!("Consul's flags of {count} keys, such as {}", shown(key)),
-        });
-        let names = self.scope.iter().flatten().zip(["namespace", "partition"]);
-        let names = names.filter(|(name, _)| *name != "default");
-        flags.chain(names.map(|(name, kind)| format!("Consul's {kind} {}", quote(name))))
+        let leased = self.leased.describe();
+        let reason = "etcdctl's output does not say when a lease ends";
+        self.consul.dropped().chain(leased.map(|keys| format!("{keys}: {reason}")))
     }
 
     fn read_pair(&mut self) -> Result<Option<Entry>, String> {
         loop {
-            self.expected = match (self.expected, self.input.skip_space()?) {
-                (Expected::Line, None) => return Ok(None),
-                (Expected::Line, Some(b'[')) | (Expected::Comma, Some(b',')) => Expected::Entry,
-                (Expected::Line, Some(_)) => match self.read_line()? {
-                    None => continue,
-                    pair => return Ok(pair),
-                },
-                (_, Some(b']')) => Expected::Line,
-                (_, None) => return Err(not_consul("the input ends before the ]")),
-                (Expected::Entry, Some(b'{')) => return self.read_entry().map(Some),
-                (Expected::Entry, _) => return Err(not_consul("an entry is not a JSON object")),
-                (Expected::Comma, _) => return Err(not_consul("expected , or ] after an entry")),
-            };
-            self.input.text.consume(1);
+            match &mut self.within {
+                Within::Lines if self.input.skip_space()?.is_none() => return Ok(None),
+                Within::Lines if self.input.take_mark(b'[')? => {
+                    self.within = Within::Array { is_first: true };
+                }
+                Within::Lines => {
+                    if let Some(entry) = self.read_line()? {
+                        return Ok(Some(entry));
+                    }
+                }
+                Within::Array { is_first } => {
+                    if self.input.has_element(std::mem::take(is_first)).map_err(not_consul)? {
+                        let object = self.input.read_json().map_err(not_consul)?;
+                        return self.consul.read(object).map(Some);
+                    }
+                    self.within = Within::Lines;
+                }
+                Within::Response(response) => {
+                    if let Some(entry) = response.next(&mut self.input, &mut self.leased)? {
+                        return Ok(Some(entry));
+                    }
+                    self.within = Within::Lines;
+                }
+            }
         }
     }
 
-    /// Returns `None` for a comment.
+    /// Returns `None` for a comment, and for the start of a response, whose first field it takes.
     fn read_line(&mut self) -> Result<Option<Entry>, String> {
-        let mut line = String::new();
-        let read = self.input.text.by_ref().take(MAX_LINE_BYTES as u64).read_line(&mut line);
-        if read.map_err(|error| format!("{error}; {GOOD_LINE}"))? == MAX_LINE_BYTES {
-            return Err(too_long());
+        let (mut line, number) = (Vec::new(), self.input.line);
+        if self.input.take_mark(b'{')? {
+            self.input.skip_space()?;
+            let name = self.input.take_start_of(&etcdctl::FIRST_FIELDS)?;
+            if etcdctl::FIRST_FIELDS.contains(&name.as_str()) {
+                self.within = Within::Response(etcdctl::Response::new(name.trim_matches('"')));
+                return Ok(None);
+            }
+            if self.input.line != number {
+                self.input.line = number;
+                return Err(unfinished());
+            }
+            line = format!("{{{name}").into_bytes();
         }
 
-        let pair = parse(&line)?;
-        self.input.line += 1;
-        Ok(pair)
-    }
-
-    fn read_entry(&mut self) -> Result<Entry, String> {
-        // The parser reads no byte after the closing brace.
-        let mut text = self.input.by_ref().take(MAX_LINE_BYTES as u64);
-        let entry = ConsulEntry::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
-        if text.limit() == 0 {
-            return Err(too_long());
-        }
-        let entry = entry.map_err(|error| {
-            let position = format!(" at line {} column {}", error.line(), error.column());
-            not_consul(&shown(error.to_string().trim_end_matches(&position)))
-        })?;
-        self.expected = Expected::Comma;
-
-        let scope = [entry.namespace, entry.partition].map(|name| name.unwrap_or("default".into()));
-        if *self.scope.get_or_insert_with(|| scope.clone()) != scope {
-            return Err("keys of several namespaces or partitions could overwrite each other; \
-                        import one at a time"
-                .into());
-        }
-
-        let pair = checked(entry.key.into(), decode(entry.value, Some(Encoding::Base64))?)?;
-        if entry.flags != 0 {
-            self.flagged.get_or_insert_with(|| (pair.key.clone(), 0)).1 += 1;
-        }
-        Ok(pair)
+        self.input.read_line(&mut line)?;
+        parse(str::from_utf8(&line).map_err(|_| format!("it is not valid UTF-8; {GOOD_LINE}"))?)
     }
 }
 
@@ -214,25 +191,16 @@ impl Iterator for Pairs<'_> {
     }
 }
 
-impl CountedLines<'_> {
-    /// Returns the next byte that is no white space, without taking it.
-    fn skip_space(&mut self) -> Result<Option<u8>, String> {
-        for _ in 0..MAX_LINE_BYTES {
-            match self.text.fill_buf().map_err(|error| error.to_string())?.first().copied() {
-                Some(byte) if byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
-                next => return Ok(next),
-            }
-            self.text.consume(1);
-        }
-        Err(too_long())
+impl Tally {
+    fn add(&mut self, key: &Bytes) {
+        self.0.get_or_insert_with(|| (key.clone(), 0)).1 += 1;
     }
-}
 
-impl Read for CountedLines<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let len = self.text.read(out)?;
-        self.line += out[..len].iter().filter(|byte| **byte == b'\n').count() as u64;
-        Ok(len)
+    fn describe(&self) -> Option<String> {
+        self.0.as_ref().map(|(key, count)| match count {
+            1 => shown(key),
+            _ => format!("{count} keys, such as {}", shown(key)),
+        })
     }
 }
 
@@ -240,7 +208,13 @@ fn too_long() -> String {
     format!("it has {MAX_LINE_BYTES} bytes or more; {GOOD_LINE}")
 }
 
-fn not_consul(cause: &str) -> String {
+fn unfinished() -> String {
+    format!(
+        "the JSON object does not end on this line; join its lines with `jq -c .`, or {GOOD_LINE}"
+    )
+}
+
+fn not_consul(cause: String) -> String {
     format!("{cause}; give an array as `consul kv export` writes it, or {GOOD_LINE}")
 }
 
@@ -256,18 +230,9 @@ fn parse(line: &str) -> Result<Option<Entry>, String> {
             "it is not a JSON object, and YAML, .env or CSV are not read; {GOOD_LINE}"
         ));
     }
-    if line.starts_with(r#"{"header":{"cluster_id""#) {
-        return Err(format!(
-            "it is the JSON of etcdctl; run `mokv export` on etcd, or {GOOD_LINE}"
-        ));
-    }
 
     let line: Line<IgnoredAny> =
-        serde_json::from_str(line).map_err(|error| match error.is_eof() {
-            true => format!("the JSON object does not end on this line; {GOOD_LINE}"),
-            false => format!("{}; {GOOD_LINE}", shown(error.to_string()))
-                .replace(" line 1 column ", " column "),
-        })?;
+        serde_json::from_str(line).map_err(|error| refusal(line, &error))?;
     let expiry = match (line.lease, line.ttl) {
         (None, None) => None,
         (Some(id), Some(seconds @ ..=MAX_TTL_SECONDS)) => {
@@ -282,6 +247,21 @@ fn parse(line: &str) -> Result<Option<Entry>, String> {
     };
     let entry = checked(decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?)?;
     Ok(Some(Entry { expiry, ..entry }))
+}
+
+/// Explains why a line is invalid. Dropping the unknown fields of etcd or Consul would store their base64 as text.
+fn refusal(line: &str, error: &serde_json::Error) -> String {
+    let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(line).unwrap_or_default();
+    let has = |name: &str| fields.keys().any(|field| field.eq_ignore_ascii_case(name));
+    if error.is_eof() {
+        unfinished()
+    } else if etcdctl::OWN_FIELDS.into_iter().any(has) {
+        etcdctl::WITHOUT_RESPONSE.to_owned()
+    } else if has("flags") {
+        "this is an entry of Consul; put the entries into an array with `jq -s .`".to_owned()
+    } else {
+        format!("{}; {GOOD_LINE}", shown(error.to_string())).replace(" line 1 column ", " column ")
+    }
 }
 
 fn checked(key: Bytes, value: Bytes) -> Result<Entry, String> {
@@ -301,133 +281,13 @@ fn encode(bytes: &[u8]) -> (String, Encoding) {
     }
 }
 
-fn decode(text: String, encoding: Option<Encoding>) -> Result<Bytes, String> {
+fn decode(mut text: String, encoding: Option<Encoding>) -> Result<Bytes, String> {
     match encoding {
         Some(Encoding::Base64) => {
+            // The command `base64` breaks its lines.
+            text.retain(|it| !matches!(it, '\r' | '\n'));
             BASE64.decode(text).map(Bytes::from).map_err(|error| format!("invalid base64: {error}"))
         }
         Some(Encoding::Utf8) | None => Ok(text.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const ENTRY: &str = r#"{"key":"k","flags":0,"value":"dg=="}"#;
-
-    fn read(input: impl Read) -> Result<Vec<Entry>, String> {
-        Pairs::new(input).collect()
-    }
-
-    fn permanent(key: &'static str, value: impl Into<Bytes>) -> Entry {
-        Entry { key: key.into(), value: value.into(), expiry: None }
-    }
-
-    #[test]
-    fn only_the_line_of_a_leased_key_has_its_expiry() {
-        let pair =
-            KeyValue { key: "k".into(), value: "v".into(), mod_revision: 7, ..<_>::default() };
-        let start = r#"{"key":"k","value":"v","encoding":"utf8","revision":7"#;
-        for (expiry, end) in [
-            (None, "}"),
-            (Some(Expiry { lease: -2, seconds: 9 }), r#","lease":"fffffffffffffffe","ttl":9}"#),
-        ] {
-            let pair = KeyValue { lease: expiry.map_or(0, |it| it.lease), ..pair.clone() };
-            let text = serde_json::to_string(&Line::new(&pair, expiry)).unwrap();
-            assert_eq!(text, format!("{start}{end}"));
-            assert_eq!(read(text.as_bytes()), Ok(vec![Entry { expiry, ..permanent("k", "v") }]));
-        }
-
-        // A stale read knows no time, and its line must not give a permanent key.
-        let text = serde_json::to_string(&Line::new(&KeyValue { lease: 2, ..pair }, None)).unwrap();
-        assert!(read(text.as_bytes()).is_err(), "{text}");
-    }
-
-    #[test]
-    fn marks_comments_empty_lines_and_a_trailing_comma_are_skipped() {
-        let text = "\u{feff}# keys\r\n\r\n\u{feff} {\"value\": \" #\", \"key\": \"k\", \"revision\": 5.0},";
-        assert_eq!(read(text.as_bytes()), Ok(vec![permanent("k", " #")]));
-    }
-
-    #[test]
-    fn an_error_names_the_line_and_the_cause() {
-        for (line, cause) in [
-            (r#"{"key":"k"}"#, "missing field `value`"),
-            (r#"{"key":"k","value":1.10}"#, "expected a string"),
-            (r#"{"key":"aw==","value":"dg==","mod_revision":2}"#, "unknown field"),
-            (r#"{"key":"k","value":"?","encoding":"base64"}"#, "invalid base64"),
-            (r#"{"key":"","value":"v"}"#, "the key has 0 bytes"),
-            (r#"{"key":"k","value":"v","lease":"1f"}"#, "give both lease and a ttl"),
-            (
-                r#"{"key":"k","value":"v","lease":"1f","ttl":9000000001}"#,
-                "give both lease and a ttl",
-            ),
-            (r#"{"key":"k","value":"v","lease":"x","ttl":1}"#, "not a hexadecimal id"),
-            (&format!(r#"{{"{}":1}}"#, "x".repeat(9999)), "bytes ...]"),
-            ("[server]", "not a JSON object"),
-            (&format!(r#"[{ENTRY},{{"namespace":"b",{}]"#, &ENTRY[1..]), "several namespaces"),
-        ] {
-            let error = read(format!("\n{line}").as_bytes()).expect_err(line);
-            assert!(error.starts_with("line 2: ") && error.contains(cause), "{error}");
-        }
-        assert!(read(io::repeat(b'x')).is_err_and(|error| error.contains("bytes or more")));
-    }
-
-    #[test]
-    fn joined_exports_of_consul_are_read_and_their_losses_named() {
-        let text = r#"[
-            {"key": "app/", "flags": 0, "value": "", "namespace": "web"},
-            {
-                "key": "app/\u003c]},",
-                "flags": 18446744073709551615,
-                "value": "AP8=",
-                "namespace": "web"
-            }
-        ]
-        [][{"key":"b","flags":1,"value":"dg==","namespace":"web","partition":"default"}]
-        {"key":"c","value":"dg=="}"#;
-        let expected = [("app/", &b""[..]), ("app/<]},", b"\0\xff"), ("b", b"v"), ("c", b"dg==")];
-
-        let mut pairs = Pairs::new(text.as_bytes());
-        assert_eq!(
-            Vec::from_iter(&mut pairs),
-            expected.map(|(key, value)| Ok(permanent(key, value)))
-        );
-        assert_eq!(
-            Vec::from_iter(pairs.dropped()),
-            ["Consul's flags of 2 keys, such as app/<]},", "Consul's namespace \"web\""]
-        );
-    }
-
-    #[test]
-    fn an_array_is_read_entry_by_entry_and_must_be_whole() {
-        let text = format!("[{ENTRY},\n{ENTRY}]");
-        for len in 1..text.len() {
-            assert!(read(&text.as_bytes()[..len]).is_err(), "{len}");
-        }
-
-        let endless = text.as_bytes()[..text.len() - 3].chain(io::repeat(0));
-        let mut pairs = Pairs::new(endless);
-        assert_eq!(pairs.next(), Some(Ok(permanent("k", "v"))));
-        assert!(pairs.next().unwrap().unwrap_err().starts_with("line 2: control character"));
-    }
-
-    #[test]
-    fn other_formats_are_refused_with_a_good_line() {
-        for (text, cause) in [
-            (r#"[{"key":"k","value":"test"}]"#, "missing field `flags`;"),
-            (r#"[{"LockIndex":0,"Key":"k"}]"#, "unknown field `LockIndex`"),
-            (r#"[["k",0,"dg==",null,null]]"#, "not a JSON object"),
-            (&format!("[{ENTRY}{ENTRY}]"), "expected , or ]"),
-            (r#"{"header":{"cluster_id":1},"kvs":[]}"#, "etcdctl"),
-            (r#"{"port":"80"}"#, "unknown field `port`"),
-            ("{\n\"port\": 80\n}", "does not end on this line"),
-            ("port: 80", "YAML"),
-            ("PORT=80", ".env"),
-        ] {
-            let error = read(text.as_bytes()).expect_err(text);
-            assert!(error.contains(cause) && error.ends_with(GOOD_LINE), "{error}");
-        }
     }
 }

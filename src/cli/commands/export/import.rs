@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
+use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Client, Compare, Error, KeyValue, PutRequest, RangeRequest, TxnRequest};
 use rustix::fs::{FileType, fstat};
 
@@ -18,6 +19,7 @@ use crate::cli::commands::batch::{BATCH_BYTES, BATCH_KEYS, is_too_large};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::output::{Format, Printer};
+use crate::cli::packing;
 use crate::cli::quoting::shown;
 
 const IMPORT_HELP: &str = "\
@@ -25,13 +27,17 @@ Reads the lines of `mokv export` or `mokv list -o json`; only key and value are 
 empty lines and # comments. Overwrites existing keys by default. Written keys get new revisions.
 
 Each exported lease becomes a new one with the time that it had left, so locks and registrations still \
-expire. A key whose lease has ended is skipped.
+expire. A line with a lease overwrites nothing, because the key may have a new holder. It is also skipped \
+if its lease has ended, or if the user may not read the key.
 
-A key that has the value already is not written, unless only its line has a lease. So it keeps its lease and \
-causes no event. That needs the permission to read. Overwriting a key takes it from its lease, and stderr says so.
+A key that has the value already is not written, so it keeps its lease and causes no event. That needs the \
+permission to read. Overwriting a key takes it from its lease, and stderr says so.
 
-Also reads the JSON array of `consul kv export`. Consul's flags, namespace and partition are dropped, \
-and stderr says so. Its folders become keys with empty values.
+Also reads the output of `etcdctl get --prefix -w json`. It does not say when leases end, so keys with a \
+lease are dropped, and stderr says so.
+
+Also reads the JSON array of `consul kv export`, and that of Consul's /v1/kv/?recurse if its values are texts. \
+Consul's flags, namespace and partition are dropped, and stderr says so. Its folders become keys with empty values.
 
 A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
 after a failure.
@@ -64,8 +70,10 @@ struct Import<'a> {
     /// Counts the entries that are done.
     bar: ProgressBar,
     leases: Successors,
-    /// The entries that `--if-absent` has skipped.
+    /// The entries that were skipped because their key has a value, and they may not overwrite it.
     skipped: u64,
+    /// The entries with a lease that were skipped because the user cannot read whether their key has a value.
+    unreadable: u64,
     /// The entries that were skipped because their lease has ended.
     expired: u64,
     /// The keys that have their value already, and a lease.
@@ -84,7 +92,8 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     } else {
         let mut file = File::open(path).map_err(|error| about(path, error))?;
         if path.is_file() {
-            for entry in Pairs::new(&file).map(|entry| entry.map_err(wrong)) {
+            for entry in Pairs::new(&file) {
+                let entry = entry.map_err(|it| packing::refusal(path).unwrap_or_else(|| wrong(it)));
                 largest = std::cmp::max_by_key(largest, entry?, Entry::bytes);
                 *count.get_or_insert(0) += 1;
             }
@@ -98,6 +107,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         bar: progress(count),
         leases: Successors::default(),
         skipped: 0,
+        unreadable: 0,
         expired: 0,
         kept_leases: 0,
         has_told_denial: false,
@@ -150,87 +160,95 @@ impl Import<'_> {
                 let entry = entry?;
                 count += 1;
                 bytes += entry.bytes();
-                if !self.args.if_absent || !batch.contains_key(&entry.key) {
+                if overwrites(&entry, self.args.if_absent) || !batch.contains_key(&entry.key) {
                     batch.insert(entry.key.clone(), entry);
+                } else {
+                    self.skipped += 1;
                 }
             }
 
-            if self.args.if_absent {
-                let expired_before = self.expired;
-                let created = self.create(client, batch).await?;
-                self.skipped += (count - created) as u64 - (self.expired - expired_before);
-            } else {
-                self.overwrite(client, batch).await?;
-            }
+            self.store_batch(client, batch).await?;
             self.bar.inc(count as u64);
         }
         Ok(())
     }
 
-    /// Writes the keys that have no value. Returns their number.
-    async fn create(&mut self, client: &Client, mut batch: Batch) -> Result<usize, Error> {
-        // A repeated import must not leave leases without keys.
-        if batch.values().any(|entry| entry.expiry.is_some()) {
-            for pair in read_present(client, &batch).await?.unwrap_or_default() {
-                batch.remove(&pair.key);
+    async fn store_batch(&mut self, client: &Client, mut batch: Batch) -> Result<(), Error> {
+        // Without leases, the compares of `--if-absent` decide alone.
+        let mut present = Vec::new();
+        if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
+            match read_present(client, &batch).await? {
+                Some(pairs) => present = pairs,
+                None if self.args.if_absent => {}
+                None => self.drop_unreadable(client, &mut batch).await?,
             }
         }
-        self.write(client, &mut batch).await
-    }
 
-    /// Writes the entries that differ from the present keys. A put of an equal value would take a lock from
-    /// its holder's lease.
-    async fn overwrite(&mut self, client: &Client, mut batch: Batch) -> Result<(), Error> {
-        let present = read_present(client, &batch).await?;
-        if present.is_none() && !std::mem::replace(&mut self.has_told_denial, true) {
-            self.warn("this user may not read all these keys, so equal ones are written too, and lose any lease");
-        }
-        let present = present.unwrap_or_default();
-
+        // A put of an equal value would take a lock from its holder's lease. A line that its compare would skip
+        // must not leave a lease without keys.
         for pair in &present {
-            let is_equal = |entry: &Entry| {
-                entry.value == pair.value && (pair.lease != 0 || entry.expiry.is_none())
-            };
-            if batch.get(&pair.key).is_some_and(is_equal) {
-                batch.remove(&pair.key);
+            let Some(entry) = batch.get(&pair.key) else { continue };
+            if entry.value == pair.value && !self.args.if_absent {
                 self.kept_leases += u64::from(pair.lease != 0);
+            } else if !overwrites(entry, self.args.if_absent) {
+                self.skipped += 1;
+            } else {
+                continue;
             }
+            batch.remove(&pair.key);
         }
         self.write(client, &mut batch).await?;
 
-        for pair in present.iter().filter(|pair| pair.lease != 0) {
-            let effect = match batch.get(&pair.key) {
-                None => continue,
-                Some(Entry { expiry: None, .. }) => "no longer expires",
-                Some(_) => "has a new one that no program renews",
-            };
-            self.warn(&format!("{} has lost its lease, and {effect}", shown(&pair.key)));
+        for pair in present.iter().filter(|pair| pair.lease != 0 && batch.contains_key(&pair.key)) {
+            self.warn(&format!("{} has lost its lease, and no longer expires", shown(&pair.key)));
         }
         Ok(())
     }
 
-    /// Writes a batch, and removes from it the entries whose lease has ended. Returns the number of puts that
-    /// `--if-absent` has allowed.
-    async fn write(&mut self, client: &Client, batch: &mut Batch) -> Result<usize, Error> {
+    /// Removes the entries with a lease whose keys the user may not read. Their compares would fail the whole batch.
+    async fn drop_unreadable(&mut self, client: &Client, batch: &mut Batch) -> Result<(), Error> {
+        if !std::mem::replace(&mut self.has_told_denial, true) {
+            self.warn("this user may not read all these keys, so equal ones are written too, and lose any lease");
+        }
+
+        let leased = batch.values().filter(|entry| entry.expiry.is_some());
+        for key in Vec::from_iter(leased.map(|entry| entry.key.clone())) {
+            match client.range(RangeRequest::new(&key).count_only()).await {
+                Err(error) if error.is_permission_denied() => {
+                    batch.remove(&key);
+                    self.unreadable += 1;
+                }
+                read => drop(read?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a batch, and removes from it the entries whose lease has ended.
+    async fn write(&mut self, client: &Client, batch: &mut Batch) -> Result<(), Error> {
         loop {
             self.leases.grant(client, batch.values()).await?;
             let count = batch.len();
             batch.retain(|_, entry| self.leases.of(entry).is_some());
             self.expired += (count - batch.len()) as u64;
             if batch.is_empty() {
-                return Ok(0);
+                return Ok(());
             }
 
-            let puts =
-                batch.values().filter_map(|entry| Some(put(entry).lease(self.leases.of(entry)?)));
-            match client.txn(transaction(puts, self.args.if_absent)).await {
+            let puts = batch
+                .values()
+                .filter_map(|entry| Some(put(entry, self.leases.of(entry)?, self.args.if_absent)));
+            match client.txn(TxnRequest { success: puts.collect(), ..TxnRequest::new() }).await {
                 // The lease of an earlier batch may have expired since.
                 Err(error) if error.is_not_found() => {
                     if !self.leases.find_ended(client, batch.values()).await? {
                         return Err(error);
                     }
                 }
-                response => return Ok(response?.inner().filter(|it| it.succeeded).count()),
+                response => {
+                    self.skipped += response?.inner().filter(|it| !it.succeeded).count() as u64;
+                    return Ok(());
+                }
             }
         }
     }
@@ -241,8 +259,8 @@ impl Import<'_> {
 
     /// Returns the number of written and equal keys.
     fn keys(&self) -> u64 {
-        // After a failure, `expired` includes a batch that the bar lacks.
-        self.bar.position().saturating_sub(self.skipped + self.expired)
+        // After a failure, the skipped entries include a batch that the bar lacks.
+        self.bar.position().saturating_sub(self.skipped + self.unreadable + self.expired)
     }
 
     fn print(&self) -> Result<(), CliError> {
@@ -255,11 +273,18 @@ impl Import<'_> {
         if self.expired > 0 {
             tell(&format!("mokv: skipped {} keys whose lease has ended", self.expired));
         }
+        if self.unreadable > 0 {
+            let count = self.unreadable;
+            tell(&format!("mokv: skipped {count} keys with a lease, which this user may not read"));
+        }
 
         let mut json = serde_json::json!({"keys": self.keys()});
         if self.args.if_absent {
             tell(&format!("mokv: skipped {} keys that have a value", self.skipped));
             json["skipped"] = self.skipped.into();
+        } else if self.skipped > 0 {
+            let reason = "a line with a lease overwrites nothing";
+            tell(&format!("mokv: skipped {} keys that have a value; {reason}", self.skipped));
         }
 
         let (mut printer, format) =
@@ -292,16 +317,19 @@ async fn read_present(client: &Client, batch: &Batch) -> Result<Option<Vec<KeyVa
     }
 }
 
-fn put(entry: &Entry) -> PutRequest {
-    PutRequest::new(&entry.key, entry.value.clone())
+/// Returns whether an entry may replace a value. The key of an exported lock or registration may have a new holder,
+/// and would expire although that holder renews its lease.
+fn overwrites(entry: &Entry, if_absent: bool) -> bool {
+    !if_absent && entry.expiry.is_none()
 }
 
-fn transaction(puts: impl Iterator<Item = PutRequest>, if_absent: bool) -> TxnRequest {
-    if if_absent {
-        let guard = |put: PutRequest| TxnRequest::new().when(Compare::absent(&put.key)).then(put);
-        return puts.map(guard).fold(TxnRequest::new(), TxnRequest::then);
+/// Returns the put of an entry. A compare guards one that may not overwrite, since a key can appear after its read.
+fn put(entry: &Entry, lease: i64, if_absent: bool) -> RequestOp {
+    let put = PutRequest::new(&entry.key, entry.value.clone()).lease(lease);
+    if overwrites(entry, if_absent) {
+        return put.into();
     }
-    puts.fold(TxnRequest::new(), TxnRequest::then)
+    TxnRequest::new().when(Compare::absent(&entry.key)).then(put).into()
 }
 
 /// Fails if the servers refuse a large entry. They do not state their limit, so it goes into a branch that never runs.
@@ -309,8 +337,12 @@ async fn check_size(client: &Client, entry: Entry, if_absent: bool) -> Result<()
     if entry.bytes() <= BATCH_BYTES {
         return Ok(());
     }
-    let failure = transaction([put(&entry)].into_iter(), if_absent).success;
+    let failure = vec![put(&entry, 0, if_absent)];
     let tried = client.txn(TxnRequest { failure, ..TxnRequest::new() }).await;
+    // The import itself skips a leased key that the user may not read.
+    if entry.expiry.is_some() && tried.as_ref().is_err_and(Error::is_permission_denied) {
+        return Ok(());
+    }
     tried.map(drop).inspect_err(|error| {
         if is_too_large(error) {
             let (key, bytes) = (shown(&entry.key), entry.value.len());

@@ -1,0 +1,161 @@
+//! Reads the output of `etcdctl get -w json`. The gateway's `/v3/kv/range` has the same fields.
+//!
+//! ```text
+//!   {"header":{...},"kvs":[{"key":BASE64,"mod_revision":2,"value":BASE64,"lease":7},...],"more":true,"count":9}
+//! ```
+//!
+//! etcdctl omits an empty value, and with `--keys-only` every value. An import of that output would empty all
+//! keys, so keys without a value wait until one has shown that the response has values.
+
+use std::collections::VecDeque;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
+
+use super::scanner::Scanner;
+use super::{Encoding, Entry, MAX_LINE_BYTES, Tally, checked, decode};
+use crate::cli::quoting::quote;
+
+/// The fields of a response, with their quotes. A tool may have sorted them, or left some out.
+pub(super) const FIRST_FIELDS: [&str; 4] = [r#""header""#, r#""kvs""#, r#""count""#, r#""more""#];
+/// The fields by which a key of etcd shows outside of its response.
+pub(super) const OWN_FIELDS: [&str; 2] = ["create_revision", "mod_revision"];
+pub(super) const WITHOUT_RESPONSE: &str = "\
+these are keys of etcd, in base64; import the whole output of etcdctl, or convert the file with \
+`jq -s '{kvs: flatten}'`";
+const NO_VALUES: &str = "\
+no key has a value, as with --keys-only; run etcdctl without that flag, or if the values are empty, convert the \
+file with `jq '.kvs[].value = \"\"'`";
+const INCOMPLETE: &str = "\
+the output lacks some keys of its range; run etcdctl without --limit, or to import only these, convert the file \
+with `jq 'del(.more)'`";
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Pair {
+    key: String,
+    value: Option<String>,
+    /// The gateway writes numbers as strings.
+    lease: Option<Value>,
+    #[serde(rename = "create_revision")]
+    _create_revision: Option<IgnoredAny>,
+    #[serde(rename = "mod_revision")]
+    _mod_revision: Option<IgnoredAny>,
+    #[serde(rename = "version")]
+    _version: Option<IgnoredAny>,
+}
+
+/// A response that is being read.
+pub(super) struct Response {
+    position: Position,
+    /// The keys that were read and not yet returned, and the memory of all that have waited.
+    waiting: VecDeque<Entry>,
+    waited_bytes: usize,
+    has_values: bool,
+    has_kvs: bool,
+    has_count: bool,
+}
+
+enum Position {
+    /// After the name of a field.
+    Name(String),
+    /// Within the array `kvs`.
+    Pairs {
+        is_first: bool,
+    },
+    /// After the value of a field.
+    Value,
+    End,
+}
+
+impl Response {
+    /// Begins after the name of the first field.
+    pub(super) fn new(name: &str) -> Response {
+        Response {
+            position: Position::Name(name.to_owned()),
+            waiting: VecDeque::new(),
+            waited_bytes: 0,
+            has_values: false,
+            has_kvs: false,
+            has_count: false,
+        }
+    }
+
+    /// Returns the next key without a lease. The others go to `leased`: the response lacks the time that their
+    /// leases had left, and without it a lock would be held for ever.
+    pub(super) fn next(
+        &mut self,
+        input: &mut Scanner<'_>,
+        leased: &mut Tally,
+    ) -> Result<Option<Entry>, String> {
+        loop {
+            if self.has_values && !self.waiting.is_empty() {
+                return Ok(self.waiting.pop_front());
+            }
+
+            self.position = match std::mem::replace(&mut self.position, Position::End) {
+                Position::Name(name) => self.read_field(&name, input)?,
+                Position::Pairs { is_first } if input.has_element(is_first)? => {
+                    self.add(input.read_json()?, leased)?;
+                    Position::Pairs { is_first: false }
+                }
+                Position::Pairs { .. } => Position::Value,
+                Position::Value if input.take_mark(b',')? => {
+                    Position::Name(input.read_json().map_err(|_| "expected a field after the ,")?)
+                }
+                Position::Value if input.take_mark(b'}')? => Position::End,
+                Position::Value => return Err("expected , or } after a field".to_owned()),
+                Position::End if !self.waiting.is_empty() => return Err(NO_VALUES.to_owned()),
+                Position::End if self.has_count && !self.has_kvs => {
+                    return Err("it has a count, and no keys; get the keys too".to_owned());
+                }
+                Position::End => return Ok(None),
+            };
+        }
+    }
+
+    fn read_field(&mut self, name: &str, input: &mut Scanner<'_>) -> Result<Position, String> {
+        if !input.take_mark(b':')? {
+            return Err(format!("expected : after {}", quote(name)));
+        }
+
+        match name {
+            "kvs" if input.take_mark(b'[')? => {
+                self.has_kvs = true;
+                return Ok(Position::Pairs { is_first: true });
+            }
+            "kvs" => return Err("kvs is not an array".to_owned()),
+            "header" => drop(input.read_json::<Map<String, Value>>()?),
+            "count" => self.has_count = !is_zero(&input.read_scalar()?),
+            "more" if input.read_scalar()? == false => {}
+            "more" => return Err(INCOMPLETE.to_owned()),
+            _ => return Err(format!("the output of `etcdctl get` has no field {}", quote(name))),
+        }
+        Ok(Position::Value)
+    }
+
+    fn add(&mut self, pair: Pair, leased: &mut Tally) -> Result<(), String> {
+        self.has_values |= pair.value.is_some();
+        let [key, value] = [pair.key, pair.value.unwrap_or_default()]
+            .map(|text| decode(text, Some(Encoding::Base64)));
+        let entry = checked(key?, value?)?;
+        if pair.lease.is_some_and(|id| !is_zero(&id)) {
+            leased.add(&entry.key);
+            return Ok(());
+        }
+
+        if !self.has_values {
+            self.waited_bytes += size_of::<Entry>() + entry.bytes();
+            if self.waited_bytes > MAX_LINE_BYTES {
+                return Err(NO_VALUES.to_owned());
+            }
+        }
+        self.waiting.push_back(entry);
+        Ok(())
+    }
+}
+
+fn is_zero(number: &Value) -> bool {
+    number.as_f64() == Some(0.0) || number == "0"
+}

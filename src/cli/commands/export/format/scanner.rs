@@ -1,0 +1,128 @@
+//! Reads the input of an import piece by piece, and counts its lines.
+//!
+//! etcdctl prints a whole store on one line. So the scanner finds the members of the outer arrays and objects
+//! itself, and passes only one member at a time to the JSON parser.
+
+use std::io::{self, BufRead, BufReader, Read};
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{MAX_LINE_BYTES, too_long};
+use crate::cli::quoting::shown;
+
+/// More than the digits of any number that a program prints.
+const MAX_SCALAR_BYTES: usize = 64;
+
+pub(super) struct Scanner<'a> {
+    text: BufReader<Box<dyn Read + 'a>>,
+    /// The number of the line with the next byte.
+    pub(super) line: u64,
+}
+
+impl<'a> Scanner<'a> {
+    pub(super) fn new(input: impl Read + 'a) -> Scanner<'a> {
+        Scanner { text: BufReader::new(Box::new(crate::text::decoded(input))), line: 1 }
+    }
+
+    /// Returns the next byte, without taking it.
+    pub(super) fn peek(&mut self) -> Result<Option<u8>, String> {
+        Ok(self.text.fill_buf().map_err(|error| error.to_string())?.first().copied())
+    }
+
+    /// Returns the next byte that is no white space, without taking it.
+    pub(super) fn skip_space(&mut self) -> Result<Option<u8>, String> {
+        for _ in 0..MAX_LINE_BYTES {
+            match self.peek()? {
+                Some(byte) if byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
+                next => return Ok(next),
+            }
+            self.text.consume(1);
+        }
+        Err(too_long())
+    }
+
+    /// Takes a mark of JSON, if it is the next byte apart from white space.
+    pub(super) fn take_mark(&mut self, mark: u8) -> Result<bool, String> {
+        let is_next = self.skip_space()? == Some(mark);
+        self.text.consume(usize::from(is_next));
+        Ok(is_next)
+    }
+
+    /// Takes the next bytes for as long as they spell one of `words`, and returns them.
+    pub(super) fn take_start_of(&mut self, words: &[&str]) -> Result<String, String> {
+        let mut taken = String::new();
+        while let Some(byte) = self.peek()? {
+            taken.push(byte.into());
+            if !words.iter().any(|word| word.starts_with(&taken)) {
+                taken.pop();
+                break;
+            }
+            self.text.consume(1);
+        }
+        Ok(taken)
+    }
+
+    /// Appends the rest of the line to `line`. The line's end stays, so that an error still has its number.
+    pub(super) fn read_line(&mut self, line: &mut Vec<u8>) -> Result<(), String> {
+        while line.len() < MAX_LINE_BYTES {
+            let buffered = self.text.fill_buf().map_err(|error| error.to_string())?;
+            let len = buffered.iter().position(|byte| *byte == b'\n').unwrap_or(buffered.len());
+            if len == 0 {
+                return Ok(());
+            }
+            line.extend(&buffered[..len]);
+            self.text.consume(len);
+        }
+        Err(too_long())
+    }
+
+    /// Returns whether an array has a further object, and moves to it. Otherwise takes the `]`.
+    pub(super) fn has_element(&mut self, is_first: bool) -> Result<bool, String> {
+        let is_separated = is_first || self.take_mark(b',')?;
+        match self.skip_space()? {
+            Some(b']') => self.take_mark(b']').map(|_| false),
+            None => Err("the input ends before the ]".to_owned()),
+            Some(_) if !is_separated => Err("expected , or ] after an entry".to_owned()),
+            Some(b'{') => Ok(true),
+            Some(_) => Err("an entry is not a JSON object".to_owned()),
+        }
+    }
+
+    /// Reads an object or a string. The parser takes no byte after the end of these.
+    pub(super) fn read_json<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+        let mut text = self.by_ref().take(MAX_LINE_BYTES as u64);
+        let value = T::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
+        if text.limit() == 0 {
+            return Err(too_long());
+        }
+        value.map_err(|error| {
+            let position = format!(" at line {} column {}", error.line(), error.column());
+            shown(error.to_string().trim_end_matches(&position))
+        })
+    }
+
+    /// Reads a string, a number, a boolean or null.
+    pub(super) fn read_scalar(&mut self) -> Result<Value, String> {
+        if self.skip_space()? == Some(b'"') {
+            return self.read_json().map(Value::String);
+        }
+
+        let mut word = String::new();
+        while word.len() < MAX_SCALAR_BYTES
+            && let Some(byte) = self.peek()?.filter(|it| it.is_ascii_alphanumeric() || *it == b'.')
+        {
+            word.push(byte.into());
+            self.text.consume(1);
+        }
+        word.parse().map_err(|_| "expected a number, true or false".to_owned())
+    }
+}
+
+impl Read for Scanner<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let len = self.text.read(out)?;
+        self.line += out[..len].iter().filter(|byte| **byte == b'\n').count() as u64;
+        Ok(len)
+    }
+}
