@@ -123,9 +123,11 @@ async fn a_descendant_can_clean_up_before_the_lock_is_released() {
 async fn a_lock_spares_the_daemon_of_a_finished_job_and_the_children_of_its_caller() {
     let cluster = Cluster::start(1).await;
     let lock = format!("exec \"$MOKV\" lock l --endpoints {} -- sh -c", cluster.nodes[0].rpc_addr);
+    let daemon = "rm -f up; mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up";
     // `cat` gets its input only after the end of the lock's process.
     for (script, code) in [
-        (format!("{lock} 'mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up'"), 0),
+        (format!("{lock} '{daemon}'"), 0),
+        (format!("{lock} '{daemon}; bash -o pipefail -c \"yes | head -c0\"; exit $?'"), 128 + 13),
         (format!("cat <&3 & {lock} 'kill $$'"), 128 + 15),
     ] {
         let mut shell =
@@ -140,6 +142,21 @@ async fn a_lock_spares_the_daemon_of_a_finished_job_and_the_children_of_its_call
         drop(input);
         assert_eq!(child.wait_with_output().await.expect("it is a child").stdout, b"alive");
     }
+}
+
+#[tokio::test]
+async fn a_lock_ends_the_daemon_of_a_job_that_a_closed_pipe_has_killed() {
+    let cluster = Cluster::start(1).await;
+    let job = "mkfifo up; setsid sh -c \": >up; exec cat <&3\" & : <up; kill -PIPE $$";
+    let addr = &cluster.nodes[0].rpc_addr;
+    let script = format!("exec 3<&0; exec \"$MOKV\" lock l --endpoints {addr} -- sh -c '{job}'");
+    let mut shell = cli::command_of("/bin/sh".as_ref(), ["-c", &script].iter());
+    shell.env("MOKV", mokv()).current_dir(cluster.directory());
+
+    let mut child = shell.stdin(Stdio::piped()).spawn().expect("a shell can be started");
+    let mut input = child.stdin.take().expect("it is a pipe");
+    assert_eq!(child.wait().await.expect("it is a child").code(), Some(128 + 13));
+    input.write_all(b"alive").await.expect_err("cat has ended");
 }
 
 #[tokio::test]

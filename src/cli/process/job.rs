@@ -30,8 +30,8 @@ use std::time::Duration;
 use nix::sys::signal::{SIGTTOU, SigSet};
 use nix::unistd::{getpgid, getpgrp};
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
-    set_child_subreaper, setpgid, setsid, wait, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpid, kill_process,
+    kill_process_group, set_child_subreaper, setpgid, setsid, wait, waitid,
 };
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -67,8 +67,8 @@ pub(crate) enum Group {
 pub(crate) struct Job {
     /// The id of the command, and of its own group if it has one.
     id: Pid,
-    /// The exit code as a shell reports it, once the command has ended.
-    code: Option<i32>,
+    /// `None` until the command has ended.
+    status: Option<WaitStatus>,
     /// The last signal that arrived while the command ran.
     interruption: Option<Signal>,
     /// One of the [`ENDING`] signals has arrived.
@@ -117,14 +117,14 @@ impl Job {
             }
         };
 
-        Ok(Job { id, code: None, interruption: None, was_told_to_end: false, placement, events })
+        Ok(Job { id, status: None, interruption: None, was_told_to_end: false, placement, events })
     }
 
     /// Sends a signal to the command, or to all of its own group, unless that has ended.
     fn signal(&self, signal: Signal) {
         match self.placement {
             Placement::Own(_) => _ = kill_process_group(self.id, signal),
-            Placement::Shared(_) if self.code.is_none() => _ = kill_process(self.id, signal),
+            Placement::Shared(_) if self.status.is_none() => _ = kill_process(self.id, signal),
             Placement::Shared(_) => {}
         }
     }
@@ -133,8 +133,8 @@ impl Job {
     pub(crate) async fn wait(&mut self, forwarded: &mut Signals) -> i32 {
         loop {
             self.collect();
-            if let Some(code) = self.code {
-                return code;
+            if let Some(status) = self.status {
+                return exit_code(status);
             }
 
             if matches!(self.placement, Placement::Own(OwnGroup { terminal_owner: Some(_), .. })) {
@@ -160,9 +160,16 @@ impl Job {
 
     /// Returns whether the command was told to end, or has died of a signal. A terminal sends Ctrl-C only to
     /// the command's own group, so the exit code is the only sign of that.
+    ///
+    /// A shell passes on the signal of its child as an exit code. That of SIGPIPE is no interruption: under
+    /// `pipefail`, a script that has run to its end exits with it if its last line is `... | head`.
     pub(crate) fn was_interrupted(&self) -> bool {
         let of_signals = killed_by(1)..=killed_by(LAST_SIGNAL);
-        self.was_told_to_end || self.code.is_some_and(|code| of_signals.contains(&code))
+        let shows_signal = |status: WaitStatus| match status.exit_status() {
+            Some(code) => of_signals.contains(&code) && code != killed_by(Signal::PIPE.as_raw()),
+            None => true,
+        };
+        self.was_told_to_end || self.status.is_some_and(shows_signal)
     }
 
     /// Ends a command in its own group, and all its descendants: with SIGTERM now, and with SIGKILL at
@@ -234,9 +241,9 @@ impl Job {
     }
 
     fn collect(&mut self) {
-        while let Some((child, code)) = collect_child() {
+        while let Some((child, status)) = collect_child() {
             if child == self.id {
-                self.code.get_or_insert(code);
+                self.status.get_or_insert(status);
             }
             if let Placement::Own(group) = &mut self.placement {
                 group.guard.take_if(|guard| *guard == child);
@@ -339,13 +346,15 @@ pub(crate) async fn wait_between_jobs(signals: &mut Signals) -> Result<i32, CliE
     }
 }
 
-/// Collects a child that has ended, and returns its exit code as a shell does. The children of PID 1
-/// include the orphans of its namespace.
-fn collect_child() -> Option<(Pid, i32)> {
-    let (child, status) = wait(WaitOptions::NOHANG).ok()??;
-    let code = status.exit_status().or(status.terminating_signal().map(killed_by));
+/// Collects a child that has ended. The children of PID 1 include the orphans of its namespace.
+fn collect_child() -> Option<(Pid, WaitStatus)> {
+    wait(WaitOptions::NOHANG).ok()?
+}
 
-    Some((child, code.expect("the child has ended")))
+/// Returns the exit code of a child that has ended, as a shell does.
+fn exit_code(status: WaitStatus) -> i32 {
+    let code = status.exit_status().or(status.terminating_signal().map(killed_by));
+    code.expect("the child has ended")
 }
 
 /// Returns whether a command is what an unset variable leaves of `-- $COMMAND` or `-- "$COMMAND"`.
