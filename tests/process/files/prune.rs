@@ -77,6 +77,28 @@ async fn a_prune_of_most_keys_needs_the_printed_command_and_its_undo_is_one_revi
 }
 
 #[tokio::test]
+async fn a_folder_with_a_hidden_file_is_empty_on_purpose() {
+    let cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    for name in ["a", "b", "c", "flags/x", "flags/y"] {
+        desk.write(&format!("whole/{name}"), "1");
+    }
+
+    for (entry, is_kept) in
+        [(".gitkeep", true), (".keep", true), ("inner/.gitignore", true), ("inner/.git", false)]
+    {
+        desk.run("push whole app").await.ok();
+        let copy = "rm -rf pruned; cp -r whole pruned; rm pruned/flags/*";
+        desk.run_shell(copy).await.ok();
+        desk.run("push pruned app --prune").await.says(FAILED, "pruned/flags is empty");
+
+        desk.write(&format!("pruned/flags/{entry}"), "");
+        let pushed = desk.run("push pruned app --prune").await;
+        assert_eq!(contents(&client).await.len(), if is_kept { 3 } else { 5 }, "{pushed:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_printed_undo_keeps_to_low_limits_as_its_push_does() {
     let mut cluster = Cluster::empty();
     cluster.settings = "max-txn-ops: 8\nmax-request-bytes: 2000\n".to_owned();

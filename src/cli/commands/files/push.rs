@@ -48,7 +48,7 @@ Skips hidden files and folders. A link out of DIR or to a hidden file is an erro
 stderr has the `mokv undo` command that reverts the push.
 
 A prune of more than half of the keys, or of keys below an empty folder, needs a --max-delete that covers it. \
-One key can be pruned without.
+One key can be pruned without. A folder with a hidden file such as .gitkeep is not empty.
 
 Output, a line a change:
   plain  create, update or delete, and the key, between tabs (the default)

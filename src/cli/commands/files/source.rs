@@ -22,7 +22,8 @@ const MAX_TOTAL_BYTES: usize = 2 << 30;
 #[derive(Default)]
 pub(super) struct Source {
     pub(super) files: Files,
-    /// The paths of the folders that have no file at any depth.
+    /// The paths of the folders that have no file at any depth, as a submodule that was not fetched. A hidden
+    /// file such as `.gitkeep` shows that a folder is empty on purpose. `.git` does not: it precedes a checkout.
     pub(super) empty_folders: BTreeSet<Bytes>,
 }
 
@@ -34,6 +35,8 @@ struct Walk<'a> {
     open: Vec<PathBuf>,
     source: Source,
     entries: usize,
+    /// The number of hidden entries so far, other than `.git`.
+    hidden: usize,
     bytes: usize,
 }
 
@@ -44,8 +47,8 @@ pub(super) fn read(dir: &Path, prefix: &Prefix) -> Result<Source, CliError> {
         return Err(about(dir, "it is no directory; write one file with `mokv set KEY <FILE`"));
     }
 
-    let mut walk =
-        Walk { dir, prefix, open: Vec::new(), source: Source::default(), entries: 0, bytes: 0 };
+    let source = Source::default();
+    let mut walk = Walk { dir, prefix, open: Vec::new(), source, entries: 0, hidden: 0, bytes: 0 };
     walk.add_folder(Path::new(""), root)?;
     Ok(walk.source)
 }
@@ -64,9 +67,12 @@ impl Walk<'_> {
             let entry = entry.map_err(|error| about(&named, error))?;
             let inner = path.join(entry.file_name());
             match entry.file_name().as_encoded_bytes() {
-                name if name.starts_with(b".git") => {}
-                [b'.', ..] => {
-                    tell(&format!("mokv: skipping the hidden {}", shown(self.dir.join(inner))))
+                b".git" => {}
+                name @ [b'.', ..] => {
+                    self.hidden += 1;
+                    if !name.starts_with(b".git") {
+                        tell(&format!("mokv: skipping the hidden {}", shown(self.dir.join(inner))));
+                    }
                 }
                 _ => self.add(&inner, entry.path())?,
             }
@@ -96,9 +102,9 @@ impl Walk<'_> {
             real = self.follow(&real).map_err(|fault| about(&named, fault))?;
         }
         if real.is_dir() {
-            let files_before = self.source.files.len();
+            let before = (self.source.files.len(), self.hidden);
             self.add_folder(path, real)?;
-            if self.source.files.len() == files_before {
+            if (self.source.files.len(), self.hidden) == before {
                 self.source.empty_folders.insert(relative.to_vec().into());
             }
             return Ok(());
