@@ -38,7 +38,25 @@ impl Client {
         let mut mirror = self.mirror(Keys::prefix(prefix));
         let mut first = State::default();
         first.apply(mirror.next().await?);
+        Ok(Cache::spawn(mirror, first))
+    }
+}
 
+impl Mirror {
+    /// Returns a cache that this mirror fills, for a program that [continues a stored copy](Mirror::after).
+    /// Does not wait: until the first list, the cache is empty, and its [revision](Cache::revision) is 0.
+    ///
+    /// # Panics
+    /// Outside a runtime of tokio.
+    #[must_use]
+    pub fn into_cache(mut self) -> Cache {
+        self.repeat_all();
+        Cache::spawn(self, State::default())
+    }
+}
+
+impl Cache {
+    fn spawn(mirror: Mirror, first: State) -> Cache {
         let (sender, state) = channel(first);
         tokio::spawn(async move {
             tokio::select! {
@@ -46,11 +64,9 @@ impl Client {
                 () = follow(mirror, &sender) => {}
             }
         });
-        Ok(Cache { state })
+        Cache { state }
     }
-}
 
-impl Cache {
     /// Returns a key with its value. The key includes the prefix.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<KeyValue> {
         self.state.borrow().pairs.get(key.as_ref()).cloned()

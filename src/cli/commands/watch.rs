@@ -29,8 +29,8 @@ Reports each change once and in order, through any outage after its start. Exits
 changes were compacted, or the cluster was rolled back.
 
 With --initial, first reports a PUT for each present value, or one DELETE of KEY if there is none. \
-After a compaction or a rollback, it then reports the keys that differ, and goes on. It reports nothing \
-while a cluster that has gone back lacks most of the keys.
+After a compaction or a rollback, it then reports the keys that differ, and goes on. While a cluster \
+that has gone back lacks most of the keys, it holds back the DELETE of those, and reports all other changes.
 
 COMMAND runs for one change at a time, without a shell. It gets the value on stdin, \
 MOKV_WATCH_EVENT_TYPE (PUT or DELETE), MOKV_WATCH_REVISION, MOKV_WATCH_KEY, MOKV_WATCH_KEY_ENCODING \
@@ -155,7 +155,7 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     let is_json = args.client.streams_json()?;
     args.client.run(|client| async move {
         let changes = if args.initial {
-            let mirror = client.mirror(keys);
+            let mirror = client.mirror(keys).holding_back_deletes();
             Changes::of_mirror(if args.prev_kv { mirror.with_previous() } else { mirror }, &key)
                 .await?
         } else {

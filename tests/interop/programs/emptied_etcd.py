@@ -21,8 +21,8 @@ def main() -> None:
                 command = [os.environ["ETCDCTL"], endpoints, *ETCDCTL_TIMEOUTS, "put", f"app/{name}", value]
                 subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
-        def pull_once() -> int:
-            command = [*mokv, "pull", "app", "once"]
+        def pull_once(directory: str) -> int:
+            command = [*mokv, "pull", "app", directory]
             return subprocess.run(command, cwd=box.directory, capture_output=True, check=False).returncode
 
         def values(directory: str) -> list[str]:
@@ -32,7 +32,8 @@ def main() -> None:
             box.until(f"{process} prints {text}", lambda: text in box.log(process).read_text())
 
         put(NAMES, "old")
-        pull_once()
+        pull_once("once")
+        pull_once("stopped")
         box.start("pull", [*mokv, "pull", "app", "followed", "--watch"])
         box.start("watch", [*mokv, "watch", "app/", "--prefix", "--initial"])
         wait_for("pull", "switched")
@@ -44,12 +45,19 @@ def main() -> None:
         put(NAMES[:1], "early")
         for process in ("pull", "watch"):
             wait_for(process, "the cluster has gone back")
-        if pull_once() != 1 or values("once") + values("followed") != ["old"] * 2 * len(NAMES):
+        if pull_once("once") != 1 or values("once") + values("followed") != ["old"] * 2 * len(NAMES):
             raise Failed("a pull has followed the empty etcd")
         if "DELETE" in box.log("watch").read_text():
             raise Failed("the watch has reported a delete")
+        wait_for("watch", "app/a\tearly")
+
+        # The restarted pull finds neither a lower revision nor another id.
+        put(["w", "x", "y", "z"], "early")
+        box.start("restarted", [*mokv, "pull", "app", "stopped", "--watch"])
+        wait_for("restarted", "the cluster has gone back")
+        wait_for("watch", "app/z")
 
         put(NAMES, "new")
         wait_for("watch", "app/c\tnew")
-        box.until("the pull follows again", lambda: values("followed") == ["new"] * len(NAMES))
+        box.until("the pulls follow again", lambda: values("followed") + values("stopped") == ["new"] * 2 * len(NAMES))
         print("pulls and a watch keep their state while etcd lacks their keys")

@@ -1,7 +1,8 @@
 //! Tests the followers of keys when their cluster goes back, and the slips that would replace all files.
 
-use mokv_client::{Cache, Error};
+use mokv_client::{Cache, Error, Keys, Mirror};
 use mokv_test_support::coordination::Running;
+use tokio::time::timeout;
 
 use super::*;
 
@@ -29,6 +30,20 @@ async fn set_all(client: &Client, names: &str, value: &'static str) {
     for name in names.split(' ') {
         client.set(format!("app/{name}"), value).await.unwrap();
     }
+}
+
+/// Drops all history, and ends each watch that is behind.
+async fn compact(client: &Client) {
+    client.compact(client.set("other", "").await.unwrap()).await.unwrap();
+}
+
+/// Starts `pull --watch` into `out`, and kills it once it has printed `text`. Returns all that it has printed.
+async fn watch_until(desk: &Desk, flags: &str, text: &str) -> String {
+    desk.write("log", "");
+    let mut pull = desk.spawn(&format!("pull app out --watch{flags}"));
+    desk.until_has("log", text).await;
+    pull.kill();
+    desk.read("log")
 }
 
 async fn until_cached(cache: &Cache, keys: usize, has_gone_back: bool) {
@@ -63,9 +78,11 @@ async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
         desk.until_has(log, "the cluster has gone back").await;
     }
 
-    // Neither a higher revision nor the loss of the history ends that.
+    // Neither a higher revision nor the loss of the history ends that. The watch still reports what happens now.
+    desk.until_has("watched", "PUT\tapp/a\tearly").await;
     set_all(&client, "x x x x x x", "").await;
     client.delete("app/x").await.unwrap();
+    desk.until_has("watched", "DELETE\tapp/x").await;
     let revision = revision(&client).await;
     client.compact(revision).await.unwrap();
     poll::until("the cache has listed again", READY_LIMIT, async || {
@@ -74,7 +91,7 @@ async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
     })
     .await;
     assert_eq!([desk.list("out"), desk.read("out/a")], ["a b c d", "old"]);
-    assert!(!desk.read("watched").contains("DELETE"));
+    assert_eq!(desk.read("watched").matches("DELETE").count(), 1);
     assert_eq!(client.cache("app/").await.unwrap().pairs().len(), 1);
 
     set_all(&client, "b", "new").await;
@@ -109,7 +126,7 @@ async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
     }
     desk.run("pull app out").await.ok();
     assert_eq!(desk.list("out"), "a");
-    client.compact(client.set("other", "").await.unwrap()).await.unwrap();
+    compact(&client).await;
     watch.signal(Signal::CONT);
     assert!(watch.line().await.contains("DELETE\tapp/b"));
 
@@ -139,15 +156,16 @@ async fn a_single_pull_keeps_its_files_until_it_is_forced() {
     let mut cluster = Cluster::start(1).await;
     let desk = Desk::new(&cluster);
     set_all(&cluster.client(), "a b c", "old").await;
-    for dir in ["out", "watched"] {
-        desk.run(&format!("pull app {dir} --mode 640")).await.ok();
-    }
+    desk.run("pull app out --mode 640").await.ok();
 
-    // The second round overtakes the revision of the files.
+    // The second round overtakes the revision of the files, and the third has lost that revision.
     let client = wipe(&mut cluster).await;
     let mut refused = None;
-    for names in ["a", "a a a a"] {
+    for (names, compacts) in [("a", false), ("a a a a", false), ("a", true)] {
         set_all(&client, names, "new").await;
+        if compacts {
+            compact(&client).await;
+        }
         let ran = refused.insert(desk.run("pull app out --mode 640 -- /bin/cp out/a loaded").await);
         ran.says(FAILED, "lacks 2 of the 3 keys that it had at revision 4");
         assert_eq!(
@@ -161,9 +179,169 @@ async fn a_single_pull_keeps_its_files_until_it_is_forced() {
     desk.run_shell(&format!("{} -- cp out/a loaded", advice(&refused))).await.ok();
     assert_eq!([desk.list("out"), desk.read("loaded")], ["a", "new"]);
     desk.run("pull app out --mode 640").await.says(0, "up to date");
+}
 
-    let _restarted = desk.spawn("pull app watched --watch");
-    desk.until_has("watched/a", "new").await;
+#[tokio::test]
+async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() {
+    let mut cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    set_all(&cluster.client(), "a b c d", "old").await;
+    watch_until(&desk, "", "switched").await;
+
+    // 0.11.0 writes the same bytes.
+    assert_eq!(desk.read(".out.mokv/last"), "5\0app/\0a\0b\0c\0d\0");
+
+    // At the revision of the files, the new cluster has as many keys.
+    let client = wipe(&mut cluster).await;
+    set_all(&client, "a x y z z", "new").await;
+    let log = watch_until(&desk, "", "lacks 3 of the 4").await;
+    assert!(log.contains("pull --watch --force"), "{log}");
+
+    // The next start finds no sign of the loss in the cluster. It still runs the command for the old files.
+    compact(&client).await;
+    let mut pull = desk.spawn("pull app out --watch -- /bin/cp out/a loaded");
+    desk.until_has("loaded", "old").await;
+    assert_eq!(desk.list("out"), "a b c d");
+
+    set_all(&client, "b", "new").await;
+    desk.until_has("loaded", "new").await;
+    assert_eq!(desk.list("out"), "a b x y z");
+    pull.kill();
+
+    // The cluster that had gone back may now lose keys like any other.
+    for key in ["app/x", "app/y", "app/z"] {
+        client.delete(key).await.unwrap();
+    }
+    watch_until(&desk, "", "switched").await;
+    assert_eq!(desk.list("out"), "a b");
+
+    set_all(&wipe(&mut cluster).await, "e", "new").await;
+    watch_until(&desk, "", "lacks 2 of the 2").await;
+    watch_until(&desk, " --force", "switched").await;
+    watch_until(&desk, "", "up to date").await;
+    assert_eq!(desk.list("out"), "e");
+}
+
+#[tokio::test]
+async fn a_restarted_pull_takes_deletes_a_compaction_and_a_restore() {
+    let mut cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_all(&client, "a", "old").await;
+    desk.run("snapshot save backup").await.ok();
+
+    for event in
+        ["delete", "compaction", "restore", "restore after a loss", "loss without a record"]
+    {
+        let client = cluster.client();
+        set_all(&client, "b c d", "old").await;
+        desk.run("pull app out").await.ok();
+
+        match event {
+            "delete" | "compaction" => {
+                for key in ["app/b", "app/c", "app/d"] {
+                    client.delete(key).await.unwrap();
+                }
+                if event == "compaction" {
+                    compact(&client).await;
+                }
+            }
+            "restore" => restore(&mut cluster, &desk, 1000).await,
+            "restore after a loss" => {
+                wipe(&mut cluster).await;
+                watch_until(&desk, "", "gone back").await;
+                restore(&mut cluster, &desk, 2000).await;
+            }
+            _ => {
+                fs::remove_file(desk.path(".out.mokv/last")).unwrap();
+                set_all(&wipe(&mut cluster).await, "a", "new").await;
+            }
+        }
+
+        let log = watch_until(&desk, "", "switched").await;
+        assert!(!log.contains("gone back"), "{event}: {log}");
+        assert_eq!(desk.list("out"), "a", "{event}");
+    }
+}
+
+#[tokio::test]
+async fn a_pull_forgets_its_verdict_if_the_same_keys_come_back() {
+    let mut cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    set_all(&cluster.client(), "a a a a a a b c", "old").await;
+    let mut pull = desk.spawn("pull app out --watch");
+    desk.until_has("log", "switched").await;
+
+    let client = wipe(&mut cluster).await;
+    desk.until_has("log", "gone back").await;
+    desk.run("push out app").await.ok();
+    desk.until_has("log", "up to date").await;
+    pull.kill();
+
+    for key in ["app/b", "app/c"] {
+        client.delete(key).await.unwrap();
+    }
+    desk.run("pull app out").await.ok();
+    assert_eq!(desk.list("out"), "a");
+}
+
+#[tokio::test]
+async fn a_mirror_holds_back_only_the_deletes_of_lost_keys() {
+    /// Returns the next update as a text, and whether it holds deletes back.
+    async fn next(mirror: &mut Mirror) -> (String, bool) {
+        let update = loop {
+            match timeout(2 * READY_LIMIT, mirror.next()).await.unwrap() {
+                Err(error) => assert!(!error.is_gone_back()),
+                Ok(update) => break update,
+            }
+        };
+        let changes = update.events.iter().map(|event| {
+            let sign = if event.is_delete() { '-' } else { '+' };
+            format!("{sign}{}", event.key()["app/".len()..].escape_ascii())
+        });
+        (Vec::from_iter(changes).join(" "), update.gone_back.is_some())
+    }
+
+    let mut cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_all(&client, "a", "old").await;
+    desk.run("snapshot save backup").await.ok();
+    set_all(&client, "b c d", "old").await;
+    let mut mirror = client.mirror(Keys::prefix("app/")).holding_back_deletes();
+    assert_eq!(next(&mut mirror).await, ("+a +b +c +d".into(), false));
+
+    // The mirror lists only when it is asked, so it sees each cluster after these writes.
+    set_all(&wipe(&mut cluster).await, "x y", "new").await;
+    assert_eq!(next(&mut mirror).await, ("+x +y".into(), true));
+    set_all(&wipe(&mut cluster).await, "z", "new").await;
+    assert_eq!(next(&mut mirror).await, ("+z".into(), true));
+
+    // A restore ends the wait, although it lacks most keys.
+    restore(&mut cluster, &desk, 1000).await;
+    assert_eq!(next(&mut mirror).await, ("-b -c -d -x -y -z".into(), false));
+}
+
+#[tokio::test]
+async fn a_watch_that_holds_back_deletes_still_reports_those_in_a_compaction() {
+    let mut cluster = Cluster::start(1).await;
+    set_all(&cluster.client(), "lost lost lost lost", "old").await;
+    let mut watch = Running::start(&cluster, 0, "watch app/ --prefix --initial", "");
+    watch.line().await;
+
+    set_all(&wipe(&mut cluster).await, "job", "new").await;
+    assert!(watch.line().await.contains("PUT\tapp/job"));
+
+    watch.signal(Signal::STOP);
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    let client = cluster.client();
+    client.delete("app/job").await.unwrap();
+    compact(&client).await;
+    watch.signal(Signal::CONT);
+    assert!(watch.line().await.contains("DELETE\tapp/job"));
+
+    set_all(&client, "next", "new").await;
+    assert!(watch.line().await.contains("PUT\tapp/next"));
 }
 
 #[tokio::test]

@@ -11,9 +11,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_client::{Cache, Client, Error, KeyValue, Keys};
+use mokv_client::{Cache, Client, Error, KeyValue, Keys, Mirror};
 use serde_json::json;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::paths::{Files, MAX_ATTEMPTS, Prefix, check_path, is_folder};
 use super::record::Record;
@@ -42,7 +42,7 @@ const HELP: &str = "\
 Writes the keys of one revision as files. DIR must be missing, empty, or from an earlier pull. It becomes \
 a link that is switched atomically, and only if something differs. The files stay while the cluster is \
 away, the prefix is empty, or the cluster has gone back and lacks most of their keys; without --watch, \
-these are failures.
+these are failures. A restart of the pull keeps them too.
 
 Leaves out keys with a lease, and keys that end in a slash. Skips a key with a warning if it is no safe \
 relative path, or also a folder; without --watch, the pull then writes the other files, and exits with 1.
@@ -84,6 +84,19 @@ pub(crate) struct PullArgs {
 }
 
 impl PullArgs {
+    /// Returns the mirror of the prefix. It continues the `last` pull, so that a restart takes no emptied cluster
+    /// for the latest state.
+    fn mirror(&self, client: &Client, last: Option<Record>) -> Mirror {
+        let mirror = client.mirror(Keys::prefix(&self.prefix.0));
+        let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
+
+        let mirror = mirror.after(last.revision, last.keys);
+        match last.gone_back {
+            Some(cluster_id) => mirror.gone_back_in(cluster_id),
+            None => mirror,
+        }
+    }
+
     /// Returns this pull with a further flag, for a message. It omits the command, whose arguments may have a secret.
     fn with_flag(&self, flag: &'static str) -> String {
         let flags =
@@ -152,6 +165,42 @@ impl<E: Into<CliError>> From<E> for Failure {
     }
 }
 
+/// The schedule on which a watch repeats a round that has failed.
+#[derive(Clone, Copy)]
+struct Retry {
+    at: Option<Instant>,
+    /// The pause after the next failure.
+    pause: Duration,
+}
+
+impl Retry {
+    const NONE: Retry = Retry { at: None, pause: FIRST_PAUSE };
+
+    /// Returns the schedule after a round. Fails if the watch must end.
+    fn after(self, round: Result<(), Failure>) -> Result<Retry, Failure> {
+        match round {
+            Ok(()) => return Ok(Retry::NONE),
+            Err(fatal @ Failure::Fatal(_)) => return Err(fatal),
+            Err(Failure::Error(error)) => tell(&format!("mokv: {error}; trying again soon")),
+            Err(Failure::Command(_)) => {}
+        }
+        let at = Some(Instant::now() + self.pause);
+        Ok(Retry { at, pause: LONGEST_PAUSE.min(2 * self.pause) })
+    }
+
+    fn is_due(self) -> bool {
+        self.at.is_some_and(|at| Instant::now() >= at)
+    }
+
+    /// Waits until the retry is due, or the cache has changed.
+    async fn wait_or_change(self, cache: &mut Cache) {
+        match self.at {
+            Some(at) => _ = timeout_at(at, cache.changed()).await,
+            None => cache.changed().await,
+        }
+    }
+}
+
 pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
     args.client.streams_json()?;
     check_command(&args.command)?;
@@ -163,8 +212,12 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
         let signals = Signals::forwarded()?;
         let (skipped, told) = Default::default();
         let pull = Pull { args, target, signals, skipped, told, has_lost_output: false };
-        let result =
-            if args.watch { pull.follow(&client).await } else { pull.once(&client, last).await };
+        let mirror = args.mirror(&client, last);
+        let result = if args.watch {
+            pull.follow(mirror.into_cache()).await
+        } else {
+            pull.once(mirror).await
+        };
         match result {
             Ok(()) => Ok(()),
             Err(Failure::Error(error)) => Err(error),
@@ -174,8 +227,19 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 }
 
 impl Pull<'_> {
-    async fn once(mut self, client: &Client, last: Option<Record>) -> Result<(), Failure> {
-        let (revision, pairs) = self.wait(read(self.args, client, last)).await??;
+    async fn once(mut self, mirror: Mirror) -> Result<(), Failure> {
+        let (revision, pairs) = match self.wait(read(mirror)).await? {
+            Err(error @ Error::GoneBack { cluster_id, .. }) => {
+                self.target.set_gone_back(cluster_id);
+                return Err(CliError::Failed(format!(
+                    "{error}; {} stays as it is; restore the keys, or take them as they are with {}",
+                    shown(&self.args.dir),
+                    self.args.with_flag("force")
+                ))
+                .into());
+            }
+            listed => listed?,
+        };
         let files = self.select(pairs);
         if files.is_empty() {
             return Err(CliError::Failed(self.no_files()).into());
@@ -194,15 +258,22 @@ impl Pull<'_> {
         if self.has_lost_output { Err(Failure::Fatal(Exit::Failure as i32)) } else { Ok(()) }
     }
 
-    async fn follow(mut self, client: &Client) -> Result<(), Failure> {
-        let mut cache = self.connect(client).await?;
+    async fn follow(mut self, mut cache: Cache) -> Result<(), Failure> {
+        self.wait_for_keys(&mut cache).await?;
         self.told.clear();
 
         let mut last_files = None;
-        let mut retry_at = None;
-        let mut pause = FIRST_PAUSE;
+        let mut last_revision = 0;
+        let mut retry = Retry::NONE;
 
         loop {
+            // The record must describe the present history, even if that has the same files.
+            let has_resumed = cache.error().is_none() && self.told.iter().any(Error::is_gone_back);
+            if has_resumed || cache.revision() < last_revision {
+                last_files = None;
+            }
+            last_revision = cache.revision();
+
             if let Some(error) = cache.error() {
                 self.tell_error(&error);
             } else if !self.told.is_empty() {
@@ -212,37 +283,37 @@ impl Pull<'_> {
 
             // Locks and expiring keys wake the cache too, and must not hasten a retry.
             let files = self.select(cache.pairs());
-            let is_new = last_files.as_ref() != Some(&files);
-            if is_new || retry_at.is_some_and(|at| Instant::now() >= at) {
-                pause = if is_new { FIRST_PAUSE } else { LONGEST_PAUSE.min(2 * pause) };
-                let result = self.deliver(cache.revision(), &files).await;
-                retry_at = must_retry(result)?.then(|| Instant::now() + pause);
+            if last_files.as_ref() != Some(&files) {
+                retry = Retry::NONE.after(self.deliver(last_revision, &files).await)?;
+            } else if retry.is_due() {
+                retry = retry.after(self.deliver(last_revision, &files).await)?;
             }
             last_files = Some(files);
 
-            self.wait(async {
-                tokio::select! {
-                    () = cache.changed() => {}
-                    () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
-                }
-            })
-            .await?;
+            self.wait(retry.wait_or_change(&mut cache)).await?;
         }
     }
 
-    /// Waits for the first state. A machine may start before its cluster, but a refused user is a mistake.
-    async fn connect(&mut self, client: &Client) -> Result<Cache, Failure> {
-        loop {
-            match self.wait(client.cache(&self.args.prefix.0)).await? {
-                Err(error) if error.is_compacted() => {}
-                Err(error) if Exit::from(&error) == Exit::Unavailable => {
-                    self.tell_error(&error);
-                    must_retry(self.run_command().await)?;
+    /// Waits for the first state. A machine may start before its cluster, or after that has come back empty, but
+    /// a refused user is a mistake.
+    async fn wait_for_keys(&mut self, cache: &mut Cache) -> Result<(), Failure> {
+        let mut retry = Retry::NONE;
+        while cache.revision() == 0 {
+            if let Some(error) = cache.error() {
+                let is_outage = Exit::from(&error) == Exit::Unavailable;
+                if !(is_outage || error.is_compacted() || error.is_gone_back()) {
+                    return Err(error.into());
                 }
-                cache => return Ok(cache?),
+                self.tell_error(&error);
+
+                // An earlier pull may have left the command undone.
+                if retry.at.is_none() || retry.is_due() {
+                    retry = retry.after(self.run_command().await)?;
+                }
             }
-            self.wait(sleep(FIRST_PAUSE)).await?;
+            self.wait(retry.wait_or_change(cache)).await?;
         }
+        Ok(())
     }
 
     /// Waits for `work`, unless a signal ends the pull.
@@ -358,43 +429,32 @@ impl Pull<'_> {
     }
 
     fn tell_error(&mut self, error: &Error) {
-        if note_error(&mut self.told, error) {
-            let dir = shown(&self.args.dir);
-            let remedy = if error.is_gone_back() {
-                "; restore the keys, or restart this pull to take them as they are"
-            } else {
-                ""
-            };
-            tell(&format!("mokv: warning: {error}; {dir} stays as it is meanwhile{remedy}"));
+        if !note_error(&mut self.told, error) {
+            return;
         }
+
+        let mut remedy = String::new();
+        if let Error::GoneBack { cluster_id, .. } = error {
+            self.target.set_gone_back(*cluster_id);
+            remedy = format!(
+                "; restore the keys, or stop this pull, and take them as they are with {}",
+                self.args.with_flag("force")
+            );
+        }
+        let dir = shown(&self.args.dir);
+        tell(&format!("mokv: warning: {error}; {dir} stays as it is meanwhile{remedy}"));
     }
 }
 
-/// Returns the present revision and the keys at it, unless the cluster has gone back behind the `last` pull.
-async fn read(
-    args: &PullArgs,
-    client: &Client,
-    last: Option<Record>,
-) -> Result<(u64, Vec<KeyValue>), CliError> {
-    let mut mirror = client.mirror(Keys::prefix(&args.prefix.0));
-    if let Some(last) = last.filter(|last| last.prefix.0 == args.prefix.0) {
-        mirror = mirror.after(last.revision, last.keys);
-    }
-
-    let mut attempts = 1;
-    loop {
+/// Returns the present revision and the keys at it.
+async fn read(mut mirror: Mirror) -> Result<(u64, Vec<KeyValue>), Error> {
+    for _ in 1..MAX_ATTEMPTS {
         match mirror.list().await {
-            Err(error) if error.is_compacted() && attempts < MAX_ATTEMPTS => attempts += 1,
-            Err(error) if error.is_gone_back() => {
-                return Err(CliError::Failed(format!(
-                    "{error}; {} stays as it is; restore the keys, or take them as they are with {}",
-                    shown(&args.dir),
-                    args.with_flag("force")
-                )));
-            }
-            listed => return Ok(listed?),
+            Err(error) if error.is_compacted() => {}
+            listed => return listed,
         }
     }
+    mirror.list().await
 }
 
 /// Returns whether an error needs a report, and then adds it to `told`. Members that fail in different ways
@@ -410,19 +470,6 @@ fn note_error(told: &mut Vec<Error>, error: &Error) -> bool {
     told.retain(|earlier| !is_same(earlier));
     told.push(error.clone());
     true
-}
-
-/// Returns whether a watch must repeat a round. Fails if the watch must end.
-fn must_retry(result: Result<(), Failure>) -> Result<bool, Failure> {
-    match result {
-        Ok(()) => Ok(false),
-        Err(Failure::Command(_)) => Ok(true),
-        Err(Failure::Error(error)) => {
-            tell(&format!("mokv: {error}; trying again soon"));
-            Ok(true)
-        }
-        Err(fatal @ Failure::Fatal(_)) => Err(fatal),
-    }
 }
 
 #[cfg(test)]

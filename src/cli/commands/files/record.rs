@@ -1,11 +1,15 @@
-//! Remembers what the last pull of a directory has read, in the file `last` of its home.
+//! Remembers what the last pull of a directory has read, in two files of its home.
 //!
-//! A pull from cron has no memory of its own, and would take a cluster that has come back empty for the
-//! latest state. The file has the revision, the prefix and the path of each file, and a zero byte after each.
-//! A pull works without it, so it is neither flushed nor replaced atomically: a part of it names fewer files.
+//! A pull that starts has no memory of its own, and would take a cluster that has come back empty for the
+//! latest state. The file `last` has the revision, the prefix and the path of each file, and a zero byte after each.
+//! It is written in place, which also works on a full disk; a part of it names fewer files. It is flushed, since
+//! one power failure can both empty the cluster and restart the pull.
+//!
+//! The file `gone-back` has the id of a cluster that was found to lack most of these keys. A later pull could not
+//! find that out once the cluster has passed and compacted the revision in `last`.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -13,32 +17,43 @@ use bytes::Bytes;
 
 use super::paths::{Files, Prefix};
 
+const LAST: &str = "last";
+const GONE_BACK: &str = "gone-back";
+
 /// The keys that a pull has written as files, and their revision.
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) revision: u64,
     pub(super) prefix: Prefix,
     pub(super) keys: Vec<Bytes>,
+    /// The id of the cluster that has gone back behind these keys.
+    pub(super) gone_back: Option<u64>,
 }
 
 impl Record {
-    /// Returns `None` if the file is missing or unreadable.
-    pub(super) fn read(path: &Path) -> Option<Record> {
-        Record::decode(&fs::read(path).ok()?)
+    /// Returns `None` if the record is missing or unreadable.
+    pub(super) fn read(home: &Path) -> Option<Record> {
+        let record = Record::decode(&fs::read(home.join(LAST)).ok()?)?;
+        let cluster_id = fs::read_to_string(home.join(GONE_BACK)).unwrap_or_default();
+        Some(Record { gone_back: u64::from_str_radix(&cluster_id, 16).ok(), ..record })
     }
 
     pub(super) fn write(
-        path: &Path,
+        home: &Path,
         revision: u64,
         prefix: &Prefix,
         files: &Files,
     ) -> io::Result<()> {
-        let bytes = Record::encode(revision, prefix, files);
-        if fs::read(path).is_ok_and(|present| present == bytes) {
-            return Ok(());
+        overwrite(&home.join(LAST), &Record::encode(revision, prefix, files))?;
+        match fs::remove_file(home.join(GONE_BACK)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
         }
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(&bytes)
+    }
+
+    /// Adds to the present record that a cluster has gone back.
+    pub(super) fn write_gone_back(home: &Path, cluster_id: u64) -> io::Result<()> {
+        overwrite(&home.join(GONE_BACK), format!("{cluster_id:016x}").as_bytes())
     }
 
     fn encode(revision: u64, prefix: &Prefix, files: &Files) -> Vec<u8> {
@@ -56,8 +71,19 @@ impl Record {
         let revision = str::from_utf8(fields.next()?).ok()?.parse().ok()?;
         let prefix = Prefix::parse(str::from_utf8(fields.next()?).ok()?).ok()?;
         let keys = fields.map(|path| prefix.key(path)).collect();
-        Some(Record { revision, prefix, keys })
+        Some(Record { revision, prefix, keys, gone_back: None })
     }
+}
+
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|present| present == bytes) {
+        return Ok(());
+    }
+
+    let mut file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 //!       8/               the present state
 //!       8.done           the command has succeeded for it
 //!       last             the revision and the keys of the last pull
+//!       gone-back        the cluster has lost most of these keys
 //!       9/, link, old/   a switch in progress, or the remains of a kill
 //! ```
 //!
@@ -43,7 +44,6 @@ const SET_GROUP_ID: u32 = 0o2000;
 const HOME_SUFFIX: &str = ".mokv";
 const NEXT_LINK: &str = "link";
 const OLD_STATE: &str = "old";
-const RECORD: &str = "last";
 
 pub(super) struct Target {
     link: PathBuf,
@@ -126,14 +126,23 @@ impl Target {
     /// Returns what the last pull has read, unless its files are gone.
     pub(super) fn record(&self) -> Option<Record> {
         let has_files = self.link.is_symlink() && self.link.exists();
-        has_files.then(|| Record::read(&self.home.join(RECORD)))?
+        has_files.then(|| Record::read(&self.home))?
     }
 
-    /// Notes the origin of the present state. A failure only gets a warning, since the files are right.
+    /// Notes the origin of the present state.
     pub(super) fn set_record(&self, revision: u64, prefix: &Prefix, files: &Files) {
-        let path = self.home.join(RECORD);
-        if let Err(error) = Record::write(&path, revision, prefix, files) {
-            let problem = about(&path, error);
+        self.check_record(Record::write(&self.home, revision, prefix, files));
+    }
+
+    /// Notes that a cluster has gone back behind the present state, until the next [`Target::set_record`].
+    pub(super) fn set_gone_back(&self, cluster_id: u64) {
+        self.check_record(Record::write_gone_back(&self.home, cluster_id));
+    }
+
+    /// Only warns of a failure, since the files are right.
+    fn check_record(&self, written: io::Result<()>) {
+        if let Err(error) = written {
+            let problem = about(&self.home, error);
             tell(&format!(
                 "mokv: warning: {problem}; the next pull may not notice an emptied cluster"
             ));

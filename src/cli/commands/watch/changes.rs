@@ -96,17 +96,8 @@ async fn next_of_watch(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, 
 
 /// Waits for further events, in the order of their revisions. There may be none.
 async fn next_of_mirror(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
-    let mut has_warned = false;
     let mut update = loop {
         match mirror.next().await {
-            Err(error) if error.is_gone_back() => {
-                if !std::mem::replace(&mut has_warned, true) {
-                    tell(&format!(
-                        "mokv: warning: {error}; reporting nothing until half are back; restore them, \
-                         or restart this watch to begin with the keys as they are"
-                    ));
-                }
-            }
             Err(error) if error.is_compacted() || Exit::from(&error) == Exit::Unavailable => {
                 tell(&format!("mokv: {error}; retrying"));
             }
@@ -120,6 +111,12 @@ async fn next_of_mirror(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
              that differ now",
         );
         update.events.sort_by_key(Event::revision);
+    }
+    if let Some(error) = update.gone_back {
+        tell(&format!(
+            "mokv: warning: {error}; holding back their deletes until half are back; restore them, \
+             or restart this watch to begin with the keys as they are"
+        ));
     }
     Ok(update.events)
 }
