@@ -56,6 +56,8 @@ pub struct Catalog {
     pub trusts_seams: bool,
     /// The earliest time in the timeline, or `u64::MAX` if it has none.
     pub(super) begin_ms: u64,
+    /// The revision of the oldest base, which the listing may have left out.
+    pub(super) oldest_base: Option<u64>,
     /// The damage of an object after the tip.
     pub(super) blocked: Option<Error>,
     /// The chain, from the object with the oldest base's revision on.
@@ -110,6 +112,7 @@ impl Catalog {
     fn list(timeline: &Timeline, since: Option<Moment>) -> Result<Catalog, Error> {
         let mut bases = timeline.bases()?;
         let begin_ms = bases.iter().map(|it| it.time_ms).min().unwrap_or(u64::MAX);
+        let oldest_base = bases.iter().map(|it| it.revision).min();
         let needed = match since {
             Some(Moment::END) => bases.len().checked_sub(1),
             // Only the listing of format 1 is long.
@@ -133,11 +136,12 @@ impl Catalog {
             if first <= oldest + u64::from(is_merged) {
                 let catalog = Catalog::new(timeline, bases.clone(), links, begin_ms)?;
                 if first <= oldest || catalog.run_of(&bases[0]).is_some() {
-                    return Ok(catalog);
+                    return Ok(Catalog { oldest_base, ..catalog });
                 }
             }
         }
-        Catalog::new(timeline, bases, timeline.list(Position::default())?, begin_ms)
+        let catalog = Catalog::new(timeline, bases, timeline.list(Position::default())?, begin_ms)?;
+        Ok(Catalog { oldest_base, ..catalog })
     }
 
     /// Reads the heads of a listing, and finds its spans.
@@ -147,7 +151,8 @@ impl Catalog {
         mut links: Vec<Link>,
         begin_ms: u64,
     ) -> Result<Catalog, Error> {
-        let oldest = bases.iter().map(|it| it.revision).min().unwrap_or(0);
+        let oldest_base = bases.iter().map(|it| it.revision).min();
+        let oldest = oldest_base.unwrap_or(0);
         links.dedup_by(|later, earlier| earlier.covers(later));
         let (timeline, (spans, losses, tip, trusts_seams, blocked, runs)) =
             (timeline.clone(), Default::default());
@@ -159,6 +164,7 @@ impl Catalog {
             tip,
             trusts_seams,
             begin_ms,
+            oldest_base,
             blocked,
             links,
             runs,
@@ -296,6 +302,16 @@ impl Catalog {
         let lost = self.losses.keys().copied();
         let first = lost.clone().chain(self.links.first().map(|it| it.extent.start.revision)).min();
         (first.unwrap_or(1), lost.chain(self.tip.map(|it| it.extent.last())).max().unwrap_or(0))
+    }
+
+    /// Returns the revision at which the timeline began, or the lowest that its objects still show.
+    ///
+    /// A log begins with a hole up to the source's revision, and each segment names the end of the last hole.
+    /// So pruning hides the beginning only if a further hole has followed.
+    #[must_use]
+    pub fn first_revision(&self) -> Option<u64> {
+        let hole_end = self.tip.map(|tip| tip.extent.since).filter(|revision| *revision > 0);
+        hole_end.into_iter().chain(self.oldest_base).min()
     }
 
     /// Returns the last revision that can be restored.

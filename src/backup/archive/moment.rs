@@ -110,6 +110,8 @@ pub enum Reason {
     Ambiguous,
     /// This other timeline was written at the same time.
     Overlap(u32),
+    /// The timeline began below the end of an earlier one, so its cluster may have come back empty.
+    GoneBack,
 }
 
 /// A moment that cannot be restored.

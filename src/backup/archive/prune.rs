@@ -97,7 +97,7 @@ impl Outlived {
     pub fn of(whole: &Catalog, all: &[Catalog]) -> Option<Outlived> {
         let retention_ms = whole.tip?.retention_ms?;
 
-        can_remove(whole, all, retention_ms).then(|| Outlived {
+        has_outlived(whole, all, retention_ms).then(|| Outlived {
             timeline: whole.timeline.number,
             retention_ms,
             ended_ms: last_ms(whole),
@@ -215,7 +215,7 @@ fn heir<'a>(ended: &Catalog, all: &'a [Catalog]) -> Option<&'a Catalog> {
 }
 
 /// Returns true if the operator may delete a timeline: all of it has expired, and another has a later state.
-fn can_remove(whole: &Catalog, all: &[Catalog], retention_ms: u64) -> bool {
+pub(super) fn has_outlived(whole: &Catalog, all: &[Catalog], retention_ms: u64) -> bool {
     let Catalog { timeline, bases, tip, .. } = whole;
     let by = Pruner::Operator(Some(timeline.number));
     let horizon = Horizon::new(by, all, timeline.bucket.now_ms(), retention_ms);
@@ -239,7 +239,7 @@ fn removable(
     let whole = Catalog::read(timeline, None)?;
     let Some(heir) = heir(&whole, all) else { return Ok(None) };
     let newest = heir.bases.last().expect("an heir is restorable");
-    if !can_remove(&whole, all, retention_ms) || !is_intact(&heir.timeline, newest, pruned)? {
+    if !has_outlived(&whole, all, retention_ms) || !is_intact(&heir.timeline, newest, pruned)? {
         return Ok(None);
     }
 

@@ -10,6 +10,7 @@ use super::catalog::{Catalog, MAX_LISTINGS};
 use super::layout::{Base, Error, Timeline};
 use super::log::Part;
 use super::moment::{Moment, Point, Reason, Refusal};
+use super::prune::has_outlived;
 use super::segment::Segment;
 use super::times::TOLERANCE_MS;
 use crate::backup::{self, Backup, Changes, Progress};
@@ -88,16 +89,53 @@ impl Reader {
         self.catalogs.iter().rfind(|it| chosen.outlasts(it))
     }
 
-    /// Returns the last written of the earlier timelines that end at a higher revision than `chosen`.
+    /// Returns the earlier timeline that is likely to have the data, if the source of `chosen` has gone back.
     ///
-    /// The source has then gone back, as after the loss of all its disks, and `chosen` may have none of its
-    /// data. All earlier timelines count, since a cluster can come back empty twice.
+    /// After the loss of all its disks, a cluster begins again at revision 1, and `chosen` has none of its data.
+    /// That can happen twice, so a timeline that has gone back itself is the last choice.
     #[must_use]
     pub fn higher(&self, chosen: &Catalog) -> Option<&Catalog> {
-        let revision = chosen.end()?.revision;
-        let earlier = self.catalogs.iter().filter(|it| it.timeline.number < chosen.timeline.number);
-        let higher = earlier.filter(|it| it.end().is_some_and(|end| end.revision > revision));
-        higher.max_by_key(|it| it.spans.last().map(|span| span.current_ms))
+        let higher = self.catalogs.iter().filter(|earlier| self.is_behind(chosen, earlier));
+        higher.max_by_key(|candidate| {
+            let is_trusted =
+                !self.catalogs.iter().any(|earlier| self.is_behind(candidate, earlier));
+            (is_trusted, candidate.spans.last().map(|span| span.current_ms))
+        })
+    }
+
+    /// Returns true if `later` began below the end of `earlier`, and that has not outlived its retention.
+    ///
+    /// The end of `later` proves nothing, since a few locks take an empty cluster past a low revision.
+    /// A restore with a bump begins above all earlier timelines.
+    fn is_behind(&self, later: &Catalog, earlier: &Catalog) -> bool {
+        let Some((first, end)) = later.first_revision().zip(earlier.end()) else { return false };
+        if later.timeline.number <= earlier.timeline.number || first >= end.revision {
+            return false;
+        }
+
+        // Format 1 stores no retention.
+        let stored = [earlier, later].into_iter().find_map(|catalog| catalog.tip?.retention_ms);
+        let Some(retention_ms) = stored else { return true };
+        if !has_outlived(earlier, &self.catalogs, retention_ms) {
+            return true;
+        }
+
+        // A long outage uses the retention up before the empty cluster starts.
+        later.spans.last().is_none_or(|span| {
+            let age_ms = span.current_ms.saturating_sub(later.begin_ms);
+            span.last.revision < end.revision && age_ms < retention_ms
+        })
+    }
+
+    /// Refuses a timeline that the user has not named, if its source has gone back.
+    ///
+    /// # Errors
+    /// When there is a [higher](Reader::higher) one.
+    pub fn check_not_gone_back(&self, chosen: &Catalog) -> Result<(), Refusal> {
+        match self.higher(chosen) {
+            Some(_) => Err(chosen.refusal(Reason::GoneBack, [None; 2])),
+            None => Ok(()),
+        }
     }
 
     /// Returns a timeline, the time of its newest restorable moment, and the age of that unless it lies in
@@ -121,6 +159,8 @@ impl Reader {
         if let Some(other) = self.overlapping(catalog) {
             return Err(catalog.refusal(Reason::Overlap(other.timeline.number), [None; 2]));
         }
+        self.check_not_gone_back(catalog)?;
+
         let (mut found, mut missed) = (catalog.locate(at), String::new());
         for _ in 0..MAX_LISTINGS {
             match &found {

@@ -46,15 +46,15 @@ pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
     ))
 }
 
-/// Returns the reason why a restore of `chosen` needs `--timeline`, if its source has gone back.
+/// Returns the reason why reading `chosen` needs `--timeline`, if its source has gone back.
 pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
     let higher = reader.higher(chosen)?;
     let (earlier, later) = (higher.timeline.number, chosen.timeline.number);
     Some(format!(
-        "timeline {later} ends at revision {}, below revision {} of timeline {earlier}, so the cluster \
-         may have come back empty; a restore needs --timeline {earlier} for the data from before that, \
-         or --timeline {later}",
-        chosen.end()?.revision,
+        "timeline {later} began at revision {}, below revision {} of timeline {earlier}, so the cluster \
+         may have come back empty; reading the archive needs --timeline {earlier} for the data from before \
+         that, or --timeline {later}",
+        chosen.first_revision()?,
         higher.end()?.revision
     ))
 }
@@ -138,6 +138,14 @@ pub(super) fn refusal(
             return format!(
                 "two clusters were archived at the same time, in the timelines {other} and {timeline}; \
                  choose one with --timeline, after a look at `{}`",
+                archive.advice("archive status")
+            );
+        }
+        Reason::GoneBack => {
+            let problem = reader.catalog(timeline).and_then(|chosen| gone_back(reader, chosen));
+            let problem = problem.expect("the refusal is from this listing");
+            return format!(
+                "{problem}; `{}` lists the timelines",
                 archive.advice("archive status")
             );
         }

@@ -90,7 +90,15 @@ pub(super) fn moments(world: &World, step: usize) {
     stored_revisions(world);
     let offered = revisions(&reader);
     for time_ms in (now_ms - 2 * RETENTION_MS..now_ms).step_by(1000 * step) {
-        let point = match reader.locate(Some(Moment::Time(time_ms))) {
+        let at = Some(Moment::Time(time_ms));
+        let located = reader.locate(at).or_else(|why| match why.reason {
+            // The operator names the timeline.
+            Reason::GoneBack if plan.replaces || plan.loses => {
+                reader.catalog(why.timeline).expect("it is listed").locate(at)
+            }
+            _ => Err(why),
+        });
+        let point = match located {
             Ok(point) => point,
             Err(Refusal { reason: Reason::Overlap(_), .. }) if plan.replaces || plan.loses => {
                 world.model().seen.insert("overlap");

@@ -194,6 +194,87 @@ fn an_overlap_ends_once_either_timeline_has_been_silent_for_its_retention() {
     }
 }
 
+/// Stores a timeline that begins at revision `first`, and gets a revision each second and a base each tenth.
+fn record(timeline: &Timeline, first: u64, seconds: RangeInclusive<u64>, retention_s: Option<u64>) {
+    let begin_s = *seconds.start();
+    for (revision, second) in (first..).zip(seconds) {
+        let time_ms = second * 1000;
+        if revision > first {
+            let mut segment = segment_of(event(revision), time_ms);
+            segment.head.extent.since = first;
+            segment.head.steady_ms = time_ms;
+            segment.head.begin_ms = begin_s * 1000;
+            segment.head.retention_ms = retention_s.map(|seconds| seconds * 1000);
+            timeline.store(&segment, None).expect("it is up");
+        }
+        if (second - begin_s).is_multiple_of(10) {
+            let base = Base { revision, time_ms, steady_ms: time_ms, ..Base::default() };
+            timeline.write_base(&base, &b"a backup"[..]).expect("it is up");
+        }
+    }
+}
+
+/// Returns the timeline that a refusal of the latest moment advises, or `None` if there is no refusal.
+fn advised(timelines: &[Timeline]) -> Option<u32> {
+    let [of_end, of_all] = [Some(Moment::END), None].map(|since| {
+        let reader = Reader::open(timelines, since).expect("it is up");
+        let refusal = reader.locate(None).err()?;
+        std::assert_matches!(refusal.reason, Reason::GoneBack);
+        let higher = reader.higher(reader.catalog(refusal.timeline).expect("it is listed"));
+        Some(higher.expect("it is the reason").timeline.number)
+    });
+    assert_eq!(of_end, of_all);
+    of_end
+}
+
+#[test]
+fn a_timeline_that_began_below_an_earlier_one_must_be_named_for_a_retention() {
+    // The earlier timeline ends with revision 20 at second 29.
+    for (situation, first, seconds, retention_s, asks) in [
+        ("an empty cluster", 1, 31..=33, Some(60), true),
+        ("one that has overtaken, also with a base", 1, 31..=85, Some(60), true),
+        ("one that has outlived the retention", 1, 31..=90, Some(60), false),
+        ("one that starts after a long outage", 1, 500..=503, Some(60), true),
+        ("one that has run for the retention, and is still lower", 1, 31..=40, Some(5), false),
+        ("an archive without a retention", 1, 31..=200, None, true),
+        ("an earlier state without a bump", 19, 31..=33, Some(60), true),
+        ("the last state without a bump", 20, 31..=33, Some(60), false),
+        ("a restore with a bump", 1000, 31..=33, Some(60), false),
+    ] {
+        let (_, both) = locked();
+        record(&both[0], 1, 10..=29, retention_s);
+        record(&both[1], first, seconds, retention_s);
+        assert_eq!(advised(&both), asks.then_some(1), "{situation}");
+        assert_eq!(advised(&both[1..]), None, "{situation}");
+    }
+}
+
+#[test]
+fn pruning_hides_no_low_beginning_and_deletes_no_lost_state() {
+    let (_, both) = locked();
+    record(&both[0], 1, 10..=29, Some(600));
+    record(&both[1], 1, 31..=85, Some(5));
+
+    for by in unnamed() {
+        prune_by(&both[0], by);
+        assert!(spans(&both[1])[0].0 > 20);
+        assert_eq!(spans(&both[0]).last().map(|span| span.1), Some(20));
+        assert_eq!(advised(&both), Some(1), "{by:?}");
+    }
+}
+
+#[test]
+fn the_advice_passes_over_an_empty_cluster_but_not_over_a_restored_one() {
+    for (first, expected) in [(1, 1), (1000, 2)] {
+        let (_, [lost, second]) = locked();
+        let all = [lost.clone(), second, Timeline::new(&lost.bucket, 3)];
+        record(&all[0], 1, 10..=29, Some(600));
+        record(&all[1], first, 31..=85, Some(600));
+        record(&all[2], 1, 90..=92, Some(600));
+        assert_eq!(advised(&all), Some(expected));
+    }
+}
+
 #[test]
 fn the_latest_restore_and_routine_merges_scan_no_old_delete_markers() {
     let ((bucket, [routine, whole]), mut from) = (locked(), Position::default());
