@@ -191,14 +191,7 @@ impl Archive {
         trusts_seams: bool,
     ) -> Result<Backup, CliError> {
         let listing = self.list(timeline, at.or(Some(Moment::END)))?.trusting_seams(trusts_seams);
-        let point = listing.find(at)?;
-        if let Some(problem) = messages::gone_back(&listing.reader, listing.catalog(&point)) {
-            let status = self.location.advice("archive status");
-            return Err(self.failed(format!("{problem}; `{status}` lists the timelines")));
-        }
-
-        listing.tell_point(at, &point);
-        listing.backup(&point)
+        listing.backup(&listing.locate(at)?)
     }
 }
 
@@ -236,11 +229,17 @@ impl Listing<'_> {
 
     /// Finds a moment, or the latest one, and prints it to stderr.
     pub(crate) fn locate(&self, at: Option<Moment>) -> Result<Point, CliError> {
-        self.find(at).inspect(|point| self.tell_point(at, point))
+        let point = self.reader.locate(at).map_err(|why| self.refused(at, why))?;
+        self.tell_point(at, &point);
+        Ok(point)
     }
 
-    fn find(&self, at: Option<Moment>) -> Result<Point, CliError> {
-        self.reader.locate(at).map_err(|why| self.refused(at, why))
+    /// Returns the timeline of a moment, or the newest one, for a reader of its log.
+    pub(crate) fn choose(&self, at: Option<Moment>) -> Result<&Catalog, CliError> {
+        let empty = || self.archive.failed("the archive is empty");
+        let catalog = self.reader.choose(at).ok_or_else(empty)?;
+        self.reader.check_not_gone_back(catalog).map_err(|why| self.refused(at, why))?;
+        Ok(catalog)
     }
 
     fn tell_point(&self, at: Option<Moment>, point: &Point) {

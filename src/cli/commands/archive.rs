@@ -393,10 +393,9 @@ impl LogArgs {
 fn log(args: &LogArgs) -> Result<(), CliError> {
     args.check()?;
     let archive = Archive::open(&args.url)?;
-    let reader = archive.list(args.timeline, args.since)?.reader;
-    let catalog =
-        reader.choose(args.until).ok_or_else(|| archive.failed("the archive is empty"))?;
-    if reader.catalogs.len() > 1 {
+    let listing = archive.list(args.timeline, args.since)?;
+    let catalog = listing.choose(args.until)?;
+    if listing.reader.catalogs.len() > 1 {
         let number = catalog.timeline.number;
         tell(&format!("mokv: this is timeline {number}; --timeline takes another"));
     }

@@ -138,8 +138,7 @@ fn of_archive(
     lines.has_times = true;
     let archive = Archive::open(location)?;
     let listing = archive.list(timeline, None)?;
-    let catalog =
-        listing.reader.choose(None).ok_or_else(|| archive.failed("the archive is empty"))?;
+    let catalog = listing.choose(None)?;
     if listing.reader.catalogs.len() > 1 {
         tell(&format!(
             "mokv: this is timeline {}; --timeline takes another",

@@ -185,28 +185,43 @@ async fn a_restore_asks_for_the_timeline_while_the_cluster_has_gone_back() {
     }
     let before = humantime::format_rfc3339_millis(std::time::SystemTime::now());
 
-    // The second empty cluster does not end below the first.
+    // Each empty cluster overtakes the revision of the lost one.
     for timeline in [2, 3] {
         cluster.kill_all();
         fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it exists");
         cluster.start_node(0);
         cluster.wait_until_ready().await;
-        archive.until_has(timeline, cluster.client().set("a", "v").await.expect("it serves")).await;
+        for key in ["a", "x", "y", "z"] {
+            let revision = cluster.client().set(key, "v").await.expect("it serves");
+            archive.until_has(timeline, revision).await;
+            archive.run("snapshot status URL").await.says(1, "needs --timeline 1 for");
+        }
 
-        for line in ["restore URL --data-dir new", "convert URL new", "status URL --at 2"] {
-            archive.run(&format!("snapshot {line}")).await.says(1, "needs --timeline 1 for");
+        let undo =
+            format!("undo --revision 3 --from URL --endpoints {}", cluster.nodes[0].rpc_addr);
+        for line in [
+            "snapshot restore URL --data-dir new",
+            "snapshot convert URL new",
+            "snapshot status URL --at 2",
+            "archive log URL",
+            "history a --from URL",
+            &undo,
+        ] {
+            archive.run(line).await.says(1, "needs --timeline 1 for");
         }
         assert!(!cluster.directory().join("new").exists());
     }
     let status = format!("`mokv archive status {}`", archive.url);
     archive.run("snapshot status archive").await.says(1, &status);
-    archive.run("archive status URL").await.says(0, "warning: timeline 3 ends at revision 2");
-    assert!(archive.run("snapshot status URL --timeline 3").await.ok().starts_with("revision 2,"));
+    archive.run("archive status URL").await.says(0, "warning: timeline 3 began at revision");
+    assert!(archive.run("snapshot status URL --timeline 3").await.ok().starts_with("revision 5,"));
+    assert!(archive.run("archive log URL --timeline 1").await.ok().contains("PUT\tc"));
     archive.run(&format!("snapshot status URL --at {before}")).await.says(0, "of timeline 1");
 
     archive.restore_with(&mut cluster, "--timeline 1").await;
     archive.until_has(4, cluster.client().set("d", "v").await.expect("it serves")).await;
     archive.run("snapshot status URL").await.says(0, "of timeline 4");
+    archive.run("archive log URL").await.says(0, "this is timeline 4");
 }
 
 #[tokio::test]
