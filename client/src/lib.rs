@@ -116,7 +116,7 @@ pub use space::Space;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 pub use watch::feed::{Feed, FeedSource};
 pub use watch::mirror::{Mirror, MirrorUpdate};
-pub use watch::{History, Watch, WatchError};
+pub use watch::{History, Past, Watch, WatchError};
 
 /// Compiles the code in the README.
 #[cfg(doctest)]

@@ -9,6 +9,9 @@
 //! any member, so the task also leaves a stream that reports no progress while other members answer.
 //!
 //! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
+//!
+//! A compaction ends a watch. The task of a history reports it and waits, and [`History::next_kept`] tells it
+//! where to continue.
 
 pub(crate) mod feed;
 mod lineage;
@@ -24,7 +27,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
@@ -40,15 +43,32 @@ use lineage::Lineage;
 use parts::{Overlap, Part};
 use session::{Ending, PATIENCE, Session};
 
-/// `None` at the end of a [`History`].
-type Batch = Result<Option<Part>, WatchError>;
+/// A message from the task of a watch.
+enum Batch {
+    Part(Part),
+    Paused(Pause),
+    /// The end of a [`History`].
+    End,
+}
+
+type Sender = mpsc::Sender<Result<Batch, WatchError>>;
+
+/// A compaction at which the task of a [`History`] waits.
+#[derive(Debug)]
+struct Pause {
+    /// The first revision at which a watch can start.
+    revision: u64,
+    /// Takes the start of the next stream.
+    resume: oneshot::Sender<u64>,
+}
 
 /// The changes of a range of keys. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
-    batches: mpsc::Receiver<Batch>,
+    batches: mpsc::Receiver<Result<Batch, WatchError>>,
     /// The events that wait for the rest of their last revision.
     gathered: Vec<Event>,
+    pause: Option<Pause>,
 }
 
 /// The past changes of a range of keys, up to the revision at which the read began.
@@ -56,6 +76,21 @@ pub struct Watch {
 pub struct History {
     watch: Watch,
     revision: u64,
+    client: Client,
+    /// A key that the user may read.
+    key: Bytes,
+}
+
+/// A step of a [`History`] that continues after compactions.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Past {
+    /// The next events, which may end within a revision.
+    Events(Vec<Event>),
+    /// Events were compacted, perhaps also the rest of the last returned revision.
+    Compacted {
+        /// The oldest revision that can be read. The events continue after it.
+        base: u64,
+    },
 }
 
 /// The reason why a watch has no next events.
@@ -70,7 +105,7 @@ pub enum WatchError {
     /// backup or a copy of its data.
     #[error("the changes before revision {revision} were compacted; read the keys again")]
     Compacted {
-        /// The first revision at which a watch can start.
+        /// The first revision at which a watch can start: the compacted one, or the next.
         revision: u64,
     },
     /// The watch has ended, because a member refused it.
@@ -120,9 +155,9 @@ impl Client {
         request.start_revision += i64::from(seeks_oldest);
         let reader = Reader { last: Some(i64::MAX), seeks_oldest, ..Reader::new(self, request) };
         let stream = reader.open().await?;
-        let last = stream.header.revision;
+        let (last, key) = (stream.header.revision, reader.request.key.clone());
         let watch = Reader { last: Some(last), ..reader }.spawn(stream);
-        Ok(History { watch, revision: last.cast_unsigned() })
+        Ok(History { watch, revision: last.cast_unsigned(), client: self.clone(), key })
     }
 }
 
@@ -161,11 +196,22 @@ impl Watch {
         Ok(std::mem::take(&mut self.gathered))
     }
 
-    async fn receive(&mut self) -> Batch {
-        self.batches.recv().await.unwrap_or_else(|| {
-            let message = "the runtime of the watch has shut down".to_owned();
-            Err(WatchError::Refused(Error::Invalid { message }))
-        })
+    /// Returns `None` at the end of a [`History`].
+    async fn receive(&mut self) -> Result<Option<Part>, WatchError> {
+        loop {
+            if let Some(Pause { revision, .. }) = self.pause {
+                return Err(WatchError::Compacted { revision });
+            }
+            let Some(batch) = self.batches.recv().await else {
+                let message = "the runtime of the watch has shut down".to_owned();
+                return Err(WatchError::Refused(Error::Invalid { message }));
+            };
+            match batch? {
+                Batch::Part(part) => return Ok(Some(part)),
+                Batch::Paused(pause) => self.pause = Some(pause),
+                Batch::End => return Ok(None),
+            }
+        }
     }
 
     /// Returns the events one by one. The stream goes on after [`WatchError::Interrupted`], and ends after
@@ -200,6 +246,33 @@ impl History {
     /// Those of [`Watch::next_part`].
     pub async fn next_part(&mut self) -> Result<Option<Vec<Event>>, WatchError> {
         Ok(Some(self.watch.next_part().await?).filter(|events| !events.is_empty()))
+    }
+
+    /// Does the same, but reports a compaction and continues after it. To learn how far back the history
+    /// reaches, start it at revision 1. One that starts exactly at the compacted revision may lack its deletes.
+    ///
+    /// # Errors
+    /// Those of [`Watch::next_part`]. [`WatchError::Compacted`] only says that the cluster has gone back.
+    pub async fn next_kept(&mut self) -> Result<Option<Past>, WatchError> {
+        let next = self.next_part().await;
+        let Some(Pause { revision, .. }) = self.watch.pause else {
+            return Ok(next?.map(Past::Events));
+        };
+
+        // A member names the compacted revision, whose events may lack deletes. If mökv has no event of that
+        // revision, it names the next one, whose events are whole. Only a read tells the two apart.
+        let before = RangeRequest::new(self.key.clone()).at_revision(revision - 1).count_only();
+        let base = match self.client.range(before).await {
+            Ok(_) => revision - 1,
+            Err(error) if error.is_compacted() => revision,
+            Err(error) if error.is_transient() => return Err(WatchError::Interrupted(error)),
+            Err(error) => return Err(WatchError::Refused(error)),
+        };
+
+        if let Some(pause) = self.watch.pause.take() {
+            let _ = pause.resume.send(base + 1);
+        }
+        Ok(Some(Past::Compacted { base }))
     }
 
     /// Returns the revision at which the history ends.
@@ -245,11 +318,11 @@ impl Reader {
                 () = sender.closed() => {}
                 () = client.keep_members_current() => {}
                 end = self.run(stream, &sender) => {
-                    while sender.send(end.clone()).await.is_ok() {}
+                    while sender.send(end.clone().map(|()| Batch::End)).await.is_ok() {}
                 }
             }
         });
-        Watch { batches, gathered: Vec::new() }
+        Watch { batches, gathered: Vec::new(), pause: None }
     }
 
     async fn open(&self) -> Result<Session, Error> {
@@ -269,24 +342,23 @@ impl Reader {
         self.client.call(Intent::Read, open).await
     }
 
-    /// Passes on the events of one stream after another. Returns the batch that ends the watch.
-    async fn run(&mut self, mut stream: Session, sender: &mpsc::Sender<Batch>) -> Batch {
+    /// Passes on the events of one stream after another. Succeeds at the end of a history.
+    async fn run(&mut self, mut stream: Session, sender: &Sender) -> Result<(), WatchError> {
         let cluster = stream.header.cluster_id;
         while stream.header.cluster_id == cluster && !stream.has_gone_back {
             self.lineage.reach(stream.header.revision);
-            let mut pause = match self.read(stream, sender).await {
-                Err(WatchError::Compacted { revision }) if self.seeks_oldest => {
-                    let start = &mut self.request.start_revision;
-                    *start = revision.cast_signed().max(*start + 1);
+            let mut delay = match self.read(stream, sender).await {
+                Err(WatchError::Compacted { revision }) if self.last.is_some() => {
+                    self.pass_compaction(revision, sender).await?;
                     Duration::ZERO
                 }
                 ended => ended.map(|()| LONGEST_PAUSE)?,
             };
             if self.is_complete() {
-                return Ok(None);
+                return Ok(());
             }
             stream = loop {
-                sleep(std::mem::replace(&mut pause, LONGEST_PAUSE)).await;
+                sleep(std::mem::replace(&mut delay, LONGEST_PAUSE)).await;
                 match self.open().await {
                     Ok(stream) => break stream,
                     Err(error) if error.is_transient() => {
@@ -299,16 +371,26 @@ impl Reader {
         Err(WatchError::Compacted { revision: stream.header.revision.cast_unsigned() + 1 })
     }
 
+    /// Moves the start of a history behind a compaction, once the caller has asked for that.
+    async fn pass_compaction(&mut self, revision: u64, sender: &Sender) -> Result<(), WatchError> {
+        let revision = revision.max(self.request.start_revision.cast_unsigned() + 1);
+        let start = if self.seeks_oldest {
+            revision
+        } else {
+            let (resume, start) = oneshot::channel();
+            let _ = sender.send(Ok(Batch::Paused(Pause { revision, resume }))).await;
+            start.await.map_err(|_| WatchError::Compacted { revision })?
+        };
+        self.request.start_revision = start.cast_signed();
+        Ok(())
+    }
+
     fn is_complete(&self) -> bool {
         self.last.is_some_and(|last| self.request.start_revision > last)
     }
 
     /// Passes on events until the member fails, or a history is complete.
-    async fn read(
-        &mut self,
-        mut stream: Session,
-        sender: &mpsc::Sender<Batch>,
-    ) -> Result<(), WatchError> {
+    async fn read(&mut self, mut stream: Session, sender: &Sender) -> Result<(), WatchError> {
         let limit = self.client.pool.options().keepalive_timeout;
         let is_unfiltered = matches!(stream.ending, Ending::LastEvent);
         if is_unfiltered {
@@ -340,7 +422,7 @@ impl Reader {
                 }));
             }
             if let Some(part) = self.advance(response, is_unfiltered)? {
-                let _ = sender.send(Ok(Some(part))).await;
+                let _ = sender.send(Ok(Batch::Part(part))).await;
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Tests a watch behind a proxy, whose probes reach any member, and streams that break within a revision.
+//! Tests a watch behind a proxy, whose probes reach any member, streams that break within a revision, and compactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -15,6 +15,8 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{RangeResponse, StatusResponse, WatchRequest};
 use crate::proto::mvccpb::KeyValue;
 use crate::{Options, fake};
+
+const COMPACTED: i64 = 3;
 
 fn header(member_id: u64) -> Option<ResponseHeader> {
     Some(ResponseHeader { member_id, revision: 5, ..<_>::default() })
@@ -74,13 +76,17 @@ fn deletes(text: &str) -> Vec<Event> {
 }
 
 /// Returns a client of a member with these streams. Each has its start, and responses that `|` separates.
-/// A `+` ends a fragment. All streams but the last break after their responses.
+/// A `+` ends a fragment, and `<3` ends the watch as compacted at 3. All streams but the last break after their
+/// responses. Revisions before [`COMPACTED`] cannot be read.
 async fn scripted(streams: &[(i64, &str)]) -> Client {
-    let response = |text: &str| WatchResponse {
-        header: header(1),
-        events: deletes(text.trim_end_matches('+')),
-        fragment: text.ends_with('+'),
-        ..<_>::default()
+    let response = |text: &str| match text.strip_prefix('<') {
+        Some(first) => WatchResponse { compact_revision: first.parse().unwrap(), ..<_>::default() },
+        None => WatchResponse {
+            header: header(1),
+            events: deletes(text.trim_end_matches('+')),
+            fragment: text.ends_with('+'),
+            ..<_>::default()
+        },
     };
     let script =
         |(start, text): &(i64, &str)| (*start, Vec::from_iter(text.split('|').map(response)));
@@ -104,10 +110,18 @@ async fn scripted(streams: &[(i64, &str)]) -> Client {
     let addr = fake::serve(move |call| {
         let watch = watch.clone();
         async move {
-            let range = |()| RangeResponse { header: header(1), ..<_>::default() };
+            let range = tower::service_fn(async |call: Request<RangeRequest>| {
+                if (1..COMPACTED).contains(&call.get_ref().revision) {
+                    let compacted = "etcdserver: mvcc: required revision has been compacted";
+                    return Err(Status::out_of_range(compacted));
+                }
+                Ok(Response::new(RangeResponse { header: header(1), ..<_>::default() }))
+            });
             let status = |()| StatusResponse { version: "3.6.0".into(), ..<_>::default() };
             match call.uri().path() {
-                "/etcdserverpb.KV/Range" => fake::unary(call, range).await,
+                "/etcdserverpb.KV/Range" => {
+                    Grpc::new(ProstCodec::default()).unary(range, call).await
+                }
                 "/etcdserverpb.Maintenance/Status" => fake::unary(call, status).await,
                 "/etcdserverpb.Watch/Watch" => {
                     Grpc::new(ProstCodec::<WatchResponse, WatchRequest>::default())
@@ -160,6 +174,33 @@ async fn a_revision_that_has_changed_since_its_first_part_ends_the_watch_as_comp
         assert_eq!(read(&streams, true).await, (vec![deletes("3a 3b")], compacted.clone()));
         assert_eq!(read(&streams, false).await, (vec![], compacted.clone()));
     }
+}
+
+#[tokio::test]
+async fn kept_events_continue_after_the_compacted_revision_whichever_one_a_member_names() {
+    let request = WatchCreateRequest::new(Keys::all()).start_revision(2);
+    let (compacted, rest) = (Past::Compacted { base: 3 }, Past::Events(deletes("4a 5a")));
+    for (first_stream, before) in [("<3", None), ("<4", None), ("2a+|<3", Some("2a"))] {
+        let client = scripted(&[(2, first_stream), (4, "4a 5a")]).await;
+        let (mut history, mut steps) = (client.history(request.clone()).await.unwrap(), Vec::new());
+        while let Some(past) = history.next_kept().await.unwrap() {
+            steps.push(past);
+        }
+
+        let before = before.map(|text| Past::Events(deletes(text)));
+        let expected = Vec::from_iter(before.into_iter().chain([compacted.clone(), rest.clone()]));
+        assert_eq!(steps, expected, "{first_stream}");
+    }
+}
+
+#[tokio::test]
+async fn the_other_calls_of_a_history_end_at_a_compaction_for_good() {
+    let request = WatchCreateRequest::new(Keys::all()).start_revision(2);
+    let mut history = scripted(&[(2, "<4")]).await.history(request).await.unwrap();
+    let compacted = Err(WatchError::Compacted { revision: 4 });
+
+    assert_eq!(history.next().await, compacted);
+    assert_eq!(history.next_part().await, compacted);
 }
 
 #[tokio::test]
