@@ -269,3 +269,51 @@ fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
     assert_ne!(origin(&[2, 3, 5], false, 8, 1), compacted);
     assert_ne!(origin(&[2, 3, 5], false, 7, 2), compacted);
 }
+
+/// Lists a backup at a revision. Returns the keys with their seconds, and the number of pages.
+fn listed(
+    backup: &mut Backup,
+    revision: u64,
+    max_page_bytes: usize,
+) -> (Vec<(KeyValue, Option<u64>)>, usize) {
+    let (mut pages, mut keys, mut count) = (Pages::new(b"p/", revision, max_page_bytes), vec![], 0);
+    while let Some(page) = pages.next(backup, quiet).expect("it is intact") {
+        keys.extend(page.into_keys());
+        count += 1;
+    }
+    (keys, count)
+}
+
+#[test]
+fn pages_of_any_size_have_the_keys_of_each_revision_in_order() {
+    let mut prng = crate::prng::Prng::new(1);
+    let names = ["o", "p", "p/", "p/a", "p/b", "p/c", "p/d", "p/e", "q"];
+    let mut draw = |count: usize| (prng.next_u64() % count as u64) as usize;
+    let writes = Vec::from_iter((0..60).map(|_| (names[draw(names.len())], 200 * draw(4))));
+    let items = history(&writes);
+
+    for (kind, logged) in [(Kind::Mokv, None), (Kind::Etcd, None), (Kind::Mokv, Some(20))] {
+        let (mut backup, mut model) = (source(kind, logged, &items), BTreeMap::new());
+        for item in &items {
+            model.insert(item.key.clone(), (item.clone(), None));
+            model.retain(|key, (pair, _)| key.starts_with(b"p/") && pair.version > 0);
+            let (expected, revision) =
+                (Vec::from_iter(model.values().cloned()), item.mod_revision.cast_unsigned());
+
+            assert_eq!(listed(&mut backup, revision, usize::MAX), (expected.clone(), 1));
+            assert_eq!(listed(&mut backup, revision, 1500).0, expected);
+            let (keys, pages) = listed(&mut backup, revision, 0);
+            assert!(keys == expected && pages >= keys.len(), "{pages} pages at {revision}");
+        }
+    }
+}
+
+#[test]
+fn a_listed_lease_has_the_time_that_a_restore_gives_it() {
+    let mut items = history(&[("p/living", 1), ("p/was-ended", 1), ("other", 1), ("other", 1)]);
+    (items[0].lease, items[1].lease) = (LEASE.id, LEASE.id + 1);
+    for (logged, seconds) in [(None, 20), (Some(2), LEASE.ttl_s)] {
+        let keys = listed(&mut source(Kind::Mokv, logged, &items), 3, usize::MAX).0;
+        assert_eq!(Vec::from_iter(keys.iter().map(|key| key.1)), [Some(seconds), Some(0)]);
+    }
+}

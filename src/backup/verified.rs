@@ -214,16 +214,28 @@ impl Backup {
         &mut self,
         progress: impl Progress,
     ) -> Result<impl Iterator<Item = Result<KeyValue, Error>>, Error> {
-        self.source.rewind()?;
-        let parts = std::iter::from_fn(move || {
-            progress("reading", self.source.read_bytes(), self.summary.bytes);
-            self.source.next_part().transpose()
-        });
-        Ok(parts.flat_map(|part| match part {
+        Ok(self.parts(progress)?.flat_map(|part| match part {
             Ok(SnapshotPart::Items(items)) => items.into_iter().map(Ok).collect(),
             Ok(_) => Vec::new(),
             Err(error) => vec![Err(error)],
         }))
+    }
+
+    /// Begins a pass over all parts.
+    pub(super) fn parts(
+        &mut self,
+        progress: impl Progress,
+    ) -> Result<impl Iterator<Item = Result<SnapshotPart, Error>>, Error> {
+        self.source.rewind()?;
+        Ok(std::iter::from_fn(move || {
+            progress("reading", self.source.read_bytes(), self.summary.bytes);
+            self.source.next_part().transpose()
+        }))
+    }
+
+    /// Returns true for a point in time of an archive, whose log shows no renewal of a lease.
+    pub(super) fn is_replayed(&self) -> bool {
+        self.survey.is_replayed
     }
 }
 

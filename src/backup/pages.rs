@@ -1,0 +1,123 @@
+//! Lists the keys that a backup has at one revision, in their order and in bounded memory.
+//!
+//! A backup has its versions in the order of their revisions, so each page takes a pass over all of it. A pass
+//! keeps the lowest keys that fit, and the next one begins with the first key that did not.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::error::Error;
+use super::source::Progress;
+use super::verified::Backup;
+use crate::proto::mvccpb::KeyValue;
+use crate::storage::SnapshotPart;
+
+/// The memory of a key in a page, beside its bytes and its value.
+const KEY_OVERHEAD_BYTES: usize = 320;
+
+/// The keys with a prefix at one revision of a backup.
+pub struct Pages<'a> {
+    prefix: &'a [u8],
+    revision: u64,
+    max_page_bytes: usize,
+    /// The least key of the next page, or `None` after the last.
+    start: Option<Bytes>,
+}
+
+/// Consecutive keys, and the leases of their backup.
+#[derive(Default)]
+pub struct Page {
+    /// The versions lack their keys, which would cost a second reference.
+    keys: BTreeMap<Bytes, KeyValue>,
+    bytes: usize,
+    /// The least key that did not fit.
+    end: Option<Bytes>,
+    seconds_left: BTreeMap<i64, u64>,
+}
+
+impl<'a> Pages<'a> {
+    /// Prepares a list. The backup must have the revision. A page of one key may exceed `max_page_bytes`.
+    #[must_use]
+    pub fn new(prefix: &'a [u8], revision: u64, max_page_bytes: usize) -> Pages<'a> {
+        Pages { prefix, revision, max_page_bytes, start: Some(Bytes::new()) }
+    }
+
+    /// Reads the whole backup for the next page, which may be empty. Returns `None` after the last.
+    ///
+    /// # Errors
+    /// When the file cannot be read again.
+    pub fn next(
+        &mut self,
+        backup: &mut Backup,
+        progress: impl Progress,
+    ) -> Result<Option<Page>, Error> {
+        let Some(start) = &self.start else { return Ok(None) };
+        let is_wanted = |version: &&KeyValue| {
+            version.key.starts_with(self.prefix)
+                && version.key >= start
+                && version.mod_revision.cast_unsigned() <= self.revision
+        };
+
+        let (mut page, knows_renewals) = (Page::default(), !backup.is_replayed());
+        for part in backup.parts(progress)? {
+            match part? {
+                SnapshotPart::Items(versions) => {
+                    for version in versions.iter().filter(is_wanted) {
+                        page.add(version, self.max_page_bytes);
+                    }
+                }
+                SnapshotPart::Leases(leases) => {
+                    for lease in leases {
+                        let left_ms = lease.left_ms.filter(|_| knows_renewals);
+                        let seconds = left_ms.map_or(lease.ttl_s, |left_ms| left_ms / 1000);
+                        page.seconds_left.insert(lease.id, seconds.min(lease.ttl_s).max(1));
+                    }
+                }
+                _ => {}
+            }
+        }
+
+        self.start.clone_from(&page.end);
+        Ok(Some(page))
+    }
+}
+
+impl Page {
+    /// Replaces the version of a key, and gives up the highest keys until the rest fits.
+    fn add(&mut self, version: &KeyValue, max_bytes: usize) {
+        if self.end.as_ref().is_some_and(|end| version.key >= end) {
+            return;
+        }
+        let bytes_of =
+            |key: &Bytes, kept: &KeyValue| key.len() + kept.value.len() + KEY_OVERHEAD_BYTES;
+
+        let replaced = if version.version == 0 {
+            self.keys.remove(&version.key)
+        } else {
+            // Bytes that are not copied keep the buffer of their whole part.
+            let [key, value] = [&version.key, &version.value].map(|it| Bytes::copy_from_slice(it));
+            self.bytes += bytes_of(&key, version);
+            self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*version })
+        };
+        self.bytes -= replaced.map_or(0, |replaced| bytes_of(&version.key, &replaced));
+
+        while self.bytes > max_bytes
+            && self.keys.len() > 1
+            && let Some((key, kept)) = self.keys.pop_last()
+        {
+            self.bytes -= bytes_of(&key, &kept);
+            self.end = Some(key);
+        }
+    }
+
+    /// Returns the keys in their order. One with a lease has the seconds that a restore would leave it, or 0
+    /// if the lease had ended before the backup was made.
+    pub fn into_keys(self) -> impl Iterator<Item = (KeyValue, Option<u64>)> {
+        self.keys.into_iter().map(move |(key, version)| {
+            let seconds = self.seconds_left.get(&version.lease).copied().unwrap_or(0);
+            let seconds = (version.lease != 0).then_some(seconds);
+            (KeyValue { key, ..version }, seconds)
+        })
+    }
+}
