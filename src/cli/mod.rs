@@ -9,7 +9,7 @@
 //!   mokv incr|edit          changes a value in place        incr.rs, edit.rs
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
 //!   mokv push|pull          keeps settings as files         files/
-//!   mokv history            prints the versions of a key    history.rs
+//!   mokv history            prints the versions of a key    history.rs, with past.rs for `--from`
 //!   mokv undo               puts keys back after a mistake  undo/
 //!   mokv watch|lease|ttl    follows keys, or expires them   watch.rs, lease.rs
 //!   mokv lock|elect         runs a command under a lock     lock.rs

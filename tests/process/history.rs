@@ -2,11 +2,12 @@
 
 use std::process::Stdio;
 
-use mokv_client::{Credentials, Keys, PutRequest, TxnRequest, WatchCreateRequest};
+use mokv_client::{Credentials, Keys, PutRequest, TxnRequest, WatchCreateRequest, WatchError};
 use mokv_test_support::auth;
 use mokv_test_support::cli::{self, NOT_FOUND};
-use mokv_test_support::cluster::Cluster;
+use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::memory::status_bytes;
+use mokv_test_support::poll::{self, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -54,6 +55,55 @@ async fn a_history_has_each_kept_version_and_says_how_far_back_it_reaches() -> O
     let saved = cli::at(addr, &format!("history k --from {}", backup.display())).await;
     saved.says(0, "the backup ends with revision 7");
     assert_eq!(saved.stdout, lines.concat());
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_write_after_a_delete_beyond_the_history_limit_is_found() -> Outcome {
+    let mut cluster = Cluster::empty().patient();
+    cluster.settings = "history-bytes: 64KiB\n".to_owned();
+    let cluster = cluster.grow(1).await;
+    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    client.set("k", "kept").await?;
+    for hundred in 0..20 {
+        let puts = (0..100).map(|n| PutRequest::new(format!("a/{hundred:0100}{n}"), "v"));
+        client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+    }
+    client.delete_prefix("a/").await?;
+
+    poll::until("the member has forgotten the deletes of revision 23", READY_LIMIT, async || {
+        let request = WatchCreateRequest::new(Keys::all()).start_revision(1);
+        let next = client.watch(request).await.expect("it serves").next().await;
+        ensure(next == Err(WatchError::Compacted { revision: 24 }), next.err())
+    })
+    .await;
+    let idle = cli::at(addr, "history k").await;
+    idle.says(0, "reaches back to revision 23;");
+    assert_eq!(idle.stdout, "2\tPUT\t1\tkept\n");
+
+    client.delete("k").await?;
+    assert_eq!(cli::at(addr, "history k").await.ok(), "2\tPUT\t1\tkept\n24\tDELETE\t0\t\n");
+    assert_eq!(cli::at(addr, "undo --list").await.ok(), "24\t0 puts\t1 deletes\tk\n");
+    cli::at(addr, "undo --revision 23").await.says(1, "its history begins at 23;");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_history_continues_after_a_force() -> Outcome {
+    let mut cluster = Cluster::start(1).await.patient();
+    cluster.client().set("k", "kept").await?;
+    cluster.kill_all();
+    let config = &cluster.nodes[0].config;
+    std::fs::write(config, std::fs::read_to_string(config)? + "force-new-cluster: true\n")?;
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+
+    let addr = &cluster.nodes[0].rpc_addr;
+    assert_eq!(cli::at(addr, "history k").await.ok(), "2\tPUT\t1\tkept\n");
+    let first = cluster.client().set("k", "new").await?;
+    let both = format!("2\tPUT\t1\tkept\n{first}\tPUT\t2\tnew\n");
+    assert_eq!(cli::at(addr, "history k").await.ok(), both);
+    assert_eq!(cli::at(addr, "undo --list").await.ok(), format!("{first}\t1 puts\t0 deletes\tk\n"));
     Ok(())
 }
 

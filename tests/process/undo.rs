@@ -4,6 +4,7 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
 use mokv_client::{Client, DeleteRangeRequest, Keys, PutRequest, TxnRequest};
+use mokv_test_support::backup::start_from;
 use mokv_test_support::cli::{self, Ran, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::poll::{self, ensure};
@@ -194,6 +195,24 @@ async fn a_backup_in_either_format_replaces_a_compacted_history() -> Outcome {
         .await
         .says(1, "/new.db --overwrite");
     assert_eq!(site.keys().await, UNDONE);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_key_stays_deleted_if_the_first_write_after_a_restore_has_deleted_it() -> Outcome {
+    let mut site = Site::start().await;
+    site.client.set("a/k", "good").await?;
+    site.run("snapshot save old.mokv").await.ok();
+    let mistake = site.client.set("a/k", "bad").await?;
+    site.run("snapshot save new.mokv").await.ok();
+    site.cluster.kill_all();
+    let file = site.cluster.directory().join("new.mokv").display().to_string();
+    start_from(&mut site.cluster, &file, &[]).await;
+    site.cluster.client().delete("a/k").await?;
+
+    // The backup precedes the mistake, so only the cluster's history shows that the delete is a later one.
+    let undo = format!("undo --prefix a/ --from old.mokv --until {mistake} --dry-run");
+    assert_eq!(site.run(&undo).await.ok(), "skip\ta/k\twritten later\n");
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use super::remote::{Provider, Remote};
 use super::spool::temporary_file;
 use super::{azure, messages, s3};
 use crate::backup::archive::{
-    Bucket, Catalog, Host, KeyValue, MARKER, Moment, Point, Reader, Refusal, Timeline,
+    Bucket, Catalog, Host, KeyValue, MARKER, Moment, Point, Reader, Reason, Refusal, Timeline,
     marked_format, marker,
 };
 use crate::backup::{Backup, Progress};
@@ -191,7 +191,9 @@ impl Archive {
         trusts_seams: bool,
     ) -> Result<Backup, CliError> {
         let listing = self.list(timeline, at.or(Some(Moment::END)))?.trusting_seams(trusts_seams);
-        listing.backup(&listing.locate(at)?)
+        let point = listing.reader.locate(at).map_err(|why| listing.refused(at, why))?;
+        listing.tell_point(at, &point);
+        listing.backup(&point)
     }
 }
 
@@ -216,7 +218,7 @@ impl Host for ThisMachine {
 
 /// A reader whose findings become messages.
 pub(crate) struct Listing<'a> {
-    archive: &'a Archive,
+    pub(crate) archive: &'a Archive,
     pub(crate) reader: Reader,
 }
 
@@ -227,19 +229,40 @@ impl Listing<'_> {
         self
     }
 
-    /// Finds a moment, or the latest one, and prints it to stderr.
-    pub(crate) fn locate(&self, at: Option<Moment>) -> Result<Point, CliError> {
-        let point = self.reader.locate(at).map_err(|why| self.refused(at, why))?;
-        self.tell_point(at, &point);
-        Ok(point)
-    }
-
-    /// Returns the timeline of a moment, or the newest one, for a reader of its log.
+    /// Returns the timeline of a moment or the newest, and names it on stderr if there are others.
     pub(crate) fn choose(&self, at: Option<Moment>) -> Result<&Catalog, CliError> {
         let empty = || self.archive.failed("the archive is empty");
         let catalog = self.reader.choose(at).ok_or_else(empty)?;
         self.reader.check_not_gone_back(catalog).map_err(|why| self.refused(at, why))?;
+        if self.reader.catalogs.len() > 1 {
+            let number = catalog.timeline.number;
+            tell(&format!("mokv: this is timeline {number}; --timeline takes another"));
+        }
         Ok(catalog)
+    }
+
+    /// Finds a moment at which keys can be read, or the latest one, and prints it to stderr.
+    pub(crate) fn locate(&self, at: Option<Moment>) -> Result<Point, CliError> {
+        let found = self.reader.locate(at);
+        let point = found
+            .or_else(|why| self.in_next_base(at, &why).ok_or_else(|| self.refused(at, why)))?;
+        self.tell_point(at, &point);
+        Ok(point)
+    }
+
+    /// Finds a revision that precedes the log in the history of the next base. After a restore, programs
+    /// often write before the archiver is back.
+    fn in_next_base(&self, at: Option<Moment>, why: &Refusal) -> Option<Point> {
+        let (Moment::Revision(revision), Reason::Before | Reason::Hole) = (at?, &why.reason) else {
+            return None;
+        };
+        let catalog = self.reader.catalog(why.timeline)?;
+        let next = catalog.bases.iter().find(|base| Some(base.revision) == why.nearest[1]);
+        let next = next.filter(|base| base.compacted <= revision)?;
+
+        let mut point = catalog.locate(Some(Moment::Revision(next.revision))).ok()?;
+        point.revision = revision;
+        Some(point)
     }
 
     fn tell_point(&self, at: Option<Moment>, point: &Point) {

@@ -395,10 +395,6 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
     let archive = Archive::open(&args.url)?;
     let listing = archive.list(args.timeline, args.since)?;
     let catalog = listing.choose(args.until)?;
-    if listing.reader.catalogs.len() > 1 {
-        let number = catalog.timeline.number;
-        tell(&format!("mokv: this is timeline {number}; --timeline takes another"));
-    }
     for (flag, moment) in [("since", args.since), ("until", args.until)] {
         if let Some(Moment::Time(time_ms)) = moment {
             tell(&format!("mokv: {flag} {}", show_time(time_ms)));

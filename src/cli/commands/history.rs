@@ -5,21 +5,18 @@
 
 use std::io::{BufWriter, StdoutLock};
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
 
-use mokv_client::{Client, Event, KeyValue, RangeRequest, WatchCreateRequest, WatchError};
+use mokv_client::{Client, KeyValue, Past, RangeRequest, WatchCreateRequest};
 use serde_json::Value;
 
-use super::snapshot::Input;
+use super::past::{Archived, Source, SourceArgs, each_archived};
 use super::watch::json_pair;
-use crate::backup::Backup;
-use crate::backup::archive::{Catalog, Change, Moment};
-use crate::cli::archive::{Archive, Listing, for_client, is_archive};
+use crate::backup::archive::Change;
+use crate::cli::archive::{Listing, for_client};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, Exit, tell};
-use crate::cli::file::about;
 use crate::cli::input::moment::{rfc_3339, show_time};
-use crate::cli::output::{self, Printer, escape};
+use crate::cli::output::{Printer, escape};
 use crate::cli::quoting::quote;
 
 /// The revision of an empty store. It has no change.
@@ -44,15 +41,8 @@ Exits with 3 if there is no version, and with 1 if revisions are missing between
 pub(crate) struct HistoryArgs {
     /// The key
     key: String,
-    /// Read this archive, backup or snapshot of etcd instead of the cluster's history
-    #[arg(long, value_name = "URL|FILE")]
-    from: Option<PathBuf>,
-    /// The timeline of the archive [default: the newest]
-    #[arg(long, value_name = "N", requires = "from")]
-    timeline: Option<u32>,
-    /// Accept a file of etcd without a valid SHA-256
-    #[arg(long, requires = "from")]
-    skip_hash_check: bool,
+    #[command(flatten)]
+    source: SourceArgs,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -64,20 +54,17 @@ pub(crate) fn run(mut args: HistoryArgs) -> Result<(), CliError> {
     }
     let mut lines = Lines::new(&args.key, args.client.streams_json()?);
 
-    let extent = match &args.from {
-        Some(from) if is_archive(from) => of_archive(from, args.timeline, &mut lines)?,
-        Some(from) if args.timeline.is_some() => {
-            return Err(about(from, "this is no archive, so it has no --timeline"));
+    let extent = match args.source.open()? {
+        Source::Archive(archive) => {
+            of_archive(&archive.list(args.source.timeline, None)?, &mut lines)?
         }
-        Some(from) => {
-            let input = Input { file: from.clone(), skip_hash_check: args.skip_hash_check };
-            let (mut backup, _copy) = input.verify()?;
-            let last = backup.summary.revision;
-            lines.reach = backup.compacted().max(EMPTY_REVISION);
-            lines.print_backup(&mut backup, last, from)?;
+        Source::Backup(mut saved) => {
+            let last = saved.revision();
+            lines.reach = saved.backup.compacted().max(EMPTY_REVISION);
+            saved.each_version(0..=last, |version| lines.print(&version, None))?;
             format!("the backup ends with revision {last}")
         }
-        None => {
+        Source::Cluster => {
             args.client.or_of_etcd_if_no_default();
             let lines = &mut lines;
             args.client.run(async |client| of_cluster(&client, lines).await)?;
@@ -92,121 +79,56 @@ pub(crate) fn run(mut args: HistoryArgs) -> Result<(), CliError> {
 }
 
 async fn of_cluster(client: &Client, lines: &mut Lines<'_>) -> Result<(), CliError> {
-    let (key, mut start) = (lines.key, EMPTY_REVISION);
-    loop {
-        let request = WatchCreateRequest::new(key).start_revision(start);
-        let print = |event: Event| lines.print(&event.kv.unwrap_or_default(), None);
-        let Some(compacted) = each_event(client, request, print).await? else { return Ok(()) };
+    let request = WatchCreateRequest::new(lines.key).start_revision(EMPTY_REVISION);
+    let mut history = client.history(request.clone()).await?;
+    while let Some(past) = history.next_kept().await? {
+        let versions = match past {
+            Past::Events(events) => events.into_iter().filter_map(|event| event.kv).collect(),
+            Past::Compacted { base } => {
+                // A compaction keeps the version that each key had then, but a watch does not send it.
+                let then = client.range(RangeRequest::new(lines.key).at_revision(base)).await;
+                if then.as_ref().is_err_and(|error| error.is_compacted()) {
+                    history = client.history(request.clone()).await?;
+                    continue;
+                }
 
-        // A compaction keeps the version that each key had then, but a watch does not send it.
-        let then = match client.range(RangeRequest::new(key).at_revision(compacted)).await {
-            Err(error) if error.is_compacted() => continue,
-            then => then?,
-        };
-        lines.skip(start.max(lines.last_revision + 1)..=compacted, "were compacted meanwhile");
-        then.kvs.iter().try_for_each(|version| lines.print(version, None))?;
-        start = compacted + 1;
-    }
-}
-
-/// Passes on the past events of a request. Returns the compacted revision if that ends them early.
-pub(super) async fn each_event(
-    client: &Client,
-    request: WatchCreateRequest,
-    mut each: impl FnMut(Event) -> Result<(), CliError>,
-) -> Result<Option<u64>, CliError> {
-    let mut history = client.history(request).await?;
-    loop {
-        match history.next_part().await {
-            Ok(Some(events)) => events.into_iter().try_for_each(&mut each)?,
-            Ok(None) => return Ok(None),
-            Err(WatchError::Compacted { revision }) => return Ok(Some(revision)),
-            Err(WatchError::Interrupted(error) | WatchError::Refused(error)) => {
-                return Err(error.into());
+                let printed = lines.reach.max(lines.last_revision);
+                lines.skip(printed + 1..=base, "were compacted meanwhile");
+                Vec::from_iter(
+                    then?.kvs.into_iter().filter(|it| it.revision() > lines.last_revision),
+                )
             }
-            Err(end) => return Err(CliError::Failed(end.to_string())),
-        }
+        };
+        versions.iter().try_for_each(|version| lines.print(version, None))?;
     }
+    Ok(())
 }
 
-/// Reads the log of one timeline, and a base for the revisions that the log lacks. Returns what the timeline covers.
-fn of_archive(
-    location: &Path,
-    timeline: Option<u32>,
-    lines: &mut Lines<'_>,
-) -> Result<String, CliError> {
-    lines.has_times = true;
-    let archive = Archive::open(location)?;
-    let listing = archive.list(timeline, None)?;
+/// Prints the versions in one timeline. Returns what the timeline covers.
+fn of_archive(listing: &Listing<'_>, lines: &mut Lines<'_>) -> Result<String, CliError> {
     let catalog = listing.choose(None)?;
-    if listing.reader.catalogs.len() > 1 {
-        tell(&format!(
-            "mokv: this is timeline {}; --timeline takes another",
-            catalog.timeline.number
-        ));
-    }
+    let last = catalog.bases.iter().map(|base| base.revision).fold(catalog.revisions().1, u64::max);
+    let mut times = None;
+    lines.has_times = true;
 
-    let (oldest, newest) = catalog.revisions();
-    let (mut next, mut times) = (EMPTY_REVISION + 1, None);
-    for read in catalog.log(oldest, newest) {
-        let part = match read {
-            Ok(part) if !part.changes.is_empty() => part,
-            Ok(_) => continue,
-            Err((_, error)) if error.is_loss() => {
-                tell(&format!("mokv: warning: {error}"));
-                continue;
+    each_archived(listing, catalog, EMPTY_REVISION + 1..=last, |archived| {
+        match archived {
+            Archived::Logged(change) => {
+                lines.has_begun = true;
+                times.get_or_insert((change.time_ms, 0)).1 = change.time_ms;
+                change.events().try_for_each(|it| lines.print(&for_client(it), Some(change)))?;
             }
-            Err((_, error)) => return Err(archive.failed(error)),
-        };
-        fill(next..=part.first - 1, (&listing, catalog), location, lines)?;
-
-        for change in &part.changes {
-            let key = lines.key.as_bytes();
-            let mut versions = change.events().filter(|version| version.key == key);
-            versions.try_for_each(|version| lines.print(&for_client(version), Some(change)))?;
-            times.get_or_insert((change.time_ms, 0)).1 = change.time_ms;
+            Archived::InBase(version) => lines.print(&version, None)?,
+            Archived::Missing(revisions) => lines.skip(revisions, "are missing in the archive"),
+            Archived::Unreadable(error) => lines.warn(error.to_string()),
         }
-        next = part.first + part.changes.len() as u64;
-        lines.has_begun = true;
-    }
+        Ok(())
+    })?;
 
-    let last = catalog.bases.iter().map(|base| base.revision).fold(newest, u64::max);
-    fill(next..=last, (&listing, catalog), location, lines)?;
     let times = times.map(|(from_ms, to_ms)| {
         format!(", and has times from {} to {}", show_time(from_ms), show_time(to_ms))
     });
     Ok(format!("the archive ends with revision {last}{}", times.unwrap_or_default()))
-}
-
-/// Prints the versions of revisions that the log lacks, as far as the next base has them.
-fn fill(
-    gap: RangeInclusive<u64>,
-    (listing, catalog): (&Listing<'_>, &Catalog),
-    location: &Path,
-    lines: &mut Lines<'_>,
-) -> Result<(), CliError> {
-    const MISSING: &str = "are missing in the archive";
-    let (first, last) = (*gap.start(), *gap.end());
-    let later = catalog.bases.iter().map(|base| base.revision).filter(|revision| *revision >= last);
-    let Some(revision) = later.min().filter(|_| !gap.is_empty()) else {
-        lines.skip(gap, MISSING);
-        return Ok(());
-    };
-
-    let at = Some(Moment::Revision(revision));
-    let point = catalog.locate(at).map_err(|why| listing.refused(at, why));
-    let mut backup = match point.and_then(|point| listing.backup(&point)) {
-        Ok(backup) => backup,
-        Err(error) => {
-            lines.warn(error.to_string());
-            lines.skip(gap, MISSING);
-            return Ok(());
-        }
-    };
-    backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
-
-    lines.skip(first..=backup.compacted().min(last), MISSING);
-    lines.print_backup(&mut backup, last, location)
 }
 
 /// The printed versions of a key.
@@ -239,11 +161,11 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Prints a version, unless an earlier source had it. `change` is its entry in the log of an archive.
+    /// Prints a version, if it is one of the key. `change` is its entry in the log of an archive.
     fn print(&mut self, pair: &KeyValue, change: Option<&Change>) -> Result<(), CliError> {
         let KeyValue { version, lease, .. } = *pair;
         let revision = pair.revision();
-        if revision <= self.last_revision {
+        if pair.key != self.key {
             return Ok(());
         }
         self.last_revision = revision;
@@ -270,22 +192,6 @@ impl<'a> Lines<'a> {
         };
         let value = escape(&pair.value);
         self.printer.line(format_args!("{revision}\t{kind}\t{version}\t{time}{value}"))
-    }
-
-    /// Prints the versions in a backup up to revision `last`.
-    fn print_backup(
-        &mut self,
-        backup: &mut Backup,
-        last: u64,
-        name: &Path,
-    ) -> Result<(), CliError> {
-        for version in backup.versions(output::progress()).map_err(|error| about(name, error))? {
-            let version = for_client(version.map_err(|error| about(name, error))?);
-            if version.key == self.key.as_bytes() && version.revision() <= last {
-                self.print(&version, None)?;
-            }
-        }
-        Ok(())
     }
 
     /// Notes revisions whose changes the source lacks.

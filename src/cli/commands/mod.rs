@@ -21,6 +21,7 @@ pub(super) mod list;
 pub(super) mod lock;
 pub(super) mod members;
 pub(super) mod migrate;
+mod past;
 pub(super) mod pre_stop;
 pub(super) mod recover;
 pub(super) mod resume;

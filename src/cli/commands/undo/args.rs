@@ -1,11 +1,10 @@
 //! The options of `mokv undo`, and the mistake that they name.
 
-use std::path::PathBuf;
-
 use clap::ArgGroup;
 
 use crate::backup::undo::{Mistake, Policy};
 use crate::cli::client::ClientArgs;
+use crate::cli::commands::past::SourceArgs;
 use crate::cli::exit::CliError;
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::Format;
@@ -53,7 +52,10 @@ pub(crate) struct UndoArgs {
     #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
     until: Option<Moment>,
     #[command(flatten)]
-    pub(super) source: Source,
+    pub(super) source: SourceArgs,
+    /// Replay across seams of the archive that no base backup confirms
+    #[arg(long, requires = "from")]
+    pub(super) cross_seams: bool,
     #[command(flatten)]
     exceptions: Exceptions,
     /// Do not ask
@@ -67,23 +69,6 @@ pub(crate) struct UndoArgs {
     pub(super) list: bool,
     #[command(flatten)]
     pub(super) client: ClientArgs,
-}
-
-// The origin of the old versions, if it is not the cluster.
-#[derive(Debug, clap::Args)]
-pub(super) struct Source {
-    /// Read this archive, backup or snapshot of etcd instead of the cluster's history
-    #[arg(long, value_name = "URL|FILE")]
-    pub(super) from: Option<PathBuf>,
-    /// The timeline of the archive, if it has several
-    #[arg(long, value_name = "N", requires = "from")]
-    pub(super) timeline: Option<u32>,
-    /// Replay across seams of the archive that no base backup confirms
-    #[arg(long, requires = "from")]
-    pub(super) cross_seams: bool,
-    /// Accept a file of etcd without a valid SHA-256
-    #[arg(long, requires = "from")]
-    pub(super) skip_hash_check: bool,
 }
 
 // The exceptions that the user allows.
@@ -141,7 +126,7 @@ impl UndoArgs {
     }
 
     fn with_flags(&self, undo: Advice, policy: Policy) -> Advice {
-        undo.flag_if(self.source.cross_seams, "cross-seams")
+        undo.flag_if(self.cross_seams, "cross-seams")
             .flag_if(self.source.skip_hash_check, "skip-hash-check")
             .flag_if(policy.overwrite, "overwrite")
             .flag_if(policy.drop_ended_leases, "drop-ended-leases")

@@ -14,10 +14,9 @@ mod writes;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
 
-use mokv_client::{Client, Event, KeyValue, Keys, WatchCreateRequest};
+use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
 
-use super::history::each_event;
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Mistake, Step};
 use crate::cli::exit::{CliError, tell};
@@ -259,24 +258,24 @@ async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
             }
         }
     };
+
+    let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
+    let mut history = client.history(request).await?;
     let mut open: Option<(Event, u64, u64)> = None;
-    let mut start = 1;
-    loop {
-        let count = |event: Event| {
-            open.take_if(|(first, ..)| first.revision() != event.revision())
-                .map(&mut print)
-                .transpose()?;
+    while let Some(past) = history.next_kept().await? {
+        let Past::Events(events) = past else {
+            // The compaction may have cut the open revision short.
+            open = None;
+            continue;
+        };
+        for event in events {
+            let ended = open.take_if(|(first, ..)| first.revision() != event.revision());
+            ended.map(&mut print).transpose()?;
+
             let is_delete = event.is_delete();
             let (_, puts, deletes) = open.get_or_insert((event, 0, 0));
             *(if is_delete { deletes } else { puts }) += 1;
-            Ok(())
-        };
-        let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(start);
-        let Some(compacted) = each_event(client, request, count).await? else { break };
-
-        // The compaction may have cut the open revision short. The compacted one may lack its deletes.
-        open = None;
-        start = compacted + 1;
+        }
     }
     open.map(print).transpose()?;
     printer.finish()

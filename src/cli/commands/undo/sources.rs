@@ -3,24 +3,17 @@
 //! etcd sends each revision as one message, which needs memory beside the old values: about 70 MB
 //! for a delete of 600,000 small keys.
 
-use std::ops::RangeInclusive;
-use std::path::Path;
+use mokv_client::{Client, Event, KeyValue, Keys, Past, RangeRequest, WatchCreateRequest};
 
-use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateRequest};
-
-use super::args::{Source, UndoArgs};
-use crate::backup::Backup;
+use super::args::UndoArgs;
 use crate::backup::archive::Point;
 use crate::backup::undo::{self, Mistake, Survey, TooLarge};
-use crate::cli::archive::{Archive, Listing, for_client, is_archive};
+use crate::cli::archive::{Archive, Listing, for_client};
 use crate::cli::commands::export::progress;
-use crate::cli::commands::history::each_event;
-use crate::cli::commands::snapshot::Input;
+use crate::cli::commands::past::{
+    Archived, Saved, Source, each_archived, max_held_bytes, revision_of,
+};
 use crate::cli::exit::{CliError, tell};
-use crate::cli::file::about;
-use crate::cli::input::moment::Moment;
-use crate::cli::output;
-use crate::server::memory_limit_bytes;
 
 impl From<TooLarge> for CliError {
     fn from(error: TooLarge) -> CliError {
@@ -34,16 +27,12 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     // A wrong endpoint or user shows before a large file is read.
     let present = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?;
     let (now, cluster) = (present.revision(), present.header.unwrap_or_default().cluster_id);
-    let (mut survey, known) = match &args.source {
-        Source { from: None, .. } => return of_history(client, args, now).await,
-        Source { from: Some(from), .. } if is_archive(from) => of_archive(from, args, cluster)?,
-        Source { from: Some(from), timeline: None, skip_hash_check, .. } => {
-            of_backup(&Input { file: from.clone(), skip_hash_check: *skip_hash_check }, args, now)?
-        }
-        Source { from: Some(from), .. } => {
-            return Err(about(from, "this is no archive, so it has no --timeline"));
-        }
+    let (mut survey, known) = match args.source.open()? {
+        Source::Cluster => return of_history(client, args, now).await,
+        Source::Backup(mut saved) => of_backup(&mut saved, args, now)?,
+        Source::Archive(archive) => of_archive(&archive, args, cluster)?,
     };
+
     let keys = match survey.bounds() {
         Some((first, last)) => Keys::between(first, [&last[..], &[0]].concat()),
         None if survey.is_empty() => return Ok(survey),
@@ -56,32 +45,25 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
         page.iter().try_for_each(|pair| survey.add_present(change_of(pair)))?;
     }
     bar.finish_and_clear();
+
     if let Some(until) = survey.mistake.until {
         // A key without a value may have been deleted again, on purpose.
         let request = WatchCreateRequest::new(keys).deletes_only();
-        let add = |event: Event| Ok(survey.add_change(change_of(&event.kv.unwrap_or_default()))?);
-        each_kept_event(client, request.start_revision(known.max(until) + 1), add).await?;
+        let mut history = client.history(request.start_revision(known.max(until) + 1)).await?;
+        while let Some(past) = history.next_kept().await? {
+            if let Past::Events(events) = past {
+                let mut deletes = events.iter().filter_map(|event| event.kv.as_ref());
+                deletes.try_for_each(|delete| survey.add_change(change_of(delete)))?;
+            }
+        }
     }
     Ok(survey)
-}
-
-/// Passes on the past events of a request, without those that were compacted.
-async fn each_kept_event(
-    client: &Client,
-    mut request: WatchCreateRequest,
-    mut each: impl FnMut(Event) -> Result<(), CliError>,
-) -> Result<(), CliError> {
-    // The compacted revision itself may lack its deletes.
-    while let Some(compacted) = each_event(client, request.clone(), &mut each).await? {
-        request = request.start_revision(compacted + 1);
-    }
-    Ok(())
 }
 
 async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey, CliError> {
     let mistake = args.mistake(None, revision_of)?;
     check_past(mistake.until.unwrap_or(mistake.base), now)?;
-    let (mut survey, bar) = (new_survey(mistake, true), progress(None));
+    let (mut survey, bar) = (Survey::new(mistake, true, max_held_bytes()), progress(None));
     let gone = |first: Option<u64>| {
         let nearest =
             first.map(|it| format!(", and its history begins at {it}")).unwrap_or_default();
@@ -90,7 +72,7 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
             mistake.base
         ))
     };
-    let add = |Event { kv, prev_kv, .. }| {
+    let mut add = |Event { kv, prev_kv, .. }| {
         let change = kv.unwrap_or_default();
         survey.add_change(change_of(&change))?;
         match prev_kv {
@@ -104,13 +86,18 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
         bar.inc(1);
         Ok(survey.add_present(change_of(&change))?)
     };
+
     let keys = Keys::prefix(args.prefix());
     let request = WatchCreateRequest::new(keys.clone()).start_revision(mistake.base + 1);
-    let compacted = each_event(client, request.with_previous(), add).await;
-    bar.finish_and_clear();
-    if let Some(first) = compacted? {
-        return Err(gone(Some(first)));
+    let mut history = client.history(request.with_previous()).await?;
+    while let Some(past) = history.next_kept().await? {
+        match past {
+            Past::Events(events) => events.into_iter().try_for_each(&mut add)?,
+            Past::Compacted { base } => return Err(gone(Some(base))),
+        }
     }
+    bar.finish_and_clear();
+
     // A watch may start at the compacted revision, and silently lack its deletes.
     match client.range(RangeRequest::new(keys).at_revision(mistake.base).count_only()).await {
         Err(error) if error.is_compacted() => Err(gone(None)),
@@ -119,66 +106,37 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
 }
 
 /// Returns the survey without the present keys, and the last revision whose changes it has.
-fn of_backup(input: &Input, args: &UndoArgs, now: u64) -> Result<(Survey, u64), CliError> {
-    let (mut backup, _copy) = input.verify()?;
-    let last = backup.summary.revision;
+fn of_backup(saved: &mut Saved, args: &UndoArgs, now: u64) -> Result<(Survey, u64), CliError> {
+    let last = saved.revision();
     let mistake = args.mistake(Some(last), revision_of)?;
-    let first = backup.compacted();
-    for revision in [mistake.base].into_iter().chain(args.revision) {
-        if !(first..=last).contains(&revision) {
-            let problem =
-                format!("this backup has the revisions {first} to {last}, not {revision}");
-            return Err(about(&input.file, problem));
-        }
-    }
+    [mistake.base].into_iter().chain(args.revision).try_for_each(|it| saved.check_has(it))?;
     let has_changes = mistake.until.is_some_and(|until| until <= last);
     if !has_changes {
         check_past(mistake.until.unwrap_or(0), now)?;
     }
-    let mut survey = new_survey(mistake, has_changes);
+
+    let mut survey = Survey::new(mistake, has_changes, max_held_bytes());
     if has_changes {
-        each_version(&mut backup, &input.file, args, mistake.base + 1..=last, |it| {
-            survey.add_change(change_of(it))
-        })?;
+        saved.each_version(mistake.base + 1..=last, |it| add_change(&mut survey, &it, args))?;
     }
-    each_version(&mut backup, &input.file, args, 0..=mistake.base, |it| {
-        survey.add_before(change_of(it))
-    })?;
+    add_old_versions(&mut survey, saved, args)?;
     Ok((survey, if has_changes { last } else { 0 }))
 }
 
-/// Passes on the versions in a backup that have the prefix and one of the revisions.
-fn each_version(
-    backup: &mut Backup,
-    name: &Path,
-    args: &UndoArgs,
-    revisions: RangeInclusive<u64>,
-    mut each: impl FnMut(&KeyValue) -> Result<(), TooLarge>,
-) -> Result<(), CliError> {
-    for version in backup.versions(output::progress()).map_err(|error| about(name, error))? {
-        let version = for_client(version.map_err(|error| about(name, error))?);
-        if version.key.starts_with(args.prefix()) && revisions.contains(&version.revision()) {
-            each(&version)?;
-        }
-    }
-    Ok(())
-}
-
 /// Does the same for an archive.
-fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
-    let archive = Archive::open(location)?;
+fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
     let mut found = None::<(Listing<'_>, Point)>;
     let mistake = args.mistake(None, |moment| {
         if let Some((listing, base)) = &found {
             let until = listing.locate(Some(moment))?;
             // The changes of the mistake must belong to the history of the old values.
             if until.crossing.is_some() && until.crossing != base.crossing {
-                warn_of(&listing.backup(&until)?);
+                Saved::at(listing, &until)?;
             }
             return Ok(until.revision);
         }
         let listing = archive.list(args.source.timeline, Some(moment))?;
-        let mut listing = listing.trusting_seams(args.source.cross_seams);
+        let mut listing = listing.trusting_seams(args.cross_seams);
         let base = listing.locate(Some(moment))?;
         listing.reader.catalogs.retain(|it| it.timeline.number == base.timeline);
         Ok(found.insert((listing, base)).1.revision)
@@ -189,51 +147,59 @@ fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey,
     if base.cluster != cluster {
         tell("mokv: warning: that moment is of another cluster, or of this one before a restore");
     }
-    let (mut survey, mut known) = (new_survey(mistake, mistake.until.is_some()), 0);
+
+    let mut survey = Survey::new(mistake, mistake.until.is_some(), max_held_bytes());
+    let mut known = 0;
     if let Some(until) = mistake.until {
         let mut read = |first, last: u64| {
             let bar = progress(Some((last + 1).saturating_sub(first)));
-            for part in catalog.changes(first, last) {
-                let part =
-                    part.map_err(|why| listing.refused(Some(Moment::Revision(last)), why))?;
-                let events = part.changes.iter().flat_map(|change| change.events());
-                let mut wanted = events.filter(|it| it.key.starts_with(args.prefix()));
-                wanted.try_for_each(|change| survey.add_change(change_of(&for_client(change))))?;
-                known = part.segment.head.extent.last().min(last);
-                bar.inc(part.changes.len() as u64);
-            }
-            Ok::<(), CliError>(())
+            each_archived(&listing, catalog, first..=last, |archived| match archived {
+                Archived::Logged(change) => {
+                    bar.inc(1);
+                    change
+                        .events()
+                        .try_for_each(|it| add_change(&mut survey, &for_client(it), args))
+                }
+                Archived::InBase(version) => add_change(&mut survey, &version, args),
+                Archived::Missing(revisions) => {
+                    let (first, last) = revisions.into_inner();
+                    Err(archive
+                        .failed(format!("the changes of revisions {first} to {last} are missing")))
+                }
+                Archived::Unreadable(error) => Err(error),
+            })
+            .map(|()| known = last)
         };
         read(base.revision + 1, until)?;
+
         // The comparison with the present keys still protects every later value.
         if let Err(error) = read(until + 1, catalog.revisions().1) {
             tell(&format!("mokv: warning: keys that were deleted again later may return: {error}"));
         }
     }
-    let mut backup = listing.backup(&base)?;
-    warn_of(&backup);
-    each_version(&mut backup, location, args, 0..=base.revision, |it| {
-        survey.add_before(change_of(it))
-    })?;
+    add_old_versions(&mut survey, &mut Saved::at(&listing, &base)?, args)?;
     Ok((survey, known))
 }
 
-fn warn_of(backup: &Backup) {
-    backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
-}
-
-fn new_survey(mistake: Mistake, has_changes: bool) -> Survey {
-    Survey::new(mistake, has_changes, memory_limit_bytes(0) / 2)
-}
-
-fn revision_of(moment: Moment) -> Result<u64, CliError> {
-    match moment {
-        Moment::Revision(revision) => Ok(revision),
-        Moment::Time(_) => Err(CliError::Usage(
-            "only an archive has times; give one in --from, or a revision from `mokv undo --list`"
-                .to_owned(),
-        )),
+/// Adds a change after the base, if its key has the prefix.
+fn add_change(survey: &mut Survey, change: &KeyValue, args: &UndoArgs) -> Result<(), CliError> {
+    if change.key.starts_with(args.prefix()) {
+        survey.add_change(change_of(change))?;
     }
+    Ok(())
+}
+
+fn add_old_versions(
+    survey: &mut Survey,
+    saved: &mut Saved,
+    args: &UndoArgs,
+) -> Result<(), CliError> {
+    saved.each_version(0..=survey.mistake.base, |version| {
+        if version.key.starts_with(args.prefix()) {
+            survey.add_before(change_of(&version))?;
+        }
+        Ok(())
+    })
 }
 
 fn check_past(revision: u64, now: u64) -> Result<(), CliError> {
