@@ -1,4 +1,4 @@
-//! Copies keys and values out of a cluster and into one, as JSON Lines: `mokv export` and `import`.
+//! Copies keys and values out of a cluster, a backup or an archive, and into a cluster, as JSON Lines: `mokv export` and `import`.
 //!
 //! This file has the export. `format` has the lines, and `leases` carries over the expiry of keys.
 
@@ -12,13 +12,17 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use mokv_client::{Keys, RangeRequest};
+use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 
+use super::past::{Saved, Source, SourceArgs, max_held_bytes, revision_of};
+use crate::backup::Pages;
+use crate::cli::archive::{Archive, for_client};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about};
-use crate::cli::output::write_json;
-use format::Line;
+use crate::cli::input::moment::{self, Moment};
+use crate::cli::output::{self, write_json};
+use format::{Expiry, Line};
 pub(crate) use import::{ImportArgs, import};
 pub(super) use leases::TimesLeft;
 
@@ -31,7 +35,11 @@ A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"bas
 A key with a lease also has \"lease\", its id, and \"ttl\", the seconds that it has left; 0 if it has ended since. \
 The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
 An export without keys first renames a FILE that has some to FILE.kept-N, and warns. \
-`mokv snapshot save` also keeps history and revisions.";
+`mokv snapshot save` also keeps history and revisions.
+
+With --from, reads no cluster, and writes the same lines. A lease then has the time that a restore would give it:
+
+  mokv export team.jsonl --prefix team/ --from s3://backups/shop --at '1h ago'";
 
 /// Writes keys and values as JSON Lines.
 #[derive(Debug, clap::Args)]
@@ -46,11 +54,27 @@ pub(crate) struct ExportArgs {
     /// Export this revision, unless compacted
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
     revision: Option<u64>,
+    /// Export this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago [default: the latest]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = existing_moment, conflicts_with = "revision")]
+    at: Option<Moment>,
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Replay across seams of the archive that no base backup confirms
+    #[arg(long, requires = "from")]
+    cross_seams: bool,
     /// Leave out keys with a lease, such as locks
     #[arg(long)]
     skip_leased: bool,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+/// Refuses revision 0, which a cluster would take for the present.
+fn existing_moment(text: &str) -> Result<Moment, String> {
+    match moment::parse(text)? {
+        Moment::Revision(0) => Err("revisions begin at 1".to_owned()),
+        moment => Ok(moment),
+    }
 }
 
 pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
@@ -61,6 +85,12 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
             path,
             "it names a directory; give a file, and select keys with --prefix",
         ));
+    }
+    let is_source = |from: &PathBuf| {
+        from.canonicalize().is_ok_and(|from| path.canonicalize().is_ok_and(|path| path == from))
+    };
+    if args.source.from.as_ref().is_some_and(is_source) {
+        return Err(about(path, "the export would replace its own backup; give another file"));
     }
 
     let (keys, skipped) = if path == Path::new("-") || path == Path::new("/dev/stdout") {
@@ -85,33 +115,89 @@ fn write_lines(
     out: impl Write,
     failed: impl Fn(io::Error) -> CliError,
 ) -> Result<(u64, u64), CliError> {
+    let mut out = BufWriter::new(out);
+    let (mut written, mut skipped) = (0, 0);
+    let mut write = |pair: &KeyValue, expiry| {
+        if pair.lease != 0 && args.skip_leased {
+            skipped += 1;
+            return Ok(());
+        }
+        written += 1;
+        write_json(&mut out, &Line::new(pair, expiry)).map_err(&failed)
+    };
+
+    let at = args.at.or(args.revision.map(Moment::Revision));
+    match args.source.open()? {
+        Source::Cluster => {
+            let revision = at.map(revision_of).transpose()?.unwrap_or(0);
+            args.client.run(async |client| of_cluster(&client, revision, args, write).await)?;
+        }
+        Source::Backup(mut saved) => {
+            let revision = at.map(revision_of).transpose()?.unwrap_or(saved.revision());
+            of_saved(&mut saved, revision, args, &mut write)?;
+        }
+        Source::Archive(archive) => {
+            let mut saved = state_at(&archive, at, args)?;
+            let revision = saved.revision();
+            of_saved(&mut saved, revision, args, &mut write)?;
+        }
+    }
+
+    out.flush().map_err(failed)?;
+    Ok((written, skipped))
+}
+
+/// Passes on the keys of a revision, or of the present if that is 0.
+async fn of_cluster(
+    client: &Client,
+    revision: u64,
+    args: &ExportArgs,
+    mut each: impl FnMut(&KeyValue, Option<Expiry>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
     let is_on_screen = args.file == Path::new("-") && io::stdout().is_terminal();
     let bar = if is_on_screen { ProgressBar::hidden() } else { progress(Some(0)) };
-    let mut out = BufWriter::new(out);
-    let mut counts = (0, 0);
-    let counted = &mut counts;
-    args.client.run(|client| async move {
-        let request = RangeRequest::new(Keys::prefix(&args.prefix));
-        let mut pages = client.pages(request.at_revision(args.revision.unwrap_or(0)));
-        let (mut times, mut written) = (TimesLeft::default(), 0);
-        while let Some(mut page) = pages.next().await? {
-            bar.set_length(pages.total());
-            bar.inc(page.len() as u64);
+    let mut pages =
+        client.pages(RangeRequest::new(Keys::prefix(&args.prefix)).at_revision(revision));
+    let mut times = TimesLeft::default();
+    while let Some(page) = pages.next().await? {
+        bar.set_length(pages.total());
+        bar.inc(page.len() as u64);
 
-            page.retain(|pair| pair.lease == 0 || !args.skip_leased);
-            times.ask(&client, &page).await?;
-            for pair in &page {
-                write_json(&mut out, &Line::new(pair, times.of(pair))).map_err(&failed)?;
-            }
-            written += page.len() as u64;
+        if !args.skip_leased {
+            times.ask(client, &page).await?;
         }
+        page.iter().try_for_each(|pair| each(pair, times.of(pair)))?;
+    }
+    bar.finish_and_clear();
+    Ok(())
+}
 
-        out.flush().map_err(failed)?;
-        bar.finish_and_clear();
-        *counted = (written, bar.position() - written);
-        Ok(())
-    })?;
-    Ok(counts)
+/// Does the same for a backup.
+fn of_saved(
+    saved: &mut Saved,
+    revision: u64,
+    args: &ExportArgs,
+    mut each: impl FnMut(&KeyValue, Option<Expiry>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    saved.check_has(revision)?;
+    let mut pages = Pages::new(args.prefix.as_bytes(), revision, max_held_bytes());
+    while let Some(page) =
+        pages.next(&mut saved.backup, output::progress()).map_err(|error| saved.failed(error))?
+    {
+        for (pair, seconds) in page.into_keys() {
+            let expiry = seconds.map(|seconds| Expiry { lease: pair.lease, seconds });
+            each(&for_client(pair), expiry)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a moment of an archive, or the latest one. Like a restore, refuses a timeline that has gone back.
+fn state_at(archive: &Archive, at: Option<Moment>, args: &ExportArgs) -> Result<Saved, CliError> {
+    let listing = archive.list(args.source.timeline, at.or(Some(Moment::END)))?;
+    let listing = listing.trusting_seams(args.cross_seams);
+    let point = listing.locate(at)?;
+    Saved::at(&listing, &point)
 }
 
 /// Returns a count of keys on stderr, which is only visible in a terminal.

@@ -1,9 +1,10 @@
-//! Tests `mokv history --from` with an archive.
+//! Tests `mokv history --from` with an archive, and all readers of the past after a restore.
 
+use mokv_test_support::backup::start_from;
 use mokv_test_support::cluster::Cluster;
 use serde_json::Value;
 
-use super::{Archive, stop};
+use super::{Archive, state, stop};
 
 #[tokio::test]
 async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(), mokv_client::Error>
@@ -44,5 +45,86 @@ async fn an_archive_reaches_further_has_times_and_names_its_gaps() -> Result<(),
         Vec::from_iter(lines.map(|line| (line["revision"].as_u64(), line["time"].is_string())));
     let expected = [(3, false), (5, true), (6, true), (8, false), (10, true)];
     assert_eq!(found, expected.map(|(revision, has_time)| (Some(revision), has_time)));
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_reader_finds_the_first_write_after_a_restore() -> Result<(), mokv_client::Error> {
+    let mut cluster = Cluster::start(1).await.patient();
+    let dir = cluster.directory().to_owned();
+    let (early, late) =
+        (Archive::at(&dir.join("early"), &dir), Archive::at(&dir.join("late"), &dir));
+    let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
+    let run = async |line: &str| early.run(&format!("{line} {endpoints}")).await.ok();
+    let without_times = |text: String| {
+        let row = |line: &str| line.split('\t').take(3).collect::<Vec<_>>().join(" ");
+        Vec::from_iter(text.lines().map(row))
+    };
+    cluster.client().set("k", "restored").await?;
+    let exported = run("export").await;
+    run("snapshot save old.mokv").await;
+    cluster.kill_all();
+    start_from(&mut cluster, &dir.join("old.mokv").display().to_string(), &[]).await;
+
+    let client = cluster.client();
+    let restored = state(&client).await?.0;
+    let _early_archiver = early.start("early.log", &endpoints);
+    early.until_has(1, restored).await;
+    run("snapshot save new.mokv").await;
+    assert_eq!(run("undo --list").await, "");
+    for from in ["", " --from new.mokv", " --from early"] {
+        assert_eq!(without_times(run(&format!("history k{from}")).await), ["2 PUT 1"], "{from}");
+        assert_eq!(run(&format!("export{from}")).await, exported, "{from}");
+    }
+
+    // This archiver has the first write only in its base.
+    client.delete("k").await?;
+    let first = restored + 1;
+    let _late_archiver = late.start("late.log", &endpoints);
+    for last in [first, first + 1] {
+        early.until_has(1, last).await;
+        late.until_has(1, last).await;
+        run("snapshot save new.mokv").await;
+        early.run("snapshot convert new.mokv new.db").await.ok();
+
+        let listed = run("undo --list").await;
+        assert!(listed.starts_with(&format!("{first}\t0 puts\t1 deletes\tk\n")), "{listed}");
+        let logged = early.run("archive log URL k").await.ok();
+        assert!(logged.contains(&format!("\t{first}\tDELETE\tk")), "{logged}");
+        for from in ["", " --from new.mokv", " --from new.db", " --from early", " --from late"] {
+            let history = without_times(run(&format!("history k{from}")).await);
+            assert_eq!(history, ["2 PUT 1".to_owned(), format!("{first} DELETE 0")], "{from}");
+            let plan = run(&format!("undo --revision {first} --dry-run{from}")).await;
+            assert_eq!(plan, "create\tk\trestored\n", "{from}");
+            assert_eq!(run(&format!("export --at {restored}{from}")).await, exported, "{from}");
+        }
+        client.set("other", "later").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_undo_takes_a_hole_from_the_next_base_or_refuses() -> Result<(), mokv_client::Error> {
+    let cluster = Cluster::start(1).await.patient();
+    let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+    let (client, endpoints) =
+        (cluster.client(), format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    let base = client.set("k", "good").await?;
+    let mut archiver = archive.start("a.log", &endpoints);
+    archive.until_has(1, base).await;
+    stop(&mut archiver).await;
+
+    let compacted = client.set("k", "bad").await?;
+    client.compact(compacted).await?;
+    let kept = client.set("k", "worse").await?;
+    let _archiver = archive.start("a.log", &endpoints);
+    archive.until_has(1, kept).await;
+
+    let undo = async |flags: String| {
+        archive.run(&format!("undo --all --from URL --dry-run {flags} {endpoints}")).await
+    };
+    assert_eq!(undo(format!("--revision {kept}")).await.ok(), "update\tk\tbad\n");
+    let refused = undo(format!("--to {base} --until {kept}")).await;
+    refused.says(1, "the changes of revisions 3 to 3 are missing");
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod azure;
 mod bucket;
+mod export;
 mod faults;
 mod history;
 mod mock;
