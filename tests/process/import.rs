@@ -106,6 +106,9 @@ async fn a_key_that_the_last_revision_changed_twice_is_watched_and_outlasts_a_co
         });
         assert_eq!(changes.collect::<Vec<_>>().join(" "), expected);
     }
+    let history = at(&cluster.nodes[0].rpc_addr, "history e").await.ok();
+    let last = history.lines().filter_map(|line| line.strip_prefix("7\t")?.split('\t').next());
+    assert_eq!(Vec::from_iter(last), ["DELETE", "PUT", "DELETE"], "{history}");
     compare("repeated", &cluster);
 }
 
