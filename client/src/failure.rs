@@ -70,16 +70,14 @@ pub enum Error {
     },
     /// A [`Mirror`](crate::Mirror) or a [`Cache`](crate::Cache) keeps its state, because the cluster has gone back
     /// to an earlier revision, and lacks over half of the known keys without a lease. It follows again once half
-    /// of them are back, or after a restore that raises the revision. A new one takes the keys as they are.
+    /// of them are back. A new one takes the keys as they are.
     #[error(
         "DATA_LOSS: the cluster has gone back: it is at revision {revision}, and lacks {missing_keys} of the \
          {known_keys} keys that it had at revision {known_revision}"
     )]
     #[non_exhaustive]
     GoneBack {
-        /// The id of the cluster that lacks the keys, for [`Mirror::gone_back_in`](crate::Mirror::gone_back_in).
-        cluster_id: u64,
-        /// Its present revision.
+        /// The present revision of the cluster.
         revision: u64,
         /// The number of known keys without a lease that it lacks.
         missing_keys: usize,
@@ -151,9 +149,6 @@ impl Error {
             |error: &Error| matches!(error, Error::Unavailable { is_tls_failure: true, .. });
         match (self, other) {
             (Error::Other { code, .. }, Error::Other { code: other, .. }) => code == other,
-            (Error::GoneBack { cluster_id, .. }, Error::GoneBack { cluster_id: other, .. }) => {
-                cluster_id == other
-            }
             _ if self.is_transient() && other.is_transient() => is_of_tls(self) == is_of_tls(other),
             _ => discriminant(self) == discriminant(other),
         }

@@ -106,10 +106,10 @@ impl Mirror {
     }
 
     /// Continues an [`Error::GoneBack`] that was stored with the copy. Call it after [`Mirror::after`].
-    /// Without it, that cluster replaces the copy once it has passed and compacted the copy's revision.
+    /// Without it, the cluster replaces the copy once it has passed and compacted the copy's revision.
     #[must_use]
-    pub fn gone_back_in(mut self, cluster_id: u64) -> Mirror {
-        self.known.gone_back = Some(cluster_id);
+    pub fn gone_back(mut self, has_gone_back: bool) -> Mirror {
+        self.known.has_gone_back = has_gone_back;
         self
     }
 
@@ -168,19 +168,12 @@ impl Mirror {
     }
 
     async fn read(&self) -> Result<List, Error> {
-        // If the cluster is replaced between the two reads, the next list corrects the id.
-        let mut cluster_id = 0;
-        if !self.known.is_empty() || self.held.is_some() {
-            cluster_id =
-                self.client.range(self.count()).await?.header.unwrap_or_default().cluster_id;
-        }
-
         let mut pages = self.client.pages(RangeRequest::new(self.keys.clone()));
         let mut pairs = Vec::new();
         while let Some(page) = pages.next().await? {
             pairs.extend(page);
         }
-        Ok(List { cluster_id, revision: pages.revision(), pairs })
+        Ok(List { revision: pages.revision(), pairs })
     }
 
     async fn list_and_watch(&mut self) -> Result<MirrorUpdate, Error> {
@@ -214,7 +207,7 @@ impl Mirror {
         }
         self.watch = Some(watch);
         self.known.reached = reached;
-        self.known.gone_back = None;
+        self.known.has_gone_back = false;
 
         let update = self.report(revision, self.known.difference(list));
         let gone_back = new_verdict.or(old_verdict).filter(|_| self.held.is_some());

@@ -138,9 +138,11 @@ async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
     desk.run("pull app out").await.ok();
     assert_eq!(desk.list("out"), "a");
 
-    // A restore also ends the wait, even if it lacks most keys.
+    // After a loss, a restore ends the wait only if it brings half of the keys back.
     let client = cluster.client();
-    set_all(&client, "b c d", "old").await;
+    set_all(&client, "b", "old").await;
+    desk.run("snapshot save half").await.ok();
+    set_all(&client, "c d", "old").await;
     set_leased(&client, "instances/1").await;
     let instances = client.cache("instances/").await.unwrap();
     until_cached(&cache, 4, false).await;
@@ -148,7 +150,16 @@ async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
     until_cached(&instances, 0, false).await;
     until_cached(&cache, 4, true).await;
     restore(&mut cluster, &desk, 2000).await;
-    until_cached(&cache, 1, false).await;
+    let lacking = format!("at revision {}, and lacks 3", revision(&cluster.client()).await);
+    poll::until("the cache has listed the restored keys", 2 * READY_LIMIT, async || {
+        let error = cache.error().as_ref().map(Error::to_string).unwrap_or_default();
+        ensure(error.contains(&lacking), error)
+    })
+    .await;
+
+    fs::rename(desk.path("half"), desk.path("backup")).unwrap();
+    restore(&mut cluster, &desk, 3000).await;
+    until_cached(&cache, 2, false).await;
 }
 
 #[tokio::test]
@@ -217,6 +228,12 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
 
     set_all(&wipe(&mut cluster).await, "e", "new").await;
     watch_until(&desk, "", "lacks 2 of the 2").await;
+
+    // The schedule has saved the emptied cluster, and the operator restores that backup by mistake.
+    desk.run("snapshot save backup").await.ok();
+    restore(&mut cluster, &desk, 1000).await;
+    watch_until(&desk, "", "lacks 2 of the 2").await;
+
     watch_until(&desk, " --force", "switched").await;
     watch_until(&desk, "", "up to date").await;
     assert_eq!(desk.list("out"), "e");
@@ -229,9 +246,7 @@ async fn a_restarted_pull_takes_deletes_a_compaction_and_a_restore() {
     set_all(&client, "a", "old").await;
     desk.run("snapshot save backup").await.ok();
 
-    for event in
-        ["delete", "compaction", "restore", "restore after a loss", "loss without a record"]
-    {
+    for event in ["delete", "compaction", "restore", "loss without a record"] {
         let client = cluster.client();
         set_all(&client, "b c d", "old").await;
         desk.run("pull app out").await.ok();
@@ -246,11 +261,6 @@ async fn a_restarted_pull_takes_deletes_a_compaction_and_a_restore() {
                 }
             }
             "restore" => restore(&mut cluster, &desk, 1000).await,
-            "restore after a loss" => {
-                wipe(&mut cluster).await;
-                watch_until(&desk, "", "gone back").await;
-                restore(&mut cluster, &desk, 2000).await;
-            }
             _ => {
                 fs::remove_file(desk.path(".out.mokv/last")).unwrap();
                 set_all(&wipe(&mut cluster).await, "a", "new").await;
@@ -315,9 +325,16 @@ async fn a_mirror_holds_back_only_the_deletes_of_lost_keys() {
     set_all(&wipe(&mut cluster).await, "z", "new").await;
     assert_eq!(next(&mut mirror).await, ("+z".into(), true));
 
-    // A restore ends the wait, although it lacks most keys.
+    // This restore lacks most of the keys too. The delete of `z` follows from it, and from no loss.
     restore(&mut cluster, &desk, 1000).await;
-    assert_eq!(next(&mut mirror).await, ("-b -c -d -x -y -z".into(), false));
+    assert_eq!(next(&mut mirror).await, ("+a -z".into(), true));
+
+    set_all(&cluster.client(), "b c", "new").await;
+    let mut changes = String::new();
+    while !changes.contains('-') {
+        changes += &format!(" {}", next(&mut mirror).await.0);
+    }
+    assert_eq!(changes, " +b +c -d -x -y");
 }
 
 #[tokio::test]

@@ -6,11 +6,12 @@
 //!
 //! - its revision is lower than the copy's, or
 //! - it lacked one of the keys at the copy's revision, or
-//! - one of these was found earlier. New writes and a compaction can erase both signs, and bring no key back.
+//! - one of these was found earlier. New writes, a compaction, or a restore of the emptied cluster's own backup can
+//!   erase both signs, and bring no key back.
 //!
 //! Deletes never take a cluster back, and neither does a restore that raises the revision. Keys with a lease do
-//! not count as missing, since they end with their owners. An equal cluster id is no sign of the same data,
-//! because a rebuilt etcd keeps its id.
+//! not count as missing, since they end with their owners. The cluster's id plays no part: a rebuilt etcd keeps it,
+//! and each restore of mökv changes it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -32,8 +33,8 @@ pub(super) struct Known {
     pub(super) revision: u64,
     /// The highest revision that the cluster had before the next list. The watch raises it.
     pub(super) reached: Arc<AtomicI64>,
-    /// The id of the cluster that was found to have gone back behind this copy.
-    pub(super) gone_back: Option<u64>,
+    /// The cluster was found to have gone back behind this copy.
+    pub(super) has_gone_back: bool,
     keys: BTreeMap<Bytes, Version>,
 }
 
@@ -46,7 +47,6 @@ struct Version {
 
 /// All keys of a range at the present revision.
 pub(super) struct List {
-    pub(super) cluster_id: u64,
     pub(super) revision: u64,
     /// Sorted by key.
     pub(super) pairs: Vec<KeyValue>,
@@ -74,13 +74,9 @@ impl Known {
         Known {
             revision,
             reached: Arc::new(revision.cast_signed().into()),
-            gone_back: None,
+            has_gone_back: false,
             keys: keys.into_iter().map(|key| (key, Version::default())).collect(),
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
     }
 
     /// Makes the next difference put all keys.
@@ -110,16 +106,10 @@ impl Known {
             return Ok(None);
         }
 
-        let has_gone_back = list.revision.cast_signed() < self.reached.load(Relaxed)
-            || self.gone_back == Some(list.cluster_id)
+        self.has_gone_back = self.has_gone_back
+            || list.revision.cast_signed() < self.reached.load(Relaxed)
             || self.contradicts_history(client, range).await?;
-        if !has_gone_back {
-            return Ok(None);
-        }
-
-        self.gone_back = Some(list.cluster_id);
-        Ok(Some(Error::GoneBack {
-            cluster_id: list.cluster_id,
+        Ok(self.has_gone_back.then_some(Error::GoneBack {
             revision: list.revision,
             missing_keys: loss.missing,
             known_keys: loss.all,
@@ -247,7 +237,7 @@ mod tests {
     }
 
     fn list(revision: u64, pairs: impl Into<Vec<KeyValue>>) -> List {
-        List { cluster_id: 1, revision, pairs: pairs.into() }
+        List { revision, pairs: pairs.into() }
     }
 
     #[test]

@@ -90,11 +90,7 @@ impl PullArgs {
         let mirror = client.mirror(Keys::prefix(&self.prefix.0));
         let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
 
-        let mirror = mirror.after(last.revision, last.keys);
-        match last.gone_back {
-            Some(cluster_id) => mirror.gone_back_in(cluster_id),
-            None => mirror,
-        }
+        mirror.after(last.revision, last.keys).gone_back(last.has_gone_back)
     }
 
     /// Returns this pull with a further flag, for a message. It omits the command, whose arguments may have a secret.
@@ -229,8 +225,8 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 impl Pull<'_> {
     async fn once(mut self, mirror: Mirror) -> Result<(), Failure> {
         let (revision, pairs) = match self.wait(read(mirror)).await? {
-            Err(error @ Error::GoneBack { cluster_id, .. }) => {
-                self.target.set_gone_back(cluster_id);
+            Err(error) if error.is_gone_back() => {
+                self.target.set_gone_back();
                 return Err(CliError::Failed(format!(
                     "{error}; {} stays as it is; restore the keys, or take them as they are with {}",
                     shown(&self.args.dir),
@@ -434,8 +430,8 @@ impl Pull<'_> {
         }
 
         let mut remedy = String::new();
-        if let Error::GoneBack { cluster_id, .. } = error {
-            self.target.set_gone_back(*cluster_id);
+        if error.is_gone_back() {
+            self.target.set_gone_back();
             remedy = format!(
                 "; restore the keys, or stop this pull, and take them as they are with {}",
                 self.args.with_flag("force")

@@ -5,7 +5,7 @@
 //! It is written in place, which also works on a full disk; a part of it names fewer files. It is flushed, since
 //! one power failure can both empty the cluster and restart the pull.
 //!
-//! The file `gone-back` has the id of a cluster that was found to lack most of these keys. A later pull could not
+//! The empty file `gone-back` says that the cluster was found to lack most of these keys. A later pull could not
 //! find that out once the cluster has passed and compacted the revision in `last`.
 
 use std::fs::{self, File};
@@ -26,16 +26,15 @@ pub(super) struct Record {
     pub(super) revision: u64,
     pub(super) prefix: Prefix,
     pub(super) keys: Vec<Bytes>,
-    /// The id of the cluster that has gone back behind these keys.
-    pub(super) gone_back: Option<u64>,
+    /// The cluster has gone back behind these keys.
+    pub(super) has_gone_back: bool,
 }
 
 impl Record {
     /// Returns `None` if the record is missing or unreadable.
     pub(super) fn read(home: &Path) -> Option<Record> {
         let record = Record::decode(&fs::read(home.join(LAST)).ok()?)?;
-        let cluster_id = fs::read_to_string(home.join(GONE_BACK)).unwrap_or_default();
-        Some(Record { gone_back: u64::from_str_radix(&cluster_id, 16).ok(), ..record })
+        Some(Record { has_gone_back: home.join(GONE_BACK).exists(), ..record })
     }
 
     pub(super) fn write(
@@ -52,8 +51,8 @@ impl Record {
     }
 
     /// Adds to the present record that a cluster has gone back.
-    pub(super) fn write_gone_back(home: &Path, cluster_id: u64) -> io::Result<()> {
-        overwrite(&home.join(GONE_BACK), format!("{cluster_id:016x}").as_bytes())
+    pub(super) fn write_gone_back(home: &Path) -> io::Result<()> {
+        overwrite(&home.join(GONE_BACK), &[])
     }
 
     fn encode(revision: u64, prefix: &Prefix, files: &Files) -> Vec<u8> {
@@ -71,7 +70,7 @@ impl Record {
         let revision = str::from_utf8(fields.next()?).ok()?.parse().ok()?;
         let prefix = Prefix::parse(str::from_utf8(fields.next()?).ok()?).ok()?;
         let keys = fields.map(|path| prefix.key(path)).collect();
-        Some(Record { revision, prefix, keys, gone_back: None })
+        Some(Record { revision, prefix, keys, has_gone_back: false })
     }
 }
 

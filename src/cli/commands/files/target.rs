@@ -135,8 +135,8 @@ impl Target {
     }
 
     /// Notes that a cluster has gone back behind the present state, until the next [`Target::set_record`].
-    pub(super) fn set_gone_back(&self, cluster_id: u64) {
-        self.check_record(Record::write_gone_back(&self.home, cluster_id));
+    pub(super) fn set_gone_back(&self) {
+        self.check_record(Record::write_gone_back(&self.home));
     }
 
     /// Only warns of a failure, since the files are right.
