@@ -134,14 +134,13 @@ impl Catalog {
             let first = links.first().map_or(u64::MAX, |it| it.extent.start.revision);
             // The revision of an idle source's base may be pruned.
             if first <= oldest + u64::from(is_merged) {
-                let catalog = Catalog::new(timeline, bases.clone(), links, begin_ms)?;
+                let catalog = Catalog::new(timeline, bases.clone(), links, begin_ms, oldest_base)?;
                 if first <= oldest || catalog.run_of(&bases[0]).is_some() {
-                    return Ok(Catalog { oldest_base, ..catalog });
+                    return Ok(catalog);
                 }
             }
         }
-        let catalog = Catalog::new(timeline, bases, timeline.list(Position::default())?, begin_ms)?;
-        Ok(Catalog { oldest_base, ..catalog })
+        Catalog::new(timeline, bases, timeline.list(Position::default())?, begin_ms, oldest_base)
     }
 
     /// Reads the heads of a listing, and finds its spans.
@@ -150,9 +149,9 @@ impl Catalog {
         bases: Vec<Base>,
         mut links: Vec<Link>,
         begin_ms: u64,
+        oldest_base: Option<u64>,
     ) -> Result<Catalog, Error> {
-        let oldest_base = bases.iter().map(|it| it.revision).min();
-        let oldest = oldest_base.unwrap_or(0);
+        let oldest = bases.iter().map(|it| it.revision).min().unwrap_or(0);
         links.dedup_by(|later, earlier| earlier.covers(later));
         let (timeline, (spans, losses, tip, trusts_seams, blocked, runs)) =
             (timeline.clone(), Default::default());

@@ -50,7 +50,7 @@ pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merge
     let mut merge = Merge { timeline, fence: None, merged };
     merge.delete_covered(from)?;
     let Catalog { links, tip, .. } =
-        Catalog::new(timeline, timeline.bases()?, timeline.list(from)?, 0)?;
+        Catalog::new(timeline, timeline.bases()?, timeline.list(from)?, 0, None)?;
     if tip.is_none_or(|tip| tip.is_format_1()) {
         return Ok(merge.merged);
     } else if marked_format(&*timeline.bucket)? != Some(VERSION) {
