@@ -98,6 +98,12 @@ pub(super) fn refusal_of_copy(name: &Path, copy: &Path) -> Option<CliError> {
     if is_file { refusal(name) } else { Some(advise(name, &packing, false)) }
 }
 
+/// Returns the reason why a save or an export keeps the file at its path, if that is packed. Neither writes such a file.
+pub(super) fn reason_to_keep(path: &Path) -> Option<String> {
+    let packing = packing_of(path)?;
+    Some(format!("it is packed with {}, and may be a backup", packing.name))
+}
+
 fn packing_of(path: &Path) -> Option<Packing> {
     let front = front_of(open_regular(path)?);
     PACKINGS.into_iter().find(|packing| packing.begins(&front))

@@ -112,12 +112,40 @@ async fn an_earlier_state_of_the_same_cluster_replaces_and_rotates_no_later_one(
     }
     assert!(shell(&schedule.dir, "gzip <latest >packed").await);
 
-    for name in ["latest", "packed"] {
-        let saved = schedule.run(&format!("snapshot save {name} --data-dir ../old")).await;
-        saved.says(0, "it has revision 3, and the new backup only 2");
+    for (name, reason) in [
+        ("latest", "it has revision 3, and the new backup only 2"),
+        ("packed", "it is packed with gzip"),
+    ] {
+        schedule.run(&format!("snapshot save {name} --data-dir ../old")).await.says(0, reason);
     }
     schedule.run("snapshot save 2 --data-dir ../old --keep 1").await.ok();
     assert_eq!(schedule.names().join(" "), "1 2 latest latest.kept-1 packed packed.kept-1");
+}
+
+#[tokio::test]
+async fn a_packed_file_is_kept_and_a_backup_is_not_imported() {
+    let schedule = Schedule::start().await;
+    schedule.run("snapshot save backup").await.ok();
+    schedule.run("import backup").await.says(FAILED, "`mokv export --from backup`");
+
+    for (pack, command) in
+        [("tar -c", "snapshot save"), ("tar -cz", "snapshot save"), ("gzip <", "export")]
+    {
+        assert!(shell(&schedule.dir, &format!("{pack} backup >packed")).await);
+        schedule.run(&format!("{command} packed")).await.says(0, "it is packed with");
+    }
+}
+
+#[tokio::test]
+async fn an_export_of_only_locks_replaces_no_lasting_keys() {
+    let schedule = Schedule::start().await;
+    schedule.run("set lock 1 --ttl 1h").await.ok();
+    schedule.write("keys", br#"{"key":"lock/setting","value":"v"}"#);
+
+    let export = async || schedule.run("export keys --prefix lock").await;
+    export().await.says(0, "the new export has no keys without a lease");
+    export().await.ok();
+    assert_eq!(schedule.names().join(" "), "keys keys.kept-1");
 }
 
 #[tokio::test]

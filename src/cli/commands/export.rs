@@ -34,7 +34,7 @@ Writes the keys of one revision, a line each, whatever --output says:
 A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"base64\". \
 A key with a lease also has \"lease\", its id, and \"ttl\", the seconds that it has left; 0 if it has ended since. \
 The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
-An export without keys first renames a FILE that has some to FILE.kept-N, and warns. \
+An export without keys, or with only leased ones, first renames a FILE that has others to FILE.kept-N, and warns. \
 `mokv snapshot save` also keeps history and revisions.
 
 With --from, reads no cluster, and writes the same lines. A lease then has the time that a restore would give it:

@@ -84,7 +84,7 @@ impl Saved {
 
     /// Fails unless the backup has all keys of this revision.
     pub(super) fn check_has(&self, revision: u64) -> Result<(), CliError> {
-        let (first, last) = (self.backup.compacted(), self.revision());
+        let (first, last) = (self.backup.compacted().max(1), self.revision());
         if (first..=last).contains(&revision) {
             return Ok(());
         }

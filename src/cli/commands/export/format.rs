@@ -143,11 +143,14 @@ impl<'a> Pairs<'a> {
                     }
                 }
                 Within::Array { is_first } => {
-                    if self.input.has_element(std::mem::take(is_first)).map_err(not_consul)? {
-                        let object = self.input.read_json().map_err(not_consul)?;
-                        return self.consul.read(object).map(Some);
+                    if !self.input.has_element(std::mem::take(is_first)).map_err(not_consul)? {
+                        self.within = Within::Lines;
+                        continue;
                     }
-                    self.within = Within::Lines;
+                    let object = self.input.read_json().map_err(not_consul)?;
+                    if let Some(entry) = self.consul.read(object)? {
+                        return Ok(Some(entry));
+                    }
                 }
                 Within::Response(response) => {
                     if let Some(entry) = response.next(&mut self.input, &mut self.leased)? {

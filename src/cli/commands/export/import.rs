@@ -14,13 +14,14 @@ use rustix::fs::{FileType, fstat};
 use super::format::{Entry, Pairs};
 use super::leases::Successors;
 use super::progress;
+use super::replaced::is_backup;
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::batch::{BATCH_BYTES, BATCH_KEYS, is_too_large};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::output::{Format, Printer};
 use crate::cli::packing;
-use crate::cli::quoting::shown;
+use crate::cli::quoting::{shell_word, shown};
 
 const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
@@ -37,7 +38,7 @@ Also reads the output of `etcdctl get --prefix -w json`. It does not say when le
 lease are dropped, and stderr says so.
 
 Also reads the JSON array of `consul kv export`, and that of Consul's /v1/kv/?recurse if its values are texts. \
-Consul's flags, namespace and partition are dropped, and stderr says so. Its folders become keys with empty values.
+Consul's flags, namespace and partition, and keys that a session holds, are dropped, and stderr says so. Its folders become keys with empty values.
 
 A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
 after a failure.
@@ -81,6 +82,18 @@ struct Import<'a> {
     has_told_denial: bool,
 }
 
+/// Returns the error for a regular file with a line that cannot be read. The file may be of another kind altogether.
+fn refusal(path: &Path, problem: String) -> CliError {
+    if is_backup(path) {
+        let advice = format!("mokv export --from {}", shell_word(path));
+        return about(
+            path,
+            format!("it is a backup; restore it, or import the output of `{advice}`"),
+        );
+    }
+    packing::refusal(path).unwrap_or_else(|| about(path, problem))
+}
+
 pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let is_stdin = args.file == Path::new("-");
     let path = if is_stdin { Path::new("stdin") } else { &args.file };
@@ -93,7 +106,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         let mut file = File::open(path).map_err(|error| about(path, error))?;
         if path.is_file() {
             for entry in Pairs::new(&file) {
-                let entry = entry.map_err(|it| packing::refusal(path).unwrap_or_else(|| wrong(it)));
+                let entry = entry.map_err(|problem| refusal(path, problem));
                 largest = std::cmp::max_by_key(largest, entry?, Entry::bytes);
                 *count.get_or_insert(0) += 1;
             }

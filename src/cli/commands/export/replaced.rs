@@ -5,16 +5,45 @@ use std::path::Path;
 
 use super::format::Pairs;
 use crate::backup::Label;
+use crate::cli::packing;
+
+/// The most lasting kind of key in an export.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Contents {
+    Nothing,
+    /// Programs take their locks again at once, so an emptied cluster soon has such keys.
+    LeasedKeys,
+    LastingKeys,
+}
 
 /// Returns the reason to keep the file `old`, which the export in `new` is about to replace.
 pub(super) fn reason_to_keep(old: &Path, new: &Path) -> Option<String> {
-    if File::open(old).is_ok_and(|file| Label::read(file).is_ok()) {
+    if is_backup(old) {
         return Some("it is a backup, and not an export".to_owned());
     }
+    if let Some(reason) = packing::reason_to_keep(old) {
+        return Some(reason);
+    }
 
-    // A file that cannot be read, or has a mistake in its first line, may have keys too.
-    let is_empty = |path: &Path| path.metadata().is_ok_and(|file| file.len() == 0);
-    let has_keys = || File::open(old).map_or(true, |file| Pairs::new(file).next().is_some());
-    (is_empty(new) && !is_empty(old) && has_keys())
-        .then(|| "the new export has no keys; check the prefix and the cluster".to_owned())
+    let contents = contents_of(new);
+    let which = if contents == Contents::Nothing { "" } else { " without a lease" };
+    (contents < contents_of(old))
+        .then(|| format!("the new export has no keys{which}; check the prefix and the cluster"))
+}
+
+pub(super) fn is_backup(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| Label::read(file).is_ok())
+}
+
+/// Reads a file up to its first key without a lease. One that cannot be read, or has a mistake, may have such keys.
+fn contents_of(path: &Path) -> Contents {
+    let Ok(file) = File::open(path) else { return Contents::LastingKeys };
+    let mut contents = Contents::Nothing;
+    for entry in Pairs::new(file) {
+        if !entry.is_ok_and(|entry| entry.expiry.is_some()) {
+            return Contents::LastingKeys;
+        }
+        contents = Contents::LeasedKeys;
+    }
+    contents
 }

@@ -1,6 +1,5 @@
 //! Writes a backup of a member or of a data directory: `mokv snapshot save`.
 
-use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
@@ -105,7 +104,7 @@ fn version_of(path: &Path) -> Option<(u64, SystemTime)> {
 /// With `is_overtaken`, another save has written `old` during this one. Its revision may then be higher although
 /// nothing was lost, and hosts with the same schedule would pile up renamed files.
 fn reason_to_keep(old: &Path, new: &Path, is_overtaken: bool) -> Option<String> {
-    let compare = |old: &Path| -> Result<Option<String>, backup::Error> {
+    let compare = || -> Result<Option<String>, backup::Error> {
         let (was, is) = (Label::read(File::open(old)?)?, Label::read(File::open(new)?)?);
         if was.is_continued_by(File::open(new)?)?
             || is_overtaken && is.is_continued_by(File::open(old)?)?
@@ -126,24 +125,12 @@ fn reason_to_keep(old: &Path, new: &Path, is_overtaken: bool) -> Option<String> 
         Ok(Some(format!("{cause}; check that the cluster has its data")))
     };
 
-    let unknown =
-        |error: &dyn Display| Some(format!("it may be a backup, but cannot be read: {error}"));
-    let mut compared = compare(old);
-    if compared.is_err()
-        && let Some(gzipped) = packing::open_gzipped(old)
-    {
-        match packing::copy(old, gzipped) {
-            Ok(copy) => compared = compare(copy.path()),
-            Err(error) => return unknown(&error),
-        }
-    }
-
-    match compared {
+    match compare() {
         Ok(reason) => reason,
-        Err(error) if error.is_damage() => None,
+        Err(error) if error.is_damage() => packing::reason_to_keep(old),
         // Another save has just renamed it, and may write a new one at once.
         Err(backup::Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => unknown(&error),
+        Err(error) => Some(format!("it may be a backup, but cannot be read: {error}")),
     }
 }
 

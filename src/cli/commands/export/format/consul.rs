@@ -20,11 +20,12 @@ use crate::cli::quoting::{quote, shown};
 const EXPORTED_FIELDS: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
 /// The fields that only the lines of `mokv export` have.
 const OWN_FIELDS: [&str; 3] = ["encoding", "key_encoding", "ttl"];
-/// Both filters give the form of `consul kv export`.
+/// Both filters give the form of `consul kv export`, without the keys that a session holds.
 const FROM_BASE64: &str = "\
-map(with_entries(.key |= ascii_downcase) | {key, flags: (.flags // 0), value, namespace, partition})";
+map(with_entries(.key |= ascii_downcase) | select((.session // \"\") == \"\") | \
+{key, flags: (.flags // 0), value, namespace, partition})";
 const FROM_TEXT: &str = "\
-map(with_entries(.key |= ascii_downcase) | {key, flags: (.flags // 0), \
+map(with_entries(.key |= ascii_downcase) | select((.session // \"\") == \"\") | {key, flags: (.flags // 0), \
 value: ([.value] | join(\"\") | @base64), namespace, partition})";
 
 #[derive(Deserialize)]
@@ -34,18 +35,23 @@ struct Fields {
     value: Option<String>,
     namespace: Option<String>,
     partition: Option<String>,
+    /// The holder of a lock. Only the API states it.
+    session: Option<String>,
 }
 
 /// The state of the entries so far, of all arrays.
 #[derive(Default)]
 pub(super) struct Consul {
     flagged: Tally,
+    /// The keys that were skipped for their session.
+    held: Tally,
     /// The namespace and the partition.
     scope: Option<[String; 2]>,
 }
 
 impl Consul {
-    pub(super) fn read(&mut self, object: Map<String, Value>) -> Result<Entry, String> {
+    /// Returns `None` for a key that a session holds. Without that session, the lock would never end.
+    pub(super) fn read(&mut self, object: Map<String, Value>) -> Result<Option<Entry>, String> {
         let is_exported = object.keys().all(|name| EXPORTED_FIELDS.contains(&name.as_str()));
         let object = in_lower_case(object)?;
         let has = |name: &str| object.contains_key(name);
@@ -66,7 +72,7 @@ impl Consul {
             return Err(format!("without Consul's field flags, the encoding is unknown; {advice}"));
         }
 
-        let Fields { key, flags, value, namespace, partition } =
+        let Fields { key, flags, value, namespace, partition, session } =
             serde_json::from_value(object.into()).map_err(|error| shown(error.to_string()))?;
         let value = match decode(value.unwrap_or_default(), Some(Encoding::Base64)) {
             Ok(value) if is_exported || is_text(&value) => value,
@@ -86,10 +92,14 @@ impl Consul {
                 .into());
         }
 
+        if named(session).is_some() {
+            self.held.add(&entry.key);
+            return Ok(None);
+        }
         if flags.is_some_and(|flags| flags != 0.0) {
             self.flagged.add(&entry.key);
         }
-        Ok(entry)
+        Ok(Some(entry))
     }
 
     /// Describes what the entries had beside their keys and values.
@@ -97,8 +107,10 @@ impl Consul {
         let flags = self.flagged.describe().map(|keys| format!("Consul's flags of {keys}"));
         let names = self.scope.iter().flatten().zip(["namespace", "partition"]);
         let names = names.filter(|(name, _)| *name != "default");
+        let held = self.held.describe().map(|keys| format!("{keys}: a session holds the lock"));
         flags
             .into_iter()
+            .chain(held)
             .chain(names.map(|(name, kind)| format!("Consul's {kind} {}", quote(name))))
     }
 }

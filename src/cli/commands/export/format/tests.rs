@@ -187,3 +187,15 @@ fn an_ambiguous_or_partial_input_gives_no_key() {
         assert!(first.as_ref().is_err_and(|error| error.contains(cause)), "{text}: {first:?}");
     }
 }
+
+#[test]
+fn a_key_that_a_session_of_consul_holds_is_dropped() {
+    let entry = |key, session| {
+        format!(r#"{{"Key":"{key}","Flags":0,"Value":"aGk=","Session":"{session}"}}"#)
+    };
+    let text = format!("[{}, {}]", entry("lock", "adf4238a"), entry("free", ""));
+
+    let mut pairs = Pairs::new(text.as_bytes());
+    assert_eq!(Vec::from_iter(pairs.by_ref().map(|entry| entry.unwrap().key)), ["free"]);
+    assert_eq!(Vec::from_iter(pairs.dropped()), ["lock: a session holds the lock"]);
+}
