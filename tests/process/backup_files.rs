@@ -126,7 +126,7 @@ async fn an_earlier_state_of_the_same_cluster_replaces_and_rotates_no_later_one(
 async fn a_packed_file_is_kept_and_a_backup_is_not_imported() {
     let schedule = Schedule::start().await;
     schedule.run("snapshot save backup").await.ok();
-    schedule.run("import backup").await.says(FAILED, "`mokv export --from backup`");
+    schedule.run("import backup").await.says(FAILED, "`mokv export --from=backup`");
 
     for (pack, command) in
         [("tar -c", "snapshot save"), ("tar -cz", "snapshot save"), ("gzip <", "export")]

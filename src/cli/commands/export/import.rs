@@ -21,7 +21,7 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::output::{Format, Printer};
 use crate::cli::packing;
-use crate::cli::quoting::{shell_word, shown};
+use crate::cli::quoting::{Advice, shown};
 
 const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
@@ -85,7 +85,7 @@ struct Import<'a> {
 /// Returns the error for a regular file with a line that cannot be read. The file may be of another kind altogether.
 fn refusal(path: &Path, problem: String) -> CliError {
     if is_backup(path) {
-        let advice = format!("mokv export --from {}", shell_word(path));
+        let advice = Advice::local("export").option("from", path);
         return about(
             path,
             format!("it is a backup; restore it, or import the output of `{advice}`"),
