@@ -31,6 +31,7 @@ def compare_listed_differences(server: Server) -> None:
     request = pb.RangeRequest(key=b"a", sort_target="VALUE")
     by_value = outcome(lambda: server.stub("RangeStream")(request, timeout=DEADLINE_S))
     server.differs("custom sort orders" in str(by_value), etcd=False, mokv=True)
+    server.differs("compacted" in str(server.ask("Compact", revision=0)), etcd=False, mokv=True)
     server.call("Compact", revision=2)
     past = server.ask("Txn", success=[{"request_range": {"key": b"a", "revision": -1}}])
     server.differs("compacted" in str(past), etcd=True, mokv=False)

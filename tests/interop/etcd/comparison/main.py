@@ -48,7 +48,7 @@ def from_new_servers(scenario: Callable[[Server], None]) -> list[Transcript]:
 def from_state(scenario: Callable[[states.Subject], None], state: Callable[[states.Subject], None]) -> list[Transcript]:
     with states.prepared("mokv", state, 0) as mokv:
         ours = play(scenario, mokv, mokv.server)
-    with states.prepared("etcd", state, mokv.bumped_to) as etcd:
+    with states.prepared("etcd", state, mokv.clock_revision) as etcd:
         return [play(scenario, etcd, etcd.server), ours]
 
 

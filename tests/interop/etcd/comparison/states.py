@@ -72,7 +72,7 @@ class Subject(Member):
             in_mokv()
         else:
             self.restore_with_etcdutl(self.clock_revision - self.last_write)
-        self.compacted = self.bumped_to = self.revision()
+        self.clock_revision = self.compacted = self.bumped_to = self.revision()
 
     def restart(self, *flags: str) -> None:
         self.cluster.stop()
@@ -113,6 +113,10 @@ def bumped_and_moved_to_etcd(subject: Subject) -> None:
     if subject.name == "mokv":
         subject.command[: len(MOKV) + 1] = ETCD
     subject.restore_with_etcdutl(0)
+
+    # Both sides run etcd now, and only the file of mökv is not compacted to its revision yet.
+    subject.server.ask("Compact", revision=subject.bumped_to, physical=True)
+    subject.bumped_to = 0
 
 
 def compacted_and_migrated(subject: Subject) -> None:
@@ -209,7 +213,7 @@ def compare_first_calls(subject: Subject) -> None:
 def compare_first_compaction(subject: Subject) -> None:
     server, present = subject.server, subject.revision()
     server.call("Compact", revision=present + 1)
-    server.call("Compact", revision=subject.compacted - 1)
+    server.call("Compact", revision=max(1, subject.compacted - 1))
     if subject.bumped_to:
         result = server.ask("Compact", revision=present, physical=True)
         server.differs("compacted" in str(result), etcd=True, mokv=False)
