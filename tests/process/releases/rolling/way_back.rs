@@ -45,9 +45,8 @@ pub(super) async fn go_back_through_etcd_format(cluster: &mut Cluster) {
 async fn restore_in_release(cluster: &mut Cluster, file: &str) {
     cluster.kill_all();
     cluster.nodes.iter().for_each(|it| fs::remove_dir_all(&it.data_dir).expect("it exists"));
-    run(&released(), cluster, &format!("snapshot restore {file} --config-file=node-0.yaml"))
-        .await
-        .ok();
+    let restore = format!("snapshot restore {file} --bump-revision=0 --config-file=node-0.yaml");
+    run(&released(), cluster, &restore).await.ok();
     cluster.binary = released();
     (0..3).for_each(|number| cluster.start_node(number));
     cluster.wait_until_ready().await;
