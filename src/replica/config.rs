@@ -111,7 +111,7 @@ pub struct Config {
     pub profile: Profile,
     /// The relation of its address to its machine.
     pub presence: Presence,
-    /// Whether its data directory may be a copy.
+    /// The verdict of its start on whether its data directory may be a copy.
     pub standing: Standing,
     /// The reason why a server with this data directory founds no empty cluster, whatever `bootstrap` says.
     pub bootstrap_ban: Option<Waiting>,

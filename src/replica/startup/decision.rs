@@ -31,7 +31,7 @@ pub struct Decision {
     pub listing: Option<Listing>,
     /// The address. It is final unless the step only [finishes earlier work](Step::is_preliminary).
     pub advertised: Advertised,
-    /// Whether the directory may be a copy.
+    /// The verdict on whether the directory may be a copy.
     pub(super) standing: Standing,
     /// The recovered files, if the step opens or forces them.
     pub(super) log: Log,

@@ -15,7 +15,7 @@ pub struct Launch {
     pub home: Home,
     /// Its address for peers.
     pub advertised: Advertised,
-    /// Whether its directory may be a copy.
+    /// The verdict on whether its directory may be a copy.
     pub standing: Standing,
     /// Its storage.
     pub storage: Storage,
