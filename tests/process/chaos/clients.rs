@@ -88,7 +88,7 @@ impl Recording {
     }
 
     /// Checks that every call succeeded that began after the time limit for the recovery.
-    pub(super) fn check_recovery(&self) {
+    pub(super) fn check_recovery(&self) -> Result<(), String> {
         let recorded = self.now().1;
         let healed_us = recorded.healed_us.expect("the run ended");
         let calm_us = healed_us + RECOVERY_LIMIT.as_micros() as u64;
@@ -98,12 +98,8 @@ impl Recording {
             .filter(|call| call.call != Call::Txn)
             .partition(|call| call.answer().is_some_and(|(_, answer)| *answer != Return::NotDone));
         assert!(!answered.is_empty(), "there was no call after the recovery");
-        let first = failed.first();
-        assert!(
-            first.is_none(),
-            "{} calls failed after the recovery, first {first:?}",
-            failed.len()
-        );
+        let Some(first) = failed.first() else { return Ok(()) };
+        Err(format!("{} calls failed after the recovery, first {first:?}", failed.len()))
     }
 }
 

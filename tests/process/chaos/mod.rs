@@ -61,7 +61,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
 /// The time after the recovery in which no call may fail and no leader may be elected.
 const CALM: Duration = Duration::from_secs(5);
-/// The recovery is not checked if timers of this process are later than this.
+/// A failed recovery proves nothing if timers of this process are later than this. Another round then follows.
 const MAX_LATENESS: Duration = Duration::from_millis(50);
 const TIMER: Duration = Duration::from_millis(5);
 
@@ -156,7 +156,7 @@ async fn in_namespaces() {
 }
 
 /// Runs a cluster under each fault, then checks and reports the calls of its clients. Returns
-/// whether the machine was idle enough to check the recovery.
+/// whether the recovery has passed its check.
 async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -> bool {
     let io = env::var("MOKV_IO").unwrap_or_else(|_| "auto".to_owned());
     let directory = parent.join(format!("{seed}-{io}"));
@@ -228,8 +228,8 @@ fn report_in(directory: &Path) -> String {
     directory.canonicalize().expect("it exists").join("report.html").display().to_string()
 }
 
-/// Runs a cluster under all faults. Returns `false` if the machine was too busy to check the
-/// recovery.
+/// Runs a cluster under all faults. Returns `false` if its recovery has failed on a machine that was too busy to
+/// judge it.
 async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -> bool {
     let mut prng = Prng::new(seed);
     let setup = Setup::of(seed);
@@ -256,13 +256,16 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
     if setup.is_secure {
         security::check_refusals(&endpoints).await;
     }
-    if late > MAX_LATENESS {
-        println!("recovery is not checked: the machine was too busy, timers were {late:?} late");
-        return false;
-    }
-    assert_eq!(before, after, "a leader is elected without a fault");
-    recording.check_recovery();
-    true
+
+    let verdict = if before == after {
+        recording.check_recovery()
+    } else {
+        Err(format!("a leader is elected without a fault: the terms {before:?} became {after:?}"))
+    };
+    let Err(failure) = verdict else { return true };
+    assert!(late > MAX_LATENESS, "{failure}");
+    println!("recovery is not checked: timers were {late:?} late on a busy machine, and {failure}");
+    false
 }
 
 /// Returns the largest delay of a timer of this process during `time`. Heartbeats are as late.
