@@ -18,9 +18,9 @@ use crate::keys::{self, KEYS, Workload};
 use crate::store::Store;
 
 /// The time by which work may exceed its planned duration. A lost response would be awaited for ever.
-const GRACE: Duration = Duration::from_secs(120);
+const GRACE: Duration = Duration::from_mins(2);
 /// The planned time for a fixed volume of puts.
-const VOLUME_LIMIT: Duration = Duration::from_secs(300);
+const VOLUME_LIMIT: Duration = Duration::from_mins(5);
 /// The warm-up takes this part of the duration of a measurement.
 pub(crate) const WARM_UP_DIVISOR: u32 = 10;
 /// The most calls in flight on a connection of an open loop. mökv allows 1,024 streams.

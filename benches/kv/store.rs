@@ -25,7 +25,7 @@ use crate::http2::Endpoint;
 use crate::{Result, etcd, floor, keys, mokv};
 
 /// The time limit for the start of a member, with all its keys.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_LIMIT: Duration = Duration::from_mins(2);
 /// The longest wait for servers to become idle.
 const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 /// The interval between two checks of a condition.

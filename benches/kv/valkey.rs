@@ -19,7 +19,7 @@ use crate::{Result, load, store};
 const DEPTH: u64 = 40;
 /// The commands in flight while a [`Saved`] server is filled.
 const FILL_DEPTH: usize = 1000;
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_mins(1);
 
 pub(crate) struct Valkey {
     servers: Vec<Process>,
@@ -172,5 +172,5 @@ async fn exchange(socket: &mut TcpStream, commands: &[u8], expected: &[u8]) -> R
     socket.write_all(commands).await?;
     socket.read_exact(&mut replies).await?;
     let wrong = || format!("Valkey replied {:.100}", String::from_utf8_lossy(&replies)).into();
-    (replies == expected).then_some(()).ok_or_else(wrong)
+    (replies == expected).ok_or_else(wrong)
 }

@@ -425,6 +425,7 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use tokio::time::Instant;
@@ -514,7 +515,7 @@ mod tests {
             let client = client_of(&members).await;
             members[0].answer([Answer::Fail(Code::Unavailable, outcome)]);
             let error = client.set("k", "v").await.expect_err("nobody knows");
-            assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
+            assert_matches!(error, Error::OutcomeUnknown { .. });
             assert_eq!(calls(&members), [1, 0, 0]);
         }
     }
@@ -526,7 +527,7 @@ mod tests {
         let client = Client::connect([members[0].addr.clone()], options).await.expect("up");
         members[0].answer([Answer::Hang]);
         let error = client.set("k", "v").await.expect_err("it hangs");
-        assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
+        assert_matches!(error, Error::OutcomeUnknown { .. });
         assert_eq!(members[0].seen(), ["set"]);
     }
 
@@ -563,7 +564,7 @@ mod tests {
         let client = client_of(&members).await;
         members[0].answer([Answer::Fail(Code::InvalidArgument, Some("not_done"))]);
         let error = client.set("", "v").await.expect_err("refused");
-        assert!(matches!(error, Error::Invalid { .. }), "{error}");
+        assert_matches!(error, Error::Invalid { .. });
         assert_eq!(members[0].seen().len(), 1);
     }
 
@@ -595,7 +596,7 @@ mod tests {
         });
         let client = Client::new([addr], options()).expect("a valid address");
         let error = client.set("k", "v").await.expect_err("the connection broke");
-        assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
+        assert_matches!(error, Error::OutcomeUnknown { .. });
     }
 
     #[tokio::test]
@@ -622,7 +623,7 @@ mod tests {
         });
         let client = Client::new([addr], options()).expect("a valid address");
         let error = client.set("k", "v").await.expect_err("the second try is refused for good");
-        assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+        assert_matches!(error, Error::Invalid { .. });
     }
 
     #[tokio::test]

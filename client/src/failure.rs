@@ -413,7 +413,7 @@ pub(crate) fn root_cause(status: &tonic::Status) -> String {
 
 /// Returns the text of the innermost error: "Connection refused", not "transport error".
 pub(crate) fn innermost(error: &(dyn StdError + 'static)) -> String {
-    chain(error).last().map(ToString::to_string).unwrap_or_default()
+    chain(error).last().map_or_default(ToString::to_string)
 }
 
 /// Returns whether a server uses this code to refuse a request before it has any effect.
@@ -449,6 +449,8 @@ fn code_name(code: Code) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::fake::status;
 
@@ -507,8 +509,8 @@ mod tests {
     fn a_repeated_write_is_unknown_if_any_of_its_tries_is() {
         let refused = |previous| Failure::foreign("a:1").after(previous);
         let error = |first| refused(Some(refused(first))).into_error(Intent::Repeatable);
-        assert!(matches!(error(None), Error::Unavailable { .. }));
-        assert!(matches!(error(Some(Failure::timed_out("b:1"))), Error::OutcomeUnknown { .. }));
+        assert_matches!(error(None), Error::Unavailable { .. });
+        assert_matches!(error(Some(Failure::timed_out("b:1"))), Error::OutcomeUnknown { .. });
     }
 
     #[test]

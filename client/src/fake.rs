@@ -2,7 +2,6 @@
 //! sets.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -135,7 +134,7 @@ where
 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
     let addr = listener.local_addr().expect("bound").to_string();
-    let service = service_fn(move |call| handle(call).map(Ok::<_, Infallible>));
+    let service = service_fn(move |call| handle(call).map(Ok::<_, !>));
     let incoming = tonic::transport::server::TcpIncoming::from(listener).with_nodelay(Some(true));
     tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, incoming));
     addr

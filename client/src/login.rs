@@ -198,7 +198,7 @@ mod tests {
         count: &Cell<usize>,
     ) -> Option<Arc<Session>> {
         let log_in = || async {
-            count.set(count.get() + 1);
+            count.update(|count| count + 1);
             tokio::task::yield_now().await;
             match code {
                 Code::Ok => Ok(Session { token: None }),

@@ -8,7 +8,7 @@ use tonic::transport::ClientTlsConfig;
 use crate::failure::Error;
 
 /// The longest time limit, a century. The deadline of a much longer one would overflow the clock.
-const MAX_LIMIT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+const MAX_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The options of a [`Client`](crate::Client). No time may be zero; [`Duration::MAX`] means no limit.
 /// `Debug` omits the certificates and the key.
@@ -89,6 +89,8 @@ impl fmt::Debug for Options {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::fake::Fake;
     use crate::{Client, Identity};
@@ -116,6 +118,6 @@ mod tests {
             Client::connect([members[0].addr.clone()], options)
         };
         connect(Duration::MAX).await.expect("it serves").set("k", "v").await.expect("it serves");
-        assert!(matches!(connect(Duration::ZERO).await, Err(Error::Invalid { .. })));
+        assert_matches!(connect(Duration::ZERO).await, Err(Error::Invalid { .. }));
     }
 }

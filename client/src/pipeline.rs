@@ -55,7 +55,7 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 /// A pipeline is retired after one to two such times without a response: it is idle, or its member hangs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without new pipelines after one has broken, or the first one was refused.
-const PAUSE: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_mins(1);
 
 type Answer = Result<Response, Status>;
 

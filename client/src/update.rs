@@ -113,7 +113,7 @@ mod tests {
                 false => fake::unimplemented(),
             }
         });
-        let options = Options { timeout: Duration::from_secs(600), ..Options::default() };
+        let options = Options { timeout: Duration::from_mins(10), ..Options::default() };
         let client = Client::new([addr.await], options).unwrap();
         let mut tries = 0;
         let update = client.update("key", |_| {

@@ -19,7 +19,7 @@ pub fn start<F: Future<Output = ()> + 'static>(
 /// Sends `input` on a new connection and ends it. Checks that the server ends it, too.
 pub fn send(addr: SocketAddr, input: &[u8]) {
     let mut connection = TcpStream::connect(addr).expect("the server accepts");
-    connection.set_read_timeout(Some(Duration::from_secs(60))).expect("a valid timeout");
+    connection.set_read_timeout(Some(Duration::from_mins(1))).expect("a valid timeout");
     // The server may close the connection before it has read everything.
     let _ = connection.write_all(input).and_then(|()| connection.shutdown(Shutdown::Write));
     let ended = connection.read_to_end(&mut Vec::new());

@@ -230,7 +230,7 @@ mod tests {
     fn a_failure_is_counted_before_its_plan_runs_again() {
         let (runs, mut totals, mut is_shrunk) = (Cell::new(0), Totals::default(), false);
         let fail = |plan, _| {
-            runs.set(runs.get() + 1);
+            runs.update(|count| count + 1);
             Outcome {
                 plan,
                 violation: Some(Violation { property: Property::Liveness, detail: String::new() }),

@@ -62,7 +62,7 @@ impl Requests {
     pub(super) fn request(&mut self, call: Call) -> service::Request {
         use service::Request as To;
         let (key, stale) = (
-            call.key().as_ref().map(Key::to_string).unwrap_or_default(),
+            call.key().as_ref().map_or_default(Key::to_string),
             matches!(call, Call::StaleGet { .. }),
         );
         match (call, self.prng.below(2) == 0) {

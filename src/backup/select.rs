@@ -84,7 +84,7 @@ impl Selection {
             is_as_surveyed &= revision <= last && (is_allowed || revision <= first);
             is_allowed && (is_live || revision >= first)
         });
-        is_as_surveyed.then_some(()).ok_or(Error::Changed)
+        is_as_surveyed.ok_or(Error::Changed)
     }
 }
 

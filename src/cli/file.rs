@@ -138,7 +138,7 @@ pub(super) fn is_part_or_kept(name: &OsStr) -> bool {
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."))
 }
 
 pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {

@@ -229,7 +229,7 @@ fn section(command: &Command) -> String {
 
 fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
     let row = |arg: &Arg| {
-        let short = arg.get_short().map(|short| format!("`-{short}`, ")).unwrap_or_default();
+        let short = arg.get_short().map_or_default(|short| format!("`-{short}`, "));
         let mut help = arg.get_help().expect("every argument has a help").to_string();
         help.extend(arg.get_env().map(|name| format!(" [env: {}]", name.display())));
         if let [default] = arg.get_default_values()

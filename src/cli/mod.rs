@@ -374,6 +374,8 @@ fn completion(shell: Shell) -> Result<(), exit::CliError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -391,7 +393,7 @@ mod tests {
             assert!(parse(line).expect(line).command.is_none());
         }
         let serve = parse("mokv serve --data-dir d --start-join-addrs a:1,b:2").expect("valid");
-        assert!(matches!(serve.command, Some(Command::Serve(_))));
+        assert_matches!(serve.command, Some(Command::Serve(_)));
     }
 
     #[test]
@@ -417,7 +419,7 @@ mod tests {
     #[test]
     fn values_may_be_negative_numbers_and_anything_after_two_dashes() {
         for line in ["mokv set k -5", "mokv set k -- --flag", "mokv set k -", "mokv set k"] {
-            assert!(matches!(parse(line).expect(line).command, Some(Command::Set(_))));
+            assert_matches!(parse(line).expect(line).command, Some(Command::Set(_)));
         }
     }
 }

@@ -158,7 +158,7 @@ pub(crate) fn printed(
 
 /// [Escapes](escape) a value but for its line feeds, tabs and backslashes, and ends its last line.
 pub(crate) fn for_terminal(value: &[u8]) -> String {
-    format!("{}\n", escape_except(value.strip_suffix(b"\n").unwrap_or(value), "\n\t\\"))
+    format!("{}\n", escape_except(value.trim_suffix(b"\n"), "\n\t\\"))
 }
 
 /// Returns a value as text, and its encoding: `utf8`, or `base64` if it is not valid UTF-8.

@@ -114,8 +114,8 @@ unsafe extern "C" fn __wrap_getaddrinfo(
 
 /// Returns the addresses of `name` if it is `host_name` or a form of `localhost`, IPv4 first.
 fn own_addresses(name: &str, host_name: &str) -> Vec<IpAddr> {
-    let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    if name.strip_suffix(".localdomain").unwrap_or(&name).rsplit('.').next() == Some("localhost") {
+    let name = name.trim_suffix('.').to_ascii_lowercase();
+    if name.trim_suffix(".localdomain").rsplit('.').next() == Some("localhost") {
         return vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     }
     if name.is_empty() || name.parse::<IpAddr>().is_ok() || !name.eq_ignore_ascii_case(host_name) {
@@ -155,7 +155,7 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
 
 /// Reads a system file. A missing one counts as empty, as it does for glibc.
 fn read(path: &str) -> String {
-    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy_owned(fs::read(path).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ fn a_timer_of_consensus_overtakes_waiting_clients() {
                 while !is_over.get() {
                     // Stands for a millisecond of work.
                     std::thread::sleep(Duration::from_millis(1));
-                    turns.set(turns.get() + 1);
+                    turns.update(|count| count + 1);
                     yield_now().await;
                 }
             })

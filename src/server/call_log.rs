@@ -136,7 +136,7 @@ impl CallLog {
         let line = Line {
             time: audit::now(),
             member: &self.member,
-            client: source.as_deref().map(Source::address).unwrap_or_default(),
+            client: source.as_deref().map_or_default(Source::address),
             user: record.user.as_deref(),
             certificate: certificate(record),
             agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |it| it.agent.as_bytes())),

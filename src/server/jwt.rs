@@ -125,6 +125,8 @@ fn key_bits(info: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use aws_lc_rs::encoding::AsDer;
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD as BASE64;
@@ -152,8 +154,8 @@ mod tests {
                 std::fs::write(file.path(), text).unwrap();
 
                 // Loading signs a token, and verifies it.
-                std::assert_matches!(load(method), Ok(_), "{label}");
-                std::assert_matches!(load(other), Err(it) if it.contains("no ECDSA key on P-"));
+                assert_matches!(load(method), Ok(_), "{label}");
+                assert_matches!(load(other), Err(it) if it.contains("no ECDSA key on P-"));
             }
         }
     }

@@ -115,7 +115,7 @@ pub(super) fn gossip_hint(addr: &str, own: Option<IpAddr>, hosts: &Hosts) -> Soc
 /// Returns the IP addresses of each `host:port`; none if it does not resolve. May block.
 pub(super) fn look_up(addrs: Vec<String>) -> BTreeMap<String, Vec<SocketAddr>> {
     let resolve = |addr: String| {
-        let found = addr.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+        let found = addr.to_socket_addrs().map_or_default(Vec::from_iter);
         (addr, found)
     };
     addrs.into_iter().map(resolve).collect()

@@ -192,12 +192,12 @@ impl Settings {
     /// Returns whether a data directory is set. An empty path would name the working directory.
     #[must_use]
     pub fn has_data_dir(&self) -> bool {
-        !self.data_dir.as_os_str().is_empty()
+        !self.data_dir.is_empty()
     }
 
     /// Returns whether the server has an audit log.
     pub(super) fn audits(&self) -> bool {
-        !self.audit_log.as_os_str().is_empty()
+        !self.audit_log.is_empty()
     }
 
     /// Checks the values, as far as that needs no system calls. [`preflight`](super::preflight) checks the rest.
@@ -304,7 +304,7 @@ fn is_addr(addr: &str) -> bool {
     }
     let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     let Some((host, port)) = addr.rsplit_once(':') else { return false };
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+    let is_host = match host.strip_circumfix('[', ']') {
         Some(inside) => inside.parse::<Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(is_host_char),
     };

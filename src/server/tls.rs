@@ -17,7 +17,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// often replaced one after the other, so a single failure is normal.
 const LASTING_ROUNDS: u32 = 3;
 /// The interval at which the log repeats unchanged warnings.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The TLS of each side. `None` is plaintext.
 #[derive(Clone)]

@@ -359,7 +359,7 @@ impl Context<'_> {
 
     /// Fails unless the store may be read to describe this member. That works while clients are sent away.
     pub(super) fn inspect(&self) -> Handled<()> {
-        self.replica.has_caught_up().then_some(()).ok_or(Error::NotCaughtUp.into())
+        self.replica.has_caught_up().ok_or(Error::NotCaughtUp.into())
     }
 
     /// Waits while a snapshot replaces the store. That may begin between two runs of a handler.

@@ -20,6 +20,8 @@ mod servers;
 mod shards;
 mod watches;
 
+use std::assert_matches;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use strum::VariantArray;
@@ -218,16 +220,16 @@ fn a_stalled_reader_keeps_its_budget_only_until_others_need_it() {
     let mut solo = ready(limits);
     solo.fill(600, 100);
     solo.input(0, Input::open(HEAD, Request::List(())));
-    assert!(matches!(solo.run(0)[..], [(_, Output::More(_))]));
+    assert_matches!(solo.run(0)[..], [(_, Output::More(_))]);
     assert!(solo.run(limits.max_unread_contended_ms).is_empty());
 
     solo.input(1, Input::open(Head { timeout_ms: Some(1000), ..HEAD }, Request::List(())));
     solo.input(2, Input::open(HEAD, Request::List(())));
     assert!(solo.run(0).is_empty());
     let early = solo.run(900);
-    assert!(matches!(early[..], [(call, Output::End(Err(Error::Overloaded(_))))] if call == id(1)));
+    assert_matches!(early[..], [(call, Output::End(Err(Error::Overloaded(_))))] if call == id(1));
     let late = solo.run(limits.max_unread_contended_ms);
-    assert!(matches!(late[..], [(_, Output::End(Err(Error::Unread))), (_, Output::More(_))]));
+    assert_matches!(late[..], [(_, Output::End(Err(Error::Unread))), (_, Output::More(_))]);
     solo.input(2, Input::Close);
     assert!(solo.service.is_at_rest());
 }
@@ -258,10 +260,7 @@ fn writes_in_flight_that_take_the_memory_are_overload_and_no_full_store() {
     let ended = solo.run(900);
     assert!(!ended.is_empty());
     for (_, output) in ended {
-        assert!(
-            matches!(output, Output::End(Err(Error::Overloaded(Overload::Memory)))),
-            "{output:?}"
-        );
+        assert_matches!(output, Output::End(Err(Error::Overloaded(Overload::Memory))));
     }
 
     solo.run(1_000);
@@ -297,7 +296,7 @@ fn a_delete_passes_values_that_wait_for_memory_and_may_use_their_budgets() {
         pb::DeleteRangeRequest { key: "k00100".into(), prev_kv: true, ..Default::default() };
     solo.input(8, Input::open(HEAD, Request::DeleteRange(delete)));
     let outputs = Vec::from_iter((0..20).flat_map(|_| solo.run(1)));
-    assert!(matches!(outputs[..], [(call, Output::Last(_))] if call == id(8)), "{outputs:?}");
+    assert_matches!(outputs[..], [(call, Output::Last(_))] if call == id(8), "{outputs:?}");
     solo.input(8, Input::Close);
 
     solo.service.tell(crate::replica::Input::ResidentMemory(0), solo.now_ms);

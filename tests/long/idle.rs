@@ -16,7 +16,7 @@ const KEYS: u64 = 3_000_000;
 const MINUTES: u64 = 30;
 /// The store grows until it has its ten minutes of history.
 const GROWING_MINUTES: usize = 10;
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 #[tokio::test]
 #[ignore = "takes half an hour and 4 GB of memory: make idle"]

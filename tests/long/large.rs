@@ -74,7 +74,7 @@ async fn memory_is_bounded_under_steady_overwrites() {
     write_all(&client, FEW_KEYS).await;
     let minutes = setting("MOKV_LARGE_MINUTES", MINUTES);
     for minute in 1..=minutes {
-        overwrite(&client, FEW_KEYS, Duration::from_secs(60)).await;
+        overwrite(&client, FEW_KEYS, Duration::from_mins(1)).await;
         println!("after {minute} minutes: {:?} MiB", resident_mib(&cluster));
     }
     let resident = resident_mib(&cluster);

@@ -12,7 +12,7 @@ use mokv_test_support::wire;
 
 const KEYS: u64 = 1_000_000;
 /// The time limit to take, send and install a snapshot of a million keys on a small machine.
-const BULK_LIMIT: Duration = Duration::from_secs(120);
+const BULK_LIMIT: Duration = Duration::from_mins(2);
 
 #[tokio::test]
 async fn a_million_keys_survive_truncation_a_fresh_member_and_a_restart() {

@@ -119,7 +119,7 @@ async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
     let mut cluster = Cluster::start(3).await;
     let (client, addr) =
         (cluster.client(), &cluster.nodes[cluster.leader().await].rpc_addr.clone());
-    let lease = client.grant(Duration::from_secs(600)).await.expect("the cluster serves").id;
+    let lease = client.grant(Duration::from_mins(10)).await.expect("the cluster serves").id;
     for key in ["deleted", "overwritten", "again", "leased"] {
         client.set_with_lease(key, "old", lease).await.expect("the cluster serves");
     }

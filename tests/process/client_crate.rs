@@ -10,6 +10,7 @@ mod discovery;
 #[path = "../../client/examples/election.rs"]
 mod election;
 
+use std::assert_matches;
 use std::process::Command;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use tokio::time::timeout;
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 /// No lease with this time to live expires during a test.
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn text<'a>(pairs: impl IntoIterator<Item = &'a KeyValue>) -> String {
     let pair = |it: &KeyValue| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii());
@@ -141,7 +142,7 @@ async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> Outcome 
     let limited: Vec<_> = client.pages(prefix().limit(133)).into_stream().try_collect().await?;
     assert_eq!(limited, all[..133]);
     let sorted = prefix().sort(SortTarget::Key, SortOrder::Descend);
-    assert!(matches!(client.pages(sorted).next().await, Err(Error::Invalid { .. })));
+    assert_matches!(client.pages(sorted).next().await, Err(Error::Invalid { .. }));
 
     let mut events = client.watch_prefix("p/").await?.into_stream();
     let mut pairs = client.pages(prefix()).into_stream();

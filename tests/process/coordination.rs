@@ -182,7 +182,7 @@ async fn an_observer_sees_the_candidates_lead_in_their_order() {
     let addr = &cluster.nodes[0].rpc_addr;
     let mut observer = Running::start(&cluster, 0, "elect l --listen", "");
     assert_eq!(observer.line().await, "");
-    let ann = cluster.client().lock("l", Duration::from_secs(60)).await.expect("it is free");
+    let ann = cluster.client().lock("l", Duration::from_mins(1)).await.expect("it is free");
     let line = format!("{}\t{}\t", ann.key(), ann.revision());
     assert_eq!(observer.line().await, line);
     let bob = Running::start(&cluster, 0, "elect l bob --ttl 60", "");
@@ -207,7 +207,7 @@ async fn a_candidate_gives_up_after_its_wait_and_names_the_key_ahead() {
     let cluster = Cluster::start(1).await;
     let (addr, client) = (&cluster.nodes[0].rpc_addr, cluster.client());
     assert_eq!(Running::start(&cluster, 0, "lock l --wait 0", "exit 7").code().await, Some(7));
-    let holder = client.lock("l", Duration::from_secs(60)).await.expect("it is free");
+    let holder = client.lock("l", Duration::from_mins(1)).await.expect("it is free");
     for line in ["lock l --wait 0", "elect l v --wait 50ms"] {
         at(addr, line).await.says(73, &format!("{} holds", holder.key()));
     }

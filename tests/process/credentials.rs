@@ -1,5 +1,6 @@
 //! Tests the commands and the client crate as users of a cluster with access control.
 
+use std::assert_matches;
 use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
@@ -131,7 +132,7 @@ async fn doctor_and_the_start_name_a_missing_jwt_key_and_an_unknown_option() {
 
 /// Checks each kind of call after `change`. Each has its own client, so each has to log in.
 async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
-    let (ann, ttl) = (|| client_of(cluster, "ann", ANN_PASSWORD), Duration::from_secs(600));
+    let (ann, ttl) = (|| client_of(cluster, "ann", ANN_PASSWORD), Duration::from_mins(10));
     let (writer, renewer, root) = (ann(), ann(), client_of(cluster, "root", ROOT_PASSWORD));
     writer.delete("ann/k").await.expect("ann may");
     root.log_in().await.expect("the password is right");
@@ -209,7 +210,7 @@ async fn a_client_reports_a_wrong_password_and_a_missing_right() {
     let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
     manage(&cluster, "RoleRevokePermission", revoke).await;
     let end = timeout(READY_LIMIT, watch.next()).await.expect("the watch ends");
-    assert!(matches!(&end, Err(WatchError::Refused(it)) if it.is_permission_denied()), "{end:?}");
+    assert_matches!(&end, Err(WatchError::Refused(it)) if it.is_permission_denied());
 
     let renewals = ann.keep_alive(ann.grant(Duration::from_secs(2)).await.expect("any user may"));
     set_password(&cluster, "ann", "another").await;
@@ -257,7 +258,7 @@ async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_ri
 async fn a_command_for_one_key_needs_no_permission_for_another() {
     use permission::Type::{Read, Readwrite, Write};
     let cluster = start(1).await;
-    let (client, ttl) = (cluster.client(), Duration::from_secs(600));
+    let (client, ttl) = (cluster.client(), Duration::from_mins(10));
     let lease = client.grant(ttl).await.expect("the server serves").id;
     for (key, kind) in [("own", Readwrite), ("read", Read), ("write", Write)] {
         client.set_with_lease(key, "1", lease).await.expect("the server serves");

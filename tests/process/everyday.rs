@@ -1,5 +1,6 @@
 //! Tests `mokv incr`, `edit` and `ttl`, and the hints after common mistakes.
 
+use std::assert_matches;
 use std::fs;
 
 use mokv_test_support::binary::mokv;
@@ -46,7 +47,7 @@ async fn a_key_keeps_its_time_to_live_through_incr_and_edit() {
     run(&format!("set k 1 --lease {id}")).await.ok();
     assert_eq!(edit(&cluster, "k", "echo 0 >>$0").await.ok(), "OK\n");
     assert_eq!(run("incr k").await.ok(), "11\n");
-    assert!(matches!(run("ttl k").await.ok().trim().parse(), Ok(3000..=3600)));
+    assert_matches!(run("ttl k").await.ok().trim().parse(), Ok(3000..=3600));
     assert_eq!(json_of(run("ttl k -o json").await)["lease"], id);
     edit(&cluster, "k", &format!("echo 5 >$0; $MOKV lease revoke {id}")).await.says(1, "expired");
     run("ttl k").await.says(3, "no value");

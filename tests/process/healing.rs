@@ -1,6 +1,7 @@
 //! Tests that members heal damage in their files and their memory, and discard nothing without a
 //! majority. No test restarts a member that is to heal.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -90,7 +91,7 @@ async fn a_sole_member_stops_at_a_damaged_last_write_until_the_operator_accepts_
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     has_value(&cluster, 0).await;
-    assert!(matches!(cluster.client().get("last").await, Err(Error::NotFound)));
+    assert_matches!(cluster.client().get("last").await, Err(Error::NotFound));
 }
 
 #[tokio::test]

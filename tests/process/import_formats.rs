@@ -17,7 +17,7 @@ async fn import(addr: &str, input: &str) -> Ran {
 async fn a_leased_line_creates_a_key_and_overwrites_none() {
     let cluster = Cluster::start(1).await;
     let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
-    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let lease = client.grant(Duration::from_mins(10)).await.unwrap().id;
     client.set_with_lease("held", "db-2", lease).await.unwrap();
     for (key, value) in [("plain", "db-2"), ("same", "db-1"), ("setting", "bad")] {
         client.set(key, value).await.unwrap();

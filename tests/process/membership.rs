@@ -1,5 +1,6 @@
 //! Tests changes of the members under load.
 
+use std::assert_matches;
 use std::fs;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -235,7 +236,7 @@ async fn a_member_stays_when_the_client_that_asked_it_to_leave_is_gone() {
     let addr = cluster.nodes[by_time].rpc_addr.clone();
     let client = Client::new([&addr], options).expect("the address is well formed");
     let error = client.leave(&addr, true).await.expect_err("a majority is missing");
-    assert!(matches!(&error, Error::OutcomeUnknown { message } if message.contains("not removed")));
+    assert_matches!(&error, Error::OutcomeUnknown { message } if message.contains("not removed"));
     let mut leave = Command::new(mokv());
     leave.args(["leave", "--yes", "--force", "--timeout", "5m", "--endpoints"]);
     leave.arg(&cluster.nodes[by_end].rpc_addr);

@@ -48,7 +48,7 @@ impl Network<'_> {
     fn run(&self, script: &str) -> String {
         let output = self.command(script).output().expect("nsenter can be started");
         assert!(output.status.success(), "{script}: {output:?}");
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        String::from_utf8_lossy_owned(output.stdout)
     }
 
     fn serve(&self, flags: &str) -> Process {

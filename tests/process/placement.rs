@@ -28,7 +28,7 @@ async fn with_non_voters() -> Cluster {
 async fn command(cluster: &Cluster, at: usize, words: &[&str], code: i32) -> String {
     let output =
         exits_with(&[words, &["--endpoints", &cluster.nodes[at].rpc_addr]].concat(), code).await;
-    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    String::from_utf8_lossy_owned([output.stdout, output.stderr].concat())
 }
 
 #[tokio::test]

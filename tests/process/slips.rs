@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 const USAGE: i32 = 2;
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = cli::command(line);

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The plan for the mistake of [`Site::err`], from a source that has its changes.
 const PLAN: &str = "\

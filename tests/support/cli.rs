@@ -71,8 +71,7 @@ pub async fn run(command: &mut Command, input: &[u8]) -> Ran {
     let mut child = command.spawn().expect("mokv can be started");
     child.stdin.take().expect("it is a pipe").write_all(input).await.expect("mokv reads it");
     let output = child.wait_with_output().await.expect("mokv ends");
-    let [stdout, stderr] =
-        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let [stdout, stderr] = [output.stdout, output.stderr].map(String::from_utf8_lossy_owned);
     Ran { code: output.status.code(), stdout, stderr }
 }
 

@@ -230,7 +230,7 @@ impl Cluster {
 
     /// Lets clients wait for calls whose duration depends on the speed of the machine.
     pub fn patient(mut self) -> Cluster {
-        self.options.timeout = Duration::from_secs(120);
+        self.options.timeout = Duration::from_mins(2);
         self.options.try_timeout = self.options.timeout;
         self
     }

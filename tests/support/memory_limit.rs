@@ -21,7 +21,7 @@ const WRITERS: u64 = 8;
 pub const BATCH: u64 = 100;
 pub const KIB: u64 = 1 << 10;
 /// The time limit for a cluster to make room, and for a member to catch up.
-pub const LIMIT: Duration = Duration::from_secs(120);
+pub const LIMIT: Duration = Duration::from_mins(2);
 
 pub fn limit_bytes() -> u64 {
     setting("MOKV_MEMORY_MIB", 192u64) << 20

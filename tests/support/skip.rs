@@ -59,7 +59,7 @@ pub fn succeeds(what: &str, script: &str) -> Requirement {
 
 /// Requires root.
 pub fn root() -> Requirement {
-    rustix::process::geteuid().is_root().then_some(()).ok_or_else(|| "needs root".to_owned())
+    rustix::process::geteuid().is_root().ok_or_else(|| "needs root".to_owned())
 }
 
 /// Requires that `unshare --map-root-user --mount` can mount file systems.

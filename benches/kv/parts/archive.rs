@@ -36,7 +36,7 @@ const VALUE_BYTES: usize = 1000;
 const LOAD: u32 = 30;
 const DOWN: u32 = 300;
 /// The longest wait for a base, or for an archiver to catch up.
-const LIMIT: Duration = Duration::from_secs(600);
+const LIMIT: Duration = Duration::from_mins(10);
 /// The least that `mokv archive run` takes.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

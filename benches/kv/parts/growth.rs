@@ -31,7 +31,7 @@ const PAGE_KEYS: usize = 500;
 /// The keys that are created between the first page and the later ones.
 const LATER_KEYS: usize = 40_000;
 const LATER_PAGES: usize = 30;
-const LIST_LIMIT: Duration = Duration::from_secs(120);
+const LIST_LIMIT: Duration = Duration::from_mins(2);
 /// A snapshot of ten million keys outlasts several waits for idle servers.
 const SETTLINGS: usize = 10;
 

@@ -38,9 +38,9 @@ const KINDS: [Kind; 2] = [
 ];
 const API_SERVERS: usize = 3;
 const PAGE_KEYS: i64 = 500;
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 const PROBE: Duration = Duration::from_secs(20);
-const CONFIRMATION: Duration = Duration::from_secs(180);
+const CONFIRMATION: Duration = Duration::from_mins(3);
 const MAX_P99_MS: f64 = 100.0;
 const MAX_LAG: Duration = Duration::from_secs(1);
 /// The pause between two gets of one kind at one API server.

@@ -19,7 +19,7 @@ use crate::{Result, etcd};
 const HISTORY: f64 = 0.6;
 /// The puts a second while a member catches up. etcd is saturated at about five times as many.
 pub(super) const CATCH_UP_RATE: f64 = 500.0;
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(600);
+const CATCH_UP_LIMIT: Duration = Duration::from_mins(10);
 const GET_LIMIT: Duration = Duration::from_secs(5);
 /// The puts in flight while a store is filled, and the time limit for each.
 const FILLERS: usize = 256;

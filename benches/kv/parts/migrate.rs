@@ -23,7 +23,7 @@ pub(super) const PART: Part = Part { name: "migrate", rows: || ROWS.map(String::
 
 const ROWS: [&str; 2] = ["migrate-large", "migrate-small"];
 const FIGURES: [&str; 5] = ["check_s", "freeze_s", "stop_s", "start_s", "pause_s"];
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_LIMIT: Duration = Duration::from_mins(1);
 
 fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     let [has_large, has_small] = ROWS.map(|row| rows.contains(&row.to_owned()));

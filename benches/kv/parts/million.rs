@@ -26,7 +26,7 @@ const REST: u32 = 10;
 /// The least length of the open loop, in measurements.
 const OPEN_LOOP: u32 = 4;
 /// The longest wait for a snapshot of every member.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(300);
+const SNAPSHOT_LIMIT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The keys that are sent to Redis together.
 const BATCH: usize = 100;

@@ -47,7 +47,7 @@ const RAMP: Duration = Duration::from_secs(1);
 /// The length of a measurement, as a multiple of `--seconds`.
 const LENGTH: u32 = 4;
 /// A quiet call that fails counts as this time.
-const DEADLINE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_mins(1);
 /// A larger request may need flow control, which the cheap load generator lacks.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);

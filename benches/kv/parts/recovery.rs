@@ -17,7 +17,7 @@ pub(super) const PART: Part =
     Part { name: "recovery", rows: || ROWS.map(String::from).into(), run };
 
 const ROWS: [&str; 4] = ["recovery-large", "recovery-small", "recovery-far", "recovery-tail"];
-const LIMIT: Duration = Duration::from_secs(600);
+const LIMIT: Duration = Duration::from_mins(10);
 /// The puts a second beside a backup, a snapshot or a catch-up.
 const OVERWRITE_RATE: f64 = 2500.0;
 /// The figures and their titles.
@@ -142,7 +142,7 @@ fn catch_up_far(bench: &mut Bench<'_>, data: &Data, name: &'static str) -> Resul
         MemberAddRequest { peer_urls: vec![urls[1].clone()], is_learner: true }.encode_to_vec();
     store::retry(|| store::call(&clients[0], "/etcdserverpb.Cluster/MemberAdd", &add))?;
     let (last, began, learner) = (revision(0)?, Instant::now(), start(1, "existing")?);
-    store::retry(|| Ok((revision(1)? == last).then_some(()).ok_or("the learner stays behind")?))?;
+    store::retry(|| Ok((revision(1)? == last).ok_or("the learner stays behind")?))?;
     bench.report.record(&data.row, name, &[("far_s", began.elapsed().as_secs_f64())]);
     drop((voter, learner));
     Ok(fs::remove_dir_all(directory)?)

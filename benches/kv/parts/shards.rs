@@ -450,6 +450,6 @@ async fn count_events(mut stream: Stream, events: Rc<Cell<usize>>) -> Result<()>
         if response.canceled {
             return Err(format!("a watch ended: {response:?}").into());
         }
-        events.set(events.get() + response.events.len());
+        events.update(|count| count + response.events.len());
     }
 }

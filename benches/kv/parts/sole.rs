@@ -23,7 +23,7 @@ pub(super) const SLOW_DISK: Part = Part {
 
 const FLUSH: Duration = Duration::from_millis(5);
 const LONE_PUTS: usize = 200;
-const LIMIT: Duration = Duration::from_secs(3600);
+const LIMIT: Duration = Duration::from_hours(1);
 
 fn slow_disk(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     for row in rows {

@@ -1,5 +1,6 @@
 //! Tests pipelines against a server whose streams fail as those of a proxy do.
 
+use std::assert_matches;
 use std::future::{pending, ready};
 
 use futures_util::future::join_all;
@@ -135,7 +136,7 @@ async fn a_failure_retires_a_pipeline_and_only_a_refused_write_is_repeated() {
         for result in burst(&client).await {
             match fault {
                 Fault::Refuse => assert_eq!(result, Ok(0)),
-                _ => assert!(matches!(result, Err(Error::OutcomeUnknown { .. })), "{result:?}"),
+                _ => assert_matches!(result, Err(Error::OutcomeUnknown { .. })),
             }
         }
         if let Fault::Reset = fault {

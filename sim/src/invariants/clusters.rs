@@ -397,7 +397,7 @@ impl Watch {
         self.clusters.push(Records {
             id,
             genesis,
-            state_machine: source.map(|_| StateMachine::after_snapshot()).unwrap_or_default(),
+            state_machine: source.map_or_default(|_| StateMachine::after_snapshot()),
             floor: Floor::new(self.spares),
             answers: Answers::new(model.clone()),
             ..Records::default()

@@ -112,7 +112,7 @@ impl Durability {
 
     /// Checks that a server that grants its vote to `candidate` in `term` has stored the vote.
     pub(super) fn votes(&self, id: NodeId, term: Term, candidate: NodeId) -> Result<(), String> {
-        let found = self.disks.get(&id).map(|kept| kept.hard_state).unwrap_or_default();
+        let found = self.disks.get(&id).map_or_default(|kept| kept.hard_state);
         let vote = HardState { term, vote: Some(candidate) };
         // The candidate rejects a late vote of an older term.
         if found == vote || found.term > term {

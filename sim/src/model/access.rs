@@ -135,7 +135,7 @@ impl Rights {
             Need::Lease(_) => true,
         };
         let is_allowed = user.roles.contains(ROOT) || needs.iter().all(is_met);
-        is_allowed.then_some(()).ok_or(AuthError::PermissionDenied)
+        is_allowed.ok_or(AuthError::PermissionDenied)
     }
 
     /// Returns whether permissions cover a range. A gap begins at its start, or where one ends.

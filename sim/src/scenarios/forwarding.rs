@@ -1,5 +1,7 @@
 //! Scenarios with writes that followers pass to the leader.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use super::snapshots::with_short_logs;
 use crate::history::{OperationId, Return};
@@ -12,7 +14,7 @@ fn a_write_that_is_lost_on_its_way_to_the_leader_is_sent_again() {
     cluster.world.break_link(follower, cluster.id(leader), 10_000);
     let write = cluster.set(follower, 0);
     let answer = cluster.answer(write);
-    assert!(matches!(answer, Return::Written(_)), "the write is {answer}");
+    assert_matches!(answer, Return::Written(_), "the write is {answer}");
     assert_eq!(cluster.leader(), leader);
 }
 

@@ -1,5 +1,7 @@
 //! Scenarios with damaged files and stores.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::disk::Answer;
 use crate::host::Process;
@@ -77,7 +79,7 @@ fn a_member_without_room_for_a_copy_keeps_its_files() {
     cluster.run_for(LONG_MS / 2);
     assert_eq!(cluster.id(full), old);
     let remedy = cluster.world.hosts[full].refusal.as_ref().map(|it| &it.remedy);
-    assert!(matches!(remedy, Some(Remedy::Salvage(_))), "it gets no permission: {remedy:?}");
+    assert_matches!(remedy, Some(Remedy::Salvage(_)), "it gets no permission: {remedy:?}");
     cluster.world.hosts[full].disk.set_full(false);
     heals(&mut cluster, full, old);
 }

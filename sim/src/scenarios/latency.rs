@@ -1,5 +1,7 @@
 //! Scenarios in which calls take as long as the fastest majority, beside slow disks and over distances.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::disk::DiskPlan;
 use crate::history::{Call, Key, OperationId, Return};
@@ -62,7 +64,7 @@ impl Cluster {
 
     fn duration_ms(&mut self, call: OperationId) -> u64 {
         let answer = self.answer(call);
-        assert!(matches!(answer, Return::Written(_) | Return::Read(_)), "{answer:?}");
+        assert_matches!(answer, Return::Written(_) | Return::Read(_));
 
         let operation = &self.world.workload.history().operations[call.0];
         let (returned_us, _) = operation.returned.as_ref().expect("it is answered");

@@ -38,6 +38,7 @@ mod upgrade;
 mod volumes;
 mod work;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use self::cluster::{Cluster, DEAD_AFTER_MS};
@@ -95,7 +96,7 @@ fn a_write_without_a_leader_waits_for_one() {
     cluster.stop(leader);
     cluster.run_for(200);
     let first = cluster.set(follower, 0);
-    assert!(matches!(cluster.answer(first), Return::Written(_) | Return::Unknown));
+    assert_matches!(cluster.answer(first), Return::Written(_) | Return::Unknown);
     cluster.write(follower, 0);
 }
 
@@ -199,7 +200,7 @@ fn servers_that_expect_each_other_make_one_cluster_and_none_decides_alone() {
     let founder = founder(&cluster).expect("there is one");
     cluster.cut_off(founder, true);
     let write = cluster.set(founder, 0);
-    assert!(matches!(cluster.answer(write), Return::NotDone | Return::Unknown));
+    assert_matches!(cluster.answer(write), Return::NotDone | Return::Unknown);
     cluster.cut_off(founder, false);
     cluster.run_until("all serve", |cluster| (0..3).all(|at| cluster.replica(at).is_serving()));
     assert_eq!(cluster.voters(), [0, 1, 2]);
@@ -232,7 +233,7 @@ fn a_stopping_leader_transfers_leadership_first() {
     let write = cluster.set(leader, 0);
     cluster.run_for(5);
     cluster.world.stop(leader);
-    assert!(matches!(cluster.answer(write), Return::Written(_)));
+    assert_matches!(cluster.answer(write), Return::Written(_));
     cluster.run_until("another leads", |cluster| {
         cluster.world.leader().is_some_and(|at| at != leader)
     });

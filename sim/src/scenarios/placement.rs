@@ -1,5 +1,7 @@
 //! Scenarios with non-voters, and with priorities for leadership.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use super::recovery::SAVED;
 use crate::history::{Call, Key, Return};
@@ -48,7 +50,7 @@ fn distant_non_voters_serve_and_lengthen_only_their_own_timeouts() {
         for (call, trips) in [(Call::StaleGet { key: Key(0) }, 0), (Call::Get { key: Key(0) }, 1)] {
             let began_us = cluster.world.now_us;
             let read = cluster.ask(4, call);
-            assert!(matches!(cluster.answer(read), Return::Read(Some(_))));
+            assert_matches!(cluster.answer(read), Return::Read(Some(_)));
             assert!((cluster.world.now_us - began_us) / 1_000 <= trips * round_trip_ms + 20);
         }
     }
@@ -65,7 +67,7 @@ fn non_voters_neither_take_a_dead_voters_vote_nor_make_a_majority() {
 
     cluster.stop(second);
     let write = cluster.set(leader, 0);
-    assert!(matches!(cluster.answer(write), Return::Unknown | Return::NotDone));
+    assert_matches!(cluster.answer(write), Return::Unknown | Return::NotDone);
 }
 
 #[test]
@@ -75,7 +77,7 @@ fn a_forced_standby_fences_the_others_and_gives_its_vote_back_once_three_have_jo
     (0..3).for_each(|at| cluster.stop(at));
     cluster.run_for(30_000);
     let read = cluster.ask(3, Call::StaleGet { key: Key(0) });
-    assert!(matches!(cluster.answer(read), Return::Read(Some(_))));
+    assert_matches!(cluster.answer(read), Return::Read(Some(_)));
 
     cluster.force(3);
     assert_eq!(cluster.served(3), SAVED);

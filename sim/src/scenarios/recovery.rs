@@ -1,5 +1,7 @@
 //! Scenarios in which an operator restores, forces, empties and copies directories.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::disk::{Crash, Lie};
 use crate::history::Return;
@@ -148,7 +150,7 @@ fn a_member_that_heals_is_not_forced_and_its_salvage_has_the_data() {
     }
     cluster.run_for(2_000);
     cluster.force(at);
-    assert!(matches!(cluster.refused(at), Remedy::Salvage(dir) if dir.starts_with("damaged-")));
+    assert_matches!(cluster.refused(at), Remedy::Salvage(dir) if dir.starts_with("damaged-"));
     cluster.recover();
     assert_eq!(cluster.world.watch.counts[Seen::Salvage], 1);
     let model = cluster.world.watch.model();

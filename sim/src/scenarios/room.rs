@@ -1,5 +1,7 @@
 //! Scenarios with little memory or disk space, and the history that is kept then.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use mokv::proto::etcdserverpb as pb;
@@ -57,7 +59,7 @@ fn full_memory_raises_an_alarm_until_keys_are_deleted() {
     assert!((MEMORY_BYTES / 4 * 3..MEMORY_BYTES / 10 * 9).contains(&bytes), "{bytes} bytes");
     for key in 0..keys {
         let delete = cluster.ask(usize::from(key % 3), Call::Delete { key: Key(key) });
-        assert!(matches!(cluster.answer(delete), Return::Written(_) | Return::Read(None)));
+        assert_matches!(cluster.answer(delete), Return::Written(_) | Return::Read(None));
     }
     cluster.run_until("the alarm clears", |cluster| all_have(cluster, Alarms::default()));
     assert!(try_write(&mut cluster, 0));
@@ -295,7 +297,7 @@ fn a_delete_in_a_refused_batch_gets_through() {
     let write = cluster.set(follower, 0);
     let delete = cluster.ask(follower, Call::Delete { key: Key(1) });
     assert_eq!(cluster.answer(write), Return::NotDone);
-    assert!(matches!(cluster.answer(delete), Return::Written(_)));
+    assert_matches!(cluster.answer(delete), Return::Written(_));
 }
 
 #[test]
@@ -309,5 +311,5 @@ fn a_delete_of_many_of_the_keys_may_use_the_reserve_of_the_log() {
     };
     assert!((0..5_000).any(|_| delete(&mut cluster, 1) == Return::NotDone));
     assert_eq!(cluster.replica(0).storage().log_room(), LogRoom::Reserved);
-    assert!(matches!(delete(&mut cluster, 0), Return::Written(_)));
+    assert_matches!(delete(&mut cluster, 0), Return::Written(_));
 }

@@ -1,5 +1,7 @@
 //! Scenarios in which calls must succeed, or end at the right time.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::history::{Call, Return};
 use crate::rpc::{Pace, Reply, Rpc};
@@ -61,7 +63,7 @@ fn fails_no_write(hand_over: fn(&mut Cluster, usize)) {
         }
         for write in writes {
             let answer = cluster.answer(write);
-            assert!(matches!(answer, Return::Written(_)), "seed {seed}: a write is {answer}");
+            assert_matches!(answer, Return::Written(_), "seed {seed}: a write is {answer}");
         }
         assert_ne!(cluster.leader(), leader, "seed {seed}");
     }

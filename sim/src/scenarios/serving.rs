@@ -1,5 +1,7 @@
 //! Scenarios with members that answer heartbeats and cannot serve.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use crate::rpc::{Reply, Rpc};
@@ -37,7 +39,7 @@ fn sends_away(cluster: &mut Cluster, at: usize, stream: RequestId, reason: Unrea
     cluster.run_for(250);
     let (error, began_us) = (Error::from(reason), cluster.world.now_us);
     let last = cluster.world.sessions.scripted[&stream].last();
-    assert!(matches!(last, Some(Reply::End(Err(it))) if *it == error), "{last:?}");
+    assert_matches!(last, Some(Reply::End(Err(it))) if *it == error);
     for request in [put(1), range(false), range(true), Request::Watch(WatchRequest::default())] {
         assert_eq!(error_of(cluster, at, request), Some(error.clone()));
     }
@@ -332,7 +334,7 @@ fn a_follower_whose_disk_alone_is_full_sends_its_clients_away() {
     (0..60).for_each(|_| assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None));
     sends_away(&mut cluster, at, stream, Unready::DiskFull);
     let delete = cluster.ask(at, Call::Delete { key: Key(0) });
-    assert!(matches!(cluster.answer(delete), Return::Written(_)));
+    assert_matches!(cluster.answer(delete), Return::Written(_));
     serves_again(&mut cluster, at);
 }
 

@@ -1,5 +1,7 @@
 //! Scenarios with short logs, which snapshots replace soon.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use mokv::proto::api::SetRequest;
 use mokv::replica::{CatchUp, Contents};
@@ -203,7 +205,7 @@ fn a_leader_postpones_its_snapshot_until_a_follower_has_passed_the_last_one() {
     let snapshot = |cluster: &Cluster, at| cluster.replica(at).status().snapshot_index;
     let sent = snapshot(&cluster, leader);
     (0..150).for_each(|key| put(&mut cluster, leader, key % 100));
-    assert!(matches!(cluster.replica(follower).catch_up(), Some(CatchUp::Loading(_))));
+    assert_matches!(cluster.replica(follower).catch_up(), Some(CatchUp::Loading(_)));
     assert_eq!(snapshot(&cluster, leader), sent);
     cluster.run_until("it has caught up", |it| {
         let stage = it.replica(follower).catch_up();

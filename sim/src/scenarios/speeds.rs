@@ -1,5 +1,7 @@
 //! Scenarios on slow machines.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use crate::plan::Founding;
@@ -36,7 +38,7 @@ fn the_slowest_machines_form_a_cluster_keep_their_leader_and_replace_it_in_one_e
             cluster.write(round % size, 1);
             asked
                 .into_iter()
-                .for_each(|it| assert!(matches!(cluster.answer(it), Return::Written(_))));
+                .for_each(|it| assert_matches!(cluster.answer(it), Return::Written(_)));
         }
         assert_eq!(term(&cluster), before, "{size} members");
         assert!(cluster.replica(leader).slowness().disk_ms >= Some(1_000));
@@ -108,7 +110,7 @@ fn writes_resume_at_once_after_the_death_of_the_leader() {
         let write = cluster.set(follower, 0);
         cluster.run_for(100);
         let answer = cluster.world.workload.answer_of(write);
-        assert!(matches!(answer, Some(Return::Written(_))), "{size} members: {answer:?}");
+        assert_matches!(answer, Some(Return::Written(_)), "{size} members: {answer:?}");
     }
 }
 

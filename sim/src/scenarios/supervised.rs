@@ -1,5 +1,7 @@
 //! Scenarios in which flags stay set, and only a supervisor restarts the servers.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
 use crate::invariants::Seen;
@@ -281,7 +283,7 @@ fn an_empty_server_at_the_url_of_a_removed_member_stays_out_until_a_tool_adds_it
     // Its name is free and its list has every voter, so only the leader keeps it out.
     wipe_and_start(&mut cluster, &[at]);
     cluster.run_for(8_000);
-    assert!(matches!(cluster.replica(at).waiting(), Some(Waiting::Unadmitted(_))));
+    assert_matches!(cluster.replica(at).waiting(), Some(Waiting::Unadmitted(_)));
 
     let addition = MemberChange {
         kind: ChangeKind::AddVoter.into(),
@@ -303,7 +305,7 @@ fn a_newcomer_stays_unknown_until_its_list_has_every_voter() {
         cluster.world.hosts[added].listed = listed;
         cluster.restart(added);
         cluster.run_for(12_000);
-        assert!(matches!(cluster.replica(added).waiting(), Some(Waiting::Unlisted(_))));
+        assert_matches!(cluster.replica(added).waiting(), Some(Waiting::Unlisted(_)));
         assert!(cluster.replica(0).gossip().member(cluster.id(added)).is_none());
     }
     cluster.world.hosts[added].listed = 3;

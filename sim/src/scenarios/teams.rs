@@ -1,5 +1,7 @@
 //! Scenarios in which several teams share a cluster: quotas, and quiet watches beside busy keys.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use super::service::{put, watch};
 use crate::rpc::{Pace, Reply, Rpc};
@@ -50,7 +52,7 @@ fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_dele
         // The member has not caught up when the put arrives.
         cluster.restart(at);
         let refused = result(&mut cluster, at, put("a/3", 400));
-        assert!(matches!(refused, Err(Error::PrefixQuotaExceeded(_))), "{refused:?}");
+        assert_matches!(refused, Err(Error::PrefixQuotaExceeded(_)));
         cluster.run_for(3_000);
     }
     for at in 0..3 {

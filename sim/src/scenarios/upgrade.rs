@@ -1,5 +1,7 @@
 //! Scenarios with an upgrade from the previous release: the way back, and its end.
 
+use std::assert_matches;
+
 use super::cluster::Cluster;
 use crate::model::Model;
 use crate::plan::{Fault, Founding, Plan};
@@ -79,7 +81,7 @@ fn a_member_that_was_new_and_is_silent_keeps_the_way_back_open() {
 fn the_reply_of_a_member_that_has_died_since_does_not_count() {
     let mut cluster = upgraded(None);
     let (leader, dead) = (cluster.leader(), cluster.followers()[0]);
-    assert!(matches!(ask(&mut cluster, leader), Finishing::Silent(_)));
+    assert_matches!(ask(&mut cluster, leader), Finishing::Silent(_));
     cluster.run_for(100);
     cluster.stop(dead);
     // A machine may also go silent, which the leader cannot notice this soon.
@@ -101,7 +103,7 @@ fn the_late_hello_of_an_ended_process_does_not_block_the_upgrade() {
         cluster.run_for(3_000);
 
         let leader = cluster.leader();
-        assert!(matches!(ask(&mut cluster, leader), Finishing::Silent(_)));
+        assert_matches!(ask(&mut cluster, leader), Finishing::Silent(_));
     }
 }
 

@@ -232,8 +232,7 @@ impl World {
         host.disk.enter(launch.home, is_new);
         // The launch has only the terms of the entries.
         let found = Storage::recover(host.disk.files(), self.plan.segment_bytes);
-        let entries =
-            found.expect("the start has read it").map(|it| it.entries).unwrap_or_default();
+        let entries = found.expect("the start has read it").map_or_default(|it| it.entries);
         let (hard_state, snapshot) = (launch.recovered.hard_state, &launch.recovered.snapshot);
         assert_eq!(launch.recovered.stored.count(), entries.len() as u64, "the log is whole");
         self.watch.starts(identity, (hard_state, snapshot, &entries), host.restore);

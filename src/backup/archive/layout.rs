@@ -78,7 +78,7 @@ pub fn marker() -> Bytes {
 pub fn marked_format(bucket: &dyn Bucket) -> Result<Option<u32>, Error> {
     let text = match bucket.read(MARKER, None) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => String::from_utf8_lossy(&read?).into_owned(),
+        read => String::from_utf8_lossy_owned(read?.into()),
     };
     match text.trim().strip_prefix(MARKER_TEXT).and_then(|it| it.parse().ok()).unwrap_or(0) {
         format @ ..=VERSION => Ok(Some(format)),

@@ -62,10 +62,10 @@ pub fn merge(timeline: &Timeline, fan_in: usize, from: Position) -> Result<Merge
     let (mut rest, mut count, mut pending) = (links, 0, None);
     while let Some(first) = rest.first().filter(|_| count < MAX_GROUPS) {
         let mut bytes = first.bytes;
-        let further = rest.windows(2).take(fan_in - 1).take_while(|pair| {
-            bytes += pair[1].bytes;
-            pair[1].level == first.level
-                && pair[0].extent.leads_to(&pair[1].extent)
+        let further = rest.array_windows().take(fan_in - 1).take_while(|[link, next]| {
+            bytes += next.bytes;
+            next.level == first.level
+                && link.extent.leads_to(&next.extent)
                 && bytes <= MAX_PACK_BYTES
         });
         let group;

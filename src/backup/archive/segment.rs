@@ -338,9 +338,7 @@ impl Segment {
 
     /// Verifies the checksum of the content.
     pub(super) fn check(&self) -> Result<(), DecodeError> {
-        (crc32fast::hash(&self.deflated) == self.head.deflated_crc)
-            .then_some(())
-            .ok_or(WRONG_CHECKSUM)
+        (crc32fast::hash(&self.deflated) == self.head.deflated_crc).ok_or(WRONG_CHECKSUM)
     }
 
     /// Returns a content whose events were verified before.

@@ -3,6 +3,7 @@
 mod memory;
 mod upkeep;
 
+use std::assert_matches;
 use std::io::Write;
 use std::sync::Arc;
 
@@ -106,7 +107,7 @@ fn a_reader_follows_a_merge_and_a_late_writer_does_not_fork_the_log() {
     for revision in [18, 19, 97] {
         let previous = Position { revision: revision - 1, idle: 0 };
         let stored = timeline.store(&segment_of(event(revision), 999_000), Some(previous));
-        assert!(matches!(stored, Ok(Stored::Detached)), "{revision}: {stored:?}");
+        assert_matches!(stored, Ok(Stored::Detached), "{revision}: {stored:?}");
     }
     assert_eq!(at(&timeline, 18_500), Ok((18, None)));
     merge_all(&timeline, 4);
@@ -141,9 +142,7 @@ fn a_lost_object_ends_a_span_and_is_named_with_the_nearest_revisions() {
         memory.objects().insert(name.clone(), bytes);
         damage(&memory, &name);
         let losses = Vec::from_iter(read(&timeline).whole_log().filter_map(Result::err));
-        assert!(
-            matches!(&losses[..], [(at, Error::Damaged(it, _))] if (*at, it) == (first, &name))
-        );
+        assert_matches!(&losses[..], [(at, Error::Damaged(it, _))] if (*at, it) == (first, &name));
         damage(&memory, &name);
     }
 }

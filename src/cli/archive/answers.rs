@@ -33,7 +33,7 @@ pub(super) fn is_own<T>(request: &Request<T>, response: &Response<Vec<u8>>) -> b
     }
 
     // No object of an archive begins like XML or HTML, and an upload or a delete returns no body.
-    let start = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii_start();
+    let start = body.trim_prefix("\u{feff}".as_bytes()).trim_ascii_start();
     let is_page = start.starts_with(b"<");
     match *request.method() {
         Method::POST => true,

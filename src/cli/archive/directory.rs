@@ -19,7 +19,7 @@ use crate::server::private;
 /// The start of the name of a file that is being written.
 const PART_PREFIX: &str = ".mokv-part-";
 /// The time without a write after which such a file counts as left by a killed archiver.
-const PART_LIFETIME: Duration = Duration::from_secs(3600);
+const PART_LIFETIME: Duration = Duration::from_hours(1);
 
 pub(super) struct Directory {
     root: PathBuf,

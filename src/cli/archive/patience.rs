@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 /// The longest outage that a command outlasts.
-pub(super) const MAX_OUTAGE: Duration = Duration::from_secs(120);
+pub(super) const MAX_OUTAGE: Duration = Duration::from_mins(2);
 /// The bounds of a pause between two attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(5);

@@ -125,7 +125,7 @@ impl Archive {
                 return Err(usage(&format!("{}:// is not supported, and {hint}", shown(scheme))));
             }
         };
-        if root.as_os_str().is_empty() {
+        if root.is_empty() {
             return Err(usage("the location is empty"));
         }
         let root = values::expand_home(root).map_err(CliError::Usage)?;

@@ -167,7 +167,7 @@ fn explain(provider: &Provider, error: &object_store::Error) -> io::Error {
     let causes = || std::iter::successors(Some::<&dyn Error>(error), |it| (*it).source());
     let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
     let Some((status, request)) = request.and_then(|it| Some((it.status()?, it))) else {
-        let cause = causes().last().map(ToString::to_string).unwrap_or_default();
+        let cause = causes().last().map_or_default(ToString::to_string);
         return io::Error::other(format!("the request failed: {}", shown(&cause)));
     };
     (provider.refusal)(status, request.body().unwrap_or_default())

@@ -40,7 +40,7 @@ const START_PAUSE: Duration = Duration::from_secs(1);
 /// The least time between two messages about failures of one task.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two warnings of keys beyond the limits.
-const OVERSIZED_INTERVAL: Duration = Duration::from_secs(3600);
+const OVERSIZED_INTERVAL: Duration = Duration::from_hours(1);
 /// The shortest retention. Half of it lies between two bases.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 

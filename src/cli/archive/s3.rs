@@ -12,7 +12,7 @@ use super::answers::element;
 use super::remote::{Provider, Store, check_endpoint, settings, status_and_code};
 
 /// The longest wait for a page of a listing. With object lock, one page can scan weeks of delete markers.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
+const PAGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// The variable whose value `false` allows requests to the metadata service of a virtual machine.
 const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
 /// The variable whose value `when_required` turns the checksums of uploads off, as in AWS's tools.
@@ -62,7 +62,7 @@ fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
         || has(&[Key::ContainerCredentialsRelativeUri])
         || has(&[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile])
         || std::env::var(METADATA_ENV).is_ok_and(|it| it.trim().eq_ignore_ascii_case("false"));
-    has_credentials.then_some(()).ok_or_else(|| {
+    has_credentials.ok_or_else(|| {
         format!(
             "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {METADATA_ENV}=false \
              for the role of this virtual machine"

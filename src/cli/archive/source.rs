@@ -6,7 +6,6 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
@@ -105,7 +104,7 @@ pub(super) async fn follow(
             Ok(end)
         };
         // The queue may have the last writes of a lost cluster, so it is emptied first.
-        Err::<Infallible, _>(tokio::try_join!(read, add_leases(&source, waiting, &news))?.0)
+        Err::<!, _>(tokio::try_join!(read, add_leases(&source, waiting, &news))?.0)
     }
     .await;
     let _ = news.send(News::Closed(end)).await;
@@ -115,7 +114,7 @@ async fn read_events(
     mut feed: Feed,
     clock: &dyn Bucket,
     queue: UnboundedSender<Arrival>,
-) -> Result<Infallible, Closed> {
+) -> Result<!, Closed> {
     let memory = Arc::new(Semaphore::new(QUEUE_BYTES));
     let reserve = async |bytes: usize| {
         let permits = (bytes + size_of::<Arrival>()).min(QUEUE_BYTES) as u32;
@@ -204,11 +203,7 @@ async fn pause_for_retry(began: Instant, error: Error) -> Result<(), Error> {
     Ok(())
 }
 
-async fn probe(
-    source: &FeedSource,
-    clock: &dyn Bucket,
-    news: &Sender<News>,
-) -> Result<Infallible, Error> {
+async fn probe(source: &FeedSource, clock: &dyn Bucket, news: &Sender<News>) -> Result<!, Error> {
     loop {
         let began = Instant::now();
         let (sent, revision) = loop {
@@ -223,7 +218,7 @@ async fn probe(
 }
 
 /// Ignores failures. The probe notices a lost member, and the next base a missing right.
-async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> Infallible {
+async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> ! {
     loop {
         if let Ok(users) = users(source).await {
             let _ = news.send(News::Users(users)).await;

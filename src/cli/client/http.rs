@@ -41,7 +41,7 @@ impl HttpClient {
         let mut response = agent.get(format!("{scheme}://{addr}{path}")).call().ok()?;
         let mut body = Vec::new();
         response.body_mut().as_reader().take(MAX_RESPONSE_BYTES).read_to_end(&mut body).ok()?;
-        Some((response.status().as_u16(), String::from_utf8_lossy(&body).into_owned()))
+        Some((response.status().as_u16(), String::from_utf8_lossy_owned(body)))
     }
 
     fn tls(&self) -> Option<ClientConfig> {

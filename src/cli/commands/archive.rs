@@ -287,7 +287,7 @@ fn print_status(
 
 fn has_base(archive: &Archive, reader: &Reader) -> Result<(), CliError> {
     let has_base = reader.catalogs.iter().any(|catalog| !catalog.bases.is_empty());
-    has_base.then_some(()).ok_or_else(|| archive.failed(NO_BASE))
+    has_base.ok_or_else(|| archive.failed(NO_BASE))
 }
 
 fn prune(args: &PruneArgs) -> Result<(), CliError> {

@@ -144,7 +144,7 @@ mod tests {
         let Some(Command::Doctor(args)) = cli.command else { panic!("{line}") };
         let Examined { settings, source, .. } =
             examined(&args.serve, &args.etcd, &env).map_err(|it| it.to_string())?;
-        let source = source.map(|it| it.detail).unwrap_or_default();
+        let source = source.map_or_default(|it| it.detail);
         Ok(format!("{} {:?} {source}", settings.data_dir.display(), settings.io))
     }
 

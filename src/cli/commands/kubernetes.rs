@@ -168,6 +168,7 @@ impl Pod {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
     use std::path::Path;
@@ -244,9 +245,9 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             api(status, "{}", dir.path()).stateful_set()
         };
-        assert!(matches!(answer("404 Not Found"), Ok(Answer::Deleted)));
-        assert!(matches!(answer("403 Forbidden"), Ok(Answer::Forbidden)));
-        assert!(matches!(answer("401 Unauthorized"), Ok(Answer::Forbidden)));
+        assert_matches!(answer("404 Not Found"), Ok(Answer::Deleted));
+        assert_matches!(answer("403 Forbidden"), Ok(Answer::Forbidden));
+        assert_matches!(answer("401 Unauthorized"), Ok(Answer::Forbidden));
         assert!(answer("503 Service Unavailable").is_err());
     }
 

@@ -166,7 +166,7 @@ pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {
         let ttl = lease.as_ref().map_or(-1, |it| it.ttl);
         let (granted, id) = lease.map(|it| (it.granted_ttl, hex(it.id))).unzip();
         let json = json!({"key": args.key, "ttl": ttl, "granted_ttl": granted, "lease": id});
-        let granted = granted.map(|it| it.to_string()).unwrap_or_default();
+        let granted = granted.map_or_default(|it| it.to_string());
         let key = escape(args.key.as_bytes()).into_owned();
         let row = [key, ttl.to_string(), granted, id.unwrap_or_default()];
         print(&args.client, &ttl.to_string(), &["KEY", "TTL", "GRANTED", "LEASE"], row, &json)

@@ -31,7 +31,7 @@ pub(crate) const EXIT_BUSY: i32 = 73;
 /// The wait before the first search for a key without a lease. A lock that is free needs none.
 const FIRST_SEARCH_PAUSE: Duration = Duration::from_millis(250);
 /// The limit of the doubling pauses between further searches.
-const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(60);
+const MAX_SEARCH_PAUSE: Duration = Duration::from_mins(1);
 
 const LOCK_HELP: &str = "\
 COMMAND gets MOKV_LOCK_KEY, the fencing revision in MOKV_LOCK_REVISION, and forwarded signals; its \

@@ -25,12 +25,12 @@ use crate::cli::exit::CliError;
 use crate::cli::input::values::time_limit;
 
 /// After this time a healthy majority is enough: one dead member must not stop a rollout.
-const ALL_HEALTHY_LIMIT: Duration = Duration::from_secs(60);
+const ALL_HEALTHY_LIMIT: Duration = Duration::from_mins(1);
 /// The time limit after a rollback. It replaces the pods in the order of their ordinals, so a
 /// broken pod may have to wait for the end of this one.
 const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
 /// After this time without a response of the API, the hook assumes that the pod starts again.
-const API_LIMIT: Duration = Duration::from_secs(60);
+const API_LIMIT: Duration = Duration::from_mins(1);
 /// The cluster must be able to spare a pod for this time multiplied by its ordinal. A rollout goes
 /// from the highest ordinal to the lowest, so if two pods stop at once, a later rollout stopped the
 /// higher one. It also decides later, and finds the other one down.

@@ -179,7 +179,7 @@ fn rejoin(settings: &Settings, is_dry_run: bool) -> Result<(), CliError> {
     if is_managed {
         text += "Run `etcdctl member add NAME --peer-urls=URL` for this member.\n";
     }
-    let example = seed.map(|seed| format!(", such as {seed},")).unwrap_or_default();
+    let example = seed.map_or_default(|seed| format!(", such as {seed},"));
     text += &format!(
         "At its next start, the server joins the new cluster. One of its members{example} must be among the seeds.\n"
     );

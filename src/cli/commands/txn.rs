@@ -172,7 +172,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
         return Err(form());
     }
     // etcdctl reads the raw strings of Go only here.
-    let operand = |word: &str| match word.strip_prefix('`').and_then(|it| it.strip_suffix('`')) {
+    let operand = |word: &str| match word.strip_circumfix('`', '`') {
         Some(raw) => Ok(raw.into()),
         None => bytes_of(word),
     };
@@ -305,6 +305,8 @@ fn json_result(response: &Response) -> serde_json::Value {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use mokv_client::etcdserverpb::request_op::Request;
 
     use super::*;
@@ -362,13 +364,9 @@ mod tests {
                 DeleteRangeRequest { key: "a".into(), range_end: end.into(), prev_kv: false };
             assert_eq!(request(line), Request::RequestDeleteRange(delete), "{line}");
         }
-        assert!(
-            matches!(request("put a b --lease=1f"), Request::RequestPut(put) if put.lease == 31)
-        );
+        assert_matches!(request("put a b --lease=1f"), Request::RequestPut(put) if put.lease == 31);
         let keys = request("get a --prefix --keys-only");
-        assert!(
-            matches!(keys, Request::RequestRange(get) if get.keys_only && get.range_end == "b")
-        );
+        assert_matches!(keys, Request::RequestRange(get) if get.keys_only && get.range_end == "b");
         let compare = comparison(r#"val("a) \x41") = `b \n` # why"#).expect("it is valid");
         assert_eq!(compare.key, "a) A");
         assert_eq!(compare.target_union, Some(TargetUnion::Value(r"b \n".into())));

@@ -120,7 +120,7 @@ impl Ports {
     }
 
     pub(crate) fn has_tls(&self) -> bool {
-        self.files().iter().any(|(_, path)| !path.as_os_str().is_empty())
+        self.files().iter().any(|(_, path)| !path.is_empty())
     }
 
     /// Takes the files of `tls`.
@@ -159,7 +159,7 @@ impl Ports {
             let (key, _) = needless.into_iter().find(|(_, is_given)| *is_given)?;
             return Some((key, "it has no effect without TLS; give tls-cert-file, too".to_owned()));
         }
-        if let Some((key, _)) = self.files().iter().find(|(_, path)| path.as_os_str().is_empty()) {
+        if let Some((key, _)) = self.files().iter().find(|(_, path)| path.is_empty()) {
             let needs = "it is not given; TLS needs tls-cert-file, tls-key-file, tls-trusted-ca-file and \
                          tls-gossip-key-file";
             return Some((key, needs.to_owned()));

@@ -213,7 +213,7 @@ const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
     value_name: "SIZE",
     shape: Shape::One,
     parse: |text| values::size(text).map(Some),
-    show: |size| size.map(|size| size.to_string()).unwrap_or_default(),
+    show: |size| size.map_or_default(|size| size.to_string()),
 };
 const PREFIX_QUOTAS: Kind<Vec<PrefixQuota>> = Kind {
     value_name: "PREFIX=SIZE",
@@ -272,7 +272,7 @@ const IP: Kind<Option<IpAddr>> = Kind {
     value_name: "IP",
     shape: Shape::One,
     parse: |text| parsed(text, "an IP address, such as 0.0.0.0").map(Some),
-    show: |ip| ip.map(|ip| ip.to_string()).unwrap_or_default(),
+    show: |ip| ip.map_or_default(|ip| ip.to_string()),
 };
 
 const fn scalar<T: Display>(

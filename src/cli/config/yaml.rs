@@ -158,7 +158,7 @@ impl Type {
 
 /// Returns the usual form of a finite number. Digits with a leading zero are a text.
 fn number(text: &str) -> Option<String> {
-    let digits = text.strip_prefix('+').unwrap_or(text);
+    let digits = text.trim_prefix('+');
     let integer = match digits.split_at_checked(2) {
         Some(("0x", rest)) => i128::from_str_radix(rest, 16),
         Some(("0o", rest)) => i128::from_str_radix(rest, 8),

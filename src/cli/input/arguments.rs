@@ -25,8 +25,8 @@ pub(crate) struct Syntax {
 /// Refuses a typographic dash before the name of a flag. `set k —ignore-value` would store that word.
 pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
-    for pair in flags.windows(2) {
-        let [previous, word] = [&pair[0], &pair[1]].map(|word| word.to_string_lossy());
+    for pair in flags.array_windows() {
+        let [previous, word] = pair.each_ref().map(|word| word.to_string_lossy());
         // A value may be a password, so the error omits it.
         let flag = word.split('=').next().unwrap_or_default();
         if let Some(dash) = marks::leading_dash(flag)
@@ -47,8 +47,8 @@ pub(crate) fn check_dashes(syntax: &Syntax, words: &[OsString]) -> Result<(), St
 /// flag for it, and the command would run without that flag.
 pub(crate) fn check_passwords(syntax: &Syntax, words: &[OsString]) -> Result<(), String> {
     let flags = words.split(|word| word == "--").next().unwrap_or_default();
-    for pair in flags.windows(2) {
-        let [flag, value] = [&pair[0], &pair[1]].map(|word| word.to_string_lossy());
+    for pair in flags.array_windows() {
+        let [flag, value] = pair.each_ref().map(|word| word.to_string_lossy());
         if SECRET_FLAGS.contains(&&*flag)
             && let Some(name) = value.strip_prefix("--").and_then(|it| it.split('=').next())
             && is_flag_of_command(syntax, name, words)

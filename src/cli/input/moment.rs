@@ -88,7 +88,7 @@ fn split_zone(text: &str) -> (&str, Option<FixedOffset>) {
 
 /// Reads a day, a time of today, or both, in the zone of `now`.
 fn calendar_ms<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<LocalResult<i64>> {
-    let text = text.strip_prefix("today ").unwrap_or(text);
+    let text = text.trim_prefix("today ");
     let (day, time) = match text.strip_prefix("yesterday ") {
         Some(time) => (now.date_naive().pred_opt()?, time),
         None => match NaiveDate::parse_and_remainder(text, "%Y-%m-%d") {

@@ -50,7 +50,7 @@ pub(crate) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
 
 /// Reads an interpreted string literal of Go. Returns `None` if `word` is not one.
 fn go_string(word: &str) -> Option<Vec<u8>> {
-    let mut chars = word.strip_prefix('"')?.strip_suffix('"')?.chars();
+    let mut chars = word.strip_circumfix('"', '"')?.chars();
     let mut bytes = Vec::new();
     while let Some(first) = chars.next() {
         let escape = match first {

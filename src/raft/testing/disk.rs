@@ -67,7 +67,7 @@ impl Disk {
     }
 
     pub(super) fn newest_snapshot(&self) -> SnapshotMeta {
-        self.snapshots.last_key_value().map(|(_, (meta, _))| meta.clone()).unwrap_or_default()
+        self.snapshots.last_key_value().map_or_default(|(_, (meta, _))| meta.clone())
     }
 
     /// Returns a chunk of a snapshot file and whether it is the last one.

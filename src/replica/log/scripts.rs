@@ -106,7 +106,7 @@ impl Runner for Script {
             Command::Run => return Ok(self.run()),
             Command::Next => {
                 let step = self.log.next(&mut self.storage);
-                return Ok(step.as_ref().map(show).unwrap_or_default());
+                return Ok(step.as_ref().map_or_default(show));
             }
             Command::Verified(is_sound) => {
                 self.log.verified(*is_sound);

@@ -131,7 +131,7 @@ impl Founding {
         let restored = acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
             let mut members = entry.configuration().members;
             let candidate = members.remove(&NodeId(acceptor.accepted.node));
-            candidate.map(|member| member.name).unwrap_or_default()
+            candidate.map_or_default(|member| member.name)
         });
         Founding {
             acceptor,

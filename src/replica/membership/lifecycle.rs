@@ -1,5 +1,7 @@
 //! Follows a server from its search for a cluster until it is a member.
 
+use std::assert_matches;
+
 use super::blank::{self, LossTimer, is_blank};
 use super::discovery::Discovery;
 use super::newcomer::{LISTEN_MS, Newcomer};
@@ -247,7 +249,7 @@ impl Lifecycle {
         first: Option<(Entry, HardState)>,
         cx: &mut Scope<'_, R>,
     ) {
-        assert!(matches!(self.phase, Phase::Entering(_)), "a server enters only one cluster");
+        assert_matches!(self.phase, Phase::Entering(_), "a server enters only one cluster");
 
         // A quiet server begins to gossip at once.
         if self.is_quiet() {

@@ -32,7 +32,7 @@ impl<R> Replica<R> {
             cluster: self.cluster(),
             role: self.role(&raft),
             leader: raft.leader,
-            leader_name: leader.map(|member| member.name.clone()).unwrap_or_default(),
+            leader_name: leader.map_or_default(|member| member.name.clone()),
             term: raft.term,
             commit: raft.commit,
             applied: self.applier.applied().index,

@@ -168,7 +168,7 @@ impl Successor {
         segment_bytes: u64,
     ) -> Result<Revision, StageError> {
         let dir = home.path(layout::STAGED);
-        let quarantine = self.quarantine.map(Quarantine::name).unwrap_or_default();
+        let quarantine = self.quarantine.map_or_default(Quarantine::name);
         files.clear(&dir)?;
         // The first error names the cause.
         let revision =

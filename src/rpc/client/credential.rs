@@ -92,6 +92,8 @@ impl CredentialReader {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -117,11 +119,11 @@ mod tests {
             reader.read(&Metadata::of(&HeaderMap::from_iter([header])))
         };
         let token = "A".repeat(54);
-        assert!(matches!(read("token", &token), Credential::Token(_)));
-        assert!(matches!(read("token", &token), Credential::Token(_)));
-        assert!(matches!(read("token", &token[1..]), Credential::Malformed));
-        assert!(matches!(read("other", &token), Credential::Name(_)));
-        assert!(matches!(read("grpcgateway-accept", "*/*"), Credential::None));
-        assert!(matches!(read("authorization", &format!("Bearer {token}")), Credential::Token(_)));
+        assert_matches!(read("token", &token), Credential::Token(_));
+        assert_matches!(read("token", &token), Credential::Token(_));
+        assert_matches!(read("token", &token[1..]), Credential::Malformed);
+        assert_matches!(read("other", &token), Credential::Name(_));
+        assert_matches!(read("grpcgateway-accept", "*/*"), Credential::None);
+        assert_matches!(read("authorization", &format!("Bearer {token}")), Credential::Token(_));
     }
 }

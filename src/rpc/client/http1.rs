@@ -7,7 +7,6 @@ mod targets;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -271,7 +270,7 @@ struct QueuedChunk(Bytes, Rc<ResponseQueue>);
 
 impl Service<Request<Incoming>> for Requests {
     type Response = Response<QueuedResponse>;
-    type Error = Infallible;
+    type Error = !;
     type Future = QueuedResponse;
 
     fn call(&self, request: Request<Incoming>) -> QueuedResponse {
@@ -282,7 +281,7 @@ impl Service<Request<Incoming>> for Requests {
 }
 
 impl Future for QueuedResponse {
-    type Output = Result<Response<QueuedResponse>, Infallible>;
+    type Output = Result<Response<QueuedResponse>, !>;
 
     fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(head) = self.0.head.take() else { return Poll::Pending };
@@ -292,12 +291,12 @@ impl Future for QueuedResponse {
 
 impl Body for QueuedResponse {
     type Data = QueuedChunk;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<QueuedChunk>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<QueuedChunk>, !>>> {
         match self.0.chunks.borrow_mut().pop_front() {
             None if !self.0.is_complete.get() => Poll::Pending,
             chunk => {

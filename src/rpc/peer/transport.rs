@@ -242,18 +242,18 @@ impl PeerTransport {
         let (local, under_way) = (Rc::clone(&self.local), Rc::clone(&self.outgoing_push_pulls));
         let failures = Rc::clone(&self.push_pull_failures);
         let full = under_way.get() >= MAX_OUTGOING_PUSH_PULLS;
-        under_way.set(under_way.get() + 1);
+        under_way.update(|count| count + 1);
         spawn_later(async move {
             let result = if full {
                 Err(format!("{MAX_OUTGOING_PUSH_PULLS} push-pulls are under way already"))
             } else {
                 push_pull::ask(&local, &to, body).await
             };
-            under_way.set(under_way.get() - 1);
+            under_way.update(|count| count - 1);
             if let Err(cause) = &result
                 && failures.borrow_mut().is_news(&to, cause, Instant::now())
             {
-                let cluster = local.cluster.get().map(|id| id.to_string()).unwrap_or_default();
+                let cluster = local.cluster.get().map_or_default(|id| id.to_string());
                 tracing::warn!(%to, cause, cluster, "cannot exchange gossip; retrying");
             }
             local.events.push_pull_reply(&to, result);

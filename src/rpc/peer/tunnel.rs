@@ -30,7 +30,7 @@ pub(super) const MAX_TUNNELS: usize = 128;
 /// The most bytes that wait for one tunnel.
 const MAX_QUEUED_BYTES: usize = 64 << 10;
 /// The time without a packet after which a tunnel is closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The outgoing tunnels.
 pub(super) struct Tunnels {

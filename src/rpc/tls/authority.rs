@@ -18,7 +18,7 @@ pub const CERTIFICATE_DAYS: u32 = 365;
 /// The usual lifetime of a CA.
 pub const CA_DAYS: u32 = 3650;
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Creates an ECDSA key on P-256. rcgen's default is P-384, whose handshakes are several times slower.
 pub(super) fn new_key() -> Result<KeyPair, Error> {

@@ -76,7 +76,7 @@ impl NamedFile {
     /// Returns whether the flag is given.
     #[must_use]
     pub fn is_given(&self) -> bool {
-        !self.path.as_os_str().is_empty()
+        !self.path.is_empty()
     }
 
     /// Returns the text of an error about this file.

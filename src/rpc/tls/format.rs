@@ -101,7 +101,7 @@ fn is_valid_name(name: &GeneralName<'_>) -> bool {
 }
 
 fn is_valid_constraint(base: &GeneralName<'_>) -> bool {
-    let is_suffix = |text: &str| text != "." && is_domain(text.strip_prefix('.').unwrap_or(text));
+    let is_suffix = |text: &str| text != "." && is_domain(text.trim_prefix('.'));
     match base {
         GeneralName::RFC822Name(address) if address.contains('@') => is_mailbox(address),
         GeneralName::DNSName(text) | GeneralName::RFC822Name(text) => is_suffix(text),
@@ -154,7 +154,7 @@ fn host_of(uri: &str) -> Option<&str> {
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) =
         address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));
-    let is_host = match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+    let is_host = match host.strip_circumfix('[', ']') {
         Some(literal) => literal.parse::<std::net::Ipv6Addr>().is_ok(),
         None => has_only(host, "-._~!$&'()*+,;=<>\""),
     };

@@ -84,7 +84,7 @@ fn verdict(
     let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
     let shown: Vec<_> = shown.iter().rev().map(|it| it.der().clone()).collect();
     let verified = verifier.verify_chain(&shown[0], &shown[1..], usage, now);
-    verified.err().map(|error| pem::explain(&error)).unwrap_or_default()
+    verified.err().map_or_default(|error| pem::explain(&error))
 }
 
 /// Asserts the verdict on a chain whose first certificate is trusted, for both ends of a connection.

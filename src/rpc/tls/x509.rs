@@ -126,7 +126,7 @@ pub(super) fn text_of(value: &Any<'_>) -> Option<String> {
             latin1(|it| it.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(it))
         }
         Tag::BmpString => {
-            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
+            let (units, []) = bytes.trim_suffix(&[0, 0]).as_chunks() else {
                 return None;
             };
             let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {

@@ -125,7 +125,7 @@ pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<Et
     let is_voter = own.is_some_and(|it| !it.is_learner);
     Ok((log.member != 0).then(|| EtcdMember {
         id: log.member,
-        urls: own.map(|it| listable(&it.peer_urls)).unwrap_or_default(),
+        urls: own.map_or_default(|it| listable(&it.peer_urls)),
         others: reservations(&cluster, log.member).iter().filter_map(Seat::moved_to).collect(),
         is_frozen: is_voter && first.is_some() && log.keeps_freeze(),
     }))

@@ -43,7 +43,7 @@ const FREE_PAUSE: Duration = Duration::from_micros(100);
 /// The pause before a write at startup is retried after the disk was full.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two warnings about a full disk.
-const FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const FULL_LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// The pause between two checks whether the replica is drained.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -47,7 +47,7 @@ impl Mesh {
     pub(super) fn new(local: usize, executors: usize) -> Rc<Mesh> {
         Rc::new(Mesh {
             local,
-            batches: (0..executors).map(|_| RefCell::default()).collect(),
+            batches: Vec::from_fn(executors, |_| RefCell::default()),
             has_messages: Signal::default(),
         })
     }

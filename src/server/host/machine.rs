@@ -129,7 +129,7 @@ mod tests {
         let own = [("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts)];
         cgroup_limit(|path| {
             let file = own.iter().chain(files).find(|(name, _)| Path::new(name) == path);
-            file.map(|(_, text)| format!("{text}\n")).unwrap_or_default()
+            file.map_or_default(|(_, text)| format!("{text}\n"))
         })
     }
 

@@ -93,7 +93,7 @@ impl Metrics {
         let families = {
             let _reading = self.gauges.lock().expect("no update of the gauges panics");
             let own = self.registry.gather();
-            let of_etcd = self.etcd.as_ref().map(|etcd| etcd.gather(&own)).unwrap_or_default();
+            let of_etcd = self.etcd.as_ref().map_or_default(|etcd| etcd.gather(&own));
             own.into_iter()
                 .chain(of_etcd)
                 .filter(|it| !it.get_metric().is_empty())

@@ -202,7 +202,7 @@ impl Metrics {
             self.mokv_raft_failures_tolerated.with_label_values::<&str>(&[]).set(tolerated);
         }
         for (id, peer) in &raft.progress {
-            let name = members.get(id).map(|member| member.name.clone()).unwrap_or_default();
+            let name = members.get(id).map_or_default(|member| member.name.clone());
             let labels = [name, id.to_string()];
             let lag = raft.last_index.0.saturating_sub(peer.match_index.0);
             self.mokv_raft_follower_lag_entries.with_label_values(&labels).set(lag as f64);

@@ -23,7 +23,7 @@ pub type Reread = Box<dyn Fn() -> Result<Settings, String> + Send>;
 /// The interval at which the server looks for the socket.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest wait for a plan. A server makes none until it has loaded its data.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(60);
+const PLAN_TIMEOUT: Duration = Duration::from_mins(1);
 /// The longest wait of a restarted server for the command that has ordered the restart.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time in which the only member of a new cluster serves, once it has loaded its data.
@@ -47,7 +47,7 @@ pub(in crate::server) fn awaited_order(
     let order = inherited_recovery()?;
     let is_awaited = || shared.recovery.is_awaited.load(Ordering::Relaxed);
     let is_settled = || is_awaited() || !settings.data_dir.join(SOCKET).exists();
-    if retry(COMMAND_TIMEOUT, || is_settled().then_some(()).ok_or(())).is_ok() && is_awaited() {
+    if retry(COMMAND_TIMEOUT, || is_settled().ok_or(())).is_ok() && is_awaited() {
         return Some(order);
     }
 

@@ -86,7 +86,7 @@ impl Credential {
     #[must_use]
     pub fn of_header(value: &[u8], jwt: Option<&Jwt>) -> Credential {
         let mut bytes = [0; 48];
-        let text = value.strip_prefix(b"Bearer ").unwrap_or(value);
+        let text = value.trim_prefix(b"Bearer ");
         let Ok(40) = BASE64.decode_slice(text, &mut bytes) else {
             return jwt
                 .and_then(|jwt| jwt.read(text))

@@ -23,14 +23,14 @@ pub(crate) fn status(
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
     // Released clients match the end of the reason.
     let (unready, caveat) = (cx.shared.unready(cx.replica), cx.replica.advice());
-    let preface = caveat.as_ref().map(|text| format!("{text}; ")).unwrap_or_default();
+    let preface = caveat.as_ref().map_or_default(|text| format!("{text}; "));
     let former_members = cx.replica.former_members(cx.now_ms);
     let predecessors = cx.replica.raft().configuration().roster.predecessors.iter();
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,
         node_id: status.id.to_string(),
-        cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
+        cluster_id: status.cluster.map_or_default(|id| id.to_string()),
         role: status.role.as_ref().to_owned(),
         leader: status.leader_name,
         term: status.term.0,
@@ -43,11 +43,11 @@ pub(crate) fn status(
         recovering: status.contents.is_none(),
         slow_disk_ms: status.slowness.disk_ms.unwrap_or(0),
         slow_link_ms: slow_link_ms.unwrap_or(0),
-        slow_peer: slow_peer.map(|server| server.name).unwrap_or_default(),
+        slow_peer: slow_peer.map_or_default(|server| server.name),
         clock_skew_ms: skew.map_or(0, |(.., ms)| ms),
-        clock_skew_peer: skew.map(|(_, name, _)| name.to_owned()).unwrap_or_default(),
+        clock_skew_peer: skew.map_or_default(|(_, name, _)| name.to_owned()),
         settle_ms: cx.replica.timing().settle_ms(),
-        unready: unready.map(|it| format!("{preface}{it}")).unwrap_or_default(),
+        unready: unready.map_or_default(|it| format!("{preface}{it}")),
         unready_reason: unready.map_or("", Into::into).to_owned(),
         unready_caveat: caveat.unwrap_or_default(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
@@ -177,7 +177,7 @@ fn named(name: &str, cx: &Context<'_>) -> impl Iterator<Item = NodeId> {
 /// Returns the error for a call that only the leader serves.
 pub(crate) fn not_leader(cx: &Context<'_>) -> Halt {
     let leader = cx.replica.listed_servers().into_iter().find(|server| server.is_leader);
-    Error::NotLeader(leader.map(|server| server.rpc_addr).unwrap_or_default()).into()
+    Error::NotLeader(leader.map_or_default(|server| server.rpc_addr)).into()
 }
 
 /// Asks for the removal of `member`, or of this server, for as long as the client waits. With

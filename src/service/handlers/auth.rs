@@ -120,7 +120,7 @@ pub(crate) fn remember(
 /// a user the hash is root's, so that an unknown name takes as long as a wrong password.
 fn stored_hash(name: &str, auth: &Auth) -> (Option<UserId>, Bytes) {
     let user = auth.user(name).filter(|user| !user.password.is_empty());
-    let hash = user.or(auth.user(ROOT)).map(|user| user.password.clone()).unwrap_or_default();
+    let hash = user.or(auth.user(ROOT)).map_or_default(|user| user.password.clone());
     (user.map(|user| UserId(user.id)), hash)
 }
 

@@ -78,7 +78,7 @@ pub(crate) fn member_remove(
 }
 
 fn check_urls(urls: &[String]) -> Result<(), ChangeRefusal> {
-    are_urls(urls).then_some(()).ok_or(ChangeRefusal::InvalidUrls)
+    are_urls(urls).ok_or(ChangeRefusal::InvalidUrls)
 }
 
 /// Waits for the present members, and returns the one with this id.

@@ -47,9 +47,9 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
         let contents = status.contents.unwrap_or_default();
         let members = cx.replica.listed_servers().into_iter().map(|server| self.member(server, cx));
         Ok(Next::Last(v1::OverviewResponse {
-            cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
+            cluster_id: status.cluster.map_or_default(|id| id.to_string()),
             node_id: status.id.to_string(),
-            leader_id: status.leader.map(|id| id.to_string()).unwrap_or_default(),
+            leader_id: status.leader.map_or_default(|id| id.to_string()),
             term: status.term.0,
             revision: contents.revision.0,
             compacted_revision: contents.compacted.0,
@@ -108,11 +108,11 @@ fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberRepo
             .collect(),
         slow_disk_ms: condition.slow_disk_ms,
         slow_link_ms: condition.slow_link_ms,
-        slow_peer_id: condition.slow_peer.map(|id| NodeId(id).to_string()).unwrap_or_default(),
+        slow_peer_id: condition.slow_peer.map_or_default(|id| NodeId(id).to_string()),
         data_bytes: condition.data_bytes,
         disk_bytes: condition.disk_bytes,
         free_disk_bytes: condition.free_disk_bytes,
-        unready: unready.as_ref().map(Unready::to_string).unwrap_or_default(),
+        unready: unready.as_ref().map_or_default(Unready::to_string),
         unready_reason: unready.map_or("", Into::into).to_owned(),
         certificate_warnings: certificate_warnings(id, cx),
     }

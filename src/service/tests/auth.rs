@@ -1,5 +1,7 @@
 //! Tests of access control. `tests/process/auth.rs` walks all methods on real servers.
 
+use std::assert_matches;
+
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
 
 use super::*;
@@ -211,7 +213,7 @@ fn every_method_that_is_not_public_refuses_missing_wrong_and_expired_credentials
     let expired = [Kind::Simple, Kind::Jwt].map(|kind| solo.token(kind));
     solo.run(2 * TTL_MS);
     let wrong = [Credential::of_header(&[b'A'; 54], None), solo.jwt(&keys(b"theirs"))];
-    assert!(matches!(wrong, [Credential::Token(_), Credential::Malformed]));
+    assert_matches!(wrong, [Credential::Token(_), Credential::Malformed]);
     for credential in expired.iter().chain(&wrong) {
         solo.assert_refused_everywhere(credential, &[InvalidAuthToken]);
     }

@@ -1,5 +1,6 @@
 //! Tests of `Browse`. `auth.rs` has its rights, and `cost.rs` its work.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use super::*;
@@ -150,7 +151,7 @@ fn missing_revisions_and_malformed_requests_are_refused() {
         BrowseRequest { separator: vec![b'a'; 17].into(), ..Default::default() },
         BrowseRequest { grouping: 3, ..Default::default() },
     ] {
-        assert!(matches!(solo.browse(&request), Err(Error::MalformedMessage(_))));
+        assert_matches!(solo.browse(&request), Err(Error::MalformedMessage(_)));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests that no request takes many steps between two pauses, or more memory than it was admitted with.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -130,7 +132,7 @@ impl Metered {
 
     fn close_watches(&mut self) {
         self.input(STREAM, Input::Close);
-        assert!(matches!(self.run(0)[..], [(_, Output::End(Ok(None)))]));
+        assert_matches!(self.run(0)[..], [(_, Output::End(Ok(None)))]);
         assert!(self.solo.service.is_at_rest());
     }
 }

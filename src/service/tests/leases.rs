@@ -1,5 +1,7 @@
 //! Tests of leases, locks and elections.
 
+use std::assert_matches;
+
 use super::*;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use crate::proto::v3lockpb::{LockRequest, LockResponse};
@@ -63,11 +65,11 @@ fn a_lock_passes_over_waiters_that_were_cancelled_or_lost_their_lease() {
     for (lease, slot) in (1..).zip([1, 2, 3, STREAM]) {
         solo.input(slot, Input::open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
     }
-    assert!(matches!(solo.run(1)[..], [(call, Output::Last(_))] if call == id(1)));
+    assert_matches!(solo.run(1)[..], [(call, Output::Last(_))] if call == id(1));
     solo.input(1, Input::Close);
     solo.run(0);
     solo.input(0, revoke(3));
-    assert!(matches!(solo.run(1)[..], [_, (_, Output::End(Err(Error::SessionExpired)))]));
+    assert_matches!(solo.run(1)[..], [_, (_, Output::End(Err(Error::SessionExpired)))]);
     solo.input(2, Input::Close);
     assert_eq!(solo.read::<LockResponse>(1), []);
     solo.input(0, revoke(1));
@@ -192,6 +194,6 @@ fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes
     let renewal = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 });
     solo.input(STREAM, Input::Messages(vec![renewal]));
     let outputs = solo.run(50);
-    assert!(matches!(outputs[..], [(_, Output::Receive), (_, Output::More(_)), ..]));
+    assert_matches!(outputs[..], [(_, Output::Receive), (_, Output::More(_)), ..]);
     assert!(left_ms(&solo) > 2_900);
 }

@@ -1,5 +1,7 @@
 //! Tests of `Lock` and `Campaign` calls that are cancelled or fail.
 
+use std::assert_matches;
+
 use super::*;
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
@@ -116,7 +118,7 @@ fn a_claim_with_an_unknown_outcome_has_no_effect_after_its_withdrawal() {
     solo.fail_writes(Failure::OutcomeUnknown);
     // This call's claim is logged behind the withdrawal, so it has to claim again.
     solo.input(2, Input::open(HEAD, Request::Lock(LockRequest { name: "b".into(), lease: 2 })));
-    assert!(matches!(solo.run(1)[..], [(_, Output::End(Err(_))), (_, Output::Last(_))]));
+    assert_matches!(solo.run(1)[..], [(_, Output::End(Err(_))), (_, Output::Last(_))]);
     let late = Claim { key: "a/2".into(), lease: 2, ..Claim::default() };
     solo.service.replica.request_write(id(1), Command::Claim(Box::new(late)), solo.now_ms);
     solo.run(1);

@@ -1,5 +1,7 @@
 //! Tests of the waits, leases and logins of `/kv/`. `rpc/client/tests/gateway` has their HTTP.
 
+use std::assert_matches;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -51,7 +53,7 @@ impl Solo {
                         self.input(STREAM, Input::Close);
                     }
                     Output::End(Err(error)) if call == id(STREAM) => answer = Some(Err(error)),
-                    output => assert!(matches!(output, Output::End(Ok(_))), "{output:?}"),
+                    output => assert_matches!(output, Output::End(Ok(_))),
                 }
             }
         }

@@ -1,5 +1,7 @@
 //! Tests of watches. The simulator checks their events under faults.
 
+use std::assert_matches;
+
 use super::*;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -270,7 +272,7 @@ fn a_client_that_does_not_read_delays_a_shutdown_for_one_second() {
     solo.compact_all();
 
     solo.input(STREAM, Input::Drain);
-    assert!(matches!(solo.run(999)[..], [(_, Output::More(_))]));
-    assert!(matches!(solo.run(1)[..], [(_, Output::End(Err(Error::ShuttingDown)))]));
+    assert_matches!(solo.run(999)[..], [(_, Output::More(_))]);
+    assert_matches!(solo.run(1)[..], [(_, Output::End(Err(Error::ShuttingDown)))]);
     assert!(solo.service.is_at_rest());
 }

@@ -132,6 +132,8 @@ pub enum SnapshotWriteError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use bytes::Bytes;
     use proptest::prelude::*;
 
@@ -240,7 +242,7 @@ mod tests {
     fn the_header_announces_the_keys() {
         let mut decoder = SnapshotDecoder::new();
         decoder.feed(SnapshotEncoder::with_keys(ClusterId(3), &meta(), COMPACTED, 7).finish());
-        assert!(matches!(decoder.next_part(), Ok(Some(SnapshotPart::Header { keys: 7, .. }))));
+        assert_matches!(decoder.next_part(), Ok(Some(SnapshotPart::Header { keys: 7, .. })));
     }
 
     #[test]
@@ -260,7 +262,7 @@ mod tests {
         let file = encode(&large(200));
         for blocks in 0..file.len() / BLOCK_BYTES {
             let cut = &file[..blocks * BLOCK_BYTES];
-            assert!(matches!(decode(cut, 1 << 16), Err(SnapshotError::Unfinished { .. })));
+            assert_matches!(decode(cut, 1 << 16), Err(SnapshotError::Unfinished { .. }));
         }
         let longer = [file, vec![0; BLOCK_BYTES]].concat();
         assert_eq!(decode(&longer, 1 << 16).err(), Some(SnapshotError::Trailing));
@@ -276,7 +278,7 @@ mod tests {
         // The last frames hold the same items in the same place, but follow other frames.
         let from = ours.len() - BLOCK_BYTES;
         mixed[from..].copy_from_slice(&ours[from..]);
-        assert!(matches!(decode(&mixed, 1 << 16), Err(SnapshotError::Frame { .. })));
+        assert_matches!(decode(&mixed, 1 << 16), Err(SnapshotError::Frame { .. }));
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! Checks that recovery reports damage. No bad sector, lost write or missing file may shorten the
 //! log without an error, except at its end while that has no mark.
 
+use std::assert_matches;
+
 use super::server::{Event, Server, live_through};
 use super::{SEGMENT_BYTES, meta};
 use crate::storage::op::{Disk, FileName};
@@ -114,7 +116,7 @@ fn a_log_without_any_other_file_is_no_empty_directory() {
     server.disk.lose(FileName::Identity);
     server.disk.lose(FileName::HardState);
     let found = Storage::recover(&server.disk, SEGMENT_BYTES);
-    assert!(matches!(found, Err(RecoveryError::Missing { file: FileName::Identity })), "{found:?}");
+    assert_matches!(found, Err(RecoveryError::Missing { file: FileName::Identity }));
 }
 
 #[test]
@@ -138,10 +140,7 @@ fn no_damage_shortens_a_marked_log() {
     }
     server.disk.lose(newest);
     let found = recovered(&server.disk);
-    assert!(
-        matches!(found, Err(RecoveryError::Shortened { file, .. }) if file == newest),
-        "{found:?}"
-    );
+    assert_matches!(found, Err(RecoveryError::Shortened { file, .. }) if file == newest);
 }
 
 #[test]
@@ -150,7 +149,7 @@ fn the_mark_of_another_server_proves_nothing() {
     server.mark();
     let mut disk = server.disk.clone();
     server.disk.files().filter(|file| *file != FileName::LogEnd).for_each(|file| disk.lose(file));
-    assert!(matches!(Storage::recover(&disk, SEGMENT_BYTES), Ok(None)), "it is a new server");
+    assert_matches!(Storage::recover(&disk, SEGMENT_BYTES), Ok(None), "it is a new server");
     let (_, ops) = Storage::create(Identity { node: NodeId(99), cluster: None }, SEGMENT_BYTES);
     ops.iter().for_each(|op| disk.execute(op));
     assert!(recovered(&disk).expect("it has no damage").storage.needs_mark());
@@ -167,9 +166,7 @@ fn a_file_of_another_server_is_foreign() {
     let theirs = other.read_at(segment, 0, SEGMENT_BYTES as usize).expect("there is a segment");
     let mut disk = server.disk.clone();
     disk.corrupt(segments[0], |bytes| *bytes = theirs);
-    assert!(
-        matches!(recovered(&disk), Err(RecoveryError::Foreign { file }) if file == segments[0])
-    );
+    assert_matches!(recovered(&disk), Err(RecoveryError::Foreign { file }) if file == segments[0]);
 }
 
 #[test]
@@ -180,5 +177,5 @@ fn a_snapshot_of_another_cluster_is_foreign() {
     let mut disk = server.disk.clone();
     let snapshot = FileName::Snapshot(Index(index));
     disk.corrupt(snapshot, |bytes| *bytes = theirs.to_vec());
-    assert!(matches!(recovered(&disk), Err(RecoveryError::Foreign { file }) if file == snapshot));
+    assert_matches!(recovered(&disk), Err(RecoveryError::Foreign { file }) if file == snapshot);
 }

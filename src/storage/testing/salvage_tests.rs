@@ -1,5 +1,6 @@
 //! Salvages directories with each kind of damage.
 
+use std::assert_matches;
 use std::io;
 
 use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
@@ -47,7 +48,7 @@ fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
 /// Returns the index of the snapshot and of each entry that is saved, and what is missing.
 fn saved(disk: &impl Disk, skips_damage: bool) -> (Vec<u64>, Vec<Finding>) {
     let mut found = salvage(disk, skips_damage).expect("the format is known");
-    assert!(matches!(found.findings[0], Finding::Damage(_)), "{:?}", found.findings);
+    assert_matches!(found.findings[0], Finding::Damage(_), "{:?}", found.findings);
     found.findings.retain(|it| !matches!(it, Finding::Damage(_) | Finding::End(_)));
     let entries = found.entries.iter().map(|entry| entry.index().0);
     ([found.snapshot.index.0].into_iter().chain(entries).collect(), found.findings)

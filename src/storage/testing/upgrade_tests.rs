@@ -1,5 +1,7 @@
 //! Checks that a log shows which releases may open it.
 
+use std::assert_matches;
+
 use super::SEGMENT_BYTES;
 use crate::prng::Prng;
 use crate::storage::{
@@ -77,6 +79,6 @@ fn a_log_with_an_unknown_format_is_refused_and_is_no_damage() {
     let (mut disk, ops) = upgrading(Format::LATEST, later);
     ops.iter().for_each(|op| disk.execute(op));
     let error = Storage::open(&disk, SEGMENT_BYTES).expect_err("it is of a later release");
-    assert!(matches!(error, RecoveryError::Format { format, .. } if format == later), "{error}");
+    assert_matches!(error, RecoveryError::Format { format, .. } if format == later);
     assert!(!error.is_damage());
 }

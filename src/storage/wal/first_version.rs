@@ -54,6 +54,8 @@ fn checksum(node: NodeId, covered: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use bytes::BufMut;
 
     use super::super::segment::{self, SegmentHeader};
@@ -171,10 +173,7 @@ mod tests {
         for at in 0..HEADER_BYTES + entry(2).len_bytes() {
             let expected = if at < HEADER_BYTES { Damage::Lost } else { Damage::Block };
             let error = read(&flipped(2 * BLOCK_BYTES + at)).err();
-            assert!(
-                matches!(error, Some(RecoveryError::Damaged { damage, .. }) if damage == expected),
-                "byte {at}: {error:?}"
-            );
+            assert_matches!(error, Some(RecoveryError::Damaged { damage, .. }) if damage == expected, "byte {at}: {error:?}");
         }
     }
 }

@@ -126,7 +126,7 @@ fn living_segments(files: &[FileName]) -> Result<(Vec<SegmentId>, Vec<SegmentId>
     if ids.is_empty() {
         return Err(RecoveryError::Missing { file: FileName::Segment(SegmentId(1)) });
     }
-    let gap = ids.windows(2).rposition(|pair| pair[0].next() != pair[1]);
+    let gap = ids.array_windows().rposition(|[id, next]| id.next() != *next);
     let living = ids.split_off(gap.map_or(0, |at| at + 1));
     Ok((living, ids))
 }

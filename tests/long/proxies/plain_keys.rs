@@ -125,7 +125,7 @@ impl Proxy {
         }
 
         let output = curl.arg(format!("{}/kv/{key}", self.url)).output().await.expect("curl runs");
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        String::from_utf8_lossy_owned(output.stdout)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests the commands against a mock of S3 with a wrong clock, which refuses checksums.
 
+use std::assert_matches;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -55,7 +56,7 @@ async fn a_restore_lists_little_and_warns_of_the_clock_and_deletes_need_no_check
     let of_log = Vec::from_iter(
         queries.iter().filter(|it| it.contains("list-type") && it.contains("/log/")),
     );
-    assert!(matches!(of_log[..], [one] if one.contains("log/0000000000000008z")), "{queries:?}");
+    assert_matches!(of_log[..], [one] if one.contains("log/0000000000000008z"), "{queries:?}");
     archive.run("archive prune s3://bucket/archive --retention 2s").await.ok();
     assert_eq!(archive.objects("base").len(), 1);
 }

@@ -1,5 +1,6 @@
 //! Tests `mokv export --from` with backups and an archive.
 
+use std::assert_matches;
 use std::time::{Duration, SystemTime};
 
 use mokv_client::{PutRequest, TxnRequest};
@@ -79,7 +80,7 @@ async fn an_exported_key_of_a_backup_still_expires() -> Outcome {
     let mut revision = client.set("plain", "v").await?;
     let mut leases = Vec::new();
     for key in ["ended", "living"] {
-        let lease = client.grant(Duration::from_secs(900)).await?.id;
+        let lease = client.grant(Duration::from_mins(15)).await?.id;
         revision = client.set_with_lease(key, "v", lease).await?;
         leases.push(lease);
     }
@@ -93,7 +94,7 @@ async fn an_exported_key_of_a_backup_still_expires() -> Outcome {
     let text = run(&export).await.ok();
     let lines: Vec<Value> = text.lines().map(str::parse).collect::<Result<_, _>>()?;
     let seconds = Vec::from_iter(lines.iter().map(|line| line["ttl"].as_u64()));
-    std::assert_matches!(seconds[..], [Some(0), Some(800..=900), None]);
+    assert_matches!(seconds[..], [Some(0), Some(800..=900), None]);
     let permanent = run(&format!("{export} --skip-leased")).await;
     permanent.says(0, "skipped 2 keys that have a lease");
     assert_eq!(permanent.stdout.lines().count(), 1);

@@ -211,8 +211,7 @@ impl Observed {
                     .then(PutRequest::new(format!("{key}+"), value.to_vec()))
                     .otherwise(put),
                 17 => {
-                    let granted =
-                        client.grant(Duration::from_secs(600)).await.map_or(0, |it| it.id);
+                    let granted = client.grant(Duration::from_mins(10)).await.map_or(0, |it| it.id);
                     // Some keep their keys to the end.
                     let old = std::mem::replace(&mut leases[slot], granted);
                     let _ = client.revoke(if slot > 0 { old } else { -1 }).await;

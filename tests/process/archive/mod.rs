@@ -136,7 +136,7 @@ async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored
     let mut archiver =
         archive.start("a.log", &format!("{endpoints} --metrics-addr 127.0.0.1:{port}"));
     archive.until_has(1, 1).await;
-    let lease = client.grant(Duration::from_secs(900)).await.expect("it serves").id;
+    let lease = client.grant(Duration::from_mins(15)).await.expect("it serves").id;
     let put = |txn: TxnRequest, n| {
         txn.then(PutRequest::new(format!("app/{n:02}"), "\x1b[2J").lease(lease))
     };

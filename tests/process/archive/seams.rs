@@ -81,7 +81,7 @@ async fn an_expired_token_costs_neither_the_watch_nor_a_base() {
     let later = auth::login(&addr, "root").await;
     let has_expired = async || ensure(auth::put(&addr, &later, "k").await.is_some(), "it is valid");
     poll::until("a later token has expired", READY_LIMIT, has_expired).await;
-    let lease = client.grant(Duration::from_secs(900)).await.expect("it serves").id;
+    let lease = client.grant(Duration::from_mins(15)).await.expect("it serves").id;
     let put = TxnRequest::new().then(PutRequest::new("k", "v").lease(lease));
     archive.until_has(1, client.txn(put).await.expect("it serves").revision()).await;
     stop(&mut archiver).await;

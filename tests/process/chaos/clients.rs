@@ -178,7 +178,7 @@ impl Clients {
         }
         poll::until("the watchers reach the last revision", SETTLE_LIMIT, async || {
             let reached = recording.now().1.watches.each_ref().map(|it| watches::reached(it));
-            reached.iter().all(|it| *it >= last).then_some(()).ok_or((reached, last))
+            reached.iter().all(|it| *it >= last).ok_or((reached, last))
         })
         .await;
         abort(&mut self.watchers);

@@ -261,7 +261,7 @@ impl Nemesis {
         }
         let mut process = self.cluster.take_process(number);
         poll::until("the server handles signals", STOP_LIMIT, async || {
-            handles(process.id(), Signal::TERM).then_some(()).ok_or("not yet")
+            handles(process.id(), Signal::TERM).ok_or("not yet")
         })
         .await;
         process.signal(Signal::TERM);

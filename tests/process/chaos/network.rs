@@ -215,5 +215,5 @@ fn run(program: &str, arguments: &[&str], input: &str) -> String {
     let output = child.wait_with_output().expect("it is a child");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program} {arguments:?} failed: {errors}\n{input}");
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    String::from_utf8_lossy_owned(output.stdout)
 }

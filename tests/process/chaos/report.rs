@@ -38,7 +38,7 @@ pub(super) fn write(directory: &Path, seed: u64, recorded: &Recorded, error: Opt
             Ok(effect) => (effect, ""),
             Err(reason) => (reason, " class=none"),
         };
-        let (fault, ended) = (event.fault, event.ended_us.map(seconds).unwrap_or_default());
+        let (fault, ended) = (event.fault, event.ended_us.map_or_default(seconds));
         let (began, effect) = (seconds(event.began_us), escape(effect));
         writeln!(rows, "<tr{style}><td>{began}<td>{ended}<td>{fault:?}<td>{effect}")
             .expect("a string takes all");

@@ -5,7 +5,6 @@
 //! progress passes no event.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
@@ -108,7 +107,7 @@ async fn watch(
     endpoint: &Endpoint,
     request: WatchCreateRequest,
     record: impl Fn(Response),
-) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
+) -> Result<!, Box<dyn Error + Send + Sync>> {
     let (mut sender, _connection) = endpoint.connect().await?;
     let mut head =
         http::Request::post(format!("http://{}/etcdserverpb.Watch/Watch", endpoint.addr))

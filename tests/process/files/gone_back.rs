@@ -86,7 +86,7 @@ async fn followers_keep_their_state_until_half_of_the_keys_are_back() {
     let revision = revision(&client).await;
     client.compact(revision).await.unwrap();
     poll::until("the cache has listed again", READY_LIMIT, async || {
-        let error = cache.error().as_ref().map(Error::to_string).unwrap_or_default();
+        let error = cache.error().as_ref().map_or_default(Error::to_string);
         ensure(error.contains(&format!("at revision {revision}, and lacks 3 of the 4")), error)
     })
     .await;
@@ -152,7 +152,7 @@ async fn followers_take_a_delete_a_restore_and_the_end_of_leased_keys() {
     restore(&mut cluster, &desk, 2000).await;
     let lacking = format!("at revision {}, and lacks 3", revision(&cluster.client()).await);
     poll::until("the cache has listed the restored keys", 2 * READY_LIMIT, async || {
-        let error = cache.error().as_ref().map(Error::to_string).unwrap_or_default();
+        let error = cache.error().as_ref().map_or_default(Error::to_string);
         ensure(error.contains(&lacking), error)
     })
     .await;

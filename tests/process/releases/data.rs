@@ -345,7 +345,7 @@ fn pack(cluster: &Cluster, release: &str, name: &str) -> Command {
 /// waits. Returns the name of the lock, the leases in its queue, and that call.
 async fn write_locks(cluster: &Cluster, name: String) -> (String, Vec<i64>, JoinHandle<()>) {
     let (client, addr) = (client_of(cluster, 0), cluster.nodes[0].rpc_addr.clone());
-    let grant = async || client.grant(Duration::from_secs(3600)).await.expect("it serves").id;
+    let grant = async || client.grant(Duration::from_hours(1)).await.expect("it serves").id;
     let queue @ [holder, library, waiter] = [grant().await, grant().await, grant().await];
     locks::campaign(&addr, &format!("election/{name}"), holder).await;
     let released = locks::lock(&addr, "", &name, waiter).await.expect("the lock is free");

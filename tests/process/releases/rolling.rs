@@ -31,9 +31,9 @@ const WRITERS: usize = 4;
 const ACKS: usize = 100;
 /// The time to live of the leases that are renewed. The test lasts longer.
 const SHORT_TTL: Duration = Duration::from_secs(15);
-const LONG_TTL: Duration = Duration::from_secs(3600);
+const LONG_TTL: Duration = Duration::from_hours(1);
 /// The time limit for a turn at a lock, whose holder may wait for its member to start.
-const TURN_LIMIT: Duration = Duration::from_secs(120);
+const TURN_LIMIT: Duration = Duration::from_mins(2);
 /// The prefix of the keys of leases and locks.
 const LEASED: &str = "app/leased/";
 /// The lock that one client holds during the whole upgrade, while others wait.

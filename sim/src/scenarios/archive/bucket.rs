@@ -102,7 +102,7 @@ impl Bucket for Connection {
     fn read_each(&self, wanted: &[(String, Option<Range<u64>>)]) -> Vec<io::Result<Bytes>> {
         let (is_up, model) = (self.wait().is_ok(), self.0.model());
         let read = |(name, range): &(String, Option<Range<u64>>)| {
-            is_up.then_some(()).ok_or(ErrorKind::TimedOut)?;
+            is_up.ok_or(ErrorKind::TimedOut)?;
             let bytes = model.objects.get(name).ok_or(ErrorKind::NotFound)?;
             let Range { start, end } = range.clone().unwrap_or(0..u64::MAX);
             Ok(bytes.slice(start as usize..bytes.len().min(end as usize)))

@@ -1,5 +1,6 @@
 //! Tests archives as they age: heirs, overlaps, and buckets that keep or refuse deletes.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
 use std::ops::{Range, RangeInclusive};
@@ -150,7 +151,7 @@ fn a_half_deleted_timeline_is_reported_and_the_operator_finishes_it() {
 
     for by in unnamed() {
         let found = prune_by(&lost, by);
-        assert!(matches!(found[..], [Outlived { timeline: 1, has_base: false, .. }]), "{found:?}");
+        assert_matches!(found[..], [Outlived { timeline: 1, has_base: false, .. }], "{found:?}");
         assert_eq!(read(&lost).links, links[2..]);
     }
 
@@ -219,7 +220,7 @@ fn advised(timelines: &[Timeline]) -> Option<u32> {
     let [of_end, of_all] = [Some(Moment::END), None].map(|since| {
         let reader = Reader::open(timelines, since).expect("it is up");
         let refusal = reader.locate(None).err()?;
-        std::assert_matches!(refusal.reason, Reason::GoneBack);
+        assert_matches!(refusal.reason, Reason::GoneBack);
         let higher = reader.higher(reader.catalog(refusal.timeline).expect("it is listed"));
         Some(higher.expect("it is the reason").timeline.number)
     });

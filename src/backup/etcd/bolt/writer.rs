@@ -83,7 +83,7 @@ impl BoltWriter {
             // bbolt cannot delete below a branch with one child, so the children are divided evenly.
             let (len, count) = (level.len(), level.len().div_ceil(MAX_CHILDREN));
             let children = |at: usize| &level[at * len / count..(at + 1) * len / count];
-            level = (0..count).map(|at| self.write_branch(children(at))).collect();
+            level = Vec::from_fn(count, |at| self.write_branch(children(at)));
         }
         self.root.note(name.as_bytes(), HEADER_BYTES, BUCKET.into());
         self.root.data.put_slice(name.as_bytes());
@@ -100,7 +100,7 @@ impl BoltWriter {
 
     /// Returns the next bytes of the file.
     pub(crate) fn take(&mut self) -> Bytes {
-        self.out.as_mut().map(std::mem::take).unwrap_or_default().into()
+        self.out.as_mut().map_or_default(std::mem::take).into()
     }
 
     fn close_leaf(&mut self) {

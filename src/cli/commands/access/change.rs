@@ -63,7 +63,7 @@ impl Change {
             }
             Change::AddUser { user: name, password } => {
                 let options = Some(UserAddOptions { no_password: password.is_none() });
-                let password = password.map(|secret| secret.0).unwrap_or_default();
+                let password = password.map_or_default(|secret| secret.0);
                 let request = pb::AuthUserAddRequest { name, password, options, ..<_>::default() };
                 client.user_add(request).await?;
             }

@@ -160,10 +160,7 @@ impl Load {
             });
         }
         all.await;
-        Tally {
-            elapsed: self.began.get().map(Instant::elapsed).unwrap_or_default(),
-            ..tally.take()
-        }
+        Tally { elapsed: self.began.get().map_or_default(Instant::elapsed), ..tally.take() }
     }
 
     /// Makes one call, unless the load has stopped.

@@ -112,7 +112,7 @@ impl BenchArgs {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+    const YEAR: Duration = Duration::from_hours(365 * 24);
     Some(values::time_limit(text)?).filter(|it| *it <= YEAR).ok_or("give at most 365d".to_owned())
 }
 

@@ -109,7 +109,7 @@ fn bypass_proxies(command: &mut Command, inherited: &[(OsString, OsString)]) {
     // Programs read one spelling, and the other only if that is missing.
     let value = |name: &str| inherited.iter().find(|it| it.0 == name && !it.1.is_empty());
     for (name, fallback) in [("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")] {
-        let mut hosts = value(name).or(value(fallback)).map(|it| it.1.clone()).unwrap_or_default();
+        let mut hosts = value(name).or(value(fallback)).map_or_default(|it| it.1.clone());
         if hosts != "*" {
             hosts.push(if hosts.is_empty() { "127.0.0.1" } else { ",127.0.0.1" });
             command.env(name, hosts);

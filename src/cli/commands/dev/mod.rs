@@ -39,7 +39,7 @@ use crate::server::{certificates, preflight};
 
 const MAX_NODES: u16 = 9;
 /// The time limit for all nodes to become ready.
-const READY_PATIENCE: Duration = Duration::from_secs(60);
+const READY_PATIENCE: Duration = Duration::from_mins(1);
 /// The most events that wait to be shown. A task that finds the queue full waits.
 const EVENT_QUEUE: usize = 64;
 

@@ -57,10 +57,9 @@ impl Reservations {
 
         let mut all = Vec::from_iter(chosen.iter().flat_map(|it| [it.rpc, it.peers, it.metrics]));
         all.sort_unstable();
-        match all.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some(pair) => Err(CliError::Usage(format!(
-                "port {} would be used twice; choose another --base-port or --metrics-base-port",
-                pair[0]
+        match all.array_windows().find(|[port, next]| port == next) {
+            Some([port, _]) => Err(CliError::Usage(format!(
+                "port {port} would be used twice; choose another --base-port or --metrics-base-port"
             ))),
             None => Ok(chosen),
         }

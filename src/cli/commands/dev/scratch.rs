@@ -5,7 +5,6 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use rustix::fs::{FlockOperation, flock};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
@@ -27,7 +26,7 @@ impl Scratch {
 
         // A sweep leaves a directory without the marker, so it never finds this one unlocked.
         let lock = File::open(dir.path())?;
-        if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
+        if lock.try_lock().is_ok() {
             File::create(dir.path().join(MARKER))?;
         }
         Ok(Scratch { dir, _lock: lock })
@@ -47,7 +46,7 @@ pub(super) fn sweep(parent: &Path) {
             && entry.metadata().is_ok_and(is_own)
             && path.join(MARKER).exists()
             && let Ok(lock) = File::open(&path)
-            && flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
+            && lock.try_lock().is_ok()
         {
             let _ = fs::remove_dir_all(&path);
         }

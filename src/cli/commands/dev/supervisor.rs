@@ -215,7 +215,7 @@ mod tests {
             Command::new("sh").args(["-c", script]).stdout(Stdio::piped()).spawn().expect("sh")
         };
         for (patience, order) in
-            [(Duration::from_millis(50), Order::Stop), (Duration::from_secs(3600), Order::Kill)]
+            [(Duration::from_millis(50), Order::Stop), (Duration::from_hours(1), Order::Kill)]
         {
             let mut child = deaf();
             // After this output, the process ignores SIGTERM.

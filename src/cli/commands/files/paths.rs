@@ -32,7 +32,7 @@ impl Prefix {
                 "the prefix ends with two slashes; remove one, or set the variable between them",
             );
         }
-        Ok(Prefix(format!("{}/", text.strip_suffix('/').unwrap_or(text))))
+        Ok(Prefix(format!("{}/", text.trim_suffix('/'))))
     }
 
     pub(super) fn key(&self, path: &[u8]) -> Bytes {

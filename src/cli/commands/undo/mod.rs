@@ -154,7 +154,7 @@ fn flags(Mistake { base, until, timeline }: Mistake) -> String {
         Some(until) => format!("--to {base} --until {until}"),
         None => format!("--to {base}"),
     };
-    revisions + &timeline.map(|number| format!(" --timeline {number}")).unwrap_or_default()
+    revisions + &timeline.map_or_default(|number| format!(" --timeline {number}"))
 }
 
 fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {

@@ -65,8 +65,7 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
     check_past(mistake.until.unwrap_or(mistake.base), now)?;
     let (mut survey, bar) = (Survey::new(mistake, true, max_held_bytes()), progress(None));
     let gone = |first: Option<u64>| {
-        let nearest =
-            first.map(|it| format!(", and its history begins at {it}")).unwrap_or_default();
+        let nearest = first.map_or_default(|it| format!(", and its history begins at {it}"));
         CliError::Failed(format!(
             "the cluster has compacted revision {}{nearest}; give an archive or a backup in --from",
             mistake.base

@@ -245,7 +245,7 @@ impl Flags {
 
     /// Returns the items of a list.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
-        self.get(name).map(|given| values::list(&given.text)).unwrap_or_default()
+        self.get(name).map_or_default(|given| values::list(&given.text))
     }
 
     /// Returns the text of an error about a flag, which names its source.

@@ -186,7 +186,7 @@ pub(super) fn flags() -> impl Iterator<Item = Flag> {
 
 /// Returns the flag with this name. Many had the prefix `experimental-` until etcd 3.6.
 pub(super) fn find(name: &str) -> Option<Flag> {
-    let name = name.strip_prefix("experimental-").unwrap_or(name);
+    let name = name.trim_prefix("experimental-");
     flags().find(|flag| flag.name == name)
 }
 

@@ -12,12 +12,12 @@ use std::collections::VecDeque;
 use std::fmt::Write;
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{WireType, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::Value;
 
+use super::BASE64;
 use super::schema::describe;
 use crate::service::{Encode, Method};
 
@@ -143,7 +143,7 @@ impl JsonEncoder {
             Kind::Message(message) => return self.begin_object(message, number, out),
             Kind::Bytes => {
                 out.push('"');
-                STANDARD.encode_string(self.input.split_to(number as usize), out);
+                BASE64.encode_string(self.input.split_to(number as usize), out);
                 out.write_char('"')
             }
             Kind::String => {

@@ -4,9 +4,9 @@
 //! chunks, as fast as the client reads.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 
+use crate::rpc::client::json::BASE64;
 use crate::service::KeyList;
 
 /// The size at which a chunk ends, and the most bytes of a value that one step encodes. It is a

@@ -26,7 +26,7 @@ impl Observer for Census {
     }
 
     fn call_began(&self, _: Method) {
-        self.began.set(self.began.get() + 1);
+        self.began.update(|count| count + 1);
     }
 
     fn call_ended(&self, method: Method, end: CallEnd, _took: Duration) {
@@ -34,7 +34,7 @@ impl Observer for Census {
     }
 
     fn call_refused(&self) {
-        self.refused.set(self.refused.get() + 1);
+        self.refused.update(|count| count + 1);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of successful unary calls.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 
 use super::client::{Client, framed, get_request};
@@ -115,5 +117,5 @@ fn a_single_get_makes_few_allocations_from_socket_to_socket() {
     };
     // Timers allocate too, so a run that a busy machine delays has more.
     let each = (0..3).map(|_| allocations(CALLS).saturating_sub(allocations(0)) / CALLS).min();
-    assert!(matches!(each, Some(1..=PER_CALL)), "{each:?}");
+    assert_matches!(each, Some(1..=PER_CALL));
 }

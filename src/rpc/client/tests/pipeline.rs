@@ -1,5 +1,6 @@
 //! Tests of pipelines.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -127,7 +128,7 @@ fn calls_that_wait_for_the_service_or_for_admission_delay_no_other_and_expire_al
         pipe.send(2, 1, [set("expired", 10_000), set(HELD, 1)]);
         let expired = BTreeMap::from_iter(pipe.results(2).await);
         for (id, text) in [(2, "nothing was changed"), (3, "may or may not")] {
-            assert!(matches!(&expired[&id], Response::Status(it) if it.message.contains(text)));
+            assert_matches!(&expired[&id], Response::Status(it) if it.message.contains(text));
         }
         pipe.send(4, 0, [get("second")]);
         assert_eq!(pipe.codes(1).await, [(4, 5)]);
@@ -150,7 +151,7 @@ fn small_results_pass_large_ones_and_a_range_past_the_limit_fails_alone() {
         let results = BTreeMap::from_iter(pipe.results(2).await);
         let unary = client.call("/etcdserverpb.KV/Range", &range(4)).await.only();
         assert!(results[&0] == Response::Range(unary));
-        assert!(matches!(&results[&1], Response::Status(it) if it.message.contains("unary")));
+        assert_matches!(&results[&1], Response::Status(it) if it.message.contains("unary"));
     });
 }
 

@@ -1,5 +1,7 @@
 //! Tests of foreign clusters, invalid bytes, floods and silent peers.
 
+use std::assert_matches;
+
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -107,10 +109,10 @@ fn connections_that_never_say_hello_do_not_keep_peers_out() {
         }
         a.link_to(B, &b).await;
         let oldest = wait::within(DEADLINE, idle[0].read(&mut [0])).await;
-        assert!(matches!(oldest, Some(Ok(0) | Err(_))), "the oldest made room");
+        assert_matches!(oldest, Some(Ok(0) | Err(_)), "the oldest made room");
         let last = idle.last_mut().expect("there are many");
         let last = wait::within(DEADLINE, last.read(&mut [0])).await;
-        assert!(matches!(last, Some(Ok(0) | Err(_))), "the others ran out of time");
+        assert_matches!(last, Some(Ok(0) | Err(_)), "the others ran out of time");
         assert!(a.seen.is_up(B));
     });
 }

@@ -35,7 +35,7 @@ fn create_locked_bucket(site: &Site) {
 fn stored(path: &Path) -> Vec<String> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| stored(&entry.path())).collect(),
-        Err(_) => vec![String::from_utf8_lossy(&fs::read(path).expect("it exists")).into_owned()],
+        Err(_) => vec![String::from_utf8_lossy_owned(fs::read(path).expect("it exists"))],
     }
 }
 
