@@ -23,8 +23,8 @@ use crate::plan::OLD_FORMAT;
 use mokv::prng::Prng;
 use mokv::raft;
 use mokv::replica::startup::{
-    EffectiveSettings, Home, Intent, Launch, MemberSettings, PeerSettings, Refusal, Rejoin,
-    Retention, Startup,
+    EffectiveSettings, HistoryPolicy, Home, Intent, Launch, MemberSettings, PeerSettings, Refusal,
+    Rejoin, Startup,
 };
 use mokv::replica::{self, Action, DiskQueue, Replica};
 use mokv::service::Limits;
@@ -380,18 +380,15 @@ impl Host {
         };
 
         let member = MemberSettings {
-            node_name: self.name(),
             cluster_name: self.cluster_name.to_owned(),
             advertise_rpc_addr: format!("{}:8400", self.name()),
             start_join_addrs: self.join_addrs.clone(),
             has_data_in_member: plan.is_managed(),
             bootstrap,
-            initial_state: None,
             bootstrap_expect,
             restore_expect: self.restore_expect,
             is_managed: plan.is_managed(),
             force_new_cluster: self.is_forced,
-            flag_names: replica::FlagNames::default(),
             non_voter: self.is_non_voter,
             leader_priority: self.leader_priority as usize,
             heal_timeout_ms: HEAL_TIMEOUT_MS,
@@ -399,8 +396,7 @@ impl Host {
             finish_upgrade_after_ms: plan.finish_after_ms,
             quota_bytes: self.quota_bytes.unwrap_or(0),
             prefix_quotas: self.prefix_quotas.clone().unwrap_or_else(|| plan.prefix_quotas()),
-            history_bytes: None,
-            retention: Retention {
+            retention: HistoryPolicy {
                 ms: plan.history_ms,
                 revisions: None,
                 min_bytes: plan.snapshot_log_bytes as usize / 8,
@@ -411,8 +407,9 @@ impl Host {
                 min_voters: MIN_VOTERS,
                 confirm_moves: self.confirms_moves(plan),
                 confirm_joins: plan.is_managed(),
-                open_joins: false,
+                ..Default::default()
             },
+            ..MemberSettings::named(self.name())
         };
 
         EffectiveSettings {
@@ -452,7 +449,8 @@ impl Host {
             panic!("only what is starting begins to run");
         };
         let config = self.config(&start.launch, plan, now_us);
-        let Launch { storage, recovered, seeds, is_healing, restored, .. } = start.launch;
+        let Launch { storage, recovered, seeds, facts, .. } = start.launch;
+        let replica::StartFacts { is_healing, restored, .. } = facts;
         let (id, snapshot) = (storage.identity().node, recovered.snapshot.clone());
         self.seeds = seeds;
         let now_ms = self.clock.steady_ms(now_us);
@@ -511,19 +509,14 @@ impl Host {
         let (addr, unix_ms) = (self.own_addr(), self.clock.wall_ms(now_us));
         let derived = self.settings(plan).config(launch, addr, unix_ms, || self.prng.next_u64());
         if plan.has_real_limits {
-            return replica::Config { hash_seed: 1, traces: true, ..derived };
+            let tuning = replica::Tuning { traces: true, ..derived.tuning };
+            return replica::Config { hash_seed: 1, tuning, ..derived };
         }
 
         // A real window widens with the time of a commit.
         let is_narrow = plan.seed % 13 > 8 && plan.speeds.patience() == 1;
-        replica::Config {
-            max_share_bytes: if is_narrow { 256 } else { derived.max_share_bytes },
-            raft: raft::Config {
-                max_append_bytes: plan.append_bytes,
-                max_inflight_appends: plan.appends,
-                ..derived.raft
-            },
-            profile: Profile { generation: self.generation, ..derived.profile },
+        let tuning = replica::Tuning {
+            max_share_bytes: if is_narrow { 256 } else { derived.tuning.max_share_bytes },
             snapshots: replica::SnapshotPolicy {
                 min_log_bytes: plan.snapshot_log_bytes,
                 short_log_bytes: plan.snapshot_log_bytes * 8,
@@ -532,10 +525,19 @@ impl Host {
             },
             apply_work: 1 << (derived.hash_seed >> 61),
             trim_steps: 1 + self.prng.below(8) as usize,
+            generation: self.generation,
             latest_format: self.latest_format,
             automatic_format: if plan.has(Fault::Upgrade) { OLD_FORMAT } else { Format::AUTOMATIC },
-            hash_seed: 1,
             traces: true,
+        };
+        replica::Config {
+            raft: raft::Config {
+                max_append_bytes: plan.append_bytes,
+                max_inflight_appends: plan.appends,
+                ..derived.raft
+            },
+            tuning,
+            hash_seed: 1,
             ..derived
         }
         .scaled_to_memory()

@@ -144,7 +144,7 @@ impl Chunks {
     }
 
     /// Handles the reply to a heartbeat. Gives the chunks in flight up if the oldest is overdue.
-    pub(super) fn heard(&mut self, heartbeat: u64, timing: &Timing, now_ms: u64) {
+    pub(super) fn on_heartbeat_reply(&mut self, heartbeat: u64, timing: &Timing, now_ms: u64) {
         if self.flights.front().is_some_and(|oldest| heartbeat > oldest.heartbeat)
             && now_ms
                 >= *self.passed_ms.get_or_insert(now_ms)
@@ -268,7 +268,11 @@ mod tests {
                 chunks.acked(received, &timing, now_ms);
             }
             // Heartbeats are numbered by their time, and overtake the chunks.
-            chunks.heard(now_ms.saturating_sub(round_trip_ms(now_ms)), &timing, now_ms);
+            chunks.on_heartbeat_reply(
+                now_ms.saturating_sub(round_trip_ms(now_ms)),
+                &timing,
+                now_ms,
+            );
 
             while let Some(Outgoing::Snapshot { offset, max_bytes, .. }) =
                 first.take().or_else(|| chunks.next())
@@ -390,8 +394,8 @@ mod tests {
             }
 
             chunks.sent(DRIVER_BYTES, false, 0, now_ms);
-            chunks.heard(1, &timing, now_ms);
-            chunks.heard(2, &timing, now_ms + timing.settle_ms());
+            chunks.on_heartbeat_reply(1, &timing, now_ms);
+            chunks.on_heartbeat_reply(2, &timing, now_ms + timing.settle_ms());
             assert!(!chunks.is_sending(), "the chunk of {now_ms} ms is not given up");
         }
     }

@@ -37,11 +37,11 @@ pub(super) struct Progress {
     /// The next entry to send. It is always greater than `match_index`.
     next_index: Index,
     /// The commit index last sent to the follower in `Replicate`.
-    told_commit: Index,
-    /// The time at which `told_commit` last rose.
-    told_ms: u64,
+    sent_commit: Index,
+    /// The time at which `sent_commit` last rose.
+    sent_commit_ms: u64,
     /// The follower has no watchers, so entries and commit notices may wait.
-    pub(super) is_patient: bool,
+    pub(super) allows_delay: bool,
     /// The last entry whose commit a client of the follower waits for.
     pub(super) awaited: Index,
     /// The time until which the follower counts as one whose clients read. They need each entry.
@@ -124,9 +124,9 @@ impl Progress {
         Progress {
             match_index: Index(0),
             next_index,
-            told_commit: Index(0),
-            told_ms: 0,
-            is_patient: false,
+            sent_commit: Index(0),
+            sent_commit_ms: 0,
+            allows_delay: false,
             awaited: Index(0),
             reads_until_ms: 0,
             held_ms: None,
@@ -273,7 +273,7 @@ impl Progress {
                 let last = entries.last().expect("there is an entry to send").index();
                 pipeline.depart(last, entries.iter().map(Entry::len_bytes).sum(), now_ms);
                 self.next_index = last.next();
-                self.told(log.commit().min(last), now_ms);
+                self.note_sent_commit(log.commit().min(last), now_ms);
                 Some(Outgoing::Entries { prev, entries })
             }
         }
@@ -301,18 +301,18 @@ impl Progress {
     }
 
     fn may_wait(&self) -> bool {
-        self.is_patient && self.awaited <= self.told_commit
+        self.allows_delay && self.awaited <= self.sent_commit
     }
 
     /// Returns the commit notice that is due, for a follower to which all entries were sent.
     fn next_notice(&mut self, log: &Log, now_ms: u64) -> Option<Outgoing> {
         let is_due = |due_ms: u64| due_ms <= now_ms;
         if self.early_notice_ms(log).is_some_and(is_due) {
-            self.told(log.commit(), now_ms);
+            self.note_sent_commit(log.commit(), now_ms);
             self.ask_pipeline(log)
         } else if self.notice_ms(log).is_some_and(is_due) {
-            self.told(log.commit().min(self.match_index), now_ms);
-            Some(Outgoing::Commit(self.told_commit))
+            self.note_sent_commit(log.commit().min(self.match_index), now_ms);
+            Some(Outgoing::Commit(self.sent_commit))
         } else {
             None
         }
@@ -321,14 +321,14 @@ impl Progress {
     /// Returns when the follower must learn of the commit of entries that it has acknowledged.
     fn notice_ms(&self, log: &Log) -> Option<u64> {
         let is_needed = matches!(self.state, State::Replicate(_))
-            && log.commit().min(self.match_index) > self.told_commit;
-        is_needed.then_some(if self.may_wait() { self.told_ms + PATIENCE_MS } else { 0 })
+            && log.commit().min(self.match_index) > self.sent_commit;
+        is_needed.then_some(if self.may_wait() { self.sent_commit_ms + PATIENCE_MS } else { 0 })
     }
 
     /// Returns the same for entries that it has not. That notice costs a reply, so a prompt follower gets none.
     fn early_notice_ms(&self, log: &Log) -> Option<u64> {
         let State::Replicate(pipeline) = &self.state else { return None };
-        if self.may_wait() || log.commit() <= self.told_commit.max(self.match_index) {
+        if self.may_wait() || log.commit() <= self.sent_commit.max(self.match_index) {
             return None;
         }
         Some(self.latency.expected_until_ms(pipeline.oldest_ms()?))
@@ -385,7 +385,7 @@ impl Progress {
     }
 
     /// Handles a heartbeat reply. Retries a probe, append or chunk whose answer is overdue.
-    pub(super) fn heard(
+    pub(super) fn on_heartbeat_reply(
         &mut self,
         heartbeat: u64,
         log: &Log,
@@ -409,7 +409,7 @@ impl Progress {
                 self.ask_pipeline(log)
             }
             State::Snapshot(transfer) => {
-                transfer.heard(heartbeat, &config.timing, now_ms);
+                transfer.on_heartbeat_reply(heartbeat, &config.timing, now_ms);
                 transfer.next()
             }
         }
@@ -417,7 +417,7 @@ impl Progress {
 
     /// Handles a broken link: all messages in flight are lost.
     pub(super) fn lost(&mut self, log: &Log, now_ms: u64) {
-        self.is_patient = false;
+        self.allows_delay = false;
         match &mut self.state {
             // A new leader knows no match yet. Going back must not start a needless snapshot.
             State::Probe { sent_ms } if log.position(self.match_index).is_none() => {
@@ -467,7 +467,7 @@ impl Progress {
 
     fn probe(&mut self, next_index: Index, sent_ms: Option<u64>) {
         self.next_index = next_index.max(self.match_index.next());
-        self.told_commit = Index(0);
+        self.sent_commit = Index(0);
         self.state = State::Probe { sent_ms };
     }
 
@@ -490,14 +490,14 @@ impl Progress {
 
     fn start_snapshot(&mut self, log: &Log) -> Outgoing {
         let (transfer, read) = Chunks::begin(log.snapshot().clone());
-        self.told_commit = Index(0);
+        self.sent_commit = Index(0);
         self.state = State::Snapshot(transfer);
         read
     }
 
-    fn told(&mut self, commit: Index, now_ms: u64) {
-        if commit > self.told_commit {
-            (self.told_commit, self.told_ms) = (commit, now_ms);
+    fn note_sent_commit(&mut self, commit: Index, now_ms: u64) {
+        if commit > self.sent_commit {
+            (self.sent_commit, self.sent_commit_ms) = (commit, now_ms);
         }
     }
 }

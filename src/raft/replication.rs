@@ -162,9 +162,9 @@ impl Raft {
 
     /// Records whether the follower `peer` can wait a moment for entries and commit indexes, which then travel
     /// together. This is only a hint, and ends with the term or the link.
-    pub fn set_patient(&mut self, peer: NodeId, is_patient: bool) {
+    pub fn allow_delay(&mut self, peer: NodeId, allows_delay: bool) {
         if let Some(progress) = self.progress_of(peer) {
-            progress.is_patient = is_patient;
+            progress.allows_delay = allows_delay;
         }
     }
 
@@ -218,7 +218,7 @@ impl Raft {
         if round == Message::TRAILER {
             progress.undelivered_ms = 0;
         }
-        let overdue = progress.heard(round, &self.log, &self.config, self.now_ms);
+        let overdue = progress.on_heartbeat_reply(round, &self.log, &self.config, self.now_ms);
         self.send_outgoing(from, overdue);
         self.finish_read_rounds();
     }

@@ -164,7 +164,24 @@ impl Waiting {
                 )
             }
             Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
-            _ => self.admission_advice(flags),
+            Waiting::Leaderless(_)
+            | Waiting::ClusterFull(_)
+            | Waiting::Unadmitted(_)
+            | Waiting::DataAway
+            | Waiting::Unexpected(_) => self.admission_advice(flags),
+            Waiting::TooFew { .. }
+            | Waiting::SilentSeeds
+            | Waiting::AbsentSeeds(_)
+            | Waiting::OtherFounder(_)
+            | Waiting::Namesakes(_)
+            | Waiting::AbsentFounders(_)
+            | Waiting::BesideRestored(_)
+            | Waiting::OtherBackup(_)
+            | Waiting::OtherList(_)
+            | Waiting::RestoredAgain(_)
+            | Waiting::Ballot
+            | Waiting::RestoredMinority { .. }
+            | Waiting::FrozenMinority { .. } => self.founding_advice(flags),
         }
     }
 
@@ -190,7 +207,7 @@ impl Waiting {
                 "the cluster has access control, and its leader expects no server at this address. To admit this \
                  server, run `mokv member add {addr}` against the cluster, with the role root"
             ),
-            _ => self.founding_advice(flags),
+            _ => unreachable!("{self:?} is no reason of a server that has found a cluster"),
         }
     }
 
@@ -248,9 +265,10 @@ impl Waiting {
                 "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \
                  met; start mokv on the others. If too few were, start etcd on all, and run `mokv migrate freeze` again"
             ),
-            _ => {
+            Waiting::Ballot => {
                 "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()
             }
+            _ => unreachable!("{self:?} is no reason of a founder"),
         }
     }
 }

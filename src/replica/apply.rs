@@ -117,8 +117,8 @@ impl<R> Applier<R> {
     /// Returns an empty store, which is to be loaded from the snapshot `applied`.
     pub(crate) fn new(config: &Config, applied: SnapshotMeta, now_ms: u64) -> Applier<R> {
         Applier {
-            store: Store::new(config.hash_seed, config.publishes_changes, config.trim_steps)
-                .summing(config.prefix_quotas.iter().map(|quota| quota.prefix.as_bytes())),
+            store: Store::new(config.hash_seed, config.publishes_changes, config.tuning.trim_steps)
+                .summing(config.settings.prefix_quotas.iter().map(|quota| quota.prefix.as_bytes())),
             applied,
             backlog: Backlog::new(),
             upkeep: Upkeep::new(now_ms),

@@ -55,7 +55,7 @@ impl Capacity {
     pub(crate) fn new(config: &Config) -> Capacity {
         Capacity {
             memory: Memory::new(config.max_memory_bytes),
-            quota: quota::Quota::new(config.quota_bytes, config.was_quota_enforced),
+            quota: quota::Quota::new(config.quota_bytes(), config.start.was_quota_enforced),
             logged_room: LogRoom::default(),
             tell_room_at_ms: 0,
             logged_alarms: Alarms::default(),

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::advice::FlagNames;
+use super::flow::MAX_WINDOW_BYTES;
+use super::startup::{HistoryPolicy, MemberSettings};
 use super::waiting::Waiting;
 use crate::types::{ClusterId, Configuration, Format, Profile, Seat};
 use crate::{gossip, raft};
@@ -38,6 +39,18 @@ pub struct MembershipPolicy {
     pub open_joins: bool,
 }
 
+impl Default for MembershipPolicy {
+    fn default() -> MembershipPolicy {
+        MembershipPolicy {
+            dead_server_timeout_ms: 600_000,
+            min_voters: 3,
+            confirm_moves: true,
+            confirm_joins: false,
+            open_joins: false,
+        }
+    }
+}
+
 impl MembershipPolicy {
     /// Returns whether a member gossips an address that needs a confirmation, and is not in the log yet.
     pub(crate) fn is_moving(&self, member: &gossip::Member, logged: &Configuration) -> bool {
@@ -55,9 +68,10 @@ pub struct PrefixQuota {
 }
 
 /// The relation of a server's advertised address to its machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Presence {
     /// The address belongs to the machine.
+    #[default]
     Local,
     /// Its host does not resolve, or only to Debian's placeholder, which a clone of the machine has too.
     Unknown,
@@ -68,9 +82,10 @@ pub enum Presence {
 }
 
 /// The answer of a start to whether its data directory may be a copy. `startup/standing.rs` has the rules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
     /// Nothing suggests a copy.
+    #[default]
     InPlace,
     /// The server has its logged address and no seeds, and that address is not known to be its machine's. It is behind
     /// NAT, or is a copy with the settings of its original.
@@ -88,113 +103,167 @@ impl Standing {
     }
 }
 
-/// The settings of a replica.
+/// The configuration of a replica. It does not change while the replica runs.
 #[derive(Debug)]
 pub struct Config {
+    /// The operator's settings.
+    pub settings: MemberSettings,
+    /// The findings of the start.
+    pub start: StartFacts,
+    /// The values that no setting changes.
+    pub tuning: Tuning,
     /// The settings of Raft.
     pub raft: raft::Config,
     /// The settings of gossip: the replica's id, and the cluster that it has already entered.
     pub gossip: gossip::Config,
-    /// Whether to create a cluster if no seed has one.
-    pub bootstrap: Bootstrap,
-    /// An empty or restored server ignores servers with another name. An empty name matches any.
-    pub cluster_name: String,
-    /// The flags that advice names.
-    pub flag_names: FlagNames,
-    /// The seeds in the settings. The driver resolves them.
-    pub start_join_addrs: Vec<String>,
-    /// The cluster that has removed the earlier server of this process for its silence.
-    pub rejoins: Option<Rejoin>,
     /// The other listed servers, as reservations without an id.
     pub listed: Vec<Seat>,
-    /// The URLs of this server, and whether a tool manages it.
-    pub profile: Profile,
-    /// The relation of its address to its machine.
-    pub presence: Presence,
-    /// The verdict of its start on whether its data directory may be a copy.
-    pub standing: Standing,
-    /// The reason why a server with this data directory founds no empty cluster, whatever `bootstrap` says.
-    pub bootstrap_ban: Option<Waiting>,
-    /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
-    pub is_healing: bool,
-    /// `force-new-cluster` is set, and has had its verdict.
-    pub is_force_spent: bool,
-    /// The data is a restored copy, which belongs to no cluster yet.
-    pub restored: Option<Restored>,
-    /// The interval at which files are verified and stores are compared; 0: only when needed.
-    pub corrupt_check_ms: u64,
+    /// The URLs that this server advertises to peers.
+    pub peer_urls: Vec<String>,
+    /// The URLs that it advertises to clients.
+    pub client_urls: Vec<String>,
     /// The id of the cluster that this replica would create.
     pub fresh_cluster: ClusterId,
-    /// The rules for taking snapshots.
-    pub snapshots: SnapshotPolicy,
-    /// The rules for removing dead members.
-    pub membership: MembershipPolicy,
     /// The memory of the process at which new values are refused.
     pub max_memory_bytes: usize,
-    /// The most bytes of one queue of the service that may wait for their commit. The simulator lowers it, so
-    /// that its few small writes have to queue.
-    pub max_share_bytes: usize,
-    /// The size of the present keys and values above which new values are refused.
-    pub quota_bytes: Option<usize>,
-    /// The quotas of prefixes, in ascending order.
-    pub prefix_quotas: Vec<PrefixQuota>,
-    /// An earlier process has enforced a quota, so it applies whatever the size of the store.
-    pub was_quota_enforced: bool,
-    /// The memory of overwritten versions that is kept at any age.
-    pub history_bytes: usize,
-    /// The time for which more history is kept, up to a quarter of the memory.
-    pub history_ms: u64,
-    /// The number of last revisions that are kept, in place of a time.
-    pub history_revisions: Option<u64>,
-    /// The history that may exceed that quarter, while it and the keys take three quarters at most.
-    pub spare_history_bytes: usize,
-    /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond. At least 1.
-    pub apply_work: u64,
-    /// The number of versions that the store frees at once.
-    pub trim_steps: usize,
-    /// The latest format that this server knows.
-    pub latest_format: Format,
-    /// The format that every member must know, and to which a leader raises the store at once.
-    pub automatic_format: Format,
-    /// The time for which all members must run this release before the leader finishes the upgrade; `None`: never.
-    pub finish_upgrade_after_ms: Option<u64>,
     /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
     pub hash_seed: u64,
     /// The store collects its [changes](crate::store::Changes), for copies of parts of it.
     pub publishes_changes: bool,
-    /// Whether to publish internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
+}
+
+/// The findings of a start about its data directory and its machine.
+#[derive(Clone, Debug, Default)]
+pub struct StartFacts {
+    /// The relation of the server's address to its machine.
+    pub presence: Presence,
+    /// The verdict on whether its data directory may be a copy.
+    pub standing: Standing,
+    /// The reason why a server with this data directory founds no empty cluster, whatever its settings say.
+    pub bootstrap_ban: Option<Waiting>,
+    /// The cluster that has removed the earlier server of this process for its silence.
+    pub rejoins: Option<Rejoin>,
+    /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
+    pub is_healing: bool,
+    /// The data is a restored copy, which belongs to no cluster yet.
+    pub restored: Option<Restored>,
+    /// An earlier process has enforced `quota-bytes`, so it applies whatever the size of the store.
+    pub was_quota_enforced: bool,
+}
+
+/// The constants of a replica. The simulator changes them, so that a short run reaches the limits and mixes releases.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// The rules for taking snapshots.
+    pub snapshots: SnapshotPolicy,
+    /// The most bytes of one queue of the service that may wait for their commit.
+    pub max_share_bytes: usize,
+    /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond. At least 1.
+    pub apply_work: u64,
+    /// The least number of versions that the store frees at once.
+    pub trim_steps: usize,
+    /// The generation of this server's release.
+    pub generation: u32,
+    /// The latest format that this server knows.
+    pub latest_format: Format,
+    /// The format that every member must know, and to which a leader raises the store at once.
+    pub automatic_format: Format,
+    /// Publishes internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
     pub traces: bool,
+}
+
+impl Default for Tuning {
+    fn default() -> Tuning {
+        Tuning {
+            snapshots: SnapshotPolicy::default(),
+            max_share_bytes: MAX_WINDOW_BYTES,
+            // That takes a few milliseconds, and a trim a fraction of one.
+            apply_work: 4 << 10,
+            trim_steps: 128,
+            generation: Profile::GENERATION,
+            latest_format: Format::LATEST,
+            automatic_format: Format::AUTOMATIC,
+            traces: false,
+        }
+    }
 }
 
 impl Config {
     /// Returns the cluster that the server has entered before this start. That of a restored copy is none.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.gossip.identity.cluster.filter(|_| self.restored.is_none())
+        self.gossip.identity.cluster.filter(|_| self.start.restored.is_none())
     }
 
     /// Returns the settings of gossip. It hides a server that must found no empty cluster.
     pub(crate) fn to_gossip(&self) -> gossip::Config {
         let identity = gossip::Identity { cluster: self.cluster(), ..self.gossip.identity.clone() };
-        let is_hidden = self.bootstrap_ban.is_some() || self.restored.is_some();
+        let is_hidden = self.start.bootstrap_ban.is_some() || self.start.restored.is_some();
         gossip::Config { identity, is_hidden, ..self.gossip.clone() }
+    }
+
+    /// Returns the rule by which this server founds a cluster.
+    pub(crate) fn bootstrap(&self) -> Bootstrap {
+        match self.settings.bootstrap_expect {
+            _ if self.start.restored.is_some() && self.settings.restore_expect > 0 => {
+                Bootstrap::Together(self.settings.restore_expect)
+            }
+            0 if self.settings.bootstrap => Bootstrap::Alone,
+            0 => Bootstrap::Never,
+            expected if self.listed.is_empty() => Bootstrap::Together(expected),
+            listed => Bootstrap::Majority(listed),
+        }
+    }
+
+    /// Returns whether `force-new-cluster` is set, and has had its verdict.
+    pub(crate) fn is_force_spent(&self) -> bool {
+        self.settings.force_new_cluster
+            && !self.start.restored.as_ref().is_some_and(|copy| copy.is_forced)
+    }
+
+    /// Returns the profile with which this server starts.
+    pub(crate) fn first_profile(&self) -> Profile {
+        Profile {
+            peer_urls: self.peer_urls.clone(),
+            client_urls: self.client_urls.clone(),
+            is_managed: self.settings.is_managed,
+            is_non_voter: self.settings.non_voter,
+            leader_priority: self.settings.leader_priority as u64,
+            election_timeout_ms: Some(self.raft.timing.election_ms()),
+            is_rejoining: self.start.rejoins.is_some(),
+            generation: self.tuning.generation,
+            ..Profile::default()
+        }
+    }
+
+    /// Returns the size of the present keys and values above which new values are refused.
+    pub(crate) fn quota_bytes(&self) -> Option<usize> {
+        Some(self.settings.quota_bytes).filter(|bytes| *bytes > 0)
+    }
+
+    /// Returns the history to keep. The setting `history-bytes` replaces its time.
+    pub(crate) fn history(&self) -> HistoryPolicy {
+        let MemberSettings { history_bytes, retention, .. } = self.settings;
+        let (min_bytes, ms) =
+            history_bytes.map_or((retention.min_bytes, retention.ms), |it| (it, 0));
+        let min_bytes = min_bytes.min((self.max_memory_bytes / 4).max(1));
+        HistoryPolicy { ms, min_bytes, ..retention }
     }
 
     /// Returns whether a periodic check that last began at `began_ms` is due.
     pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
-        (1..=now_ms.saturating_sub(began_ms)).contains(&self.corrupt_check_ms)
+        (1..=now_ms.saturating_sub(began_ms)).contains(&self.settings.corrupt_check_ms)
     }
 
-    /// Lowers the limits of the log, the history and replication to their shares of the memory.
+    /// Lowers the limits of the log and of replication to their shares of the memory.
     #[must_use]
     pub fn scaled_to_memory(mut self) -> Config {
         let share = |parts: usize| (self.max_memory_bytes / parts).max(1);
-        let snapshots = &mut self.snapshots;
+        let snapshots = &mut self.tuning.snapshots;
         snapshots.min_log_bytes = snapshots.min_log_bytes.min(share(8) as u64);
         snapshots.short_log_bytes = snapshots.short_log_bytes.min(share(8) as u64);
         snapshots.retained_bytes = snapshots.retained_bytes.min(share(32) as u64);
         self.raft.max_append_bytes = self.raft.max_append_bytes.min(share(256));
         self.raft.max_inflight_bytes = self.raft.max_inflight_bytes.min(share(64));
-        self.history_bytes = self.history_bytes.min(share(4));
         self
     }
 }

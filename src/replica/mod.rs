@@ -68,7 +68,7 @@ pub(crate) use capacity::BASE_BYTES;
 pub use capacity::Fit;
 pub use config::{
     Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, PrefixQuota, Presence, SnapshotPolicy,
-    Standing,
+    Standing, StartFacts, Tuning,
 };
 pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
 pub use file_read::FileRead;

@@ -95,13 +95,13 @@ impl<R> Replica<R> {
             requests,
             applier,
             leadership: Leadership::new(id),
-            peers: Peers::new(id),
-            persistence: Persistence::new(storage, config.snapshots, id, now_ms),
+            peers: Peers::new(id, config.first_profile()),
+            persistence: Persistence::new(storage, config.tuning.snapshots, id, now_ms),
             capacity: Capacity::new(&config),
             deferral: deferral::Deferral::default(),
             pace: Pace::default(),
             housekept: None,
-            output: Output::new(config.traces),
+            output: Output::new(config.tuning.traces),
             config,
         };
         replica.started()

@@ -22,7 +22,7 @@ pub(crate) use address_book::AddressBook;
 pub use clocks::MAX_SKEW_MS;
 
 use super::action::Action;
-use super::config::{Config, MAX_MEMBERS};
+use super::config::MAX_MEMBERS;
 use super::message::{Condition, PeerMessage};
 use super::output::Output;
 use super::report::Report;
@@ -88,6 +88,8 @@ impl Peer {
 #[derive(Debug)]
 pub(crate) struct Peers {
     local: NodeId,
+    /// The profile that this server sends to them.
+    pub(crate) own_profile: Profile,
     records: BTreeMap<NodeId, Peer>,
     /// A record may have a `room`. Otherwise the admission of a write looks up none.
     has_full_logs: bool,
@@ -101,10 +103,11 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(local: NodeId) -> Peers {
+    pub(crate) fn new(local: NodeId, own_profile: Profile) -> Peers {
         let (records, questions, usage) = Default::default();
         Peers {
             local,
+            own_profile,
             records,
             has_full_logs: false,
             epoch_ms: None,
@@ -282,23 +285,14 @@ impl Peers {
     }
 
     /// Returns the same, or this server's own profile.
-    pub(crate) fn profile_or_own<'a>(
-        &'a self,
-        id: NodeId,
-        config: &'a Config,
-    ) -> Option<&'a Profile> {
-        if id == self.local { Some(&config.profile) } else { self.profile_of(id) }
+    pub(crate) fn profile_or_own(&self, id: NodeId) -> Option<&Profile> {
+        if id == self.local { Some(&self.own_profile) } else { self.profile_of(id) }
     }
 
     /// Returns whether a server has no vote, and is known to want none.
-    pub(crate) fn is_non_voter(
-        &self,
-        id: NodeId,
-        configuration: &Configuration,
-        config: &Config,
-    ) -> bool {
+    pub(crate) fn is_non_voter(&self, id: NodeId, configuration: &Configuration) -> bool {
         let has_setting = if id == self.local {
-            config.profile.is_non_voter
+            self.own_profile.is_non_voter
         } else {
             self.records.get(&id).is_some_and(|peer| peer.is_non_voter)
         };
@@ -367,7 +361,7 @@ mod tests {
 
     #[test]
     fn a_format_that_precedes_gossip_is_kept_across_links() {
-        let (mut peers, id) = (Peers::new(NodeId(1)), NodeId(2));
+        let (mut peers, id) = (Peers::new(NodeId(1), Profile::default()), NodeId(2));
         peers.linked(id, Format::LATEST, 0);
         for links in [&[][..], &[id], &[]] {
             set_links(&mut peers, links);
@@ -378,7 +372,7 @@ mod tests {
 
     #[test]
     fn an_outdated_peer_gets_only_profiles_until_it_sends_a_new_one() {
-        let (mut peers, id) = (Peers::new(NodeId(1)), NodeId(2));
+        let (mut peers, id) = (Peers::new(NodeId(1), Profile::default()), NodeId(2));
         let allowed = |peers: &Peers| {
             [PeerMessage::Profile(Profile::default()), PeerMessage::AskReport]
                 .map(|message| peers.allows(&Action::Send { to: id, message }))
@@ -397,7 +391,7 @@ mod tests {
 
     #[test]
     fn only_the_latest_strangers_keep_their_records() {
-        let mut peers = Peers::new(NodeId(1));
+        let mut peers = Peers::new(NodeId(1), Profile::default());
         let (member, gossiping) = (NodeId(2), NodeId(3));
         [member, gossiping].into_iter().for_each(|id| peers.linked(id, Format::LATEST, 0));
         set_links(&mut peers, &[member]);

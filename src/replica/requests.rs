@@ -391,29 +391,44 @@ impl<R> Requests<R> {
         }
         self.writes.notice_overdue(now_ms.saturating_sub(2 * timing.settle_ms()));
 
-        let cutoff_ms = now_ms.saturating_sub(timing.call_ms());
-        let is_handed_over = now_ms >= since_ms + timing.reply_ms() * 2 / 3;
-        self.is_handing_over &= !is_handed_over;
-        let unanswered = self.writes.give_up_forwarded(|to, batch| {
-            batch.class == Class::Renewals && batch.since_ms < cutoff_ms
-                || is_handed_over && Some(to) != leader
-        });
-        self.fail(unanswered, Failure::OutcomeUnknown, cx.output);
+        self.expire_forwarded(cx, now_ms);
         if is_stopping && leader.is_none() && now_ms >= since_ms + timing.settle_ms() {
             self.give_up_writes(cx.output);
         }
+
         let is_stranded = self.is_stranded(&timing, now_ms);
+        let overdue_ms = now_ms.saturating_sub(timing.call_ms());
         if is_stranded || is_led {
             // The service repeats an overloaded write only if its client still waits.
             let failure = if is_stranded { Failure::NoLeader } else { Failure::Overloaded };
-            let not_done = self.writes.expire_queued(cutoff_ms);
+            let not_done = self.writes.expire_queued(overdue_ms);
             self.fail(not_done, failure, cx.output);
         }
-        let cutoff_ms = cutoff_ms.saturating_sub(if is_stranded { 0 } else { MAX_BACKLOG_MS });
+
+        // A cluster that shows signs of life may only be working off a backlog.
+        let backlog_ms = if is_stranded { 0 } else { MAX_BACKLOG_MS };
+        self.expire_started(overdue_ms.saturating_sub(backlog_ms), cx.output);
+    }
+
+    /// Gives up the forwarded renewals that are overdue, and the writes that a former leader has had time to answer.
+    fn expire_forwarded(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
+        let (timing, leadership) = (cx.raft.timing(), cx.leadership);
+        let overdue_ms = now_ms.saturating_sub(timing.call_ms());
+        let is_handed_over = now_ms >= leadership.since_ms + timing.reply_ms() * 2 / 3;
+        self.is_handing_over &= !is_handed_over;
+
+        let unanswered = self.writes.give_up_forwarded(|to, batch| {
+            batch.class == Class::Renewals && batch.since_ms < overdue_ms
+                || is_handed_over && Some(to) != leadership.leader
+        });
+        self.fail(unanswered, Failure::OutcomeUnknown, cx.output);
+    }
+
+    /// Fails the writes in flight and the reads that began before `cutoff_ms`.
+    fn expire_started(&mut self, cutoff_ms: u64, output: &mut Output<R>) {
         let unknown = self.writes.expire_in_flight(cutoff_ms);
-        self.fail(unknown, Failure::OutcomeUnknown, cx.output);
-        let reads = self.reads.expire(cutoff_ms);
-        cx.output.fail(reads, Failure::NoLeader);
+        self.fail(unknown, Failure::OutcomeUnknown, output);
+        output.fail(self.reads.expire(cutoff_ms), Failure::NoLeader);
     }
 
     /// Fails the writes in flight. Their outcome stays unknown.

@@ -41,7 +41,7 @@ mod tls;
 
 use std::sync::Arc;
 
-pub use crate::replica::startup::{InitialState, MemberSettings, Retention};
+pub use crate::replica::startup::{HistoryPolicy, InitialState, MemberSettings};
 pub use crate::replica::{
     Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, PrefixQuota, Waiting,
 };

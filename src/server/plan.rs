@@ -66,7 +66,7 @@ impl Start {
 /// if a signal ends the wait.
 pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>, ServeError> {
     let files = StdFiles::new(settings);
-    let home = find_home(&files, settings.effective().intent().home).map_err(cannot_open)?;
+    let home = find_home(&files, settings.effective().intent().home()).map_err(cannot_open)?;
     let home = files.path(home.dir());
     let lock = data_dir::lock(&settings.data_dir, &home)?;
     files.exclude_others();

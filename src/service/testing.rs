@@ -1,10 +1,11 @@
 //! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
 
-use crate::replica::{self, Action, Bootstrap, Input, Replica};
+use crate::replica::startup::MemberSettings;
+use crate::replica::{self, Action, Input, Replica};
 use crate::service::{self, CallId, Layout, Limits, Message, Occasion, Output, Record, Service};
 use crate::storage::{Identity, SEGMENT_BYTES, Storage};
 use crate::store::AuthError;
-use crate::types::{ClusterId, Format, NodeId, Profile};
+use crate::types::{ClusterId, Format, NodeId};
 use crate::{gossip, raft};
 
 const ID: NodeId = NodeId(1);
@@ -48,7 +49,8 @@ impl Solo {
         layout: Layout,
     ) -> Solo {
         Solo::with_config(limits, layout, |config| {
-            (config.max_memory_bytes, config.history_bytes) = (max_memory_bytes, history_bytes);
+            config.max_memory_bytes = max_memory_bytes;
+            config.settings.history_bytes = Some(history_bytes);
         })
     }
 
@@ -78,54 +80,32 @@ impl Solo {
     }
 
     fn config(layout: Layout) -> replica::Config {
-        replica::Config {
-            raft: raft::Config::lan(ID, 1),
-            gossip: gossip::Config::lan(identity(ID), 1),
-            bootstrap: Bootstrap::Alone,
-            cluster_name: String::new(),
-            flag_names: replica::FlagNames::default(),
-            start_join_addrs: Vec::new(),
-            rejoins: None,
-            listed: Vec::new(),
-            profile: Profile {
-                peer_urls: vec!["http://127.0.0.1:8401".to_owned()],
-                client_urls: vec!["http://127.0.0.1:8400".to_owned()],
-                generation: Profile::GENERATION,
-                ..Profile::default()
-            },
-            bootstrap_ban: None,
-            is_healing: false,
-            restored: None,
+        let settings = MemberSettings {
+            bootstrap: true,
             corrupt_check_ms: 0,
-            fresh_cluster: ClusterId(2),
-            snapshots: replica::SnapshotPolicy::default(),
+            history_bytes: Some(1 << 20),
+            finish_upgrade_after_ms: None,
             membership: replica::MembershipPolicy {
                 dead_server_timeout_ms: 0,
                 min_voters: 1,
                 confirm_moves: false,
-                confirm_joins: false,
-                open_joins: false,
+                ..Default::default()
             },
+            ..MemberSettings::named(String::new())
+        };
+        replica::Config {
+            settings,
+            start: replica::StartFacts::default(),
+            tuning: replica::Tuning { apply_work: 1 << 10, ..Default::default() },
+            raft: raft::Config::lan(ID, 1),
+            gossip: gossip::Config::lan(identity(ID), 1),
+            listed: Vec::new(),
+            peer_urls: vec!["http://127.0.0.1:8401".to_owned()],
+            client_urls: vec!["http://127.0.0.1:8400".to_owned()],
+            fresh_cluster: ClusterId(2),
             max_memory_bytes: 1 << 30,
-            max_share_bytes: replica::MAX_WINDOW_BYTES,
-            quota_bytes: None,
-            prefix_quotas: Vec::new(),
-            presence: crate::replica::Presence::Local,
-            standing: crate::replica::Standing::InPlace,
-            is_force_spent: false,
-            was_quota_enforced: false,
-            history_bytes: 1 << 20,
-            history_ms: 0,
-            history_revisions: None,
-            spare_history_bytes: 0,
-            apply_work: 1 << 10,
-            trim_steps: 128,
-            automatic_format: Format::AUTOMATIC,
-            latest_format: Format::LATEST,
-            finish_upgrade_after_ms: None,
             hash_seed: 1,
             publishes_changes: layout.executors > 1,
-            traces: false,
         }
     }
 

@@ -137,7 +137,7 @@ impl Store {
 
         counting.start = Key::from(next);
         if counting.spent >= budget {
-            let after = self.trimmed + self.events.len() as u64;
+            let after = self.retention.trimmed + self.events.len() as u64;
             counting.count += self.count(&counting.start, end).cast_signed();
             counting.undone = Some(after - later as u64..after);
         }
@@ -149,7 +149,8 @@ impl Store {
         let Counting { start, end, count, undone: Some(undone), .. } = counting else {
             return false;
         };
-        let first = undone.start.checked_sub(self.trimmed).expect("later events are kept");
+        let first =
+            undone.start.checked_sub(self.retention.trimmed).expect("later events are kept");
         let most = self.work.left(until).max(1).saturating_mul(COUNTED_EVENTS);
         let events = most.min((undone.end - undone.start) as usize);
         self.work.charge(events.div_ceil(COUNTED_EVENTS));

@@ -333,9 +333,10 @@ impl Deciding {
             }
             Stage::CountPast { next, most } => {
                 let end = upper_bound(&reading.request.range_end);
-                let keys = store.order().range_at(next, end, store.compacted);
+                let keys = store.order().range_at(next, end, store.retention.compacted);
                 let paused = store.work.walk(keys, until, |newest| {
-                    let is_kept = !newest.is_deleted() || newest.revision() > store.compacted;
+                    let is_kept =
+                        !newest.is_deleted() || newest.revision() > store.retention.compacted;
                     *visits += usize::from(is_kept && *visits < *most);
                     *visits < *most
                 });

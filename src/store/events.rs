@@ -126,13 +126,13 @@ impl Allowance {
 impl Store {
     /// Notes the history that watchers have yet to read, if there are any.
     pub fn set_watched(&mut self, watched: Option<Watched>) {
-        self.watched = watched;
+        self.retention.watched = watched;
     }
 
     /// Returns whether there are watchers.
     #[must_use]
     pub fn is_watched(&self) -> bool {
-        self.watched.is_some()
+        self.retention.watched.is_some()
     }
 
     /// Returns whether a key in the range of `filter` has a value.
@@ -147,7 +147,7 @@ impl Store {
     /// Returns the first revision from which on no event has been freed.
     #[must_use]
     pub fn first_kept_event(&self) -> Revision {
-        self.last_trimmed.next()
+        self.retention.last_trimmed.next()
     }
 
     /// Returns the kept events from a cursor on, with those of a paused command.
@@ -175,8 +175,8 @@ impl Store {
         allowance: &mut Allowance,
     ) -> Result<Events, StoreError> {
         let first_previous = filter.previous_after.map(|after| after.next().max(cursor.revision));
-        if cursor.revision <= self.last_trimmed
-            || first_previous.is_some_and(|first| first <= self.last_released)
+        if cursor.revision <= self.retention.last_trimmed
+            || first_previous.is_some_and(|first| first <= self.retention.last_released)
         {
             return Err(StoreError::Compacted);
         }

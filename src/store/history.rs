@@ -17,8 +17,6 @@ use super::prefetch::{self, Batch};
 use super::{Keyed, PREFETCH_KEYS, Store, Table, Version, Watched, spared};
 use crate::types::Revision;
 
-/// The size of the history is known to one part in this many.
-const MARK_PARTS: usize = 64;
 /// The number of last events that a search tries first.
 const RECENT_EVENTS: usize = 16;
 /// A shorter queue of versions grows into a new allocation. A reallocation would look the old one up in the
@@ -147,18 +145,17 @@ impl Store {
     /// Frees some versions that no reader may ask for. Returns whether any are left. The more was
     /// recorded since the last call, the more it frees, so that it keeps up with any load.
     pub fn trim(&mut self) -> bool {
-        self.assert_retention();
+        // Until a snapshot is loaded, the marks are those of the replaced state.
+        if !self.is_loading {
+            self.retention.assert_kept(self.events.len());
+        }
         if self.is_sorting() {
             // The removal of a key would start the sort over.
             return false;
         }
 
-        let held = self.pins.iter().filter(|(pin, _)| !self.spared.contains_key(pin));
-        let floor = held.clone().fold(self.compacted, |floor, (_, pin)| floor.min(pin.from));
-        let first = held.fold(self.first_event(), |first, (_, pin)| first.min(pin.first_event));
-        let watched = self.first_watched();
-        let (floor, first) = (floor.min(watched.prev()), first.min(watched));
-        for step in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
+        let (floor, first) = self.retention.trim_limits(self.first_watched());
+        for step in 0..self.retention.take_steps() {
             if step.is_multiple_of(PREFETCH_KEYS)
                 && self.events.get(0).is_some_and(|event| event.revision() < first)
             {
@@ -166,14 +163,14 @@ impl Store {
             }
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
                 self.forget(&event);
-            } else if let Some(event) = self.events.get(self.released)
+            } else if let Some(event) = self.events.get(self.retention.released)
                 && event.revision() <= floor
             {
                 let event = event.clone();
                 self.free_older(&event, |older| older.revision() < event.revision());
-                self.released += 1;
-                self.last_released = self.last_released.max(event.revision());
-            } else if !spared::free_one(&mut self.unread) {
+                self.retention.released += 1;
+                self.retention.last_released = self.retention.last_released.max(event.revision());
+            } else if !spared::free_one(&mut self.retention.unread) {
                 return false;
             }
             self.work.charge(1);
@@ -181,28 +178,13 @@ impl Store {
         true
     }
 
-    /// Asserts that trimming has freed nothing that may be read. No snapshot or entry can break these
-    /// rules, whatever its revisions are: the store derives each mark from its bound, and the bounds only rise.
-    fn assert_retention(&self) {
-        assert!(self.released <= self.events.len(), "each released event is in the queue");
-        assert!(self.spared.len() <= self.pins.len(), "versions are spared only for open views");
-
-        // Until a snapshot is loaded, the marks are those of the replaced state.
-        if !self.is_loading {
-            assert!(self.last_released <= self.compacted, "only compacted versions are freed");
-            assert!(
-                self.last_trimmed <= self.first_event().prev(),
-                "no watch may start at a freed event"
-            );
-        }
-    }
-
     /// Returns the first revision whose events are kept for watchers.
     fn first_watched(&self) -> Revision {
-        let Some(Watched { needed, wanted, max_bytes }) = self.watched else {
+        let Some(Watched { needed, wanted, max_bytes }) = self.retention.watched else {
             return self.next_revision();
         };
-        let compacted_bytes = self.history_bytes.saturating_sub(self.readable_history_bytes());
+        let compacted_bytes =
+            self.retention.history_bytes.saturating_sub(self.readable_history_bytes());
         if compacted_bytes < max_bytes { needed.min(wanted) } else { needed }
     }
 
@@ -210,29 +192,30 @@ impl Store {
     /// be as large as the deleted keys, and a full store accepts no write that would outdate them.
     pub fn forget_deletes(&mut self) {
         let has_events = self.events.back().is_some_and(|last| last.revision() == self.revision);
-        if self.compacted == self.revision && has_events && self.last_put < self.revision {
-            self.forgotten_before = self.forgotten_before.max(self.next_revision());
+        if self.retention.compacted == self.revision && has_events && self.last_put < self.revision
+        {
+            self.retention.forgotten_before =
+                self.retention.forgotten_before.max(self.next_revision());
         }
     }
 
     /// Returns the memory of the history that is not compacted.
     #[must_use]
     pub fn readable_history_bytes(&self) -> usize {
-        self.recorded_until(self.revision) - self.recorded_until(self.compacted)
+        self.recorded_until(self.revision) - self.recorded_until(self.retention.compacted)
     }
 
     /// Returns the revision to compact to so that about `bytes` of history stay, and no more.
     #[must_use]
     pub fn revision_keeping(&self, bytes: usize) -> Revision {
-        let all_bytes = self.recorded_until(self.revision);
-        let first = self.marks.partition_point(|(_, at_bytes)| all_bytes - at_bytes > bytes);
-        self.marks.get(first).map_or(self.revision, |(revision, _)| *revision)
+        let least_bytes = self.recorded_until(self.revision).saturating_sub(bytes);
+        self.retention.first_mark_from(least_bytes).unwrap_or(self.revision)
     }
 
     /// Returns the first revision at which a watch may start.
     #[must_use]
     pub fn first_event(&self) -> Revision {
-        self.compacted.max(self.forgotten_before)
+        self.retention.first_event()
     }
 
     /// Returns the kept versions of a key from `revision` on, given its newest one.
@@ -262,36 +245,15 @@ impl Store {
     /// Returns the size of the history that was recorded up to a readable revision, or a bit less.
     pub(super) fn recorded_until(&self, revision: Revision) -> usize {
         if revision == self.revision && self.paused.is_none() {
-            return self.recorded_bytes;
+            return self.retention.recorded_bytes;
         }
-        let after = self.marks.partition_point(|(marked, _)| *marked <= revision);
-        self.marks[after.saturating_sub(1)].1
-    }
-
-    /// Notes that all versions up to `revision` are recorded, and no later one.
-    pub(super) fn mark(&mut self, revision: Revision) {
-        let since = |at: usize| self.recorded_bytes - self.marks[at].1;
-        let step_bytes = if revision == self.compacted { 0 } else { since(0) / MARK_PARTS };
-        if since(self.marks.len() - 1) > step_bytes {
-            self.marks.push_back((revision, self.recorded_bytes));
-        }
-        while self.marks.get(1).is_some_and(|(marked, _)| *marked <= self.compacted) {
-            self.marks.pop_front();
-        }
-    }
-
-    pub(super) fn add_history(&mut self, bytes: usize) {
-        self.history_bytes += bytes;
-        self.recorded_bytes += bytes;
+        self.retention.marked_bytes(revision)
     }
 
     /// Frees the versions that a trimmed event replaced, and its own version if it is a delete.
     fn forget(&mut self, event: &Version) {
-        self.spared.values_mut().for_each(|it| it.event_trimmed(self.trimmed, event));
-        self.trimmed += 1;
-        self.last_trimmed = self.last_trimmed.max(event.revision());
-        self.released = self.released.saturating_sub(1);
-        self.history_bytes -= size_of::<Version>();
+        self.retention.event_trimmed(event);
+
         // Versions of its revision may also follow the event. They stay.
         let (key, mut is_passed) = (event.key(), false);
         self.free_older(event, |older| {
@@ -302,9 +264,8 @@ impl Store {
             !is_passed && older.revision() <= event.revision()
         });
         if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.is(event)) {
-            self.history_bytes -= event.memory_bytes();
+            self.retention.version_freed(event, event.revision());
             self.counts.freed_versions += 1;
-            self.spared.values_mut().for_each(|it| it.version_freed(event, event.revision()));
             self.newest.remove(self.newest.hash(key), key);
             if let Some(order) = self.order_mut() {
                 order.remove(key);
@@ -318,9 +279,8 @@ impl Store {
         let hash = self.older.hash(key);
         let Some(older) = self.older.get_mut(hash, key) else { return };
         while is_outdated(older.first()) {
-            self.history_bytes -= older.first().memory_bytes();
+            self.retention.version_freed(older.first(), until);
             self.counts.freed_versions += 1;
-            self.spared.values_mut().for_each(|it| it.version_freed(older.first(), until));
             let Older::Many(versions, place) = older else {
                 return drop(self.older.remove(hash, key));
             };

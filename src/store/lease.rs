@@ -277,7 +277,7 @@ impl Store {
             }
             if deleted > 0 {
                 self.revision = at;
-                self.mark(at);
+                self.retention.mark(at);
             }
         }
     }

@@ -74,7 +74,7 @@ impl Store {
             let mut versions = self.leased_keys_from(search.id, start);
             let unchanged = versions.by_ref().take(max_keys).filter(|it| it.revision() <= revision);
             unchanged.for_each(|version| search.add(version));
-            let end = self.trimmed + self.events.len() as u64;
+            let end = self.retention.trimmed + self.events.len() as u64;
             search.rest = match versions.next() {
                 Some(next) => Rest::Index(next.key().to_vec()),
                 None => Rest::Events(end - self.events_after(revision).len() as u64..end),
@@ -82,7 +82,8 @@ impl Store {
         }
         let Rest::Events(numbers) = &mut search.rest else { return Some(false) };
         let events = numbers.by_ref().take(max_keys);
-        let events = events.filter_map(|number| self.events.get((number - self.trimmed) as usize));
+        let events =
+            events.filter_map(|number| self.events.get((number - self.retention.trimmed) as usize));
         let changed = events.filter_map(|event| self.at(self.newest.get(event.key())?, revision));
         let changed: Vec<_> = changed.filter(|it| it.lease() == Some(search.id)).collect();
         let is_complete = numbers.is_empty();

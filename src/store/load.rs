@@ -12,7 +12,8 @@ impl Store {
     pub fn restore(&mut self, revision: Revision, history: Option<HistoryStart>) {
         assert!(self.is_empty() && self.events.is_empty(), "a snapshot replaces the whole store");
         let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
-        (self.format, self.revision, self.compacted) = (start.format, revision, start.revision);
+        (self.format, self.revision, self.retention.compacted) =
+            (start.format, revision, start.revision);
         self.is_loading = true;
     }
 
@@ -40,13 +41,13 @@ impl Store {
 
     /// Adds the event of a version, unless that is compacted.
     fn load_event(&mut self, version: &Version) {
-        if self.format == Format::FIRST || version.revision() < self.compacted {
+        if self.format == Format::FIRST || version.revision() < self.retention.compacted {
             return;
         }
         if let Some(last) = self.events.back().map(Version::revision)
             && last < version.revision()
         {
-            self.mark(last);
+            self.retention.mark(last);
         }
         self.add_event(version);
     }
@@ -58,13 +59,15 @@ impl Store {
 
     /// Notes that all keys of the snapshot are loaded.
     pub fn loaded(&mut self) {
-        (self.is_loading, self.recorded) = (false, 0);
+        (self.is_loading, self.retention.recorded) = (false, 0);
         // The member that wrote the snapshot may have given up the events of the compacted revision.
-        let has_events = self.events.get(0).is_some_and(|first| first.revision() == self.compacted);
-        if !has_events && self.compacted > Revision(1) {
-            self.forgotten_before = self.compacted.next();
+        let has_events =
+            self.events.get(0).is_some_and(|first| first.revision() == self.retention.compacted);
+        if !has_events && self.retention.compacted > Revision(1) {
+            self.retention.forgotten_before = self.retention.compacted.next();
         }
-        (self.last_trimmed, self.last_released) = (self.first_event().prev(), self.compacted);
-        self.mark(self.revision);
+        (self.retention.last_trimmed, self.retention.last_released) =
+            (self.first_event().prev(), self.retention.compacted);
+        self.retention.mark(self.revision);
     }
 }

@@ -76,19 +76,19 @@ impl Store {
     /// Returns the memory of the history, with the compacted part that is not freed yet.
     #[must_use]
     pub fn history_bytes(&self) -> usize {
-        self.history_bytes
+        self.retention.history_bytes
     }
 
     /// Returns the memory that only a running snapshot or backup needs. Several mostly share it.
     #[must_use]
     pub fn spared_bytes(&self) -> usize {
-        self.spared.values().map(|it| it.bytes).max().unwrap_or(0)
+        self.retention.spared.values().map(|it| it.bytes).max().unwrap_or(0)
     }
 
     /// Returns the memory that all keys, their history and open views need.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.present_bytes() + self.history_bytes + self.spared_bytes()
+        self.present_bytes() + self.retention.history_bytes + self.spared_bytes()
     }
 
     /// Returns a generous estimate of the size of a snapshot that is cut now.
@@ -96,7 +96,7 @@ impl Store {
     pub fn snapshot_bytes(&self) -> usize {
         let bytes = self.sizes.payloads
             + self.len() * ITEM_BYTES
-            + self.history_bytes
+            + self.retention.history_bytes
             + self.leases.memory_bytes()
             + self.auth.memory_bytes();
         bytes + bytes / PADDING_PARTS
@@ -111,7 +111,7 @@ impl Store {
     /// Returns the size of all history that was ever freed.
     #[must_use]
     pub fn freed_bytes(&self) -> usize {
-        self.recorded_bytes - self.history_bytes
+        self.retention.recorded_bytes - self.retention.history_bytes
     }
 
     /// Copies the values of some keys from `start` on to new allocations. These fill the gaps that
@@ -127,7 +127,7 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
-            let is_spared = self.spared.values().any(|it| it.has_event_of(old));
+            let is_spared = self.retention.spared.values().any(|it| it.has_event_of(old));
             if !old.is_deleted() && old.memory_bytes() <= pool::MAX_BYTES && !is_spared {
                 bytes += old.memory_bytes();
                 moves.push((old.clone(), old.moved()));

@@ -14,7 +14,7 @@
 //! store can be read as it was at any revision since the last compaction (`view`, `range`, `count`).
 //!
 //! A compaction decides what may be read, on all members alike. [`Store::trim`] frees the rest, a
-//! little at a time, and keeps what an open view needs (`history`, `spared`).
+//! little at a time, and keeps what an open view needs (`retention`, `history`, `spared`).
 //!
 //! The store interprets etcd's requests (`range`, `check`, `decide`, `txn`): the log has them as
 //! clients sent them, and each member decides their outcome when it applies them. Commands and reads
@@ -55,6 +55,7 @@ mod query;
 mod queue;
 mod range;
 mod reads;
+mod retention;
 mod scan;
 mod sorting;
 mod spared;
@@ -69,7 +70,6 @@ mod view;
 mod write;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
 
 use strum::IntoStaticStr;
 use thiserror::Error;
@@ -110,22 +110,17 @@ use meter::Meter;
 use order::Order;
 use page_counts::PageCounts;
 use queue::Queue;
+use retention::Retention;
 use sorting::Sorting;
-use spared::Spared;
 use table::KeyHash;
 use txn::Transaction;
-use view::Pin;
 
 /// The keys, their versions and the revision of a cluster.
 #[derive(Debug)]
 pub struct Store {
     format: Format,
-    /// The least number of events that one trim visits.
-    steps: usize,
     /// The last whole revision. The versions of a paused transaction have the next one.
     revision: Revision,
-    /// The first revision that may be read.
-    compacted: Revision,
     /// Deleted keys stay until their delete is trimmed.
     newest: Table<Version>,
     older: Table<Older>,
@@ -137,21 +132,11 @@ pub struct Store {
     page_counts: RefCell<PageCounts>,
     /// In ascending order of their revisions. All from `first_event` on are here.
     events: Queue<Version, EventIndex>,
-    /// The number of first events whose replaced versions are freed.
-    released: usize,
-    /// The events before this revision are given up, even if they have the compacted revision.
-    forgotten_before: Revision,
-    /// The last revision of which an event was freed.
-    last_trimmed: Revision,
-    /// The last revision of which a replaced version was freed.
-    last_released: Revision,
-    watched: Option<Watched>,
+    retention: Retention,
     leases: Leases,
     auth: Auth,
     /// The revision of the last put.
     last_put: Revision,
-    /// Some revisions in ascending order, with `recorded_bytes` after each.
-    marks: VecDeque<(Revision, usize)>,
     paused: Option<Paused>,
     /// See [`work`](Store::work).
     work: Meter,
@@ -159,23 +144,8 @@ pub struct Store {
     is_loading: bool,
     /// See [`is_damaged`](Store::is_damaged).
     is_damaged: Cell<bool>,
-    /// The number of events that were trimmed.
-    trimmed: u64,
-    /// The number of events that were recorded since the last trim.
-    recorded: usize,
-    /// The open views and holds.
-    pins: BTreeMap<u64, Pin>,
-    /// The versions that were trimmed under views of snapshots, by pin.
-    spared: BTreeMap<u64, Spared>,
-    /// The same for views that are over. Trimming frees them.
-    unread: Vec<Spared>,
-    last_pin: u64,
     /// The size of the keys that have a value, and of their values.
     sizes: Sizes,
-    /// The memory that compaction can free.
-    history_bytes: usize,
-    /// The size of all history that was ever recorded.
-    recorded_bytes: usize,
     /// `None` unless changes are published.
     changes: Option<Changes>,
     counts: Counts,
@@ -284,10 +254,8 @@ impl Store {
     #[must_use]
     pub fn new(hash_seed: u64, publishes_changes: bool, steps: usize) -> Store {
         Store {
-            steps,
             format: Format::FIRST,
             revision: Revision(0),
-            compacted: Revision(0),
             newest: Table::new(hash_seed),
             older: Table::new(hash_seed),
             order: Order::default().into(),
@@ -295,28 +263,15 @@ impl Store {
             keeps_order: false,
             page_counts: RefCell::default(),
             events: Queue::default(),
-            released: 0,
-            forgotten_before: Revision(0),
-            last_trimmed: Revision(0),
-            last_released: Revision(0),
-            watched: None,
+            retention: Retention::new(steps),
             leases: Leases::default(),
             auth: Auth::default(),
             last_put: Revision(0),
-            marks: VecDeque::from([(Revision(0), 0)]),
             paused: None,
             work: Meter::default(),
             is_loading: false,
             is_damaged: Cell::new(false),
-            trimmed: 0,
-            recorded: 0,
-            pins: BTreeMap::new(),
-            spared: BTreeMap::new(),
-            unread: Vec::new(),
-            last_pin: 0,
             sizes: Sizes::default(),
-            history_bytes: 0,
-            recorded_bytes: 0,
             changes: publishes_changes.then(Changes::default),
             counts: Counts::default(),
         }
@@ -490,9 +445,9 @@ impl Store {
 
     fn finish(&mut self, result: Result<Effect, StoreError>) -> Applied {
         if self.format == Format::FIRST {
-            self.compacted = self.revision;
+            self.retention.compacted = self.revision;
         }
-        self.mark(self.revision);
+        self.retention.mark(self.revision);
         Applied { revision: self.revision, result }
     }
 
@@ -518,7 +473,7 @@ impl Store {
         if self.format == Format::FIRST && format > Format::FIRST {
             let is_new = self.revision == Revision(0);
             self.revision.0 += 1;
-            self.compacted = if is_new { Revision(0) } else { self.revision };
+            self.retention.compacted = if is_new { Revision(0) } else { self.revision };
         }
         self.format = self.format.max(format);
     }
@@ -537,27 +492,24 @@ impl Store {
 
     /// Forgets what was overwritten before `revision`. That revision stays readable.
     fn compact(&mut self, revision: Revision) -> Result<(), StoreError> {
-        if revision <= self.compacted {
+        if revision <= self.retention.compacted {
             return Err(StoreError::Compacted);
         }
         if revision > self.revision {
             return Err(StoreError::FutureRevision);
         }
-        self.compacted = revision;
+        self.retention.compacted = revision;
         Ok(())
     }
 
     /// Removes everything. Open views end, and a paused command is discarded.
     pub fn clear(&mut self) -> Garbage {
         self.sizes.clear();
-        (self.history_bytes, self.released) = (0, 0);
-        self.marks = VecDeque::from([(Revision(0), self.recorded_bytes)]);
+        let unread = self.retention.clear(self.events.len());
         (self.paused, self.auth) = (None, Auth::default());
         if let Some(changes) = &mut self.changes {
             *changes = Changes { is_cleared: true, versions: Vec::new() };
         }
-        self.trimmed += self.events.len() as u64;
-        self.pins.clear();
         self.is_damaged.set(false);
         self.keeps_order = false;
         self.page_counts.take();
@@ -568,7 +520,7 @@ impl Store {
             sorting: self.sorting.take().map(Box::new),
             leases: self.leases.clear(),
             events: std::mem::take(&mut self.events),
-            unread: std::mem::take(&mut self.spared).into_values().collect(),
+            unread,
             ..self.newest.clear()
         }
     }
@@ -594,14 +546,14 @@ impl Store {
     /// Returns the first revision that may be read.
     #[must_use]
     pub fn compacted(&self) -> Revision {
-        self.compacted
+        self.retention.compacted
     }
 
     /// Returns the same with the format, or `None` in the first format, which has no history.
     #[must_use]
     pub fn history_start(&self) -> Option<HistoryStart> {
         (self.format > Format::FIRST)
-            .then_some(HistoryStart { format: self.format, revision: self.compacted })
+            .then_some(HistoryStart { format: self.format, revision: self.retention.compacted })
     }
 
     /// Returns the number of keys that have a value.
@@ -613,7 +565,7 @@ impl Store {
     /// Returns at least the number of versions that a snapshot has.
     #[must_use]
     pub fn max_versions(&self) -> usize {
-        self.events.len() + if self.compacted > Revision(1) { self.len() } else { 0 }
+        self.events.len() + if self.retention.compacted > Revision(1) { self.len() } else { 0 }
     }
 
     /// Returns whether no key has a value.

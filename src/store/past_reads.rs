@@ -49,13 +49,14 @@ impl Store {
     /// Compacts and frees all but about `bytes` of the history, as far as the `reads` after entry `applied`
     /// allow. A snapshot may be partly loaded. Returns true if there is a compaction, which the caller must log.
     pub fn drop_history(&mut self, bytes: usize, reads: &PastReads, applied: Index) -> bool {
-        let loaded = self.events.back().map_or(self.compacted, Version::revision);
+        let loaded = self.events.back().map_or(self.retention.compacted, Version::revision);
         let floor = reads.floors.get(reads.floors.partition_point(|(index, _)| *index <= applied));
         let mut target = self.revision_keeping(bytes).min(loaded.prev());
         target = floor.map_or(target, |(_, revision)| target.min(*revision));
         if reads.last_range > applied {
-            let mut dropped =
-                self.events_after(self.compacted).take_while(|it| it.revision() <= target);
+            let mut dropped = self
+                .events_after(self.retention.compacted)
+                .take_while(|it| it.revision() <= target);
             target = dropped.find(|it| it.is_deleted()).map_or(target, |it| it.revision().prev());
         }
         let is_compacted = self.compact(target).is_ok();

@@ -60,6 +60,8 @@ impl Store {
             Request::RequestTxn(inner) => Some(self.first_read(inner)),
             _ => None,
         });
-        named.filter(|revision| *revision >= self.compacted).fold(self.revision, Revision::min)
+        named
+            .filter(|revision| *revision >= self.retention.compacted)
+            .fold(self.revision, Revision::min)
     }
 }

@@ -91,7 +91,7 @@ impl Store {
         if revision > self.revision {
             return Err(StoreError::FutureRevision);
         }
-        if revision < self.compacted { Err(StoreError::Compacted) } else { Ok(()) }
+        if revision < self.retention.compacted { Err(StoreError::Compacted) } else { Ok(()) }
     }
 
     /// Continues a read for about `max_work`. Returns true once all keys are visited, and the response
@@ -102,7 +102,7 @@ impl Store {
     /// When the request names a revision that was dropped meanwhile, or the keys and values alone
     /// exceed [`MAX_RANGE_BYTES`].
     pub fn read_on(&mut self, reading: &mut Reading, max_work: usize) -> Result<bool, StoreError> {
-        if reading.pin.is_some_and(|pin| !self.pins.contains_key(&pin)) {
+        if reading.pin.is_some_and(|pin| !self.retention.pins.contains_key(&pin)) {
             if self.is_loading || !reading.discard(max_work) {
                 return Ok(false);
             }
@@ -143,7 +143,7 @@ impl Store {
     /// Ends a read.
     pub fn give_up(&mut self, reading: &mut Reading) {
         if let Some(pin) = reading.pin.take() {
-            self.unpin(pin);
+            self.retention.unpin(pin);
         }
     }
 

@@ -71,7 +71,7 @@ impl Store {
     pub fn defer_order(&mut self, coming: usize, min_keys: usize) -> Option<Garbage> {
         let is_cheaper = self.order.get()?.scatter() >= min_keys
             && coming.saturating_mul(INSERT_COST) >= self.len();
-        if !is_cheaper || self.keeps_order || !self.pins.is_empty() || self.is_paused() {
+        if !is_cheaper || self.keeps_order || !self.retention.pins.is_empty() || self.is_paused() {
             return None;
         }
         self.keeps_order = true;

@@ -190,7 +190,7 @@ fn a_range_that_pauses_shows_one_revision() {
         (keys(&response), response.count, response.more),
         (vec![&b"a"[..], b"b", b"c"], 4, true)
     );
-    assert!(store.pins.is_empty());
+    assert!(store.retention.pins.is_empty());
 }
 
 #[test]
@@ -337,7 +337,7 @@ proptest! {
         for command in [Command::Upgrade(Format::LATEST)].iter().chain(&later) {
             store.apply(command);
         }
-        store.steps = trimmed;
+        store.retention.steps = trimmed;
         store.trim();
         let mut copy = restored(&mut store);
         prop_assert_eq!(copy.history_hash(), store.history_hash());

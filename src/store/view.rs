@@ -10,6 +10,7 @@
 
 use std::mem::size_of;
 
+use super::retention::Pin;
 use super::spared::Spared;
 use super::{PREFETCH_KEYS, Store, StoreError, Version};
 use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision};
@@ -64,18 +65,6 @@ pub enum Reader {
     Server,
 }
 
-/// The versions that a view or a hold needs.
-#[derive(Debug)]
-pub(super) struct Pin {
-    /// The keys as they were at this revision are needed.
-    pub(super) from: Revision,
-    /// The events from this revision on are needed.
-    pub(super) first_event: Revision,
-    reader: Reader,
-    /// The history that had been recorded up to `from`.
-    since_bytes: usize,
-}
-
 /// Keeps the keys of a revision and of all later ones readable, until it is [released](Store::release) or
 /// [ended](Store::end_views).
 #[derive(Debug)]
@@ -122,15 +111,18 @@ impl Store {
             (self.open_keys(self.revision, reader), Default::default())
         } else {
             // Without a compaction, the events have everything.
-            let next = (self.compacted > Revision(1)).then(Vec::new);
-            let view =
-                View { next, has_events: true, ..self.open_with_leases(self.compacted, reader) };
+            let next = (self.retention.compacted > Revision(1)).then(Vec::new);
+            let view = View {
+                next,
+                has_events: true,
+                ..self.open_with_leases(self.retention.compacted, reader)
+            };
             (view, self.first_event()..self.revision.next())
         };
         let before = self.events.partition_point(|event| event.revision() < history.start);
         let (revision, next_key, next_event) =
-            (view.revision, view.next.clone(), self.trimmed + before as u64);
-        self.spared.insert(
+            (view.revision, view.next.clone(), self.retention.trimmed + before as u64);
+        self.retention.spared.insert(
             view.pin,
             Spared { revision, history, next_key, next_event, ..Spared::default() },
         );
@@ -139,7 +131,7 @@ impl Store {
 
     /// Notes that the reader of a snapshot's view keeps all pages until it closes the view.
     pub fn retain_pages(&mut self, view: &View) {
-        self.spared.entry(view.pin).and_modify(|it| it.is_retained = true);
+        self.retention.spared.entry(view.pin).and_modify(|it| it.is_retained = true);
     }
 
     fn open_keys(&mut self, revision: Revision, reader: Reader) -> View {
@@ -167,25 +159,18 @@ impl Store {
     /// Returns whether a view was neither closed nor ended.
     #[must_use]
     pub fn is_open(&self, view: &View) -> bool {
-        self.pins.contains_key(&view.pin)
+        self.retention.pins.contains_key(&view.pin)
     }
 
     /// Closes a view.
     pub fn close(&mut self, view: &View) {
-        self.unpin(view.pin);
+        self.retention.unpin(view.pin);
     }
 
     /// Ends the views of readers up to `last` that keep at least `max_bytes` of compacted history.
     pub fn end_views(&mut self, last: Reader, max_bytes: usize) {
-        let compacted_bytes = self.recorded_until(self.compacted);
-        self.pins.retain(|id, pin| {
-            let held_bytes = compacted_bytes.saturating_sub(pin.since_bytes);
-            pin.reader > last
-                || pin.from >= self.compacted
-                || self.spared.get(id).map_or(held_bytes, |it| it.bytes) < max_bytes
-        });
-        let ended = self.spared.extract_if(.., |id, _| !self.pins.contains_key(id));
-        self.unread.extend(ended.map(|(_, spared)| spared));
+        let compacted_bytes = self.recorded_until(self.retention.compacted);
+        self.retention.end_views(last, max_bytes, compacted_bytes);
     }
 
     /// Holds the keys from a revision on. Its versions must not be freed yet.
@@ -196,39 +181,32 @@ impl Store {
     /// Returns whether a hold was neither released nor ended.
     #[must_use]
     pub fn is_held(&self, hold: &Hold) -> bool {
-        self.pins.contains_key(&hold.0)
+        self.retention.pins.contains_key(&hold.0)
     }
 
     /// Counts only the history after `revision` against a hold. Otherwise the compaction that follows a
     /// large delete would end the read of its keys.
     pub fn exempt(&mut self, hold: &Hold, revision: Revision) {
         let since_bytes = self.recorded_until(revision);
-        self.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
+        self.retention.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
     }
 
     /// Releases a hold.
     pub fn release(&mut self, hold: &Hold) {
-        self.unpin(hold.0);
+        self.retention.unpin(hold.0);
     }
 
     pub(super) fn pin(&mut self, from: Revision, reader: Reader) -> u64 {
         let has_events = reader >= Reader::Backup && self.format > Format::FIRST;
         let first_event = if has_events { self.first_event() } else { Revision(from.0 + 1) };
         let pin = Pin { from, first_event, reader, since_bytes: self.recorded_until(from) };
-        self.last_pin += 1;
-        self.pins.insert(self.last_pin, pin);
-        self.last_pin
-    }
-
-    pub(super) fn unpin(&mut self, pin: u64) {
-        self.pins.remove(&pin);
-        self.unread.extend(self.spared.remove(&pin));
+        self.retention.pin(pin)
     }
 
     /// Returns the next versions of a view, or `None` if it was ended. A page ends after
     /// `max_bytes` of keys and values.
     pub fn next_page(&mut self, view: &mut View, max_bytes: usize) -> Option<Page> {
-        let pin = self.pins.get(&view.pin)?;
+        let pin = self.retention.pins.get(&view.pin)?;
         let mut page = Page::default();
         if let Some(part) = view.auth.pop() {
             return Some(Page { auth: Some(Box::new(part)), ..page });
@@ -237,7 +215,7 @@ impl Store {
             page.leases = view.leases.split_off(view.leases.len().saturating_sub(MAX_PAGE_LEASES));
             return Some(page);
         }
-        let (mut own, mut none) = (self.spared.remove(&view.pin), Spared::default());
+        let (mut own, mut none) = (self.retention.spared.remove(&view.pin), Spared::default());
         let spared = own.as_mut().unwrap_or(&mut none);
         match view.next.take() {
             Some(start) => view.next = self.read_keys(pin, spared, &start, max_bytes, &mut page),
@@ -246,7 +224,9 @@ impl Store {
             }
             None => page.claims = view.claims.pop(),
         }
-        self.spared.extend(own.map(|it| (view.pin, Spared { next_key: view.next.clone(), ..it })));
+        self.retention
+            .spared
+            .extend(own.map(|it| (view.pin, Spared { next_key: view.next.clone(), ..it })));
         page.is_last = view.next.is_none() && !view.has_events && view.claims.is_empty();
         Some(page)
     }
@@ -283,7 +263,7 @@ impl Store {
     /// Returns whether events are left.
     fn read_history(&self, spared: &mut Spared, max_bytes: usize, page: &mut Page) -> bool {
         let (first, end) =
-            (spared.next_event.saturating_sub(self.trimmed) as usize, spared.history.end);
+            (spared.next_event.saturating_sub(self.retention.trimmed) as usize, spared.history.end);
         let stored = self.prefetched(self.events.iter_from(first), self.next_revision());
         let mut stored = stored.take_while(|event| event.revision() < end);
         let mut bytes = 0;

@@ -74,8 +74,8 @@ impl Store {
         }
         self.work.charge(1 + version.payload_bytes() / VISIT_BYTES);
         self.events.push_back(version.clone());
-        self.recorded += 1;
-        self.add_history(version.event_bytes());
+        self.retention.recorded += 1;
+        self.retention.add_history(version.event_bytes());
     }
 
     /// Updates all but the table, in which `version` has taken the place of `old`.
@@ -98,7 +98,7 @@ impl Store {
         self.sizes.subtract(&old);
         // A deleted version was counted with its event.
         if !old.is_deleted() {
-            self.add_history(old.memory_bytes());
+            self.retention.add_history(old.memory_bytes());
         }
         let entry = self.older.entry(hash, old.key());
         let seen =

@@ -219,7 +219,7 @@ impl World {
     /// Checks what a start has recovered, and begins its first ops.
     fn launch(&mut self, at: usize, launch: Launch) {
         let mut identity = launch.storage.identity();
-        if launch.restored.is_some() {
+        if launch.facts.restored.is_some() {
             identity.cluster = identity.cluster.map(of_copy);
         }
         let (id, is_new) = (identity.node, self.hosts[at].identity != Some(identity.node));
@@ -240,7 +240,7 @@ impl World {
         self.watch.uses(id, (at, host.lost_disks));
         if let Some(restore) = host.restore.filter(|_| host.owes_restore) {
             self.watch.uses_restore(identity, restore);
-            host.owes_restore = launch.restored.is_some();
+            host.owes_restore = launch.facts.restored.is_some();
         }
         if launch.is_former_member && self.sessions.phase != Phase::Closed {
             host.unresolved_until_us = self.now_us + self.prng.below(UNRESOLVED_US);

@@ -500,8 +500,12 @@ impl<S: Spool> Archiver<S> {
             Stage::Downloaded(base) if is_stuck => {
                 let base = Base { era: tip.extent.era + 1, steady_ms, ..base };
                 next.stage = Stage::Uploading(base);
-                let expired = (tip, self.checked.newest).into();
-                self.actions.push_back(Action::Run(Job::Replace(base, expired)));
+                let (expired_tip, expired_base) = (tip.into(), self.checked.newest);
+                self.actions.push_back(Action::Run(Job::Replace {
+                    base,
+                    expired_tip,
+                    expired_base,
+                }));
             }
             Stage::Downloaded(base)
                 if *lineage != next.lineage

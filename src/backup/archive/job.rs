@@ -16,8 +16,15 @@ pub enum Job {
     Store(Box<Segment>, Option<Position>),
     /// Stores the downloaded backup.
     Upload(Base),
-    /// Stores it in place of all objects up to this tip and this base, on a full volume.
-    Replace(Base, Box<(Head, Option<Base>)>),
+    /// Stores it in place of all expired objects, on a full volume.
+    Replace {
+        /// The downloaded backup.
+        base: Base,
+        /// The end of the expired log.
+        expired_tip: Box<Head>,
+        /// The newest expired base.
+        expired_base: Option<Base>,
+    },
     /// Lists the timeline as a restore of the latest moment does.
     Check,
     /// Deletes what has expired.
@@ -90,7 +97,9 @@ impl Job {
         match self {
             Job::Store(segment, previous) => Done::Stored(timeline.store(&segment, previous)),
             Job::Upload(base) => Done::Uploaded(upload(base, None)),
-            Job::Replace(base, expired) => Done::Uploaded(upload(base, Some(*expired))),
+            Job::Replace { base, expired_tip, expired_base } => {
+                Done::Uploaded(upload(base, Some((*expired_tip, expired_base))))
+            }
             Job::Check => {
                 let catalog = Catalog::read(timeline, Some(Moment::END));
                 Done::Checked(catalog.map(|it| Checked::of(&it).into()))

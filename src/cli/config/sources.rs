@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::layer::{ConfigError, Given, Layer};
-use super::table::{SETTINGS, Setting, Shape};
+use super::table::{SETTINGS, Setting, Shape, Tag, has_tag};
 use super::yaml::{self, Node, Type};
 use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::values;
@@ -17,19 +17,6 @@ use crate::cli::quoting::{quote, shown};
 const MAX_TYPO_EDITS: usize = 3;
 const CONFIG_FILE: &str = "config-file";
 pub(super) const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
-/// The settings that say which server is meant, apart from those of TLS.
-pub(super) const OF_OWN_SERVER: [&str; 10] = [
-    "data-dir",
-    "node-name",
-    "bind-addr",
-    "rpc-port",
-    "advertise-rpc-addr",
-    "listen-ip",
-    "metrics-port",
-    "start-join-addrs",
-    "bootstrap",
-    "bootstrap-expect",
-];
 /// The heading of these flags in the help.
 pub(crate) const HEADING: &str = "Server options";
 
@@ -99,7 +86,7 @@ impl ServeArgs {
         &self,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Option<String>, ConfigError> {
-        let is_own = |name: &str| OF_OWN_SERVER.contains(&name) || name.starts_with("tls-");
+        let is_own = |name: &str| has_tag(name, Tag::Server);
         Ok(merge(self, env)?.into_iter().find(|(name, _)| is_own(name)).map(|(_, it)| it.origin))
     }
 

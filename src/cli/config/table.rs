@@ -24,11 +24,25 @@ pub(in crate::cli) struct Setting {
     /// The placeholder of the value in the help.
     pub(in crate::cli) value_name: &'static str,
     pub(super) shape: Shape,
+    tags: &'static [Tag],
     /// A description of the default, if that is empty or depends on the machine.
     default: Option<&'static str>,
     pub(super) set: fn(&mut Options, &str) -> Result<(), String>,
     /// Returns the value in a form that `set` accepts.
     pub(super) get: fn(&Options) -> String,
+}
+
+/// A property of a setting that other commands than `mokv serve` must know.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tag {
+    /// It says which server is meant. The other settings only tune a server.
+    Server,
+    /// It decides how a server founds or joins a cluster, so `mokv dev` does not take it.
+    Founding,
+    /// It names a file of a server. `mokv dev` inherits none, or it would add to that audit log, or sign with that key.
+    File,
+    /// `mokv etcd` has a flag with the same name and meaning.
+    Etcd,
 }
 
 /// The number of values that a flag takes.
@@ -43,14 +57,15 @@ pub(super) enum Shape {
     List,
 }
 
-/// Makes a table of rows `"name" => field: kind, "help"[, default "description"];`.
+/// Makes a table of rows `"name" [tags] => field: kind, "help", default "description";`. Tags and default are optional.
 macro_rules! settings {
-    ($($name:literal => $($field:ident).+: $kind:expr, $help:literal $(, default $default:literal)?;)*) => {
+    ($($name:literal $([$($tag:ident),+])? => $($field:ident).+: $kind:expr, $help:literal $(, default $default:literal)?;)*) => {
         &[$(Setting {
             name: $name,
             help: $help,
             value_name: $kind.value_name,
             shape: $kind.shape,
+            tags: &[$($(Tag::$tag),+)?],
             default: [$(Some($default),)? None][0],
             set: |settings, text| ($kind.parse)(text).map(|value| settings.$($field).+ = value),
             get: |settings| ($kind.show)(&settings.$($field).+),
@@ -59,50 +74,50 @@ macro_rules! settings {
 }
 
 pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
-    "data-dir" => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
+    "data-dir" [Server, Etcd] => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
         default "none; a server needs one";
-    "node-name" => server.member.node_name: text("NAME"), "Name this node", default "the host name";
-    "bind-addr" => server.bind_addr: text("HOST:PORT"),
+    "node-name" [Server] => server.member.node_name: text("NAME"), "Name this node", default "the host name";
+    "bind-addr" [Server] => server.bind_addr: text("HOST:PORT"),
         "Gossip (UDP) and peers (TCP); the host is what other members dial";
-    "rpc-port" => ports.rpc: PORT, "Port for clients";
-    "advertise-rpc-addr" => server.member.advertise_rpc_addr: text("HOST:PORT"),
+    "rpc-port" [Server] => ports.rpc: PORT, "Port for clients";
+    "advertise-rpc-addr" [Server] => server.member.advertise_rpc_addr: text("HOST:PORT"),
         "Tell clients to dial this address, behind NAT or a port mapping",
         default "the host of --bind-addr, and --rpc-port";
-    "start-join-addrs" => server.member.start_join_addrs: list("HOST:PORT"),
+    "start-join-addrs" [Server] => server.member.start_join_addrs: list("HOST:PORT"),
         "Join through these members, comma separated or repeated";
-    "listen-ip" => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
+    "listen-ip" [Server] => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
         default "the addresses of --bind-addr's host";
-    "bootstrap" => server.member.bootstrap: SWITCH,
+    "bootstrap" [Server] => server.member.bootstrap: SWITCH,
         "Create a cluster if the data directory has none, once every server in --start-join-addrs has answered that it has none";
-    "bootstrap-expect" => server.member.bootstrap_expect: COUNT,
+    "bootstrap-expect" [Server] => server.member.bootstrap_expect: COUNT,
         "Create a cluster once this many servers with this flag have met; 0 is never";
-    "restore-expect" => server.member.restore_expect: COUNT,
+    "restore-expect" [Founding] => server.member.restore_expect: COUNT,
         "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
-    "force-new-cluster" => server.member.force_new_cluster: SWITCH,
+    "force-new-cluster" [Founding, Etcd] => server.member.force_new_cluster: SWITCH,
         "Create a cluster from this member's data, after the loss of a majority; acts once";
     "cluster-name" => server.member.cluster_name: text("NAME"),
         "When empty or restored, ignore servers that have another name here", default "none, which matches any";
     "confirm-moves" => server.member.membership.confirm_moves: SWITCH,
         "At a new address, join only through the seeds or a member that dials this server; it may be a copy";
-    "confirm-joins" => server.member.membership.confirm_joins: SWITCH,
+    "confirm-joins" [Founding] => server.member.membership.confirm_joins: SWITCH,
         "When empty, join only a cluster that lists this address, or whose voters are all in --initial-cluster; on by default under etcd's flags";
     "open-joins" => server.member.membership.open_joins: SWITCH,
         "Admit any server although access control is on and peers have no TLS; for a peer port behind a firewall";
     "dead-server-timeout-ms" => server.member.membership.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; with 0, it also keeps its vote beside a newcomer";
-    "min-voters" => server.member.membership.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
-    "non-voter" => server.member.non_voter: SWITCH,
+    "min-voters" [Etcd] => server.member.membership.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+    "non-voter" [Founding] => server.member.non_voter: SWITCH,
         "Keep all data and serve clients without a vote, as a read replica or a standby";
     "leader-priority" => server.member.leader_priority: COUNT,
         "Move leadership to the healthy voter with the highest of these numbers";
-    "heal-timeout" => server.member.heal_timeout_ms: TIME_WITH_UNIT,
+    "heal-timeout" [Etcd] => server.member.heal_timeout_ms: TIME_WITH_UNIT,
         "After corruption, wait this long for a leader to allow a rebuild from peers; 0 never rebuilds";
     "corrupt-check-time" => server.member.corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
     "finish-upgrade-after" => server.member.finish_upgrade_after_ms: TIME_OR_NEVER,
         "Finalize a new store format, which rules out a rollback, once all members have run it this long; 0 is \
          at once, and never leaves it to `mokv upgrade finish`";
-    "max-memory-bytes" => server.max_memory_bytes: SIZE,
+    "max-memory-bytes" [Etcd] => server.max_memory_bytes: SIZE,
         "Refuse puts once the process needs this much memory, such as 2Gi; 0 is \
          75% of the memory of the container or the machine";
     "quota-bytes" => server.member.quota_bytes: SIZE,
@@ -114,8 +129,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "history-bytes" => server.member.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
-    "max-txn-ops" => server.max_txn_ops: COUNT, "The most operations in one list of a transaction, up to 65536";
-    "max-request-bytes" => server.max_request_bytes: SIZE, "The largest write of etcd's API, up to 8323072 bytes";
+    "max-txn-ops" [Etcd] => server.max_txn_ops: COUNT, "The most operations in one list of a transaction, up to 65536";
+    "max-request-bytes" [Etcd] => server.max_request_bytes: SIZE, "The largest write of etcd's API, up to 8323072 bytes";
     "watch-progress-notify-interval" => server.watch_progress_ms: MILLISECONDS,
         "Interval of the progress notifications that idle watches ask for; at least 100ms";
     "grpc-keepalive-interval" => server.keepalive_interval_ms: MILLISECONDS,
@@ -124,60 +139,69 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Close its connection if the ping has no answer for this long; 0 never closes";
     "await-auth" => server.await_auth: SWITCH,
         "Refuse calls for keys until access control is on, unless the store has ever had a key";
-    "auth-token" => server.jwt: TOKEN,
+    "auth-token" [File, Etcd] => server.jwt: TOKEN,
         "simple, or jwt,sign-method=RS256,priv-key=FILE with the further options pub-key=FILE and ttl=5m";
-    "auth-token-ttl" => server.auth_token_ttl_s: SECONDS,
+    "auth-token-ttl" [Etcd] => server.auth_token_ttl_s: SECONDS,
         "Expire a token that is unused for this long; a plain number is seconds";
-    "bcrypt-cost" => server.bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
-    "host-whitelist" => server.host_whitelist: list("HOST"),
+    "bcrypt-cost" [Etcd] => server.bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
+    "host-whitelist" [Etcd] => server.host_whitelist: list("HOST"),
         "Let browsers also use these names for the client port without TLS; * allows all",
         default "IP addresses, localhost and this server's names";
     "console" => server.console: SWITCH,
         "Serve the console at /ui on the client port; --console=false turns it off";
-    "metrics-port" => ports.metrics: PORT, "Port for metrics over HTTP";
-    "etcd-monitoring" => server.etcd_monitoring: SWITCH,
+    "metrics-port" [Server] => ports.metrics: PORT, "Port for metrics over HTTP";
+    "etcd-monitoring" [Etcd] => server.etcd_monitoring: SWITCH,
         "Add the series of etcd's dashboards and alerts to the metrics, and its fields to a log in JSON";
-    "shards" => server.shards: COUNT_OR_AUTO,
+    "shards" [Etcd] => server.shards: COUNT_OR_AUTO,
         "Executors, each with a thread; auto is one a core from four cores on, up to 8 and as memory allows; 0 is one on each core, pinned";
-    "io" => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
+    "io" [Etcd] => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
-    "log-keys" => server.log_keys: SWITCH, "Let the log have the keys of slow calls and of permissions";
+    "log-keys" [Etcd] => server.log_keys: SWITCH, "Let the log have the keys of slow calls and of permissions";
     "warning-unary-request-duration" => server.slow_call_ms: TIME_WITH_UNIT,
         "Log calls that take longer; 0 is never";
     "warning-apply-duration" => server.slow_store_ms: TIME_WITH_UNIT,
         "Log calls that spend longer in the store; 0 is never";
-    "audit-log" => server.audit_log: path("FILE"),
+    "audit-log" [File, Etcd] => server.audit_log: path("FILE"),
         "Append a line of JSON to this file for each write, administrative call and refusal",
         default "none";
-    "drain-timeout-ms" => server.drain_timeout_ms: MILLISECONDS,
+    "drain-timeout-ms" [Etcd] => server.drain_timeout_ms: MILLISECONDS,
         "Give open calls this long to finish when stopping";
     "heartbeat-interval" => server.heartbeat_interval_ms: RAFT_TIME,
         "Interval of the leader's heartbeats; a plain number is milliseconds";
     "election-timeout" => server.election_timeout_ms: RAFT_TIME,
         "Least time without heartbeats before an election; it is raised to three heartbeats, and grows \
          by itself on a slow network";
-    "tls-cert-file" => ports.cert_file: path("FILE"),
+    "tls-cert-file" [Server] => ports.cert_file: path("FILE"),
         "Use TLS, with this certificate in PEM. This file and the next three are read again when \
          they change",
         default "none, plaintext";
-    "tls-key-file" => ports.key_file: path("FILE"), "The private key of that certificate";
-    "tls-trusted-ca-file" => ports.trusted_ca_file: path("FILE"),
+    "tls-key-file" [Server] => ports.key_file: path("FILE"), "The private key of that certificate";
+    "tls-trusted-ca-file" [Server] => ports.trusted_ca_file: path("FILE"),
         "The CA certificates for members and clients, in PEM";
-    "tls-gossip-key-file" => ports.gossip_key_file: path("FILE"),
+    "tls-gossip-key-file" [Server] => ports.gossip_key_file: path("FILE"),
         "The gossip keys, 32 bytes in base64 on each line: the first encrypts, all decrypt";
-    "tls-client-cert-auth" => ports.client_cert_auth: SWITCH, "Refuse clients without a certificate";
-    "tls-peer-name" => ports.peer_name: text("NAME"),
+    "tls-client-cert-auth" [Server] => ports.client_cert_auth: SWITCH, "Refuse clients without a certificate";
+    "tls-peer-name" [Server] => ports.peer_name: text("NAME"),
         "The DNS name that every member's certificate has, and no client's";
-    "tls-admin-names" => ports.admin_names: list("NAME"),
+    "tls-admin-names" [Server] => ports.admin_names: list("NAME"),
         "Let only members, and clients with these common names, change the members or the leader; \
          comma separated or repeated",
         default "only members";
-    "tls-allow-plaintext" => ports.allow_plaintext: SWITCH,
+    "tls-allow-plaintext" [Server] => ports.allow_plaintext: SWITCH,
         "Also accept plaintext, while a running cluster changes to TLS";
 };
 
+/// Returns whether the setting with this name has a tag.
+pub(super) fn has_tag(name: &str, tag: Tag) -> bool {
+    SETTINGS.iter().any(|setting| setting.name == name && setting.has(tag))
+}
+
 impl Setting {
+    pub(super) fn has(&self, tag: Tag) -> bool {
+        self.tags.contains(&tag)
+    }
+
     /// Returns the name of the environment variable.
     pub(in crate::cli) fn variable(&self) -> String {
         format!("MOKV_{}", self.name.replace('-', "_").to_ascii_uppercase())

@@ -10,15 +10,9 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use super::layer::{ConfigError, Given};
 use super::resolve::apply;
-use super::sources::{CONFIG_FILE_ENV, HEADING, OF_OWN_SERVER, ServeArgs, merge};
-use super::table::SETTINGS;
+use super::sources::{CONFIG_FILE_ENV, HEADING, ServeArgs, merge};
+use super::table::{SETTINGS, Tag, has_tag};
 use crate::server::Settings;
-
-/// The settings that decide how a server founds or joins a cluster, beside [`OF_OWN_SERVER`].
-const OF_MEMBERSHIP: [&str; 4] =
-    ["restore-expect", "force-new-cluster", "confirm-joins", "non-voter"];
-/// The settings that name files of a server. Inherited, they would add to its audit log, or sign with its key.
-const ONLY_AS_FLAGS: [&str; 2] = ["audit-log", "auth-token"];
 
 /// The flags of a server, without `--data-dir`. Those that are refused are hidden.
 #[derive(Clone, Debug, Default)]
@@ -102,7 +96,7 @@ impl Tuning {
 }
 
 fn is_of_another_server(name: &str) -> bool {
-    remedy(name).is_some() || ONLY_AS_FLAGS.contains(&name)
+    remedy(name).is_some() || has_tag(name, Tag::File)
 }
 
 /// Returns what to do instead, if `mokv dev` does not take a setting.
@@ -111,7 +105,7 @@ fn remedy(name: &str) -> Option<&'static str> {
         "rpc-port" | "bind-addr" => Some("give --base-port"),
         "metrics-port" => Some("give --metrics-base-port"),
         _ if name.starts_with("tls-") => Some("give --tls, or start a server with `mokv serve`"),
-        _ if OF_OWN_SERVER.contains(&name) || OF_MEMBERSHIP.contains(&name) => {
+        _ if has_tag(name, Tag::Server) || has_tag(name, Tag::Founding) => {
             Some("remove it, or start a server with `mokv serve`")
         }
         _ => None,
@@ -166,9 +160,6 @@ mod tests {
         ] {
             let error = resolve(line, &[]).expect_err(line);
             assert!(error.starts_with(expected), "{error}");
-        }
-        for name in OF_MEMBERSHIP.into_iter().chain(ONLY_AS_FLAGS) {
-            assert!(SETTINGS.iter().any(|setting| setting.name == name), "{name}");
         }
     }
 }

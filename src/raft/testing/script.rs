@@ -234,7 +234,7 @@ impl Script {
             Command::Restart(id) => cluster.start(NodeId(*id)),
             Command::BreakLink { id, peer } => cluster.break_link(NodeId(*id), NodeId(*peer)),
             Command::Patient { id, peer } => {
-                cluster.with(NodeId(*id), |raft, _| raft.set_patient(NodeId(*peer), true));
+                cluster.with(NodeId(*id), |raft, _| raft.allow_delay(NodeId(*peer), true));
             }
             Command::Status(id) => self.show_status(*id)?,
             Command::Log(id) => self.show_log(*id)?,

@@ -48,7 +48,7 @@ impl<R> Applier<R> {
 
     fn expect_keys(&mut self, coming: usize, config: &Config, output: &mut Output<R>) {
         // A sort is not worth its steps for the inserts of one budget.
-        if let Some(order) = self.store.defer_order(coming, config.apply_work as usize) {
+        if let Some(order) = self.store.defer_order(coming, config.tuning.apply_work as usize) {
             output.push(Action::Free(order));
         }
     }

@@ -45,7 +45,7 @@ impl<R> Applier<R> {
     /// Allows the store to drop history until it has the recovered log, if this server is the only voter.
     pub(crate) fn begin_replay(&mut self, raft: &Raft, config: &Config) {
         // Restored copies compare their stores.
-        if raft.is_sole_voter() && config.restored.is_none() {
+        if raft.is_sole_voter() && config.start.restored.is_none() {
             let (last, reads) = (raft.outline().last.index, PastReads::default());
             self.replay = Some(Replay { last, stage: Stage::Fitting, reads });
         }

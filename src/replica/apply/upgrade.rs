@@ -2,7 +2,7 @@
 //!
 //! Every member knows [`Format::AUTOMATIC`], so the leader logs that at once. A later format waits until each member
 //! has said that it knows it, and the upgrade is
-//! finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::Config::finish_upgrade_after_ms).
+//! finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::startup::MemberSettings::finish_upgrade_after_ms).
 //!
 //! ```text
 //!   client ──> follower ── Poll, PollReply ──> each other member
@@ -82,7 +82,7 @@ impl<R> Applier<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) -> Finishing {
-        let latest = cx.config.latest_format;
+        let latest = cx.config.tuning.latest_format;
         if self.store.format() >= latest {
             return Finishing::Done;
         }
@@ -130,7 +130,7 @@ impl<R> Applier<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
-        let (latest, term) = (cx.config.latest_format, cx.leadership.term);
+        let (latest, term) = (cx.config.tuning.latest_format, cx.leadership.term);
         let knows_latest = |id| cx.peers.format_of(id) >= Some(latest);
         let are_silent = || {
             let followers = cx.raft.status().progress;
@@ -143,7 +143,7 @@ impl<R> Applier<R> {
             self.upgrade.counted = None;
             return;
         }
-        let after_ms = cx.config.finish_upgrade_after_ms;
+        let after_ms = cx.config.settings.finish_upgrade_after_ms;
         let since_ms = match self.upgrade.counted {
             Some((counted_in, since_ms)) if counted_in == term => since_ms,
             _ => {
@@ -159,7 +159,7 @@ impl<R> Applier<R> {
     /// Notes the latest format of a peer that has connected. It may be a new process.
     pub(crate) fn format_received(&mut self, peer: NodeId, latest: Format, cx: &Context<'_, R>) {
         self.forget_reply(peer);
-        if latest < cx.config.latest_format && cx.raft.configuration().contains(peer) {
+        if latest < cx.config.tuning.latest_format && cx.raft.configuration().contains(peer) {
             self.upgrade.counted = None;
         }
     }
@@ -173,7 +173,7 @@ impl<R> Applier<R> {
     fn poll_members(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Vec<NodeId> {
         let recent = self.upgrade.poll.take().filter(|poll| now_ms < poll.ends_ms);
         let poll = recent.unwrap_or_else(|| {
-            let (number, latest) = (self.upgrade.prng.next_u64(), cx.config.latest_format);
+            let (number, latest) = (self.upgrade.prng.next_u64(), cx.config.tuning.latest_format);
             let asked = cx
                 .peers
                 .other_members(cx.raft.configuration())
@@ -207,7 +207,7 @@ pub(crate) fn refuses_format<R>(from: NodeId, message: &Message, cx: &mut Contex
         Message::SnapshotChunk { offset: 0, data, .. } => snapshot_format(data),
         _ => None,
     };
-    let Some(format) = format.filter(|format| *format > cx.config.latest_format) else {
+    let Some(format) = format.filter(|format| *format > cx.config.tuning.latest_format) else {
         return false;
     };
     let members = &cx.raft.configuration().members;

@@ -2,8 +2,8 @@
 //!
 //! The leader logs compactions and upgrades as commands, so all members do them at the same revision.
 //!
-//! History is kept for [`history_ms`](crate::replica::Config::history_ms), unless it exceeds a quarter of the
-//! memory limit, [or more](crate::replica::Config::spare_history_bytes), or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
+//! History is kept for a [time](crate::replica::startup::HistoryPolicy), unless it exceeds a quarter of the
+//! memory limit and the spare bytes, or the room that the keys leave. Up to `min_bytes` stay longer. None is kept
 //! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
 //!
 //! The memory limit is that of the smallest member, because a follower cannot compact.
@@ -70,8 +70,8 @@ impl<R> Applier<R> {
         if !self.may_maintain(requests, cx.leadership) {
             return;
         }
-        if self.store.format() < cx.config.automatic_format {
-            return self.propose_upgrade(cx.config.automatic_format, requests, now_ms);
+        if self.store.format() < cx.config.tuning.automatic_format {
+            return self.propose_upgrade(cx.config.tuning.automatic_format, requests, now_ms);
         }
         self.finish_upgrade_if_due(requests, cx, now_ms);
         let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
@@ -118,7 +118,7 @@ impl<R> Applier<R> {
         now_ms: u64,
     ) -> Revision {
         let expiring = self.upkeep.revisions.iter().take_while(|(at_ms, _)| {
-            now_ms + FORESEEN_MS >= at_ms.saturating_add(config.history_ms)
+            now_ms + FORESEEN_MS >= at_ms.saturating_add(config.history().ms)
         });
         let expired = expiring.map(|(_, revision)| *revision).fold(self.upkeep.expired, Ord::max);
         let max_bytes = self.max_history_bytes(limit_bytes, capacity, config);
@@ -128,10 +128,10 @@ impl<R> Applier<R> {
     fn first_kept(&self, max_bytes: usize, expired: Revision, config: &Config) -> Revision {
         let bytes = self.store.readable_history_bytes();
         if bytes > max_bytes {
-            let eighths = if config.history_ms == 0 { 4 } else { 7 };
+            let eighths = if config.history().ms == 0 { 4 } else { 7 };
             self.store.revision_keeping(max_bytes / 8 * eighths)
-        } else if bytes > config.history_bytes {
-            self.store.revision_keeping(config.history_bytes).min(expired)
+        } else if bytes > config.history().min_bytes {
+            self.store.revision_keeping(config.history().min_bytes).min(expired)
         } else {
             self.store.compacted()
         }
@@ -146,16 +146,16 @@ impl<R> Applier<R> {
     ) -> usize {
         let quarter_bytes = limit_bytes / 4;
         let spare_bytes = (3 * quarter_bytes).saturating_sub(self.store.present_bytes());
-        let max_bytes = match config.history_ms {
-            0 => config.history_bytes.min(quarter_bytes),
-            _ => quarter_bytes.max(spare_bytes.min(config.spare_history_bytes)),
+        let max_bytes = match config.history().ms {
+            0 => config.history().min_bytes.min(quarter_bytes),
+            _ => quarter_bytes.max(spare_bytes.min(config.history().spare_bytes)),
         };
         max_bytes.min(capacity.history_room_bytes(&self.store, limit_bytes))
     }
 
     /// Notes the present revision, and which one has expired. After a restart, all count as new.
     fn age_history(&mut self, config: &Config, now_ms: u64) {
-        let (Upkeep { revisions, expired, .. }, keep_ms) = (&mut self.upkeep, config.history_ms);
+        let (Upkeep { revisions, expired, .. }, keep_ms) = (&mut self.upkeep, config.history().ms);
         if revisions.back().is_none_or(|(at_ms, _)| now_ms > at_ms + keep_ms / AGE_PARTS) {
             revisions.push_back((now_ms, self.store.revision()));
         }
@@ -164,7 +164,7 @@ impl<R> Applier<R> {
         {
             *expired = revision;
         }
-        if let Some(kept) = config.history_revisions
+        if let Some(kept) = config.history().revisions
             && now_ms >= self.upkeep.counted_at_ms + COUNT_INTERVAL_MS
         {
             self.upkeep.counted_at_ms = now_ms;

@@ -97,7 +97,7 @@ pub(crate) struct Conditions {
     /// The server has lacked a leader or a working disk for so long that it fails its queued writes.
     pub(crate) is_stranded: bool,
     pub(crate) round_trip_ms: u64,
-    /// See `Config::max_share_bytes`.
+    /// See `Tuning::max_share_bytes`.
     pub(crate) max_share_bytes: usize,
 }
 

@@ -165,7 +165,7 @@ impl Departures {
     /// Returns the quarantines that this server is to delete after a rejoin. A forced successor may lack their writes,
     /// so there are none in any other cluster than the one that has removed it.
     fn outdated_quarantines<R>(&self, cx: &Scope<'_, R>) -> Option<Vec<String>> {
-        let rejoin = cx.config.rejoins.as_ref()?;
+        let rejoin = cx.config.start.rejoins.as_ref()?;
         (cx.cluster == Some(rejoin.cluster) && !self.has_rejoined)
             .then(|| rejoin.quarantines.clone())
     }
@@ -186,7 +186,7 @@ impl Departures {
     /// Tells Raft what the voters have said about themselves.
     pub(super) fn rank_voters<R>(&self, cx: &mut Scope<'_, R>) {
         let voters = &cx.raft.configuration().voters;
-        let profile_of = |id| cx.peers.profile_or_own(id, cx.config);
+        let profile_of = |id| cx.peers.profile_or_own(id);
         let rank = |id: NodeId| Rank {
             fitness: if self.leaving.contains_key(&id) {
                 Fitness::Leaving
@@ -381,7 +381,7 @@ impl Departures {
                 AfterRemoval::Rejoin(Rejoin { cluster, seeds, quarantines })
             }
             (Removal::Replaced, _) if may_return => AfterRemoval::Fail,
-            (Removal::Expelled, _) if cx.config.profile.is_managed => AfterRemoval::StayOut,
+            (Removal::Expelled, _) if cx.config.settings.is_managed => AfterRemoval::StayOut,
             _ => AfterRemoval::Stop,
         };
         match after {

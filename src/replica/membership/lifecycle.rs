@@ -56,7 +56,7 @@ enum Phase {
 
 impl Phase {
     fn member(cluster: ClusterId, config: &Config) -> Phase {
-        Phase::Member { cluster, is_healing: config.is_healing, loss: LossTimer::default() }
+        Phase::Member { cluster, is_healing: config.start.is_healing, loss: LossTimer::default() }
     }
 }
 
@@ -66,7 +66,7 @@ impl Lifecycle {
         let gossip::Identity { id, name, peer_addr, rpc_addr, .. } = config.gossip.identity.clone();
         let discovery = Discovery::new(id, peer_addr.clone());
         let mut own = ServerInfo::new(id, Member { name, peer_addr, rpc_addr });
-        own.cluster_name.clone_from(&config.cluster_name);
+        own.cluster_name.clone_from(&config.settings.cluster_name);
 
         let phase = match config.cluster() {
             Some(cluster) => Phase::member(cluster, config),
@@ -160,7 +160,7 @@ impl Lifecycle {
         let mut unknown = others.clone();
         unknown.retain(|addr| cx.cluster.is_none() || !self.discovery.is_alive(addr, cx.gossip));
 
-        if cx.config.restored.is_none() && !self.is_quiet() {
+        if cx.config.start.restored.is_none() && !self.is_quiet() {
             cx.gossip.join(&unknown, cx.now_ms);
             if let Some(caller) = self.newcomer.caller()
                 && cx.gossip.is_alone()
@@ -205,7 +205,7 @@ impl Lifecycle {
 
     /// Handles the reply of the server at `from`.
     pub(super) fn answered<R>(&mut self, from: &str, mut reply: StateReply, cx: &mut Scope<'_, R>) {
-        let former = cx.config.rejoins.as_ref().map(|rejoin| rejoin.cluster);
+        let former = cx.config.start.rejoins.as_ref().map(|rejoin| rejoin.cluster);
         let is_own = self.cluster().or(former).is_some_and(|cluster| continues(cluster, &reply));
         let is_bound = self.cluster().is_some() && !is_blank(cx.raft);
         let may_join = is_own
@@ -261,8 +261,8 @@ impl Lifecycle {
         cx.output.push(Action::EnterCluster { cluster });
 
         let may_be_founder =
-            matches!(cx.config.bootstrap, Bootstrap::Together(_) | Bootstrap::Majority(_));
-        if may_be_founder && cx.config.bootstrap_ban.is_none() {
+            matches!(cx.config.bootstrap(), Bootstrap::Together(_) | Bootstrap::Majority(_));
+        if may_be_founder && cx.config.start.bootstrap_ban.is_none() {
             cx.effects.push(Effect::HoldRequests);
         }
         if let Some((entry, hard_state)) = first {
@@ -331,7 +331,7 @@ fn continues(cluster: ClusterId, reply: &StateReply) -> bool {
 
 /// Stores the choice of a cluster. A restored server restarts for that, because its files must be rewritten.
 fn enter<R>(found: Founded, cx: &mut Scope<'_, R>) {
-    if cx.config.restored.is_some() {
+    if cx.config.start.restored.is_some() {
         return cx.output.push(Action::End(Ending::Founded(found.into())));
     }
 

@@ -35,7 +35,11 @@ impl Links {
     pub(super) fn new(config: &Config, raft: &Raft) -> Links {
         // A sole member has no peer of an original to keep away from. Servers that join it later are its own.
         let has_others = raft.configuration().members.keys().any(|id| *id != config.raft.id);
-        if config.standing.may_be_copy() && has_others { Links::Displaced } else { Links::InPlace }
+        if config.start.standing.may_be_copy() && has_others {
+            Links::Displaced
+        } else {
+            Links::InPlace
+        }
     }
 
     /// Notes the request of another server. A displaced member sends it to the address that the log has for this one.
@@ -43,7 +47,7 @@ impl Links {
         let is_to_logged_addr = request.former_addr.is_some()
             && request.from.cluster() == cx.cluster
             && request.from.id != cx.id();
-        if is_to_logged_addr && cx.config.standing == Standing::Unproven {
+        if is_to_logged_addr && cx.config.start.standing == Standing::Unproven {
             *self = Links::InPlace;
         }
     }
@@ -62,7 +66,7 @@ impl Links {
         let is_displaced = self == Links::Displaced && members.len() > 1;
         let Some(logged) = members.get(&own.id).filter(|_| is_displaced) else { return false };
 
-        let leads_here = config.presence == Presence::Local || peers.is_dialed(configuration);
+        let leads_here = config.start.presence == Presence::Local || peers.is_dialed(configuration);
         let is_logged = logged.peer_addr == own.peer_addr && leads_here;
         let reaches_original = members
             .iter()
@@ -82,7 +86,7 @@ impl Links {
     /// Returns the addresses in the log with which this server gossips, beside its seeds.
     pub(super) fn logged_seeds<R>(self, cx: &mut Scope<'_, R>) -> Vec<String> {
         let seeks_members = self == Links::Displaced
-            && cx.config.standing == Standing::Moved
+            && cx.config.start.standing == Standing::Moved
             && cx.leadership.leader.is_none()
             && has_member_as_seed(cx);
 
@@ -139,7 +143,7 @@ impl Links {
         // Another copy must not take this one for its original, and dial that.
         let is_due = self == Links::Displaced || cx.peers.format_of(peer).is_some();
         if cx.peers.is_link_up(peer) && is_due {
-            cx.output.send(peer, PeerMessage::Profile(cx.config.profile.clone()));
+            cx.output.send(peer, PeerMessage::Profile(cx.peers.own_profile.clone()));
         }
     }
 }
@@ -149,7 +153,7 @@ impl Links {
 /// The addresses from `MemberUpdate` do not count, because copies may have given them to each other.
 fn has_member_as_seed<R>(cx: &mut Scope<'_, R>) -> bool {
     let own = &cx.config.gossip.identity;
-    let seeds = &cx.config.start_join_addrs;
+    let seeds = &cx.config.settings.start_join_addrs;
     let others = cx.raft.configuration().members.iter().filter(|(id, _)| **id != own.id);
     let logged = others.map(|(_, member)| &member.peer_addr);
 

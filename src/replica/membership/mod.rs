@@ -111,7 +111,7 @@ impl Membership {
         now_ms: u64,
     ) -> Membership {
         let own_addr = &config.gossip.identity.peer_addr;
-        let has_seeds = config.start_join_addrs.iter().any(|seed| seed != own_addr);
+        let has_seeds = config.settings.start_join_addrs.iter().any(|seed| seed != own_addr);
         Membership {
             lifecycle: Lifecycle::new(config, acceptor, raft, now_ms),
             links: Links::new(config, raft),
@@ -125,9 +125,9 @@ impl Membership {
             obstacles: Obstacles::default(),
             own_obstacle: Obstacles::default(),
             // Tools that confirm joins, such as kubeadm, leave the settings of their first member alone.
-            owes_bootstrap_warning: config.bootstrap == Bootstrap::Alone
+            owes_bootstrap_warning: config.bootstrap() == Bootstrap::Alone
                 && !has_seeds
-                && !config.membership.confirm_joins,
+                && !config.settings.membership.confirm_joins,
         }
     }
 
@@ -364,12 +364,12 @@ impl Membership {
     /// Returns what the usual advice for `reason` leaves out for this server.
     pub(super) fn caveat(&self, reason: Unready, config: &Config, peers: &Peers) -> Option<Caveat> {
         let is_apart = self.links == Links::Displaced
-            && config.presence != Presence::Foreign
+            && config.start.presence != Presence::Foreign
             && peers.links().next().is_none();
-        let is_elsewhere = matches!(config.presence, Presence::Foreign | Presence::Displaced);
+        let is_elsewhere = matches!(config.start.presence, Presence::Foreign | Presence::Displaced);
         match reason {
             Unready::NoMajority if self.departures.is_reported_removed() => Some(Caveat::Removed),
-            Unready::NoMajority | Unready::Restored if config.is_force_spent => {
+            Unready::NoMajority | Unready::Restored if config.is_force_spent() => {
                 Some(Caveat::SpentForce)
             }
             Unready::NoMajority | Unready::NoLeader if is_apart => Some(Caveat::Displaced),
@@ -382,8 +382,8 @@ impl Membership {
 /// Returns the reason why a member does not have the role that its settings ask for, unless that ends by itself.
 pub(super) fn role_caveat(configuration: &Configuration, config: &Config) -> Option<Caveat> {
     let Configuration { voters, roster, .. } = configuration;
-    if config.profile.is_non_voter {
-        let is_needed = voters.len() <= config.membership.min_voters;
+    if config.settings.non_voter {
+        let is_needed = voters.len() <= config.settings.membership.min_voters;
         (voters.contains(&config.raft.id) && is_needed).then_some(Caveat::KeepsVote)
     } else {
         roster.holds(config.raft.id).then_some(Caveat::AwaitsPromotion)

@@ -80,20 +80,19 @@ pub(super) enum AddressClaim {
 
 impl Newcomer {
     pub(super) fn new(config: &Config) -> Newcomer {
-        let (identity, is_empty) = (&config.gossip.identity, config.restored.is_none());
+        let (identity, is_empty) = (&config.gossip.identity, config.start.restored.is_none());
         let is_reachable = !is_local(&identity.peer_addr);
         // Any machine may have a further URL on loopback.
-        let further =
-            addresses(&config.profile.peer_urls).filter(|it| !is_reachable || !is_local(it));
+        let further = addresses(&config.peer_urls).filter(|it| !is_reachable || !is_local(it));
         let addrs = further.chain([identity.peer_addr.clone()]).collect();
         Newcomer {
             own: ListedMember { name: identity.name.clone(), addrs, ..ListedMember::default() },
-            cluster_name: config.cluster_name.clone(),
+            cluster_name: config.settings.cluster_name.clone(),
             listed: config.listed.clone(),
-            confirm_joins: config.membership.confirm_joins && is_empty,
-            bootstraps_alone: config.bootstrap == Bootstrap::Alone
+            confirm_joins: config.settings.membership.confirm_joins && is_empty,
+            bootstraps_alone: config.bootstrap() == Bootstrap::Alone
                 && is_empty
-                && config.bootstrap_ban.is_none(),
+                && config.start.bootstrap_ban.is_none(),
             is_reachable,
             ..Newcomer::default()
         }

@@ -259,10 +259,8 @@ mod tests {
                 leaving: BTreeMap::new(),
                 policy: MembershipPolicy {
                     dead_server_timeout_ms: 5_000,
-                    min_voters: 3,
                     confirm_moves: false,
-                    confirm_joins: false,
-                    open_joins: false,
+                    ..Default::default()
                 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),

@@ -74,7 +74,7 @@ impl<R> Scope<'_, R> {
     /// A learner's copy counts for no quorum, so the cluster may still need those files. A non-voter's never will, and
     /// it could not be forced while it heals.
     pub(super) fn has_new_copy(&self) -> bool {
-        let is_non_voter = self.peers.is_non_voter(self.id(), self.applied, self.config);
+        let is_non_voter = self.peers.is_non_voter(self.id(), self.applied);
         self.has_caught_up && (self.applied.voters.contains(&self.id()) || is_non_voter)
     }
 
@@ -89,10 +89,10 @@ impl<R> Scope<'_, R> {
             timing: *self.raft.timing(),
             led_since_ms: self.leadership.since_ms,
             addresses: &self.peers.addresses,
-            seeds: &self.config.start_join_addrs,
+            seeds: &self.config.settings.start_join_addrs,
             local: self.id(),
             cluster: self.cluster?,
-            policy: self.config.membership,
+            policy: self.config.settings.membership,
             gate: self.gate(),
             configuration: status.configuration,
             last_index: status.last_index,
@@ -104,13 +104,13 @@ impl<R> Scope<'_, R> {
             reachable_format: self.reachable_format,
             formats: self.peers.formats().collect(),
             outdated: self.peers.outdated().collect(),
-            profiles: self.peers.profiles().chain([(self.id(), &self.config.profile)]).collect(),
+            profiles: self.peers.profiles().chain([(self.id(), &self.peers.own_profile)]).collect(),
         })
     }
 
     /// Returns the rule for unexpected servers.
     fn gate(&self) -> Gate {
-        if self.config.membership.open_joins {
+        if self.config.settings.membership.open_joins {
             Gate::Open
         } else if !self.is_current {
             Gate::Undecided

@@ -53,7 +53,7 @@ impl Search {
 
             // No ballot begins before this.
             self.founding.founder.guards_copy =
-                store.auth().is_enabled() && !config.membership.open_joins;
+                store.auth().is_enabled() && !config.settings.membership.open_joins;
         }
     }
 
@@ -163,7 +163,7 @@ impl Search {
 /// Stores a state of the ballots. Others may choose the entry that this server accepts without its knowing.
 /// So from then on no etcd may start here, and help to thaw the cluster that the entry replaces.
 fn store_ballot<R>(acceptor: Acceptor, cx: &mut Scope<'_, R>) {
-    if acceptor.entry.is_some() && cx.config.restored.iter().any(|copy| copy.etcd_id != 0) {
+    if acceptor.entry.is_some() && cx.config.start.restored.iter().any(|copy| copy.etcd_id != 0) {
         cx.output.push(Action::Guard);
     }
     cx.effects.push(Effect::Store(LogRequest::Ballot(acceptor).into()));
@@ -172,9 +172,9 @@ fn store_ballot<R>(acceptor: Acceptor, cx: &mut Scope<'_, R>) {
 /// Returns the settings of the server `own` for the ballots.
 fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
     let mut prng = Prng::new(config.fresh_cluster.0);
-    let restored = config.restored.clone().unwrap_or_default();
+    let restored = config.start.restored.clone().unwrap_or_default();
     let reserve = |seat: &Seat| Seat { id: prng.next_u64().max(1), ..seat.clone() };
-    let (restores, seats) = match (restored.listed, config.bootstrap) {
+    let (restores, seats) = match (restored.listed, config.bootstrap()) {
         _ if restored.is_forced => (Electorate::Answering, Vec::new()),
         (0, Bootstrap::Together(count)) => (Electorate::Expected(count), Vec::new()),
         (0, _) if config.listed.is_empty() => (Electorate::Expected(0), Vec::new()),
@@ -198,12 +198,12 @@ fn founder(own: &ServerInfo, config: &Config, raft: &Raft) -> Founder {
     };
     Founder {
         own: own.clone(),
-        copy: config.restored.is_some().then_some(copy),
-        bootstrap: config.bootstrap,
-        is_non_voter: config.profile.is_non_voter && !restored.is_forced,
-        bootstrap_ban: config.bootstrap_ban.clone(),
+        copy: config.start.restored.is_some().then_some(copy),
+        bootstrap: config.bootstrap(),
+        is_non_voter: config.settings.non_voter && !restored.is_forced,
+        bootstrap_ban: config.start.bootstrap_ban.clone(),
         guards_copy: false,
-        restores: config.restored.is_some().then_some(restores),
+        restores: config.start.restored.is_some().then_some(restores),
         seats,
         // A restored copy has a cluster of its own on disk, which no other server knows.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),

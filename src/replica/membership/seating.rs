@@ -15,7 +15,6 @@ use super::departure::Departures;
 use super::scope::Scope;
 use super::view::derived;
 use crate::prng::Prng;
-use crate::replica::config::Config;
 use crate::replica::message::PeerMessage;
 use crate::replica::peers::Peers;
 use crate::types::{ChangeRefusal, Configuration, MemberChange, NodeId, Profile, Seat};
@@ -107,17 +106,17 @@ impl Seating {
 }
 
 /// Returns the members and the reservations of a configuration, by member id.
-pub(crate) fn seats(configuration: &Configuration, config: &Config, peers: &Peers) -> Vec<Seat> {
+pub(crate) fn seats(configuration: &Configuration, peers: &Peers) -> Vec<Seat> {
     let Configuration { voters, learners, members, roster, .. } = configuration;
     let taken = voters.iter().chain(learners).map(|&node| {
         let seat = roster.seat_of(node);
-        let profile = peers.profile_or_own(node, config);
+        let profile = peers.profile_or_own(node);
         let Profile { peer_urls, client_urls, .. } = match (profile, seat) {
             (Some(profile), _) => profile.clone(),
             (None, Some(seat)) => {
                 Profile { client_urls: seat.client_urls.clone(), ..Profile::default() }
             }
-            (None, None) => derived(&members[&node], &config.profile),
+            (None, None) => derived(&members[&node], &peers.own_profile),
         };
 
         // A reserved voter is listed as one while it catches up.

@@ -145,8 +145,10 @@ impl<R> Replica<R> {
 
     /// Applies the backlog as far as the budget goes, and answers the requests that waited for it.
     pub(super) fn apply_backlog(&mut self, now_ms: u64) {
-        self.applier.continue_sorting(self.config.apply_work, now_ms);
-        while self.applier.may_apply(self.config.apply_work, now_ms) && !self.waits_for_snapshot() {
+        self.applier.continue_sorting(self.config.tuning.apply_work, now_ms);
+        while self.applier.may_apply(self.config.tuning.apply_work, now_ms)
+            && !self.waits_for_snapshot()
+        {
             let progress = self.applier.apply_next(&mut self.requests, context!(self));
             self.persistence.applied(progress.commands, progress.work, progress.entry.as_ref());
             if progress.entry.is_none() {
@@ -234,7 +236,7 @@ impl<R> Replica<R> {
     /// Reads a chunk of a snapshot for a follower, unless the stores are in dispute.
     pub(super) fn read_chunk(&mut self, request: SnapshotRead) {
         if let Some(request) = self.applier.admit_chunk(request) {
-            self.persistence.read_chunk(request, &self.config.snapshots, &mut self.output);
+            self.persistence.read_chunk(request, &self.config.tuning.snapshots, &mut self.output);
         }
     }
 
@@ -318,7 +320,8 @@ impl<R> Replica<R> {
         self.capacity.report_room(room, context!(self), now_ms);
         self.check_quota();
         let spared_bytes = self.capacity.note_spared(self.applier.store(), &self.peers);
-        if std::mem::replace(&mut self.config.profile.spared_bytes, spared_bytes) != spared_bytes {
+        if std::mem::replace(&mut self.peers.own_profile.spared_bytes, spared_bytes) != spared_bytes
+        {
             self.announce_profile();
         }
         if self.applier.has_shrunk(&self.capacity, &self.config) {
@@ -362,6 +365,6 @@ impl<R> Replica<R> {
     /// Returns the memory that applied entries may take.
     fn log_memory_bytes(&self) -> usize {
         let parts = if self.is_memory_scarce() { 4 } else { 1 };
-        self.config.snapshots.retained_bytes as usize / parts
+        self.config.tuning.snapshots.retained_bytes as usize / parts
     }
 }

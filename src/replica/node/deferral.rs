@@ -31,7 +31,7 @@ impl<R> Replica<R> {
     /// Returns whether new values must wait for a snapshot: of this server, of the leader, or of a majority.
     #[must_use]
     pub fn holds_values(&self) -> bool {
-        self.config.profile.holds_values
+        self.peers.own_profile.holds_values
             || self.persistence.holds_values_back(self.requests.len_bytes())
             || self.leadership.leader.is_some_and(|leader| self.peers.holds_values(leader))
     }
@@ -42,7 +42,7 @@ impl<R> Replica<R> {
             true => self.awaits_room(self.requests.len_bytes()) || self.majority_awaits_room(),
             false => self.awaits_room(0),
         };
-        if std::mem::replace(&mut self.config.profile.holds_values, holds) != holds {
+        if std::mem::replace(&mut self.peers.own_profile.holds_values, holds) != holds {
             self.announce_profile();
         }
     }

@@ -52,7 +52,7 @@ impl<R> Replica<R> {
             }
             Input::PeerLinked(peer, latest) => {
                 self.peers.linked(peer, latest, now_ms);
-                if latest < self.config.automatic_format {
+                if latest < self.config.tuning.automatic_format {
                     return self.refuse_release(peer);
                 }
                 self.applier.format_received(peer, latest, context!(&self));
@@ -81,7 +81,7 @@ impl<R> Replica<R> {
     fn message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         match message {
             PeerMessage::Raft(message) => self.raft_message(from, message, now_ms),
-            PeerMessage::Patient(is_patient) => self.raft.set_patient(from, is_patient),
+            PeerMessage::Patient(allows_delay) => self.raft.allow_delay(from, allows_delay),
             PeerMessage::Forward { id, commands } => {
                 self.forward_received(from, id, None, &commands, now_ms)
             }

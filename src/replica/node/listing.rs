@@ -25,7 +25,8 @@ impl<R> Replica<R> {
         let witnesses = self.leadership.leader.into_iter().chain([self.id]);
         let mut witnesses = witnesses.filter_map(|id| self.gossip.member(id));
         let is_moving = self.may_be_copy()
-            || witnesses.any(|member| self.config.membership.is_moving(member, configuration));
+            || witnesses
+                .any(|member| self.config.settings.membership.is_moving(member, configuration));
         let current = |id: &NodeId| self.gossip.member(*id).filter(|_| is_moving || *id == self.id);
 
         let view = |(id, member): (&NodeId, &Member)| ServerView {
@@ -63,7 +64,7 @@ impl<R> Replica<R> {
         let configuration = self.raft.configuration();
         for seat in seats.iter_mut().filter(|seat| configuration.contains(NodeId(seat.node))) {
             let id = NodeId(seat.node);
-            if let Some(profile) = self.peers.profile_or_own(id, &self.config) {
+            if let Some(profile) = self.peers.profile_or_own(id) {
                 seat.peer_urls.clone_from(&profile.peer_urls);
             }
             if !self.is_reached(id) {

@@ -67,12 +67,12 @@ impl<R> Replica<R> {
 
     /// Returns whether a server has no vote, and is known to want none.
     pub(super) fn is_non_voter(&self, id: NodeId) -> bool {
-        self.peers.is_non_voter(id, self.raft.configuration(), &self.config)
+        self.peers.is_non_voter(id, self.raft.configuration())
     }
 
     /// Returns whether the data is a restored copy. Its Raft must not run.
     pub(super) fn is_restored(&self) -> bool {
-        self.config.restored.is_some()
+        self.config.start.restored.is_some()
     }
 
     /// Returns the reason why this server has no cluster, or none of its data.
@@ -95,7 +95,7 @@ impl<R> Replica<R> {
     /// why this server waits.
     #[must_use]
     pub fn advice(&self) -> Option<String> {
-        let flags = &self.config.flag_names;
+        let flags = &self.config.settings.flag_names;
         let outdated = self.outdated_servers();
         match self.caveat() {
             _ if !outdated.is_empty() => Some(outdated_advice(&outdated)),
@@ -107,7 +107,7 @@ impl<R> Replica<R> {
     /// Returns whether this restored server has waited in vain for a majority that only its settings name.
     pub(crate) fn is_outnumbered(&self) -> bool {
         self.membership.lifecycle.is_outnumbered()
-            && self.config.restored.as_ref().is_some_and(|copy| copy.listed == 0)
+            && self.config.start.restored.as_ref().is_some_and(|copy| copy.listed == 0)
     }
 
     /// Returns the answer to a dial from another cluster, if this cluster has replaced that one.
@@ -168,25 +168,25 @@ impl<R> Replica<R> {
 
     /// Tells the peers that this server shuts down.
     pub(crate) fn announce_stop(&mut self) {
-        if !std::mem::replace(&mut self.config.profile.is_draining, true) {
+        if !std::mem::replace(&mut self.peers.own_profile.is_draining, true) {
             self.announce_profile();
         }
     }
 
     /// Tells the peers whether this server is fit for the leadership that its priority asks for.
     pub(super) fn announce_fitness(&mut self) {
-        let wants = self.config.profile.leader_priority > 0
+        let wants = self.peers.own_profile.leader_priority > 0
             && self.is_serving()
             && self.slowness().disk_ms.is_none();
-        if std::mem::replace(&mut self.config.profile.wants_leadership, wants) != wants {
+        if std::mem::replace(&mut self.peers.own_profile.wants_leadership, wants) != wants {
             self.announce_profile();
         }
     }
 
     /// Tells the peers which servers this leader refuses.
     pub(super) fn announce_refusals(&mut self) {
-        if self.config.profile.unexpected != self.membership.unexpected {
-            self.config.profile.unexpected.clone_from(&self.membership.unexpected);
+        if self.peers.own_profile.unexpected != self.membership.unexpected {
+            self.peers.own_profile.unexpected.clone_from(&self.membership.unexpected);
             self.announce_profile();
         }
     }
@@ -292,7 +292,7 @@ impl<R> Replica<R> {
     /// Returns the members and the reservations of the latest configuration, by member id.
     #[must_use]
     pub fn seats(&self) -> Vec<Seat> {
-        seats(self.raft.configuration(), &self.config, &self.peers)
+        seats(self.raft.configuration(), &self.peers)
     }
 
     /// Returns the id of a member in etcd's API.

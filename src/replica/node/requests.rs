@@ -48,12 +48,12 @@ impl<R> Replica<R> {
     /// Returns whether any prefix has a quota.
     #[must_use]
     pub fn has_prefix_quotas(&self) -> bool {
-        !self.config.prefix_quotas.is_empty()
+        !self.config.settings.prefix_quotas.is_empty()
     }
 
     /// Returns each quota of a prefix, with the size of its keys and values in this member's store.
     pub fn prefix_quotas(&self) -> impl Iterator<Item = (&PrefixQuota, usize)> {
-        let quotas = self.config.prefix_quotas.iter().enumerate();
+        let quotas = self.config.settings.prefix_quotas.iter().enumerate();
         quotas.map(|(position, quota)| (quota, self.store().prefix_bytes(position)))
     }
 
@@ -61,7 +61,13 @@ impl<R> Replica<R> {
     /// prefix. The caller refuses it, since nothing checks it later.
     #[must_use]
     pub fn fit(&self, puts: Puts<'_>, pending_bytes: &[usize]) -> Fit<'_> {
-        fit(&self.config.prefix_quotas, puts, self.store(), pending_bytes, self.has_caught_up())
+        fit(
+            &self.config.settings.prefix_quotas,
+            puts,
+            self.store(),
+            pending_bytes,
+            self.has_caught_up(),
+        )
     }
 
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> Conditions {
@@ -73,7 +79,7 @@ impl<R> Replica<R> {
             has_leader: self.leadership.leader.is_some(),
             is_stranded: self.requests.is_stranded(self.timing(), self.pace.now_ms()),
             round_trip_ms: self.timing().round_trip_ms(),
-            max_share_bytes: self.config.max_share_bytes,
+            max_share_bytes: self.config.tuning.max_share_bytes,
         }
     }
 

@@ -191,7 +191,7 @@ impl<R> Replica<R> {
     /// Returns the latest format that this server knows.
     #[must_use]
     pub fn latest_format(&self) -> Format {
-        self.config.latest_format
+        self.config.tuning.latest_format
     }
 
     /// Returns the other members, and whether the link to each is up.
@@ -221,7 +221,9 @@ impl<R> Replica<R> {
 
     /// Returns the latest format to which the log may have an upgrade.
     pub(super) fn reachable_format(&self) -> Format {
-        self.stored_format().max(self.applier.proposed_format()).max(self.config.automatic_format)
+        self.stored_format()
+            .max(self.applier.proposed_format())
+            .max(self.config.tuning.automatic_format)
     }
 }
 
@@ -314,7 +316,7 @@ impl<R> Replica<R> {
     /// Returns the quota, or the memory limit if that is lower.
     #[must_use]
     pub fn quota_bytes(&self) -> usize {
-        self.config.quota_bytes.unwrap_or(usize::MAX).min(self.config.max_memory_bytes)
+        self.config.quota_bytes().unwrap_or(usize::MAX).min(self.config.max_memory_bytes)
     }
 
     /// Returns whether the quota applies.

@@ -75,7 +75,7 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
 
     fn peers(unix_ms: u64) -> Peers {
-        let mut peers = Peers::new(NodeId(1));
+        let mut peers = Peers::new(NodeId(1), Default::default());
         peers.set_link_up(OTHER, true);
         peers.set_wall_clock(unix_ms, 0);
         peers

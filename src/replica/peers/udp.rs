@@ -151,7 +151,7 @@ mod tests {
         let mut remote = node(PEER.0, is_tunnelled);
         local.join(&["10.0.0.2:8401".to_owned()], 0);
 
-        let mut peers = Peers::new(NodeId(1));
+        let mut peers = Peers::new(NodeId(1), Default::default());
         let mut output = Output::<()>::new(false);
         let mut seconds = Vec::new();
         let steps = phases

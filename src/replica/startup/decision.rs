@@ -43,7 +43,7 @@ impl Decision {
     /// # Errors
     /// When a folder, a mark or a file of etcd cannot be read.
     pub fn read(files: &impl Files, intent: &Intent, lookup: Lookup<'_>) -> io::Result<Decision> {
-        let state = Directory::read(files, intent.home)?;
+        let state = Directory::read(files, intent.home())?;
         let step = next(&state, intent);
         let mut log = Ok(None);
         let listing = match step {

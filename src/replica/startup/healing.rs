@@ -87,7 +87,7 @@ impl HealRequester {
             local: [server.peer_addr.clone(), intent.addr.to_string()],
             is_unproven: standing == Standing::Unproven && !members.is_empty(),
             members,
-            timeout_ms: intent.heal_timeout_ms,
+            timeout_ms: intent.settings.heal_timeout_ms,
             ..HealRequester::default()
         }
     }

@@ -3,8 +3,7 @@
 use super::address::Advertised;
 use super::layout::Home;
 use crate::raft;
-use crate::replica::config::{Rejoin, Restored, Standing};
-use crate::replica::waiting::Waiting;
+use crate::replica::config::StartFacts;
 use crate::storage::{DiskOp, FileName, Storage};
 use crate::types::{ClusterId, Index, NodeId, Revision};
 
@@ -15,8 +14,8 @@ pub struct Launch {
     pub home: Home,
     /// Its address for peers.
     pub advertised: Advertised,
-    /// The verdict on whether its directory may be a copy.
-    pub standing: Standing,
+    /// The findings for its configuration.
+    pub facts: StartFacts,
     /// Its storage.
     pub storage: Storage,
     /// Must be durable before the server sends any message.
@@ -27,18 +26,8 @@ pub struct Launch {
     pub seeds: Vec<String>,
     /// It has no cluster, and founds none.
     pub is_former_member: bool,
-    /// The reason why it founds no empty cluster, if its directory gives one.
-    pub bootstrap_ban: Option<Waiting>,
-    /// The cluster that has just removed it for its silence.
-    pub rejoins: Option<Rejoin>,
     /// The outcome of `mokv recover`: the first revision of the new cluster, or the reason why there is none.
     pub recovery: Option<Result<Revision, String>>,
-    /// A quarantine stands for its data until it has caught up.
-    pub is_healing: bool,
-    /// An earlier process has enforced a quota.
-    pub was_quota_enforced: bool,
-    /// Its data is a restored copy, which belongs to no cluster yet.
-    pub restored: Option<Restored>,
 }
 
 /// An event of a start, for the log.

@@ -15,7 +15,7 @@ pub(super) fn update_state(
 ) -> io::Result<()> {
     let is_restored = state.restored.is_some();
     for (name, is_due) in [
-        (layout::FORCED, intent.force_new_cluster && (state.is_forced || !is_restored)),
+        (layout::FORCED, intent.settings.force_new_cluster && (state.is_forced || !is_restored)),
         // Releases up to 0.2.0 left only a quarantine.
         (layout::FORMER_MEMBER, state.is_former_member),
         (layout::RESTORED, is_restored),
@@ -43,7 +43,7 @@ pub(super) fn update_joining(
     has_data: bool,
 ) -> io::Result<Vec<String>> {
     let path = state.home.path(layout::JOINING);
-    match (intent.initial_state, &state.joining) {
+    match (intent.settings.initial_state, &state.joining) {
         (stated, _) if has_data || stated == Some(InitialState::New) => files.clear(&path)?,
         (Some(_), Some(seeds)) if intent.seeds.is_empty() => return Ok(seeds.clone()),
         (Some(InitialState::Existing), known) if known.as_ref() != Some(&intent.seeds) => {

@@ -70,7 +70,7 @@ pub use rejoin::FormerMember;
 pub use restore::restore;
 pub use salvaged::Salvaged;
 pub use sequence::Startup;
-pub use settings::{EffectiveSettings, MemberSettings, Retention};
+pub use settings::{EffectiveSettings, HistoryPolicy, MemberSettings};
 pub use stage::{guard, snapshot_bytes};
 pub use state::{Directory, awaited_quarantines, find_home, quarantined};
 pub use table::{InitialState, Intent, Step};

@@ -22,7 +22,7 @@ pub fn restore(
     seed: u64,
 ) -> Result<(Identity, Home), BoxedError> {
     switch::settle(files)?;
-    let state = Directory::read(files, intent.home)?;
+    let state = Directory::read(files, intent.home())?;
     if state.has_data
         || state.traces.has_forced_backup
         || matches!(state.staged, Staged::Complete(_))

@@ -26,7 +26,7 @@ use super::table::{Conversion, Intent, Step};
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::action::Founded;
-use crate::replica::config::{Restored, Standing};
+use crate::replica::config::{Restored, Standing, StartFacts};
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::membership::recovery::{Objection, RecoveryOrder, WATCH_MS};
 use crate::replica::seeds::Seeds;
@@ -126,10 +126,12 @@ impl Startup {
     /// the force would act as soon as the other members are silent. A refusal for damage repeats by itself.
     fn spend_force(&self, files: &mut impl Files, refusal: Refusal) -> io::Result<Refusal> {
         use Remedy::{RejoinOrResume, Unforce};
-        if !self.intent.force_new_cluster || !matches!(refusal.remedy, Unforce | RejoinOrResume) {
+        if !self.intent.settings.force_new_cluster
+            || !matches!(refusal.remedy, Unforce | RejoinOrResume)
+        {
             return Ok(refusal);
         }
-        let home = find_home(files, self.intent.home)?;
+        let home = find_home(files, self.intent.home())?;
         if refusal.remedy == RejoinOrResume && !files.has(&home.path(layout::SUPERSEDED))? {
             supersede(files, home, refusal.cause.clone())?;
         }
@@ -180,8 +182,8 @@ impl Startup {
     ) -> Result<Option<Launch>, Refusal> {
         self.conclude(files, now_ms)?;
         while self.inquiry.is_none() {
-            let force_new_cluster = self.intent.force_new_cluster && !self.has_forced;
-            let intent = Intent { force_new_cluster, ..self.intent.clone() };
+            let mut intent = self.intent.clone();
+            intent.settings.force_new_cluster &= !self.has_forced;
             let decision = match self.first.take() {
                 Some(first) => *first,
                 None => Decision::read(files, &intent, lookup)?,
@@ -331,7 +333,7 @@ impl Startup {
             return Ok(files.replace(&state.home.path(layout::IMPORTED), import_record(state))?);
         }
         let (listed, is_move) = (backup.listed, backup.etcd_id != 0);
-        let is_in_member = is_move || self.intent.home == Home::Member;
+        let is_in_member = is_move || self.intent.home() == Home::Member;
         let home = if is_in_member { Home::Member } else { state.home };
         if !is_move {
             guard(files, home)?;
@@ -394,13 +396,14 @@ impl Startup {
             first: Some(found.map_err(|it| Refusal::unrecovered(&it, old))?.configuration),
             seed: None,
         };
-        let home = if state.etcd.is_some() || old == Home::Member { old } else { self.intent.home };
+        let home =
+            if state.etcd.is_some() || old == Home::Member { old } else { self.intent.home() };
         let Founded { cluster, first, seed } = match state.state {
             DirState::Restored { founded: Some(founded), .. } => *founded,
             _ => alone.clone(),
         };
         self.notes.push_back(Note::Adopted(cluster, first.is_some()));
-        if self.intent.force_new_cluster {
+        if self.intent.settings.force_new_cluster {
             files.set(&old.path(layout::FORCED))?;
             self.has_forced = true;
         }
@@ -443,7 +446,7 @@ impl Startup {
             }
             (None, Err(error)) => (Refusal::unrecovered(&error, home), error.without_advice()),
         };
-        if self.intent.heal_timeout_ms == 0 {
+        if self.intent.settings.heal_timeout_ms == 0 {
             return Err(refusal);
         }
 
@@ -469,7 +472,7 @@ impl Startup {
         new: Identity,
         members: Vec<String>,
     ) -> io::Result<()> {
-        let home = Directory::read(files, self.intent.home)?.home;
+        let home = Directory::read(files, self.intent.home())?.home;
         // Spare segments hold no data, and the copy needs the room.
         for name in files.names(home.dir())? {
             if let Some(FileName::Spare(_)) = FileName::parse(&name) {
@@ -494,7 +497,7 @@ impl Startup {
         if state.frozen_copy().is_some() && !files.has(layout::GUARD)? {
             check_room(files, state.home.dir(), &self.intent)?;
         }
-        if self.intent.force_new_cluster && state.is_forced && !self.has_forced {
+        if self.intent.settings.force_new_cluster && state.is_forced && !self.has_forced {
             self.notes.push_back(Note::ForceIgnored);
         }
         if state.home == Home::Member && found.is_none() {
@@ -503,7 +506,7 @@ impl Startup {
         }
         marks::update_state(files, &state, &self.intent)?;
         // A full disk must not keep a member from running.
-        let remembered = remember_etcd(files, &state, self.intent.home);
+        let remembered = remember_etcd(files, &state, self.intent.home());
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
         let (storage, first_ops, recovered) = self.recover(found);
         let has_data = recovered.snapshot.index > Index(0) || recovered.stored.count() > 0;
@@ -516,7 +519,7 @@ impl Startup {
             // After a move, the flags may name none of the members that have the data.
             self.seeds.extend(files.etcd_member()?.into_iter().flat_map(|it| it.others));
         }
-        let is_forced = self.intent.force_new_cluster && !state.is_forced;
+        let is_forced = self.intent.settings.force_new_cluster && !state.is_forced;
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         self.seeds.extend(self.intent.rejoin.iter().flat_map(|rejoin| rejoin.seeds.clone()));
@@ -525,21 +528,25 @@ impl Startup {
             Some(cluster) if cluster.0 != order.log.cluster => Ok(recovered.snapshot.revision),
             _ => Err(reason),
         });
+        let facts = StartFacts {
+            presence: advertised.presence,
+            standing,
+            bootstrap_ban,
+            rejoins: self.intent.rejoin.clone(),
+            is_healing: !state.awaited.is_empty(),
+            restored,
+            was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
+        };
         Ok(Launch {
             recovery,
             home: state.home,
             advertised,
-            standing,
+            facts,
             is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
-            bootstrap_ban,
-            rejoins: self.intent.rejoin.clone(),
-            is_healing: !state.awaited.is_empty(),
-            was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
             seeds: std::mem::take(&mut self.seeds),
             storage,
             first_ops,
             recovered,
-            restored,
         })
     }
 

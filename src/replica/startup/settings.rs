@@ -5,24 +5,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use super::address::PeerSettings;
 use super::launch::Launch;
-use super::layout::Home;
 use super::table::{InitialState, Intent};
 use crate::replica::advice::FlagNames;
-use crate::replica::config::{Bootstrap, Config, MembershipPolicy, PrefixQuota, SnapshotPolicy};
-use crate::replica::flow::MAX_WINDOW_BYTES;
+use crate::replica::config::{Config, MembershipPolicy, PrefixQuota, Tuning};
 use crate::storage::SEGMENT_BYTES;
-use crate::types::{ClusterId, Format, Profile, Seat, Timing};
+use crate::types::{ClusterId, Seat, Timing};
 use crate::{gossip, raft};
-
-/// The least number of versions that the store frees at once. That takes a fraction of a
-/// millisecond.
-const TRIM_STEPS: usize = 128;
-/// The work after which apply pauses. That takes a few milliseconds.
-const APPLY_WORK: u64 = 4 << 10;
 
 /// The history that a cluster keeps without a request to compact it. Only etcd's flags change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retention {
+pub struct HistoryPolicy {
     /// The time for which history is kept, in milliseconds.
     pub ms: u64,
     /// The number of last revisions that are kept, in place of a time.
@@ -82,7 +74,7 @@ pub struct MemberSettings {
     /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
     /// The history that is kept.
-    pub retention: Retention,
+    pub retention: HistoryPolicy,
     /// The rules for adding, removing and moving members.
     pub membership: MembershipPolicy,
 }
@@ -113,19 +105,13 @@ impl MemberSettings {
             prefix_quotas: Vec::new(),
             history_bytes: None,
             // Kubernetes expects five minutes.
-            retention: Retention {
+            retention: HistoryPolicy {
                 ms: 10 * 60 * 1_000,
                 revisions: None,
                 min_bytes: 64 << 20,
                 spare_bytes: 0,
             },
-            membership: MembershipPolicy {
-                dead_server_timeout_ms: 600_000,
-                min_voters: 3,
-                confirm_moves: true,
-                confirm_joins: false,
-                open_joins: false,
-            },
+            membership: MembershipPolicy::default(),
         }
     }
 }
@@ -161,20 +147,12 @@ impl EffectiveSettings {
         let mut seeds = member.start_join_addrs.clone();
         seeds.retain(|seed| *seed != self.peers.addr);
         Intent {
+            settings: member.clone(),
             data_dir: self.data_dir.clone(),
-            home: if member.has_data_in_member { Home::Member } else { Home::Top },
-            node_name: member.node_name.clone(),
-            cluster_name: member.cluster_name.clone(),
-            advertise_rpc_addr: member.advertise_rpc_addr.clone(),
             peers: self.peers.clone(),
             addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             has_others: !seeds.is_empty() || member.bootstrap_expect.max(member.restore_expect) > 1,
             seeds,
-            bootstrap: member.bootstrap,
-            initial_state: member.initial_state,
-            force_new_cluster: member.force_new_cluster,
-            confirm_moves: member.membership.confirm_moves,
-            heal_timeout_ms: member.heal_timeout_ms,
             damage: None,
             rejoin: None,
             recovery: None,
@@ -213,68 +191,17 @@ impl EffectiveSettings {
                 is_tunnelled: self.tunnels_gossip,
                 ..gossip::Config::lan(own, random())
             },
-            bootstrap: self.bootstrap(launch),
-            cluster_name: member.cluster_name.clone(),
-            flag_names: member.flag_names,
-            start_join_addrs: member.start_join_addrs.clone(),
-            rejoins: launch.rejoins.clone(),
+            settings: member.clone(),
+            start: launch.facts.clone(),
+            tuning: Tuning::default(),
             listed: self.listed.clone(),
-            profile: self.profile(launch),
-            presence: launch.advertised.presence,
-            standing: launch.standing,
-            bootstrap_ban: launch.bootstrap_ban.clone(),
-            is_force_spent: member.force_new_cluster
-                && !launch.restored.as_ref().is_some_and(|copy| copy.is_forced),
-            is_healing: launch.is_healing,
-            restored: launch.restored.clone(),
-            corrupt_check_ms: member.corrupt_check_ms,
-            fresh_cluster: ClusterId(random().max(1)),
-            snapshots: SnapshotPolicy::default(),
-            membership: member.membership,
-            max_memory_bytes: self.max_memory_bytes,
-            max_share_bytes: MAX_WINDOW_BYTES,
-            quota_bytes: (member.quota_bytes > 0).then_some(member.quota_bytes),
-            prefix_quotas: member.prefix_quotas.clone(),
-            was_quota_enforced: launch.was_quota_enforced,
-            history_bytes: member.history_bytes.unwrap_or(member.retention.min_bytes),
-            history_ms: if member.history_bytes.is_some() { 0 } else { member.retention.ms },
-            history_revisions: member.retention.revisions,
-            spare_history_bytes: member.retention.spare_bytes,
-            apply_work: APPLY_WORK,
-            trim_steps: TRIM_STEPS,
-            automatic_format: Format::AUTOMATIC,
-            latest_format: Format::LATEST,
-            finish_upgrade_after_ms: member.finish_upgrade_after_ms,
-            hash_seed: random(),
-            publishes_changes: self.executors > 1,
-            traces: false,
-        }
-        .scaled_to_memory()
-    }
-
-    fn bootstrap(&self, launch: &Launch) -> Bootstrap {
-        match self.member.bootstrap_expect {
-            _ if launch.restored.is_some() && self.member.restore_expect > 0 => {
-                Bootstrap::Together(self.member.restore_expect)
-            }
-            0 if self.member.bootstrap => Bootstrap::Alone,
-            0 => Bootstrap::Never,
-            expected if self.listed.is_empty() => Bootstrap::Together(expected),
-            listed => Bootstrap::Majority(listed),
-        }
-    }
-
-    fn profile(&self, launch: &Launch) -> Profile {
-        Profile {
             peer_urls: launch.advertised.urls.clone(),
             client_urls: self.client_urls.clone(),
-            is_managed: self.member.is_managed,
-            is_non_voter: self.member.non_voter,
-            leader_priority: self.member.leader_priority as u64,
-            election_timeout_ms: Some(self.timing.election_ms()),
-            is_rejoining: launch.rejoins.is_some(),
-            generation: Profile::GENERATION,
-            ..Profile::default()
+            fresh_cluster: ClusterId(random().max(1)),
+            max_memory_bytes: self.max_memory_bytes,
+            hash_seed: random(),
+            publishes_changes: self.executors > 1,
         }
+        .scaled_to_memory()
     }
 }

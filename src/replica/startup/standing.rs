@@ -24,7 +24,7 @@ impl Standing {
         let has_seeds = intent.seeds.iter().any(|seed| *seed != advertised.addr);
         let is_unproven = advertised.presence != Presence::Local && !has_seeds;
 
-        match (has_moved, intent.confirm_moves) {
+        match (has_moved, intent.settings.membership.confirm_moves) {
             (true, true) => Standing::Moved,
             (true, false) => Standing::Accepted,
             (false, true) if is_unproven => Standing::Unproven,
@@ -118,7 +118,7 @@ mod tests {
             let advertised = intent.peers.advertise(listing.as_ref(), &lookup);
             assert_eq!(Standing::of(&advertised, listing.as_ref(), &intent), expected, "{case}");
 
-            intent.confirm_moves = false;
+            intent.settings.membership.confirm_moves = false;
             let expected = if expected == Moved { Accepted } else { InPlace };
             assert_eq!(Standing::of(&advertised, listing.as_ref(), &intent), expected, "{case}");
         }
@@ -136,8 +136,8 @@ mod tests {
         let found = Seeds { resolved: vec![server.members()], unresolved: Vec::new() };
 
         assert_eq!(server.requests(&found, 0), []);
-        assert_eq!(server.outcome(intent.heal_timeout_ms - 1), None);
-        let outcome = server.outcome(intent.heal_timeout_ms);
+        assert_eq!(server.outcome(intent.settings.heal_timeout_ms - 1), None);
+        let outcome = server.outcome(intent.settings.heal_timeout_ms);
         assert_matches!(outcome, Some(Err(reason)) if reason.contains("give it seeds"));
 
         server.reached();

@@ -7,6 +7,7 @@ use super::address::PeerSettings;
 use super::files::EtcdFiles;
 use super::layout::{self, Home};
 use super::refusal::Refusal;
+use super::settings::MemberSettings;
 use super::state::{DirState, Directory, Staged};
 use crate::replica::config::{Rejoin, Restored};
 use crate::replica::membership::newcomer::is_local;
@@ -28,16 +29,10 @@ pub enum InitialState {
 /// The settings that a start depends on.
 #[derive(Clone, Debug)]
 pub struct Intent {
+    /// The operator's settings.
+    pub settings: MemberSettings,
     /// The path of the data directory, for messages.
     pub data_dir: String,
-    /// The home of a new or newly restored member.
-    pub home: Home,
-    /// The name of this server.
-    pub node_name: String,
-    /// Its setting `cluster-name`.
-    pub cluster_name: String,
-    /// Its address for clients.
-    pub advertise_rpc_addr: String,
     /// Its settings for peers.
     pub peers: PeerSettings,
     /// The address at which it may find itself among its seeds.
@@ -46,16 +41,6 @@ pub struct Intent {
     pub has_others: bool,
     /// Its seeds other than itself.
     pub seeds: Vec<String>,
-    /// `bootstrap` is set.
-    pub bootstrap: bool,
-    /// etcd's `--initial-cluster-state`.
-    pub initial_state: Option<InitialState>,
-    /// `force-new-cluster` is set.
-    pub force_new_cluster: bool,
-    /// At a new address, it asks only its seeds.
-    pub confirm_moves: bool,
-    /// The time for which it asks to heal; 0: it does not.
-    pub heal_timeout_ms: u64,
     /// The damage that it has found while it ran.
     pub damage: Option<String>,
     /// It has just been removed for its silence.
@@ -67,16 +52,23 @@ pub struct Intent {
 }
 
 impl Intent {
+    /// Returns the home of a new or newly restored member.
+    #[must_use]
+    pub fn home(&self) -> Home {
+        if self.settings.has_data_in_member { Home::Member } else { Home::Top }
+    }
+
     /// Returns the entry of this server in a configuration, with this address for peers.
     pub(super) fn server(&self, peer_addr: &str) -> Member {
-        let (name, rpc_addr) = (self.node_name.clone(), self.advertise_rpc_addr.clone());
+        let MemberSettings { node_name: name, advertise_rpc_addr: rpc_addr, .. } =
+            self.settings.clone();
         Member { name, peer_addr: peer_addr.to_owned(), rpc_addr }
     }
 
     /// Describes this server for others.
     pub(super) fn describe(&self, id: NodeId, peer_addr: &str) -> ServerInfo {
         ServerInfo {
-            cluster_name: self.cluster_name.clone(),
+            cluster_name: self.settings.cluster_name.clone(),
             ..ServerInfo::new(id, self.server(peer_addr))
         }
     }
@@ -84,7 +76,8 @@ impl Intent {
     /// Returns the copy in a directory if it would begin alone, although it may be the seed of other copies.
     pub(super) fn lone_copy<'a>(&self, dir: &'a Directory) -> Option<&'a Restored> {
         let is_lone = dir.state == DirState::Restored { listed: 0, founded: None };
-        let may_have_peers = is_lone && !self.force_new_cluster && !is_local(&self.peers.addr);
+        let may_have_peers =
+            is_lone && !self.settings.force_new_cluster && !is_local(&self.peers.addr);
         if may_have_peers { dir.restored.iter().flatten().next() } else { None }
     }
 
@@ -131,7 +124,7 @@ pub enum Conversion {
 /// Returns the next step. The first rule that matches wins.
 pub(super) fn next(dir: &Directory, intent: &Intent) -> Step {
     let path = &intent.data_dir;
-    let forces = intent.force_new_cluster && !dir.is_forced;
+    let forces = intent.settings.force_new_cluster && !dir.is_forced;
     if let Staged::Unfinished(home) = dir.staged
         && !matches!(dir.state, DirState::InterruptedQuarantine(..))
     {
@@ -208,7 +201,7 @@ impl Directory {
     /// Returns the reason why a server in this directory founds no empty cluster, whatever its settings allow.
     pub(super) fn bootstrap_ban(&self, intent: &Intent) -> Option<Waiting> {
         let has_cluster = self.identity.is_some_and(|identity| identity.cluster.is_some());
-        let has_lost_flags = intent.initial_state == Some(InitialState::Omitted);
+        let has_lost_flags = intent.settings.initial_state == Some(InitialState::Omitted);
         if self.is_former_member && !has_cluster {
             Some(Waiting::FormerMember)
         } else if self.joining.is_some() && has_lost_flags && !has_cluster {
@@ -222,7 +215,7 @@ impl Directory {
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
         match self.state {
-            DirState::Restored { .. } if intent.force_new_cluster && !self.is_forced => {
+            DirState::Restored { .. } if intent.settings.force_new_cluster && !self.is_forced => {
                 "founds a cluster with the servers that answer, or joins theirs"
             }
             DirState::Restored { .. } if self.frozen_copy().is_some() => {
@@ -232,7 +225,7 @@ impl Directory {
                 "founds a cluster with a majority of the servers, or joins theirs"
             }
             DirState::Healing => "copies the data from the others, and then deletes the archive",
-            DirState::Member(_) if intent.force_new_cluster => {
+            DirState::Member(_) if intent.settings.force_new_cluster => {
                 "runs as that member; force-new-cluster is spent, and is ignored until the file `forced` is deleted"
             }
             DirState::Member(_) => "runs as that member",
@@ -244,7 +237,7 @@ impl Directory {
                     "joins the cluster that an earlier start was told to join, and founds none without --initial-cluster-state=new"
                 }
                 Some(_) => "joins the cluster of its seeds, and founds none",
-                None if intent.bootstrap && !intent.seeds.is_empty() => {
+                None if intent.settings.bootstrap && !intent.seeds.is_empty() => {
                     "waits for its seeds: it joins their cluster, or founds one once every seed has answered that it has none"
                 }
                 None => "joins the cluster of its seeds, or founds one if its settings allow that",

@@ -5,7 +5,7 @@
 
 use Shape::{Each, Items, One, Optional, Value};
 use x509_parser::extensions::X509Extension;
-use x509_parser::oid_registry::OID_PKIX_AUTHORITY_INFO_ACCESS;
+use x509_parser::oid_registry::{self as oid, Oid};
 
 pub(super) const BOOLEAN: u8 = 1;
 pub(super) const INTEGER: u8 = 2;
@@ -47,20 +47,36 @@ const POLICY: Shape = Value(|tag, id| tag == OBJECT_ID && is_id(id));
 const ACCESS: Shape = Items(SEQUENCE, &One(SEQUENCE, &[ID, Optional(URI, &ANY)]));
 const FULL_NAME: Shape = One(0xa0, &[One(0xa0, &[Each(URI)])]);
 
-/// The extensions below 2.5.29 that Go reads, by their last number.
-const EXTENSIONS: [(u8, Shape); 12] = [
-    (14, One(OCTET_STRING, &[])),
-    (15, Value(|tag, bytes| tag == BIT_STRING && is_bits(bytes))),
-    (17, Items(SEQUENCE, &ANY)),
-    (19, One(SEQUENCE, &[Optional(BOOLEAN, &FLAG), Optional(INTEGER, &NUMBER)])),
-    (30, Value(|tag, bytes| tag == SEQUENCE && is_name_constraints(bytes))),
-    (31, Items(SEQUENCE, &One(SEQUENCE, &[Optional(0xa0, &FULL_NAME)]))),
-    (32, Items(SEQUENCE, &One(SEQUENCE, &[POLICY]))),
-    (33, Items(SEQUENCE, &One(SEQUENCE, &[One(OBJECT_ID, &[]), One(OBJECT_ID, &[])]))),
-    (35, One(SEQUENCE, &[Optional(0x80, &ANY)])),
-    (36, One(SEQUENCE, &[Optional(0x80, &NUMBER), Optional(0x81, &NUMBER)])),
-    (37, Items(SEQUENCE, &ID)),
-    (54, One(INTEGER, &[])),
+/// The extensions that Go reads.
+static EXTENSIONS: [(Oid<'static>, Shape); 13] = [
+    (oid::OID_PKIX_AUTHORITY_INFO_ACCESS, ACCESS),
+    (oid::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER, One(OCTET_STRING, &[])),
+    (oid::OID_X509_EXT_KEY_USAGE, Value(|tag, bytes| tag == BIT_STRING && is_bits(bytes))),
+    (oid::OID_X509_EXT_SUBJECT_ALT_NAME, Items(SEQUENCE, &ANY)),
+    (
+        oid::OID_X509_EXT_BASIC_CONSTRAINTS,
+        One(SEQUENCE, &[Optional(BOOLEAN, &FLAG), Optional(INTEGER, &NUMBER)]),
+    ),
+    (
+        oid::OID_X509_EXT_NAME_CONSTRAINTS,
+        Value(|tag, bytes| tag == SEQUENCE && is_name_constraints(bytes)),
+    ),
+    (
+        oid::OID_X509_EXT_CRL_DISTRIBUTION_POINTS,
+        Items(SEQUENCE, &One(SEQUENCE, &[Optional(0xa0, &FULL_NAME)])),
+    ),
+    (oid::OID_X509_EXT_CERTIFICATE_POLICIES, Items(SEQUENCE, &One(SEQUENCE, &[POLICY]))),
+    (
+        oid::OID_X509_EXT_POLICY_MAPPINGS,
+        Items(SEQUENCE, &One(SEQUENCE, &[One(OBJECT_ID, &[]), One(OBJECT_ID, &[])])),
+    ),
+    (oid::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, One(SEQUENCE, &[Optional(0x80, &ANY)])),
+    (
+        oid::OID_X509_EXT_POLICY_CONSTRAINTS,
+        One(SEQUENCE, &[Optional(0x80, &NUMBER), Optional(0x81, &NUMBER)]),
+    ),
+    (oid::OID_X509_EXT_EXTENDED_KEY_USAGE, Items(SEQUENCE, &ID)),
+    (oid::OID_X509_EXT_INHIBIT_ANY_POLICY, One(INTEGER, &[])),
 ];
 
 /// Checks the names and dates of a `TBSCertificate`.
@@ -81,10 +97,7 @@ pub(super) fn is_read(extension: &X509Extension<'_>) -> bool {
 }
 
 fn shape_of(extension: &X509Extension<'_>) -> Option<Shape> {
-    match extension.oid.as_bytes() {
-        [0x55, 29, last] => EXTENSIONS.iter().find(|it| it.0 == *last).map(|it| it.1),
-        _ => (extension.oid == OID_PKIX_AUTHORITY_INFO_ACCESS).then_some(ACCESS),
-    }
+    EXTENSIONS.iter().find(|(id, _)| *id == extension.oid).map(|(_, shape)| *shape)
 }
 
 impl Shape {

@@ -99,7 +99,7 @@ impl Driver {
     ) -> Result<Rc<Driver>, ServeError> {
         let disk = DataDir::open(&plan.files.path(plan.home.dir())).map_err(cannot_open)?;
         let (addr, is_healing) =
-            (plan.config.gossip.identity.peer_addr.clone(), plan.config.is_healing);
+            (plan.config.gossip.identity.peer_addr.clone(), plan.config.start.is_healing);
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
         let (limits, jwt) = (common.limits, common.port.jwt.clone());
         let config = service::Config { limits, layout: mesh.layout(), jwt };

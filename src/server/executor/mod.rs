@@ -84,7 +84,7 @@ async fn recover(
     let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
     let (tls, seeds, (advertised, given)) =
         (peers.tls.clone(), plan.seeds.clone(), plan.address.clone());
-    let wait_ms = plan.config.restored.as_ref().map_or(0, |copy| copy.load_ms());
+    let wait_ms = plan.config.start.restored.as_ref().map_or(0, |copy| copy.load_ms());
     let extension = TimeoutExtension::begin(Duration::from_millis(wait_ms));
     let driver = Driver::open(plan, common, &mesh).await?;
     let receiver = Rc::clone(&driver);

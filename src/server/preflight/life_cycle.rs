@@ -10,7 +10,7 @@ const NAME: &str = "life cycle";
 /// Fails if the directory has data of etcd that no start can use. It then gets no lock file.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     let intent = settings.effective().intent();
-    match next(&Directory::read(&StdFiles::new(settings), intent.home).ok()?, &intent) {
+    match next(&Directory::read(&StdFiles::new(settings), intent.home()).ok()?, &intent) {
         Step::Refuse(Refusal {
             cause,
             fix: Some(fix),
@@ -38,7 +38,7 @@ pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<C
     let formats = check_formats(&settings.data_dir);
     let intent = settings.effective().intent();
     let state = match known
-        .map_or_else(|| Directory::read(&StdFiles::new(settings), intent.home), Ok)
+        .map_or_else(|| Directory::read(&StdFiles::new(settings), intent.home()), Ok)
     {
         Ok(state) => state,
         Err(error) => return vec![formats, Check::fail(NAME, error.to_string(), "check the disk")],
@@ -57,7 +57,7 @@ pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<C
         }
         Step::Open if formats.outcome == Outcome::Fail => Check::warn(
             NAME,
-            say(match intent.heal_timeout_ms {
+            say(match intent.settings.heal_timeout_ms {
                 0 => "is refused",
                 _ => {
                     "heals if the files are damaged and the other members serve, or else is refused"
@@ -73,7 +73,7 @@ pub(super) fn check_data(settings: &Settings, known: Option<Directory>) -> Vec<C
         Step::Open => Check::ok(NAME, say(state.outlook(&intent))),
         step => Check { outcome: Outcome::Warn, ..Check::ok(NAME, say(&step.to_string())) },
     };
-    let is_outside = intent.home == Home::Member && state.home == Home::Top && state.has_data;
+    let is_outside = intent.home() == Home::Member && state.home == Home::Top && state.has_data;
     let copies = data_dir::describe_quarantine(&StdFiles::new(settings), state.home);
     let layout = is_outside.then(|| check_layout(&intent.data_dir));
     [formats, check]

@@ -78,8 +78,9 @@ pub(crate) fn commit_delete(
 
 /// Returns the command of a valid delete that needs no transaction.
 pub(crate) fn plain_delete(request: &pb::DeleteRangeRequest) -> Option<Command> {
-    let is_plain = !request.prev_kv && request.range_end.is_empty() && is_storable(&request.key);
-    is_plain.then(|| Command::Delete { key: request.key.clone() })
+    let pb::DeleteRangeRequest { key, range_end, prev_kv } = request;
+    let is_plain = !prev_kv && range_end.is_empty() && is_storable(key);
+    is_plain.then(|| Command::Delete { key: key.clone() })
 }
 
 pub(crate) fn delete_response(header: ResponseHeader, effect: Effect) -> pb::DeleteRangeResponse {

@@ -57,14 +57,24 @@ fn sending_bytes(reading: &Reading, cx: &Context<'_>) -> usize {
 
 /// Returns whether a request reads the present version of one key, without a filter.
 pub(crate) fn is_plain_get(request: &RangeRequest) -> bool {
-    let revisions = [
-        request.revision,
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    ];
-    request.range_end.is_empty() && !request.count_only && revisions == [0; 5]
+    // A new field must not compile until it has a place here. `point_response` honours `keys_only`.
+    let RangeRequest {
+        key: _,
+        serializable: _,
+        keys_only: _,
+        limit: _,
+        sort_order: _,
+        sort_target: _,
+        ref range_end,
+        count_only,
+        revision,
+        min_mod_revision: min_mod,
+        max_mod_revision: max_mod,
+        min_create_revision: min_create,
+        max_create_revision: max_create,
+    } = *request;
+    let revisions = [revision, min_mod, max_mod, min_create, max_create];
+    range_end.is_empty() && !count_only && revisions == [0; 5]
 }
 
 fn get(request: &RangeRequest, cx: &mut Context<'_>) -> Handled<RangePart> {

@@ -14,7 +14,7 @@ fn limited(quotas: &[(&str, usize)], executors: usize) -> Solo {
     let quota = |&(prefix, bytes): &(&str, usize)| PrefixQuota { prefix: prefix.into(), bytes };
     let limits = Limits { bcrypt_cost: 4, ..Limits::default() };
     let solo = Solo::with_config(limits, Layout { executors }, |config| {
-        config.prefix_quotas = quotas.iter().map(quota).collect();
+        config.settings.prefix_quotas = quotas.iter().map(quota).collect();
     });
     solo.ready()
 }
@@ -134,8 +134,8 @@ fn a_prefix_above_its_quota_takes_all_that_adds_nothing_to_it() {
 #[test]
 fn writes_that_waited_for_admission_are_checked_again() {
     let mut solo = Solo::with_config(Limits::default(), Layout { executors: 1 }, |config| {
-        config.prefix_quotas = vec![PrefixQuota { prefix: "k".into(), bytes: 1_100 }];
-        config.max_share_bytes = 1;
+        config.settings.prefix_quotas = vec![PrefixQuota { prefix: "k".into(), bytes: 1_100 }];
+        config.tuning.max_share_bytes = 1;
     })
     .ready();
     let results = solo.call_all(HEAD, (0..50).map(|key| Request::Put(put(key, 100))).collect());
@@ -215,7 +215,7 @@ fn a_caller_sees_only_the_quotas_whose_keys_it_may_read() {
 #[test]
 fn above_the_quota_of_the_store_only_puts_that_add_nothing_pass() {
     let mut solo = Solo::with_config(Limits::default(), Layout { executors: 1 }, |config| {
-        config.quota_bytes = Some(1_000);
+        config.settings.quota_bytes = 1_000;
     })
     .ready();
     solo.call::<()>(plain(KeyVerb::Put, "alive?ttl=60")).unwrap();

@@ -1,5 +1,7 @@
 //! Stores that begin with an import, in whose revision a key may change several times.
 
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::proto::mvccpb::KeyValue;
 

@@ -82,7 +82,7 @@ fn a_put_allocates_only_its_version_and_seldom_a_longer_queue() {
 #[test]
 fn trimming_prefetches_the_versions_that_it_frees() {
     let mut store = written(2);
-    store.steps = usize::MAX;
+    store.retention.steps = usize::MAX;
     store.apply(&Command::Compact(store.revision()));
 
     let Accesses { misses, .. } = accesses(|| while store.trim() {});

@@ -101,7 +101,7 @@ impl Process {
             Some((Action::Run(job), _)) => {
                 let job =
                     if let Job::Merge(_, from) = job { Job::Merge(FAN_IN, from) } else { job };
-                if let Job::Replace(base, _) = &job {
+                if let Job::Replace { base, .. } = &job {
                     world.model().replacements[number] = Some((timeline.number, base.revision));
                 }
                 let done = job.run(timeline, self.backup.clone().map(Cursor::new));

@@ -8,13 +8,14 @@ use super::tls;
 use super::url::{MAX_URLS, Url};
 use crate::cli::config::layer::{Given, Layer};
 use crate::cli::config::resolve::{Resolved, resolve_for_etcd};
+use crate::cli::config::table::{SETTINGS, Tag};
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
 use crate::duration;
 use crate::server::preflight::Check;
 use crate::server::{
-    Address, FlagNames, InitialState, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, MemberSettings,
-    MembershipPolicy, Network, Retention, Scheme, Services, Settings,
+    Address, FlagNames, HistoryPolicy, InitialState, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES,
+    MemberSettings, MembershipPolicy, Network, Scheme, Services, Settings,
 };
 
 const CLIENT_PORT: u16 = 2379;
@@ -25,27 +26,6 @@ const QUOTA_BYTES: usize = 2 << 30;
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 const STATE: &str = "initial-cluster-state";
-
-/// The flags that mean the same as a setting with their name.
-const SAME: [&str; 17] = [
-    "force-new-cluster",
-    "max-txn-ops",
-    "max-request-bytes",
-    "etcd-monitoring",
-    "auth-token",
-    "data-dir",
-    "host-whitelist",
-    "auth-token-ttl",
-    "bcrypt-cost",
-    "heal-timeout",
-    "max-memory-bytes",
-    "min-voters",
-    "shards",
-    "io",
-    "drain-timeout-ms",
-    "audit-log",
-    "log-keys",
-];
 
 const FLAG_NAMES: FlagNames = FlagNames {
     seeds: "--initial-cluster",
@@ -94,7 +74,8 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     let mut it = Translation { flags, layer: Layer::new(), network, ignored, unenforced };
     let name = flags.get("name").map_or("default", |given| &given.text);
     it.layer.insert("node-name", Given::new(node_name(name), flags.origin("name")));
-    for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
+    let same = SETTINGS.iter().filter(|setting| setting.has(Tag::Etcd));
+    for (setting, given) in same.filter_map(|it| Some((it.name, flags.get(it.name)?))) {
         match (setting, given.text.parse::<u64>()) {
             // etcd takes its default in place of these.
             ("auth-token-ttl" | "max-txn-ops" | "max-request-bytes", Ok(0))
@@ -124,9 +105,8 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
                 // etcd removes a member only on request, and down to the last.
                 dead_server_timeout_ms: 0,
                 min_voters: 1,
-                confirm_moves: true,
                 confirm_joins: true,
-                open_joins: false,
+                ..MembershipPolicy::default()
             },
             ..Settings::default().member
         },
@@ -388,7 +368,7 @@ fn given_quota(flags: &Flags) -> Result<Option<usize>, String> {
     Ok((bytes > 0 && magnitude.is_none()).then_some(bytes))
 }
 
-fn retention(flags: &Flags) -> Result<Retention, String> {
+fn retention(flags: &Flags) -> Result<HistoryPolicy, String> {
     const RETENTION: &str = "auto-compaction-retention";
     let text = |name| flags.get(name).map(|given| &*given.text);
     let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
@@ -410,7 +390,7 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
         Some(quota) if quota.starts_with('-') => usize::MAX,
         _ => given_quota(flags)?.unwrap_or(QUOTA_BYTES),
     };
-    Ok(Retention { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
+    Ok(HistoryPolicy { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
 }
 
 /// Returns the members in `--initial-cluster`, each with its URLs.
