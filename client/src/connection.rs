@@ -176,6 +176,8 @@ fn endpoint(
         None => Endpoint::from_shared(format!("http://{addr}"))?,
     };
     Ok(endpoint
+        // A member does not let the watches of this client resume below its compaction (`watch/lineage.rs`).
+        .user_agent(concat!("mokv/", env!("CARGO_PKG_VERSION")))?
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true))

@@ -109,6 +109,12 @@ impl Error {
         matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::NotAdmin))
     }
 
+    /// Returns whether the server lacks the call, as etcd lacks those of mökv.
+    #[must_use]
+    pub fn is_unimplemented(&self) -> bool {
+        matches!(self, Error::Other { code, .. } if code == "UNIMPLEMENTED")
+    }
+
     /// Returns whether a put would have taken a prefix beyond its quota. The message names the prefix. Nothing was
     /// changed, and a retry helps only after keys with that prefix are deleted.
     #[must_use]

@@ -78,6 +78,7 @@ mod proto;
 mod reason;
 mod request;
 mod send;
+mod shares;
 mod space;
 mod tries;
 mod update;

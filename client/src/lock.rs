@@ -161,6 +161,10 @@ impl Client {
             candidate.fenced().then(candidate.put(value)).then(get.clone()).otherwise(get);
         request.compare.extend(condition);
         let response = self.txn_as(Intent::Repeatable, request).await;
+        if matches!(response, Err(Error::Invalid { .. } | Error::Other { .. })) {
+            // The member answers, and the program may end before a task of its runtime has run.
+            let _ = self.revoke_as(Intent::Repeatable, lease.id).await;
+        }
         let response = response.map_err(self.naming(Missing::Lock(name)))?;
         candidate.created = response.pairs().next().map_or(0, |own| own.create_revision);
         Ok((candidate, withdrawal))

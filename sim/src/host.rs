@@ -19,7 +19,6 @@ use super::disk::{Answer, Holding, SimDisk};
 use super::plan::{Fault, Founding, MIN_VOTERS, Plan};
 use super::server::Server;
 use super::workload::RequestId;
-use crate::plan::OLD_FORMAT;
 use mokv::prng::Prng;
 use mokv::raft;
 use mokv::replica::startup::{
@@ -83,8 +82,6 @@ pub(super) struct Host {
     pub(super) pinned_format: Option<Format>,
     /// The quota that a scenario has set.
     pub(super) quota_bytes: Option<usize>,
-    /// The quotas of prefixes that a scenario has set, in place of the plan's.
-    pub(super) prefix_quotas: Option<Vec<replica::PrefixQuota>>,
     /// Its memory limit, if that is not the plan's.
     pub(super) max_memory_bytes: Option<usize>,
     /// True if its process has `force-new-cluster`.
@@ -219,7 +216,6 @@ impl Host {
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,
-            prefix_quotas: None,
             max_memory_bytes: None,
             is_forced: false,
             is_force_refused: false,
@@ -395,7 +391,6 @@ impl Host {
             corrupt_check_ms: plan.check_interval_ms,
             finish_upgrade_after_ms: plan.finish_after_ms,
             quota_bytes: self.quota_bytes.unwrap_or(0),
-            prefix_quotas: self.prefix_quotas.clone().unwrap_or_else(|| plan.prefix_quotas()),
             retention: HistoryPolicy {
                 ms: plan.history_ms,
                 revisions: None,
@@ -527,7 +522,7 @@ impl Host {
             trim_steps: 1 + self.prng.below(8) as usize,
             generation: self.generation,
             latest_format: self.latest_format,
-            automatic_format: if plan.has(Fault::Upgrade) { OLD_FORMAT } else { Format::AUTOMATIC },
+            summary_ranges: 3 << (derived.hash_seed & 3),
             traces: true,
         };
         replica::Config {

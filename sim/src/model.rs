@@ -6,6 +6,7 @@
 mod access;
 mod claims;
 mod leases;
+mod quotas;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use mokv::types::{Command, Entry, Lease, Revision};
 
 use self::access::Versions;
 pub(super) use self::access::{Need, Rights, user_of};
+pub(super) use self::quotas::charge;
 
 /// All keys and their history.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +44,7 @@ pub(super) struct Model {
     /// The leases that ticks have ended, until the invariants take them.
     pub(super) expired: Vec<i64>,
     claims: claims::Claims,
+    pub(super) quotas: quotas::Quotas,
     versions: Versions,
     /// The commands whose users lacked a right, until the invariants take them.
     pub(super) refused: Vec<Command>,
@@ -180,6 +183,9 @@ impl Model {
             }
             Command::Lease(command) => self.apply_lease(command),
             Command::Set { key, value } | Command::SetBy { key, value, .. } => {
+                self.quotas.note(key, Some(value));
+                self.check_quotas(self.revision)
+                    .inspect_err(|_| _ = self.quotas.refused.insert(value.clone()))?;
                 self.revision += 1;
                 self.put(&PutRequest {
                     key: key.clone(),
@@ -200,6 +206,7 @@ impl Model {
                 self.claims.yield_to(request);
                 self.txn(request).map(|it| Effect::Txn(Box::new(it)))
             }
+            Command::Quota(quota) => Ok(self.set_quota(quota)),
             Command::Batch(_) => Ok(Effect::Unchanged),
             Command::Claim(claim) => self.claim(claim),
             Command::Withdraw(withdrawal) => Ok(self.withdraw(withdrawal)),
@@ -333,6 +340,8 @@ impl Model {
     fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
         let (before, changes) = (self.revision, self.changes.len());
         let response = self.execute(request, before);
+        let fits = self.check_quotas(before);
+        let response = response.and_then(|response| fits.map(|()| response));
         if response.is_err() {
             self.revision = before;
             for undone in self.changes.drain(changes..) {
@@ -369,12 +378,18 @@ impl Model {
                     if needs_value && self.get(&put.key, before).is_none() {
                         return Err(StoreError::KeyNotFound);
                     }
+                    if !put.ignore_value {
+                        self.quotas.note(&put.key, Some(&put.value));
+                    }
                     self.revision = next;
                     let prev_kv = self.put(put).filter(|_| put.prev_kv);
                     Response::ResponsePut(PutResponse { header: header(next), prev_kv })
                 }
                 Request::RequestDeleteRange(delete) => {
                     let gone = self.within(&delete.key, &delete.range_end, i64::MAX);
+                    if delete.range_end.is_empty() {
+                        self.quotas.note(&delete.key, None);
+                    }
                     if !gone.is_empty() {
                         self.revision = next;
                     }

@@ -13,7 +13,7 @@ use mokv::prng::Prng;
 use mokv::types::Format;
 
 /// The latest format of the release with which [`Fault::Upgrade`] begins.
-pub(crate) const OLD_FORMAT: Format = Format::SERVED;
+pub(crate) const OLD_FORMAT: Format = Format::AUTOMATIC;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
@@ -458,14 +458,9 @@ impl Plan {
         self.founding == Founding::Majority
     }
 
-    /// Returns the quotas of prefixes, which one run in four has. Only `t1` gets full: some transactions write there,
-    /// and no check needs them to succeed.
-    pub(super) fn prefix_quotas(&self) -> Vec<mokv::replica::PrefixQuota> {
-        const AMPLE: usize = 1 << 40;
-        let quotas = [("k", AMPLE), ("k1", AMPLE), ("t", AMPLE), ("t1", 2 * self.value_bytes + 8)];
-        let quotas = quotas
-            .map(|(prefix, bytes)| mokv::replica::PrefixQuota { prefix: prefix.into(), bytes });
-        if self.seed % 4 == 3 { quotas.into() } else { Vec::new() }
+    /// Returns whether a session sets quotas. One in four runs with sessions has it.
+    pub(super) fn has_quotas(&self) -> bool {
+        self.seed % 4 == 3 && self.watchers + self.holders > 0
     }
 
     /// Returns whether `fault` is enabled.

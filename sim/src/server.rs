@@ -210,7 +210,7 @@ pub(super) struct Server {
     /// The store was hashed since the shards were last compared with it.
     is_comparison_due: bool,
     /// The revision at which the sums of the prefixes were last checked.
-    summed_at: Option<Revision>,
+    summed_at: Option<(Revision, usize)>,
     calls: BTreeMap<CallId, Open>,
     /// True until [`Input::Work`] arrives.
     is_work_paused: bool,

@@ -1,14 +1,16 @@
-//! Clients with state: watchers, holders of leases and locks, and an administrator.
+//! Clients with state: watchers, holders of leases and locks, an administrator, and a team with quotas.
 //!
 //! They are not in the history. Each checks its responses against the [model](crate::model) as
 //! they arrive. Their messages have no latency, so that a lease gets no time to spare.
 
 mod admin;
 mod holder;
+mod tenant;
 mod watcher;
 
 use self::admin::Admin;
 use self::holder::Holder;
+use self::tenant::Tenant;
 use self::watcher::Watcher;
 use crate::plan::Plan;
 use crate::world::Session;
@@ -16,15 +18,18 @@ use mokv::prng::Prng;
 
 /// Creates the sessions of a plan.
 pub(super) fn of(plan: &Plan) -> Vec<Box<dyn Session>> {
+    let others = plan.watchers + plan.holders + plan.users.min(1);
     let session = |number: usize| -> Box<dyn Session> {
         let prng = Prng::new(plan.seed ^ (0x7365_7373 + ((number as u64) << 40)));
         if number < plan.watchers {
             Box::new(Watcher::new(number, prng))
         } else if number < plan.watchers + plan.holders {
             Box::new(Holder::new(number, prng))
-        } else {
+        } else if number < others {
             Box::new(Admin::new(number, prng, plan.users))
+        } else {
+            Box::new(Tenant::new(number, prng))
         }
     };
-    (0..plan.watchers + plan.holders + plan.users.min(1)).map(session).collect()
+    (0..others + usize::from(plan.has_quotas())).map(session).collect()
 }

@@ -64,6 +64,8 @@ pub enum Property {
     /// A lock has one holder at a time, and passes to the next candidate. It is released if all
     /// calls of its holder are withdrawn, and only then.
     Locks,
+    /// The sum of each quota is that of its keys. No accepted write passes a quota, and no refused one would have fitted.
+    Quotas,
     /// Nothing is read or written without the right, and no caller with the right is refused.
     Access,
     /// The history of the clients is linearizable (Herlihy and Wing 1990).
@@ -125,6 +127,7 @@ impl Property {
             Property::Views => "views",
             Property::Leases => "leases",
             Property::Locks => "locks",
+            Property::Quotas => "quotas",
             Property::Access => "access control",
             Property::Linearizability => "linearizability",
             Property::Liveness => "liveness",

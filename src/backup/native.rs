@@ -11,7 +11,7 @@ use super::label::Label;
 use super::source::{PIECE_BYTES, PartReader, Summary};
 use super::survey::Survey;
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart, SnapshotSummary};
-use crate::types::Format;
+use crate::types::{Format, Supplement};
 
 /// Verifies a backup that arrives in pieces of any size.
 pub(crate) struct Decoder {
@@ -91,6 +91,7 @@ impl<R: Read + Seek> Reader<R> {
                 SnapshotPart::Items(items) => items.iter().for_each(|it| survey.sizes.estimate(it)),
                 SnapshotPart::Leases(leases) => survey.leases += leases.len(),
                 SnapshotPart::Auth(auth) => survey.is_auth_enabled |= auth.is_enabled,
+                SnapshotPart::Supplement(Supplement::Quotas(_)) => survey.has_quotas = true,
                 _ => {}
             }
             progress(self.read_bytes, self.len_bytes);

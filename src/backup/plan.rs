@@ -60,7 +60,13 @@ pub struct Plan {
 pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
     let Survey { compacted, revision, ref sizes, .. } = *survey;
     let Revision(last) = target.bump.apply(Revision(revision))?;
-    let warnings = if target.kind == Kind::Mokv { check_limits(survey, target)? } else { vec![] };
+    let warnings = match target.kind {
+        Kind::Mokv => check_limits(survey, target)?,
+        Kind::Etcd if survey.has_quotas => {
+            vec!["etcd has no quotas of prefixes, so its file lacks them".to_owned()]
+        }
+        Kind::Etcd => Vec::new(),
+    };
     let first = match target.kind {
         _ if last > revision => last,
         Kind::Etcd => compacted,

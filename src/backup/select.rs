@@ -101,6 +101,7 @@ pub fn load(parts: Parts) -> Result<Store, Error> {
             SnapshotPart::Leases(leases) => store.load_leases(&leases),
             SnapshotPart::Auth(part) => store.load_auth(part),
             SnapshotPart::Claims(part) => store.load_claims(&part),
+            SnapshotPart::Supplement(part) => store.load_supplement(part),
             SnapshotPart::Footer => store.loaded(),
         }
     }

@@ -39,6 +39,7 @@ pub(super) struct Survey {
     /// `etcdutl` has just bumped the file: no etcd has served it since.
     pub(super) is_newly_bumped: bool,
     pub(super) leases: usize,
+    pub(super) has_quotas: bool,
     pub(super) sizes: Sizes,
 }
 

@@ -13,7 +13,7 @@ use super::select::Parts;
 use super::source::{Kind, PIECE_BYTES};
 use crate::storage::{SnapshotEncoder, SnapshotPart};
 use crate::store::{Page, Reader, Store, Version, messages};
-use crate::types::{AuthPart, ClusterId, HistoryStart, SnapshotMeta};
+use crate::types::{ClusterId, HistoryStart, SnapshotMeta};
 
 /// The most bytes of the file in one message. Most clients refuse messages above 4 MiB.
 const MAX_BLOB_BYTES: usize = 1 << 20;
@@ -62,6 +62,7 @@ pub fn write(mut parts: Parts, kind: Kind, out: &mut impl Write) -> Result<(), E
             SnapshotPart::Leases(leases) => page.leases = leases,
             SnapshotPart::Auth(part) => page.auth = Some(part.into()),
             SnapshotPart::Claims(part) => page.claims = Some(part),
+            SnapshotPart::Supplement(part) => page.supplement = Some(part),
             SnapshotPart::Header { .. } => {}
             SnapshotPart::Footer => page.is_last = true,
         }
@@ -114,12 +115,10 @@ impl Writer {
             Encoder::Native(snapshot) => snapshot.as_mut().expect("no page follows the footer"),
             Encoder::Etcd(encoder) => return encoder.push(page),
         };
+        let page = page.for_backup();
         self.pieces.extend(snapshot.push_leases(&page.leases));
-        if let Some(part) = page.auth {
-            // With the key, the reader of a backup could make tokens for the running cluster.
-            self.pieces
-                .push_back(snapshot.push_auth(&AuthPart { token_key: Bytes::new(), ..*part }));
-        }
+        self.pieces.extend(page.auth.map(|part| snapshot.push_auth(&part)));
+        self.pieces.extend(page.supplement.and_then(|part| snapshot.push_supplement(&part)));
         let items = messages(&page.versions, true);
         self.pieces.extend(items.iter().filter_map(|item| snapshot.push(item)));
         self.pieces.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));

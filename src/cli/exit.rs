@@ -20,7 +20,7 @@ pub enum Exit {
     Failure = 1,
     /// The command line, the environment or the config file is invalid.
     Usage = 2,
-    /// The key has no value, or there is no such member or lease.
+    /// The key has no value, or there is no such member, lease or quota.
     NotFound = 3,
     /// No member served the call in time, or the outcome of a write is unknown. Stderr says which.
     Unavailable = 4,
@@ -36,7 +36,7 @@ Exit codes:
   0  done
   1  failed; stderr says why and what to do
   2  the command line, the environment or the config file is invalid
-  3  the key has no value, or there is no such member or lease
+  3  the key has no value, or there is no such member, lease or quota
   4  unavailable, or the outcome of a write is unknown; stderr says which
   5  the cluster needs a user, or the name or the password is wrong
   6  the user lacks the permission
@@ -62,6 +62,9 @@ pub(crate) enum CliError {
     /// The cluster has no lease with this id.
     #[error("there is no lease {0:016x}; it may have expired")]
     NoLease(i64),
+    /// The prefix has no quota.
+    #[error("the prefix {} has no quota; `mokv quota list` lists the quotas", quote(.0))]
+    NoQuota(String),
     /// No member responded.
     #[error("{0}")]
     Unreachable(String),
@@ -111,6 +114,7 @@ impl CliError {
             | CliError::NeedsRoot(_)
             | CliError::NoMember(_)
             | CliError::NoLease(_)
+            | CliError::NoQuota(_)
             | CliError::Unreachable(_)
             | CliError::Usage(_)
             | CliError::Advised { .. }
@@ -178,7 +182,7 @@ impl From<&CliError> for Exit {
         match error {
             CliError::Client(error) | CliError::NeedsRoot(error) => Exit::from(error),
             CliError::Unreachable(_) => Exit::Unavailable,
-            CliError::NoMember(_) | CliError::NoLease(_) => Exit::NotFound,
+            CliError::NoMember(_) | CliError::NoLease(_) | CliError::NoQuota(_) => Exit::NotFound,
             CliError::Usage(_) => Exit::Usage,
             CliError::Advised { exit, .. } => *exit,
             CliError::Failed(_) | CliError::Stream { .. } => Exit::Failure,

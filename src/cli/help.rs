@@ -22,7 +22,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Coordination", "lease lock elect"),
     ("Backup", "undo export import snapshot archive"),
     ("Server", "dev serve etcd doctor config seccomp-profile"),
-    ("Security", "tls user role auth"),
+    ("Security", "tls user role auth quota"),
     ("Diagnostic", "status servers top du check bench"),
     ("Cluster", "member leave remove transfer-leadership upgrade migrate recover resume pre-stop"),
     ("Other", "completion version"),

@@ -23,6 +23,7 @@
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv tls                makes certificates              tls.rs
 //!   mokv user|role|auth     manages access control          access/
+//!   mokv quota              limits prefixes                 quota.rs
 //!   mokv check              checks each endpoint            check.rs
 //!   mokv bench              measures a cluster              bench/
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
@@ -69,8 +70,8 @@ pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_fl
 use crate::server::journal;
 use commands::{
     access, bench, check, dev, doctor, du, edit, etcd, export, files, history, incr, kv, lease,
-    list, lock, members, migrate, pre_stop, recover, resume, seccomp, serve, snapshot, status, tls,
-    top, txn, undo, upgrade, watch,
+    list, lock, members, migrate, pre_stop, quota, recover, resume, seccomp, serve, snapshot,
+    status, tls, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -183,6 +184,9 @@ enum Command {
     /// Turn access control on or off, or apply a file of users and roles
     #[command(subcommand)]
     Auth(access::AuthCommand),
+    /// Limit how much the keys with a prefix may take
+    #[command(subcommand)]
+    Quota(quota::QuotaCommand),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
     /// Measure the throughput and latency of a cluster of mökv or etcd
@@ -233,6 +237,7 @@ impl Command {
                 | Self::User(_)
                 | Self::Role(_)
                 | Self::Auth(_)
+                | Self::Quota(_)
                 | Self::Member(_)
                 | Self::Leave(_)
                 | Self::Remove(_)
@@ -338,6 +343,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::User(command)) => access::user(command),
         Some(Command::Role(command)) => access::role(command),
         Some(Command::Auth(command)) => access::auth(&command),
+        Some(Command::Quota(command)) => commands::quota::run(&command),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Bench(args)) => bench::run(&args),
         Some(Command::Servers(args)) => members::servers(args),

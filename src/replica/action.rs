@@ -309,6 +309,8 @@ pub enum Event {
     },
     /// This sole voter has dropped the history before this revision, to start within its memory limit.
     HistoryDropped(Revision),
+    /// A client has asked for a backup in a format without quotas, and the store has some.
+    BackupLacksQuotas,
     /// This server has begun to send its clients away, for this reason; or it has ceased to.
     SendsAway(Option<Unready>),
     /// This server has no leader, and has reached no majority for long. These voters are missing.

@@ -118,7 +118,7 @@ impl<R> Applier<R> {
     pub(crate) fn new(config: &Config, applied: SnapshotMeta, now_ms: u64) -> Applier<R> {
         Applier {
             store: Store::new(config.hash_seed, config.publishes_changes, config.tuning.trim_steps)
-                .summing(config.settings.prefix_quotas.iter().map(|quota| quota.prefix.as_bytes())),
+                .summarizing(config.tuning.summary_ranges),
             applied,
             backlog: Backlog::new(),
             upkeep: Upkeep::new(now_ms),
@@ -306,7 +306,7 @@ impl<R> Applier<R> {
     ) -> (View, SnapshotEncoder) {
         self.applied.revision = self.store.revision();
         let (start, keys) = (self.store.history_start(), self.store.len());
-        // Formats from 3 on have the same parts. One that adds a part must leave it out here.
+        // The encoder leaves out the parts that an earlier format lacks.
         let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
         let meta =
             if reader == Reader::Backup { &self.applied.for_backup() } else { &self.applied };
@@ -337,6 +337,7 @@ impl<R> Applier<R> {
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Auth(part) => self.store.load_auth(part),
             SnapshotPart::Claims(part) => self.store.load_claims(&part),
+            SnapshotPart::Supplement(part) => self.store.load_supplement(part),
             SnapshotPart::Footer => {}
         }
     }

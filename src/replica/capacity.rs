@@ -3,13 +3,10 @@
 //! The leader tells the followers of its alarms, so that every member reports them. An alarm clears by itself.
 
 mod memory;
-mod prefix_quotas;
 mod quota;
 mod room;
 
 pub(crate) use memory::{BASE_BYTES, Pressure, Usage};
-pub use prefix_quotas::Fit;
-pub(crate) use prefix_quotas::fit;
 pub(crate) use quota::{batch_grows, grows};
 pub(crate) use room::{Rooms, adds_values, needed_room, needed_room_of_batch, room_received};
 

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::flow::MAX_WINDOW_BYTES;
 use super::startup::{HistoryPolicy, MemberSettings};
 use super::waiting::Waiting;
+use crate::store::SUMMARY_RANGES;
 use crate::types::{ClusterId, Configuration, Format, Profile, Seat};
 use crate::{gossip, raft};
 
@@ -56,15 +57,6 @@ impl MembershipPolicy {
     pub(crate) fn is_moving(&self, member: &gossip::Member, logged: &Configuration) -> bool {
         self.confirm_moves && logged.has_elsewhere(member.id, &member.peer_addr)
     }
-}
-
-/// A limit for the size of the keys with one prefix, and of their values.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PrefixQuota {
-    /// The prefix, which is not empty.
-    pub prefix: String,
-    /// The limit.
-    pub bytes: usize,
 }
 
 /// The relation of a server's advertised address to its machine.
@@ -162,12 +154,12 @@ pub struct Tuning {
     pub apply_work: u64,
     /// The least number of versions that the store frees at once.
     pub trim_steps: usize,
+    /// The most ranges in the summary of the compacted deletes.
+    pub summary_ranges: usize,
     /// The generation of this server's release.
     pub generation: u32,
     /// The latest format that this server knows.
     pub latest_format: Format,
-    /// The format that every member must know, and to which a leader raises the store at once.
-    pub automatic_format: Format,
     /// Publishes internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
     pub traces: bool,
 }
@@ -180,9 +172,9 @@ impl Default for Tuning {
             // That takes a few milliseconds, and a trim a fraction of one.
             apply_work: 4 << 10,
             trim_steps: 128,
+            summary_ranges: SUMMARY_RANGES,
             generation: Profile::GENERATION,
             latest_format: Format::LATEST,
-            automatic_format: Format::AUTOMATIC,
             traces: false,
         }
     }

@@ -65,10 +65,9 @@ pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
 pub use advice::{Caveat, FlagNames};
 pub use apply::Finishing;
 pub(crate) use capacity::BASE_BYTES;
-pub use capacity::Fit;
 pub use config::{
-    Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, PrefixQuota, Presence, SnapshotPolicy,
-    Standing, StartFacts, Tuning,
+    Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, Presence, SnapshotPolicy, Standing,
+    StartFacts, Tuning,
 };
 pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
 pub use file_read::FileRead;

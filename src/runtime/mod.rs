@@ -13,6 +13,7 @@
 
 mod epoll;
 mod file;
+pub(crate) mod inherited;
 mod net;
 pub mod private;
 mod readiness;
@@ -29,8 +30,7 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 
 pub(crate) use file::{File, submit_writes};
-pub(crate) use net::Detached;
-pub use net::{Address, Listener, Socket, UdpSocket, bound};
+pub use net::{Address, Detached, Listener, Socket, UdpSocket, bound};
 pub use task::Timer;
 pub(crate) use task::{
     Priority, Task, every, spawn, spawn_at, unblock, yield_if_needed, yield_to_io,

@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ pub struct Listener {
 pub struct Socket(Watched);
 
 /// An accepted connection that no executor watches yet, so it can move to another thread.
-pub(crate) struct Detached(socket2::Socket);
+pub struct Detached(pub(super) socket2::Socket);
 
 /// A UDP socket.
 pub struct UdpSocket {
@@ -125,6 +125,13 @@ impl Listener {
 }
 
 impl Detached {
+    /// Returns the address that the other end has dialed.
+    pub(crate) fn dialed(&self) -> Option<Address> {
+        let local = self.0.local_addr().ok()?;
+        let path = local.as_pathname().map(|path| Address::Unix(path.into()));
+        path.or(local.as_socket().map(|addr| canonical(addr).into()))
+    }
+
     /// Registers the connection with this thread's executor.
     pub(crate) fn attach(self) -> io::Result<Socket> {
         Ok(Socket(Watched::new(self.0)?))
@@ -175,6 +182,15 @@ impl Socket {
     pub(crate) fn set_keepalive(&self, silence: Duration, interval: Duration) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(silence).with_interval(interval);
         self.0.socket().set_tcp_keepalive(&keepalive)
+    }
+
+    /// Waits for bytes, and copies them to `out`. The next read still gets them.
+    pub(crate) async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
+        self.0.call(Direction::Read, |it| Ok(recv(it, &mut *out, RecvFlags::PEEK)?.0)).await
+    }
+
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
+        self.0.socket().as_fd()
     }
 
     /// Returns whether the connection has failed or the other end has closed it. Reads nothing.

@@ -62,6 +62,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             record_oversized(*key_bytes, *history_bytes, *max_memory_bytes)
         }
         Event::HistoryDropped(before) => record_dropped_history(*before),
+        Event::BackupLacksQuotas => record_lost_quotas(),
         Event::SendsAway(reason) => record_serving(*reason),
         Event::NoMajority(missing) => record_lost_majority(missing),
         Event::Caveat(caveat) => warn!("on this server: {}", caveat.advice(flags)),
@@ -269,6 +270,13 @@ fn record_oversized(key_bytes: usize, history_bytes: usize, max_memory_bytes: us
         max_memory_bytes,
         "the data exceeds the memory limit, and loading goes on; the leader compacts the history \
          afterwards. If the keys alone are too large, delete some or raise max-memory-bytes"
+    );
+}
+
+fn record_lost_quotas() {
+    warn!(
+        "a client saves a backup in the format of etcd or of an earlier release, which has no quotas; \
+         after its restore, set them again, or save backups with this release's `mokv snapshot save`"
     );
 }
 

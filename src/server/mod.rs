@@ -42,9 +42,7 @@ mod tls;
 use std::sync::Arc;
 
 pub use crate::replica::startup::{HistoryPolicy, InitialState, MemberSettings};
-pub use crate::replica::{
-    Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, PrefixQuota, Waiting,
-};
+pub use crate::replica::{Caveat, FlagNames, LOST_MAJORITY_REMEDY, MembershipPolicy, Waiting};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{
@@ -53,7 +51,7 @@ pub use crate::rpc::tls::{
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
 pub use crate::store::{LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
-pub use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
+pub use crate::types::{KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
 pub use crate::types::{are_urls, overlap};
 pub use error::ServeError;
 pub use host::filter;
@@ -70,7 +68,7 @@ pub use {
 };
 
 use crate::replica::startup::{self, AfterRemoval, Home, Refusal, Remedy};
-use crate::rpc::client::{PortConfig, Totals};
+use crate::rpc::client::{Lobby, PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::NodeId;
@@ -92,7 +90,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     let executors = settings.executor_count();
     // The cores of a container may change, and the number of executors must not.
     settings.shards.get_or_insert(executors);
-    let shared = Arc::new(Shared::default());
+    let (shared, held) = (Arc::new(Shared::default()), data_dir::inherited_connections());
     // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
     signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
     let own = settings
@@ -145,6 +143,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
             has_console: settings.console,
             jwt,
             totals: Totals::default(),
+            lobby: Lobby::holding(),
         },
         tls,
         limits,
@@ -153,8 +152,13 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         hash_seed: machine::random_u64(),
     };
     tracing::info!(name = settings.member.node_name, %peer_addr, %rpc_addr, executors, "starting");
-    let result =
-        executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
+    let result = executor::run_all(
+        &settings,
+        preflight::usable_io(settings.io, &checks),
+        &common,
+        plan,
+        held,
+    );
     record_ending(&mut files, home, node, &shared)?;
     drop(lock);
     tracing::info!("stopped");

@@ -55,7 +55,8 @@ pub(super) async fn announce(shared: Arc<Shared>) {
     while !shared.serving.load(Ordering::Relaxed) {
         Timer::new(POLL_INTERVAL).await;
     }
-    tracing::info!("ready to serve client requests");
+    // Testcontainers waits for this field in a log of JSON.
+    tracing::info!(status = "SERVING", "ready to serve client requests");
     let Some(socket) = socket() else { return };
     loop {
         match notify(&socket, "READY=1") {

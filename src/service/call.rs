@@ -196,6 +196,7 @@ impl Call {
             is_txn_encoded: envelope.is_txn_encoded(),
             drops_cancel_reasons: request.method() == Method::Watch
                 && head.has(Quirk::DropsCancelReasons),
+            checks_lineage: request.method() == Method::Watch && head.has(Quirk::ChecksLineage),
             keeps_server_list,
             copies_values: head.copies_values,
             is_pipelined: head.is_pipelined,

@@ -29,12 +29,11 @@ use super::auth::password::{Job, JobResult};
 use super::auth::token::Tokens;
 pub use super::call_id::CallId;
 use super::claims::Claims;
-use super::error::{Error, Overload};
+use super::error::Error;
 use super::loans::{Loan, Loans};
-use super::quotas::Quotas;
 use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::replica::{Fit, Replica, Unready};
+use crate::replica::{Replica, Unready};
 use crate::store::{Applied, AuthError, Effect, Filter, Rights};
 use crate::types::{Command, Format, Revision, UserId};
 
@@ -164,7 +163,6 @@ pub(super) struct Shared {
     pub(super) wrong_passwords: Cell<u64>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
-    pub(super) quotas: Quotas,
     pub(super) renewals: RefCell<DeferredRenewals>,
     /// The watches that the running stream has refused for lack of a right or of memory.
     pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
@@ -202,6 +200,8 @@ pub(super) struct Progress {
     pub(super) is_health_check: bool,
     /// The caller is etcd's Go client, which closes an established watch without the server's reason.
     pub(super) drops_cancel_reasons: bool,
+    /// The caller is mökv's own client, whose watch must not resume below the compaction.
+    pub(super) checks_lineage: bool,
     /// The caller of `GetServers` may keep the answer until one of its connections breaks.
     pub(super) keeps_server_list: bool,
     pub(super) backup_format: Option<Format>,
@@ -229,7 +229,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Shared {
-    pub(super) fn new(limits: Limits, jwt: Option<Arc<Jwt>>, quotas: Quotas) -> Shared {
+    pub(super) fn new(limits: Limits, jwt: Option<Arc<Jwt>>) -> Shared {
         let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
         Shared {
             limits,
@@ -250,7 +250,6 @@ impl Shared {
             wrong_passwords: Cell::new(0),
             claims: RefCell::default(),
             loans: RefCell::default(),
-            quotas,
             renewals: RefCell::default(),
             refused_watches: RefCell::default(),
         }
@@ -299,19 +298,6 @@ impl Shared {
 }
 
 impl Progress {
-    /// Passes puts that fit their quotas. Before a refusal, they wait for a read index: this member may not have applied
-    /// the delete with which their client has made room.
-    pub(super) fn require_fit(&self, fit: Fit<'_>, now_ms: u64) -> Handled<()> {
-        match fit {
-            Fit::Fits => Ok(()),
-            Fit::Undecided => Err(self.poll_or(Overload::Backlog.into(), now_ms)),
-            Fit::Exceeds(quota) if self.has_read_index => {
-                Err(Error::PrefixQuotaExceeded(Box::new(quota.clone())).into())
-            }
-            Fit::Exceeds(_) | Fit::Unknown => Err(Halt::ReadIndex),
-        }
-    }
-
     /// Returns a short wait, or `error` if the call has no time left.
     pub(super) fn poll_or(&self, error: Error, now_ms: u64) -> Halt {
         if now_ms < self.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }
@@ -365,6 +351,16 @@ impl Context<'_> {
     /// Waits while a snapshot replaces the store. That may begin between two runs of a handler.
     pub(super) fn whole_store(&self) -> Handled<()> {
         if self.replica.has_caught_up() { Ok(()) } else { Err(self.poll_or(Error::NotCaughtUp)) }
+    }
+
+    /// Fails unless the cluster has this format. An older member could not apply a command that needs it.
+    pub(super) fn require_format(&mut self, format: Format) -> Handled<()> {
+        if self.replica.store().format() >= format {
+            return Ok(());
+        }
+        // The client may just have finished the upgrade through another member.
+        self.read(false)?;
+        Err(Error::UnfinishedUpgrade.into())
     }
 
     /// Waits until a command is applied. `command` is called again if the write must be repeated.

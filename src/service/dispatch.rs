@@ -31,7 +31,6 @@ use super::call::{Call, Envelope, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
 use super::methods::{Mode, Request, Response, Shape};
-use super::quotas::Quotas;
 use super::record::{Occasion, Record, Source};
 use super::response::Encode;
 use super::shards::gets::point_key;
@@ -118,7 +117,7 @@ impl Service {
         let Config { limits, layout, jwt } = config;
 
         Service {
-            shared: Shared::new(limits, jwt, Quotas::new(&replica)),
+            shared: Shared::new(limits, jwt),
             replica,
             layout,
             owners: Owners::new(layout),
@@ -198,7 +197,6 @@ impl Service {
     /// Continues writes that were applied.
     fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
         for (id, applied) in writes {
-            self.shared.quotas.end(id);
             let Some(applied) = self.keep_for_worker(id, applied, now_ms) else { continue };
             let Some(call) = self.calls.get(id) else {
                 self.shared.claims.get_mut().written(id);
@@ -385,7 +383,6 @@ impl Service {
             && self.waiting_with_budgets.is_empty()
             && self.pending_writes == 0
             && self.writes.is_empty()
-            && self.shared.quotas.is_empty()
             && !self.batches.has_gets()
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0

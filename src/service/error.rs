@@ -8,9 +8,9 @@ use strum::{IntoStaticStr, VariantArray};
 
 use super::admission::limits::Limits;
 use crate::escape::escape;
-use crate::replica::{Failure, PrefixQuota, Unready};
-use crate::store::{AuthError, StoreError};
-use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::replica::{Failure, Unready};
+use crate::store::{AuthError, QuotaUse, StoreError};
+use crate::types::{ChangeRefusal, KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
 const SOON: Option<u64> = Some(100);
@@ -35,7 +35,7 @@ const MAX_QUOTED_BYTES: usize = 128;
 pub enum Error {
     /// The store has refused the request.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(StoreError),
     // A case of `AuthError::PermissionDenied` with the user and what it lacks. That may quote a key, so only the
     // caller gets it.
     /// No role of the user permits the call, or the certificate names no user. The metadata `detail` names the user
@@ -83,10 +83,10 @@ pub enum Error {
         "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
     )]
     MemoryFull,
-    /// A put would take a prefix beyond its quota. The message names the prefix. Delete keys there; a retry alone
-    /// does not help.
+    /// A put would take a prefix beyond its quota. The message names the prefix and its use. Delete keys there, or
+    /// raise the quota with `mokv quota set`; a retry alone does not help.
     #[error("prefix quota exceeded: {}", quota_detail(.0))]
-    PrefixQuotaExceeded(Box<PrefixQuota>),
+    PrefixQuotaExceeded(Box<QuotaUse>),
     /// The server is stopping. Use another member.
     #[error("this member is shutting down; nothing was done. Ask another member")]
     ShuttingDown,
@@ -109,6 +109,14 @@ pub enum Error {
         "the store has an old format until a leader upgrades it; nothing was done. Retry later"
     )]
     NotUpgraded,
+    /// A quota, or the delete of a key that its own transaction has put, needs a store format that the previous release
+    /// cannot read. Run `mokv upgrade finish`.
+    #[error(
+        "this needs the latest store format, and the upgrade is not finalized; nothing was done. Run \
+         `mokv upgrade finish` first"
+    )]
+    #[strum(serialize = "NOT_UPGRADED")]
+    UnfinishedUpgrade,
     /// A stale read reached a member that has not caught up since it started. Retry, or use another member.
     #[error(
         "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
@@ -142,9 +150,17 @@ pub enum Error {
     /// Ask for a shorter lease.
     #[error("etcdserver: too large lease TTL")]
     TtlTooLarge,
-    /// The cluster has as many leases as it may have. Share leases among keys.
+    /// The cluster has as many leases as it may have, or keeps the last tenth for users that hold few. Share leases
+    /// among keys.
     #[error("limit of {} leases reached; nothing was done. Share leases", Limits::MAX_LEASES)]
     TooManyLeases,
+    /// Leases without keys take a quarter of the memory limit, so only users that hold few get more. Revoke the leases
+    /// that are not needed; `mokv lease list -o table` shows root whose they are.
+    #[error(
+        "leases without keys take a quarter of the memory limit; nothing was done. Revoke those that \
+         are not needed, or raise max-memory-bytes"
+    )]
+    TooManyEmptyLeases,
     /// The lease has too many keys to list. Read their range instead.
     #[error("the lease has too many keys to list; read their range instead")]
     TooManyLeasedKeys,
@@ -362,7 +378,7 @@ impl Error {
         const LEADER_FAILED: &str =
             "etcdserver: request timed out, possibly due to previous leader failure";
         match self {
-            Error::Store(error)            => (store_code(*error), NotDone, None,  None),
+            Error::Store(error)            => (store_code(error) , NotDone, None,  None),
             Error::Denied(_)               => (PermissionDenied,   NotDone, None,  None),
             Error::KeyNotFound             => (NotFound,           NotDone, None,  None),
             Error::InvalidKey(_)           => (InvalidArgument,    NotDone, None,  None),
@@ -380,6 +396,7 @@ impl Error {
             Error::NotServing(_)           => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
             Error::NoMajority              => (Unavailable,        NotDone, LATER, None),
             Error::NotUpgraded             => (FailedPrecondition, NotDone, LATER, Some("etcdserver: not capable")),
+            Error::UnfinishedUpgrade       => (FailedPrecondition, NotDone, None,  None),
             Error::NotCaughtUp             => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
             Error::BackupEnded             => (Unavailable,        NotDone, None,  None),
             Error::ReadEnded               => (Unavailable,        NotDone, SOON,  None),
@@ -388,6 +405,7 @@ impl Error {
             Error::NotStreamable(_)        => (Unimplemented,      NotDone, None,  None),
             Error::TtlTooLarge             => (OutOfRange,         NotDone, None,  None),
             Error::TooManyLeases           => (ResourceExhausted,  NotDone, None,  None),
+            Error::TooManyEmptyLeases      => (ResourceExhausted,  NotDone, None,  None),
             Error::TooManyLeasedKeys       => (ResourceExhausted,  NotDone, None,  None),
             Error::SessionExpired          => (Code::Unknown,      NotDone, None,  None),
             Error::NotElected              => (Code::Unknown,      NotDone, None,  None),
@@ -482,6 +500,15 @@ impl Code {
     }
 }
 
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Error {
+        match error {
+            StoreError::PrefixQuotaExceeded(quota) => Error::PrefixQuotaExceeded(quota),
+            error => Error::Store(error),
+        }
+    }
+}
+
 impl From<AuthError> for Error {
     fn from(error: AuthError) -> Error {
         Error::Store(error.into())
@@ -508,13 +535,15 @@ impl From<Failure> for Error {
     }
 }
 
-fn store_code(error: StoreError) -> Code {
+fn store_code(error: &StoreError) -> Code {
     match error {
         StoreError::LeaseNotFound => Code::NotFound,
-        StoreError::Auth(error) => auth_code(error),
+        StoreError::Auth(error) => auth_code(*error),
         StoreError::LeaseExists => Code::FailedPrecondition,
         StoreError::Compacted | StoreError::FutureRevision => Code::OutOfRange,
-        StoreError::LargeResponse => Code::ResourceExhausted,
+        StoreError::LargeResponse
+        | StoreError::TooManyQuotas
+        | StoreError::PrefixQuotaExceeded(_) => Code::ResourceExhausted,
         StoreError::EmptyKey
         | StoreError::LongKey(_)
         | StoreError::KeyNotFound
@@ -570,12 +599,11 @@ pub(super) fn quoted(text: &[u8]) -> String {
     format!("\"{}\"{ellipsis}", escape(start).replace('"', "\\\""))
 }
 
-fn quota_detail(quota: &PrefixQuota) -> String {
+fn quota_detail(QuotaUse { prefix, limit_bytes, used_bytes }: &QuotaUse) -> String {
     format!(
-        "the keys and values with the prefix {} may take {} bytes; nothing was done. Delete some of \
-         them, or raise prefix-quotas",
-        quoted(quota.prefix.as_bytes()),
-        quota.bytes
+        "the keys with the prefix {} take {used_bytes} of {limit_bytes} bytes, with their values and \
+         {KEY_CHARGE_BYTES} bytes for each; nothing was done. Delete some of them, or have the quota raised",
+        quoted(prefix)
     )
 }
 

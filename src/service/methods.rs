@@ -12,7 +12,7 @@ use super::error::{Api, Error, Outcome};
 use super::handlers::range::RangePart;
 use super::handlers::{
     admin, auth, backup, browse, cluster, election, health, key_list, key_ttl, kv, lease, lock,
-    maintenance, native, overview, range, range_stream, reflection, top, watch,
+    maintenance, native, overview, quota, range, range_stream, reflection, top, watch,
 };
 use super::response::{Encode, Parted, Prefix, Several, Values, WatchPart};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
@@ -286,6 +286,12 @@ methods! {
         => overview::leases, v1::LeasesRequest, v1::LeasesResponse;
     Browse:             Native Client Keys   Read  Unary  "/mokv.v1.Admin/Browse" ["mokv/browse"]
         => browse::browse, v1::BrowseRequest, v1::BrowseResponse;
+    Quotas:             Native Client User   Read  Unary  "/mokv.v1.Admin/Quotas" ["mokv/quotas"]
+        => quota::list, v1::QuotasRequest, v1::QuotasResponse;
+    SetQuota:           Native Client Root   Write Unary  "/mokv.v1.Admin/SetQuota" []
+        => quota::set, v1::SetQuotaRequest, v1::SetQuotaResponse;
+    DeleteQuota:        Native Client Root   Write Unary  "/mokv.v1.Admin/DeleteQuota" []
+        => quota::delete, v1::DeleteQuotaRequest, v1::DeleteQuotaResponse;
     Top:                Native Client Root   Read  Unary  "/mokv.v1.Admin/Top" ["mokv/top"]
         => top::top, v1::TopRequest, Box<v1::TopResponse>;
     Leave:              Native Admin  Root   Write Unary  "/mokv.v1.Admin/Leave" []

@@ -40,7 +40,6 @@ mod loans;
 mod methods;
 mod pages;
 pub mod pipeline;
-mod quotas;
 mod reasons;
 mod record;
 mod response;
@@ -49,7 +48,6 @@ mod slots;
 mod user_agent;
 mod watchers;
 
-pub use crate::backup::ETCD_VERSION;
 pub use admission::budget::{Budget, Permit};
 pub use admission::limits::Limits;
 pub use auth::jwt::{Bearer, Jwt};
@@ -82,6 +80,9 @@ pub use user_agent::{Quirk, UserAgent};
 pub use watchers::WatchCounts;
 
 pub use crate::store::TxnLimits;
+
+/// The version of etcd whose API this is. etcd's Go client refuses a cluster that is two releases behind it.
+pub const ETCD_VERSION: &str = "3.7.0";
 
 #[cfg(test)]
 pub(crate) mod testing;

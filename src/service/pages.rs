@@ -4,9 +4,10 @@
 
 use serde_json::json;
 
+use super::ETCD_VERSION;
 use super::error::{Api, Error};
 use super::methods::{Method, Request, Response};
-use crate::backup::ETCD_VERSION;
+use crate::backup::ETCD_STORAGE_VERSION;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::proto::mokv::v1;
 use crate::replica::Role;
@@ -156,8 +157,7 @@ impl Page {
         match self.format {
             Format::Version => {
                 format!(
-                    r#"{{"etcdserver":"{0}","etcdcluster":"{0}","storage":"{0}"}}"#,
-                    ETCD_VERSION
+                    r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{ETCD_VERSION}","storage":"{ETCD_STORAGE_VERSION}"}}"#
                 )
             }
             Format::Health => {

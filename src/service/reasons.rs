@@ -3,7 +3,7 @@
 use strum::{EnumCount, EnumMessage, VariantArray};
 
 use super::error::{Error, Outcome, Overload};
-use crate::replica::{PrefixQuota, Unready};
+use crate::replica::Unready;
 use crate::store::{AuthError, StoreError};
 use crate::types::ChangeRefusal;
 
@@ -38,15 +38,14 @@ impl Error {
 fn own_examples() -> [Error; Error::COUNT - 2] {
     use Error::*;
     let text = String::new;
-    let quota = Box::new(PrefixQuota { prefix: text(), bytes: 0 });
     [
         Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge,
 
         NoLeader, NotLeader(text()), OutcomeUnknown, Overloaded(Overload::Backlog), DiskFull, MemoryFull,
-        PrefixQuotaExceeded(quota), ShuttingDown, NotAMember, NotServing(Unready::Stalled), NoMajority,
-        NotUpgraded, NotCaughtUp, BackupEnded, ReadEnded,
+        PrefixQuotaExceeded(Box::default()), ShuttingDown, NotAMember, NotServing(Unready::Stalled), NoMajority,
+        NotUpgraded, UnfinishedUpgrade, NotCaughtUp, BackupEnded, ReadEnded,
 
-        Stalled, WatchRevoked, NotStreamable(""), TtlTooLarge, TooManyLeases, TooManyLeasedKeys,
+        Stalled, WatchRevoked, NotStreamable(""), TtlTooLarge, TooManyLeases, TooManyEmptyLeases, TooManyLeasedKeys,
         SessionExpired, NotElected, NoElectedLeader, MissingLeaderKey, NoSuchMember(text()),
         Refused(text()), BadTransferee, ChangeUnfinished, LeaveUnfinished, TransferUnfinished, NotAdmin,
         AuthNotEnabled, AwaitingAuth,
@@ -57,12 +56,13 @@ fn own_examples() -> [Error; Error::COUNT - 2] {
     ]
 }
 
-/// Returns each variant but the one that wraps an [`AuthError`].
+/// Returns each variant but the one that wraps an [`AuthError`], and the one that is an [`Error`] of its own.
 #[rustfmt::skip]
-fn store_examples() -> [StoreError; StoreError::COUNT - 1] {
+fn store_examples() -> [StoreError; StoreError::COUNT - 2] {
     use StoreError::*;
     [
         EmptyKey, LongKey(0), KeyNotFound, ValueProvided, LeaseProvided, TooManyOperations, LargeTxn,
         DuplicateKey, InvalidSort, LeaseNotFound, LeaseExists, Compacted, FutureRevision, LargeResponse,
+        TooManyQuotas,
     ]
 }

@@ -5,10 +5,11 @@
 use strum::VariantArray;
 
 /// Gives a quirk to each client that matches.
-const CLIENTS: [(Pattern, Quirk); 8] = [
+const CLIENTS: [(Pattern, Quirk); 9] = [
     (Pattern::Product("grpc-go/"), Quirk::DropsCancelReasons),
     (Pattern::Product("grpc-go/"), Quirk::FailsOverByText),
     (Pattern::Product("grpc-go/"), Quirk::KeepsServerList),
+    (Pattern::Product("mokv/"), Quirk::ChecksLineage),
     (Pattern::Product("tonic/"), Quirk::ShowsErrorText),
     (Pattern::Anywhere("tonic/"), Quirk::LimitsSmallFrames),
     (Pattern::Anywhere("grpc"), Quirk::AcceptsDetails),
@@ -26,6 +27,9 @@ pub enum Quirk {
     FailsOverByText,
     /// The client may be the Go program's, which calls `GetServers` again only when a connection breaks.
     KeepsServerList,
+    /// The client reads past revisions to notice a cluster that has gone back, and learns from a compacted watch how far
+    /// back a history reaches. Below the compaction, it can do neither.
+    ChecksLineage,
     /// The client shows the text of an error, and does not compare it with etcd's.
     ShowsErrorText,
     /// The client ends the connection if many small frames are unread.

@@ -63,9 +63,18 @@ pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, Store
     // Most transactions have one write, which conflicts with none. They need no sets of keys.
     let writes = count_writes(request);
     if writes > 1 {
-        Written::by_txn(request)?;
+        Written::by_txn(request, Format::LATEST)?;
     }
     Ok((limits.all_operations() - left + writes) / 4)
+}
+
+/// Returns whether a [checked](check_txn) transaction may delete a key that it has put, which needs
+/// [`Format::PUT_THEN_DELETE`].
+#[must_use]
+pub fn deletes_own_put(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    operations.any(|operation| matches!(operation.request, Some(Request::RequestTxn(_))))
+        && Written::by_txn(request, Format::FIRST).is_err()
 }
 
 /// Returns the number of puts and deletes in all branches of a transaction.
@@ -156,7 +165,7 @@ fn end_of(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Byt
     }
 }
 
-/// The ranges that a checked transaction has deleted so far. It puts no key in them.
+/// The ranges that a transaction has deleted so far. It must put no key in them.
 #[derive(Default)]
 pub struct Deleted(Written);
 
@@ -189,17 +198,22 @@ struct Written {
 impl Written {
     /// Returns what a transaction may write. Only one of its lists is executed, so both may write
     /// the same key.
-    fn by_txn(request: &TxnRequest) -> Result<Written, StoreError> {
-        let mut written = Written::by_all(&request.success)?;
-        written.add(Written::by_all(&request.failure)?);
+    fn by_txn(request: &TxnRequest, format: Format) -> Result<Written, StoreError> {
+        let mut written = Written::by_all(&request.success, format)?;
+        written.add(Written::by_all(&request.failure, format)?);
         Ok(written)
     }
 
-    fn by_all(operations: &[RequestOp]) -> Result<Written, StoreError> {
-        let mut all = Written::default();
+    /// Returns what a list may write. As in etcd, a key has one write, except that an inner transaction may delete what
+    /// an earlier inner one has put.
+    fn by_all(operations: &[RequestOp], format: Format) -> Result<Written, StoreError> {
+        let (mut all, mut own) = (Written::default(), Written::default());
+        let has_inner =
+            operations.iter().any(|it| matches!(it.request, Some(Request::RequestTxn(_))));
         for RequestOp { request } in operations {
             let is_new = match request {
                 Some(Request::RequestPut(PutRequest { key, .. })) => {
+                    own.puts.extend(has_inner.then(|| key.clone()));
                     !all.deletes(key) && all.puts.insert(key.clone())
                 }
                 Some(Request::RequestDeleteRange(delete)) => {
@@ -208,10 +222,13 @@ impl Written {
                     !all.puts_within(key, &end)
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let next = Written::by_txn(txn)?;
-                    let is_new =
-                        !next.puts.iter().any(|key| all.puts.contains(key) || all.deletes(key))
-                            && !next.deletes.iter().any(|(start, end)| all.puts_within(start, end));
+                    let next = Written::by_txn(txn, format)?;
+                    let kept = if format < Format::PUT_THEN_DELETE { &all } else { &own };
+                    let is_new = !next
+                        .puts
+                        .iter()
+                        .any(|key| all.puts.contains(key) || all.deletes(key))
+                        && !next.deletes.iter().any(|(start, end)| kept.puts_within(start, end));
                     all.add(next);
                     is_new
                 }

@@ -1,7 +1,7 @@
 //! Decides a transaction before any of it is executed: which operations run, and whether they may.
 //!
 //! ```text
-//!   compare ──> check each chosen operation ──> plan ──> execute (`txn`)
+//!   compare ──> check each chosen operation ──> check the quotas ──> execute (`txn`)
 //!                 a read:  widen its limit ──> count its past keys ──> measure its response
 //!                 a nested transaction: compare ──> ...
 //! ```
@@ -22,6 +22,7 @@ use smallvec::SmallVec;
 use super::compare::{expected_value, matches};
 use super::found::{has_filters, needs_first};
 use super::meter::{TESTED_KEYS, VISIT_BYTES};
+use super::quotas::Growth;
 use super::range::{Reading, contains, upper_bound};
 use super::txn::Step;
 use super::{Store, StoreError, Version};
@@ -68,6 +69,7 @@ pub(super) struct Deciding {
     read_bytes: usize,
     /// The most bytes that they put. Later operations may read them.
     put_bytes: usize,
+    growth: Growth,
 }
 
 #[derive(Debug)]
@@ -127,6 +129,7 @@ impl Deciding {
             deletes: Vec::new(),
             read_bytes: 0,
             put_bytes: 0,
+            growth: Growth::default(),
         }
     }
 
@@ -155,7 +158,8 @@ impl Deciding {
                 return Ok(false);
             }
         }
-        self.refusal.map_or(Ok(true), Err)
+        self.refusal.take().map_or(Ok(()), Err)?;
+        self.growth.check(store).map(|()| true)
     }
 
     /// Charges for keys. Large values count as several keys, and single small ones as none.
@@ -234,6 +238,12 @@ impl Deciding {
     }
 
     fn check(&mut self, operation: Request, store: &Store) -> Result<(), StoreError> {
+        if let Request::RequestDeleteRange(delete) = &operation
+            && delete.range_end.is_empty()
+        {
+            self.growth.write(&delete.key, None, store);
+        }
+
         match operation {
             Request::RequestRange(range) if self.omits_reads => {
                 store.work.charge(1);
@@ -270,6 +280,9 @@ impl Deciding {
         let sent_bytes = put.key.len() + put.value.len();
         self.add_read_bytes(read_bytes);
         self.put_bytes += sent_bytes + read_bytes;
+        if !put.ignore_value {
+            self.growth.write(&put.key, Some(put.value.len()), store);
+        }
         self.puts.insert(put.key.clone(), read_bytes.max(sent_bytes));
         self.plan.push_back(Step::Put(put));
         Ok(())

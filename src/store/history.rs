@@ -253,6 +253,9 @@ impl Store {
     /// Frees the versions that a trimmed event replaced, and its own version if it is a delete.
     fn forget(&mut self, event: &Version) {
         self.retention.event_trimmed(event);
+        if event.is_deleted() {
+            self.deletes.add(event.key(), event.revision());
+        }
 
         // Versions of its revision may also follow the event. They stay.
         let (key, mut is_passed) = (event.key(), false);

@@ -4,11 +4,11 @@
 //! checksum and spread: in a snapshot, in a backup, and when apply copies a value or
 //! compares it with one of about its length. A much longer value is unequal, whatever its bytes are.
 //!
-//! Reads of clients verify nothing. Leases and users have no checksum; only the hash covers them.
+//! Reads of clients verify nothing. Leases, users and quotas have no checksum; only the hash covers them.
 
 use super::meter::COMPARED_BYTES;
 use super::{Page, StateHash, Store, Version};
-use crate::types::{Lease, checksum_of};
+use crate::types::{Lease, Supplement, checksum_of};
 
 impl Store {
     /// Returns whether damage was found. Only a snapshot that replaces the store resets this: the
@@ -55,7 +55,19 @@ impl Page {
         let parts = self.auth.iter().map(|part| checksum_of(&**part));
         let parts = parts.chain(self.claims.iter().map(checksum_of));
         let parts = parts.map(|checksum| StateHash::of(&[checksum.into()]));
+        let parts = parts.chain(self.supplement.iter().map(StateHash::of_supplement));
         self.versions.iter().map(Version::state_hash).chain(leases).chain(parts).sum()
+    }
+}
+
+impl StateHash {
+    /// Returns the hash of a replicated supplement. That of any other is the hash of nothing.
+    pub(super) fn of_supplement(part: &Supplement) -> StateHash {
+        match part {
+            Supplement::Quotas(part) => StateHash::of(&[checksum_of(part).into()]),
+            Supplement::Owners(part) => StateHash::of(&[checksum_of(part).into()]),
+            Supplement::Deletes(_) => StateHash::default(),
+        }
     }
 }
 

@@ -21,16 +21,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::claim::Claims;
+use super::owners::Owners;
 use super::txn::DELETE_KEYS;
 use super::{Applied, Effect, Item, Paused, StateHash, Store, StoreError, Version};
-use crate::types::{Format, Lease, LeaseCommand, MAX_KEY_BYTES, Revision};
+use crate::types::{Format, Lease, LeaseCommand, MAX_KEY_BYTES, OwnerPart, Revision, UserId};
 
 /// The expiry of a lease that waits for the next tick.
 const RENEWED: u64 = u64::MAX;
 /// The expiry of a lease that is being revoked.
 const REVOKED: u64 = 0;
 /// The memory of a lease in both indexes, and in the view of a snapshot.
-pub const LEASE_BYTES: usize = 112;
+pub const LEASE_BYTES: usize = 128;
 /// The memory of an attached key in its index.
 const ATTACHED_BYTES: usize = 32;
 
@@ -42,11 +43,14 @@ pub(super) struct Leases {
     by_expiry: BTreeSet<(u64, i64)>,
     /// The newest versions that have a lease, by its id.
     keys: BTreeSet<(i64, ByKey)>,
+    /// The number of leases that have a key.
+    in_use: usize,
     /// The number of leases that this process has expired.
     expired: u64,
     /// The latest ones, while they are [collected](Store::take_expiries).
     expiries: Option<Vec<Expiry>>,
     pub(super) claims: Claims,
+    pub(super) owners: Owners,
 }
 
 /// A lease that has expired.
@@ -64,6 +68,8 @@ pub struct Expiry {
 struct Lifetime {
     ttl_s: u64,
     expires_ms: u64,
+    /// The number of keys that were attached since its grant, and still are.
+    keys: u32,
 }
 
 #[derive(Debug)]
@@ -72,8 +78,10 @@ pub(super) struct ByKey(pub(super) Version);
 impl Leases {
     /// Notes the newest version of a key.
     pub(super) fn attach(&mut self, version: &Version) {
-        if let Some(id) = version.lease() {
-            self.keys.replace((id, ByKey(version.clone())));
+        if let Some(id) = version.lease()
+            && self.keys.replace((id, ByKey(version.clone()))).is_none()
+        {
+            self.count_keys(id, 1);
         }
     }
 
@@ -82,13 +90,23 @@ impl Leases {
         if let Some(id) = version.lease() {
             self.claims.take(version.key());
             self.keys.remove(&(id, ByKey(version.clone())));
+            self.count_keys(id, -1);
         }
+    }
+
+    /// An imported or salvaged key may be older than its lease, and is then missing from the count.
+    fn count_keys(&mut self, id: i64, change: i32) {
+        let Some(Lifetime { keys, .. }) = self.by_id.get_mut(&id) else { return };
+        self.in_use -= usize::from(*keys > 0);
+        *keys = keys.saturating_add_signed(change);
+        self.in_use += usize::from(*keys > 0);
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
         self.by_id.len() * LEASE_BYTES
             + self.keys.len() * ATTACHED_BYTES
             + self.claims.memory_bytes()
+            + self.owners.memory_bytes()
     }
 
     /// Removes all leases. The time changes, because the snapshot that follows may contain ticks.
@@ -102,11 +120,14 @@ impl Leases {
     /// Frees a part of removed leases. Returns false if nothing was left.
     pub(super) fn free_one(&mut self) -> bool {
         self.by_expiry.pop_last();
-        self.by_id.pop_last().is_some() | self.keys.pop_last().is_some() | self.claims.free_one()
+        self.by_id.pop_last().is_some()
+            | self.keys.pop_last().is_some()
+            | self.claims.free_one()
+            | self.owners.free_one()
     }
 
     fn insert(&mut self, Lease { id, ttl_s, left_ms }: Lease) {
-        self.by_id.entry(id).or_insert(Lifetime { ttl_s, expires_ms: RENEWED });
+        self.by_id.entry(id).or_insert(Lifetime { ttl_s, expires_ms: RENEWED, keys: 0 });
         self.reschedule(id, left_ms.map_or(RENEWED, |left_ms| self.after(left_ms)));
     }
 
@@ -121,7 +142,7 @@ impl Leases {
         self.time_ms.saturating_add(duration_ms).min(RENEWED / 2)
     }
 
-    fn describe(&self, id: i64, Lifetime { ttl_s, expires_ms }: Lifetime) -> Lease {
+    fn describe(&self, id: i64, Lifetime { ttl_s, expires_ms, .. }: Lifetime) -> Lease {
         let left_ms = (expires_ms != RENEWED).then(|| expires_ms.saturating_sub(self.time_ms));
         Lease { id, ttl_s, left_ms }
     }
@@ -145,6 +166,26 @@ impl Store {
         let positive = by_id.range(first..).take_while(move |_| first >= 0);
         let negative = by_id.range(if first < 0 { first } else { i64::MIN }..0);
         positive.chain(negative).map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
+    }
+
+    /// Returns the name of the user that has taken a lease under access control.
+    #[must_use]
+    pub fn lease_owner(&self, id: i64) -> Option<&str> {
+        self.leases.owners.of(id)
+    }
+
+    /// Returns the number of leases that a user holds. Without access control, the one anonymous user holds all.
+    #[must_use]
+    pub fn leases_held_by(&self, user: UserId) -> usize {
+        let name = self.auth.name_of(user).filter(|_| self.auth.is_enabled());
+        name.map_or(self.leases.by_id.len(), |name| self.leases.owners.count(name))
+    }
+
+    /// Returns the memory of the leases that have no key.
+    #[must_use]
+    pub fn empty_lease_bytes(&self) -> usize {
+        let Leases { by_id, in_use, owners, .. } = &self.leases;
+        (by_id.len() - in_use) * (LEASE_BYTES + owners.memory_bytes() / by_id.len().max(1))
     }
 
     /// Returns the ids of all leases. The first one expires first.
@@ -196,6 +237,15 @@ impl Store {
         leases.iter().for_each(|lease| self.leases.insert(*lease));
     }
 
+    /// Adds their owners, after the leases. A salvage may have lost some of those.
+    pub(super) fn load_owners(&mut self, part: &OwnerPart) {
+        let Leases { by_id, owners, .. } = &mut self.leases;
+        for owner in &part.owners {
+            let ids = owner.leases.iter().filter(|id| by_id.contains_key(id));
+            ids.for_each(|id| owners.insert(*id, &owner.name));
+        }
+    }
+
     pub(super) fn lease_hash(&self) -> StateHash {
         let numbers = |it: Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(RENEWED)];
         let keys = self.leases.keys.iter().map(|(_, key)| key.0.state_hash());
@@ -204,7 +254,12 @@ impl Store {
     }
 
     /// Applies a command of leases, as [`Store::begin`] does.
-    pub(super) fn begin_lease(&mut self, command: LeaseCommand, until: u64) -> Option<Applied> {
+    pub(super) fn begin_lease(
+        &mut self,
+        command: LeaseCommand,
+        user: Option<UserId>,
+        until: u64,
+    ) -> Option<Applied> {
         self.work.charge(1);
         let result = match command {
             // A faulty peer may have logged it.
@@ -214,6 +269,11 @@ impl Store {
             }
             LeaseCommand::Grant { id, ttl_s } => {
                 self.leases.insert(Lease { id, ttl_s, left_ms: None });
+                if self.format >= Format::SHARED
+                    && let Some(name) = user.and_then(|user| self.auth.name_of(user))
+                {
+                    self.leases.owners.insert(id, name);
+                }
                 Ok(Effect::Granted(id))
             }
             LeaseCommand::Renew(ids) => {
@@ -267,7 +327,9 @@ impl Store {
         let is_last = deletes.len() < max_keys;
         deletes.into_iter().for_each(|delete| self.record(delete));
         if is_last {
-            self.leases.by_id.remove(&id);
+            let ended = self.leases.by_id.remove(&id);
+            assert!(ended.is_some_and(|it| it.keys == 0), "a lease ends after its keys");
+            self.leases.owners.remove(id);
             let deleted = self.events_after(self.revision).len();
             if self.leases.by_expiry.pop_first() != Some((REVOKED, id)) {
                 self.leases.expired += 1;

@@ -5,7 +5,7 @@
 use super::prefetch::Batch;
 use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{AuthPart, Format, HistoryStart, Revision};
+use crate::types::{AuthPart, Format, HistoryStart, Revision, Supplement};
 
 impl Store {
     /// Prepares the empty store to [`load`](Store::load) the keys of a snapshot.
@@ -14,6 +14,7 @@ impl Store {
         let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
         (self.format, self.revision, self.retention.compacted) =
             (start.format, revision, start.revision);
+        self.deletes.restart(Revision(u64::MAX));
         self.is_loading = true;
     }
 
@@ -57,6 +58,18 @@ impl Store {
         self.auth.load(part);
     }
 
+    /// Adds the quotas, owners of leases, or the summary of deletes of a snapshot.
+    pub fn load_supplement(&mut self, part: Supplement) {
+        match part {
+            Supplement::Quotas(part) => self.sizes.quotas.load(part),
+            Supplement::Owners(part) => self.load_owners(&part),
+            Supplement::Deletes(part) if part.compacted == self.compacted().0 => {
+                self.deletes.load(part)
+            }
+            Supplement::Deletes(_) => {}
+        }
+    }
+
     /// Notes that all keys of the snapshot are loaded.
     pub fn loaded(&mut self) {
         (self.is_loading, self.retention.recorded) = (false, 0);
@@ -69,5 +82,8 @@ impl Store {
         (self.retention.last_trimmed, self.retention.last_released) =
             (self.first_event().prev(), self.retention.compacted);
         self.retention.mark(self.revision);
+
+        // Without a summary, only the deletes among the events are known.
+        self.deletes.floor = self.deletes.floor.min(self.first_event());
     }
 }

@@ -2,7 +2,7 @@
 
 use super::meter::VISIT_BYTES;
 use super::order::Place;
-use super::prefix_sums::PrefixSums;
+use super::quotas::Quotas;
 use super::{Store, Version, pool};
 
 /// The memory of a key in the table and the order.
@@ -27,7 +27,7 @@ pub(super) struct Sizes {
     keys: usize,
     payloads: usize,
     allocations: usize,
-    pub(super) prefixes: PrefixSums,
+    pub(super) quotas: Quotas,
 }
 
 impl Sizes {
@@ -37,7 +37,7 @@ impl Sizes {
             self.keys += version.key().len();
             self.payloads += version.payload_bytes();
             self.allocations += version.memory_bytes();
-            self.prefixes.add(version);
+            self.quotas.add(version);
         }
     }
 
@@ -47,13 +47,8 @@ impl Sizes {
             self.keys -= version.key().len();
             self.payloads -= version.payload_bytes();
             self.allocations -= version.memory_bytes();
-            self.prefixes.subtract(version);
+            self.quotas.subtract(version);
         }
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.prefixes.clear();
-        *self = Sizes { prefixes: std::mem::take(&mut self.prefixes), ..Sizes::default() };
     }
 }
 
@@ -64,13 +59,14 @@ impl Store {
         self.sizes.payloads
     }
 
-    /// Returns the memory that all keys, their values, the leases and the users need.
+    /// Returns the memory that all keys, their values, the leases, the users and the quotas need.
     #[must_use]
     pub fn present_bytes(&self) -> usize {
         self.sizes.allocations
             + self.len() * INDEX_BYTES
             + self.leases.memory_bytes()
             + self.auth.memory_bytes()
+            + self.sizes.quotas.memory_bytes()
     }
 
     /// Returns the memory of the history, with the compacted part that is not freed yet.
@@ -98,7 +94,9 @@ impl Store {
             + self.len() * ITEM_BYTES
             + self.retention.history_bytes
             + self.leases.memory_bytes()
-            + self.auth.memory_bytes();
+            + self.auth.memory_bytes()
+            + self.sizes.quotas.memory_bytes()
+            + self.deletes.snapshot_bytes();
         bytes + bytes / PADDING_PARTS
     }
 

@@ -5,8 +5,10 @@
 //!   older    table    key -> versions that it replaced, oldest first
 //!   order    chunks   the newest versions, by key, with counts      order, sorting
 //!   events   queue    all versions by revision                      events, queue
-//!   leases   trees    by id and by expiry, and their keys           lease, claim
+//!   leases   trees    by id and by expiry, and their keys           lease, claim, owners
 //!   auth     trees    users and roles                               auth
+//!   quotas   list     limits and sums, by prefix                    quotas
+//!   deletes  list     ranges in which compacted deletes lie         deletes, resume
 //! ```
 //!
 //! Every change has a revision, which is one more than that of the change before. A transaction
@@ -31,6 +33,7 @@ mod claim;
 mod compare;
 mod count;
 mod decide;
+mod deletes;
 mod estimate;
 mod event_index;
 mod events;
@@ -46,15 +49,17 @@ mod load;
 mod memory;
 mod meter;
 mod order;
+mod owners;
 mod page_counts;
 mod past_reads;
 mod pool;
 mod prefetch;
-mod prefix_sums;
 mod query;
 mod queue;
+mod quotas;
 mod range;
 mod reads;
+mod resume;
 mod retention;
 mod scan;
 mod sorting;
@@ -79,20 +84,22 @@ pub use auth::{
     Rights, Use, check_change, check_role_size,
 };
 pub use changes::Changes;
-pub use check::{Deleted, TxnLimits, check_range, check_txn};
+pub use check::{Deleted, TxnLimits, check_range, check_txn, deletes_own_put};
 pub use decide::MAX_TXN_VISITS;
+pub use deletes::SUMMARY_RANGES;
 pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use found::{has_filters, is_by_key};
 pub use garbage::Garbage;
-pub use growth::Puts;
 pub use lease::{Expiry, LEASE_BYTES};
 pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
 pub use prefetch::{PREFETCH_KEYS, Upcoming};
 pub use query::Query;
+pub use quotas::{MAX_QUOTAS, QuotaUse};
 pub use range::{MAX_RANGE_BYTES, Reading};
 pub use reads::StoreReads;
+pub use resume::{Resumed, Resumption};
 pub use scan::Scan;
 pub use table::{Keyed, Table};
 pub use txn::{has_puts, is_read_only};
@@ -101,6 +108,7 @@ pub use view::{Hold, Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision, UserId};
+use deletes::Deletes;
 use event_index::EventIndex;
 use history::Older;
 use lease::Leases;
@@ -110,6 +118,7 @@ use meter::Meter;
 use order::Order;
 use page_counts::PageCounts;
 use queue::Queue;
+use quotas::NewQuota;
 use retention::Retention;
 use sorting::Sorting;
 use table::KeyHash;
@@ -133,6 +142,7 @@ pub struct Store {
     /// In ascending order of their revisions. All from `first_event` on are here.
     events: Queue<Version, EventIndex>,
     retention: Retention,
+    deletes: Deletes,
     leases: Leases,
     auth: Auth,
     /// The revision of the last put.
@@ -169,6 +179,7 @@ pub struct Counts {
 enum Paused {
     Txn(Box<Transaction>),
     Sweep { revoked_at: Option<Revision> },
+    Quota(Box<NewQuota>),
 }
 
 /// The result of a command.
@@ -196,7 +207,7 @@ pub enum Effect {
 
 /// The reason why a request is refused. The texts are etcd's, because clients compare them.
 #[derive(
-    Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumCount, strum::EnumMessage,
+    Clone, Debug, Error, IntoStaticStr, PartialEq, Eq, strum::EnumCount, strum::EnumMessage,
 )]
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum StoreError {
@@ -242,6 +253,14 @@ pub enum StoreError {
     /// The response would be too large. Set a limit, or read a smaller range.
     #[error("etcdserver: response is too large; set a limit or read a smaller range")]
     LargeResponse,
+    /// The store has as many quotas as it may have. Delete some.
+    #[error(
+        "a store has at most {MAX_QUOTAS} quotas, whose prefixes take at most 2 MiB; delete some"
+    )]
+    TooManyQuotas,
+    /// A write would take this prefix beyond its quota.
+    #[error("prefix quota exceeded")]
+    PrefixQuotaExceeded(Box<QuotaUse>),
     /// Access control refuses the request.
     #[error(transparent)]
     Auth(#[from] AuthError),
@@ -264,6 +283,7 @@ impl Store {
             page_counts: RefCell::default(),
             events: Queue::default(),
             retention: Retention::new(steps),
+            deletes: Deletes::new(SUMMARY_RANGES, Revision(0)),
             leases: Leases::default(),
             auth: Auth::default(),
             last_put: Revision(0),
@@ -275,6 +295,12 @@ impl Store {
             changes: publishes_changes.then(Changes::default),
             counts: Counts::default(),
         }
+    }
+
+    /// Returns the new store with another size of its summary of deletes. A short simulation can fill a small one.
+    #[must_use]
+    pub fn summarizing(self, max_ranges: usize) -> Store {
+        Store { deletes: Deletes::new(max_ranges, self.deletes.floor), ..self }
     }
 
     /// Applies a command of the log without a pause.
@@ -305,7 +331,10 @@ impl Store {
         {
             return Some(self.refuse(refusal));
         }
-        let command = if let Command::By(_, command) = command { *command } else { command };
+        let (user, command) = match command {
+            Command::By(user, command) => (Some(user), *command),
+            command => (None, command),
+        };
         self.leases.claims.yield_to(&command);
         let result = match command {
             Command::Delete { key } => Ok(self.apply_delete(&key, next)),
@@ -313,10 +342,17 @@ impl Store {
                 Ok(txn) => return self.continue_txn(txn, until),
                 Err(error) => Err(error),
             },
-            Command::Lease(command) => return self.begin_lease(command, until),
+            Command::Lease(command) => return self.begin_lease(command, user, until),
+            Command::Quota(quota) => return self.begin_quota(quota, until),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
+            Command::Compact(revision) => self.compact(revision).map(|()| {
+                // Only the leader's own compaction has no user. Any other ends the watches that it passes, as in etcd.
+                if user.is_some() {
+                    self.deletes.restart(revision);
+                }
+                Effect::Unchanged
+            }),
             Command::Set { .. } | Command::SetBy { .. } => unreachable!("a put has returned above"),
             Command::By(..) => unreachable!("a command has one user"),
             Command::Batch(_) => Ok(Effect::Unchanged),
@@ -361,6 +397,7 @@ impl Store {
         match self.paused.take().expect("a command is paused") {
             Paused::Txn(txn) => self.continue_txn(*txn, until),
             Paused::Sweep { revoked_at } => self.sweep(revoked_at, until),
+            Paused::Quota(new) => self.sum_quota(new, until),
         }
     }
 
@@ -389,6 +426,9 @@ impl Store {
     ) -> Result<Transaction, StoreError> {
         // A faulty peer may have logged it.
         self.work.charge(1 + check_txn(&request, TxnLimits::of(self.format))?);
+        if self.format < Format::PUT_THEN_DELETE && deletes_own_put(&request) {
+            return Err(StoreError::DuplicateKey);
+        }
         if self.format < Format::METERED
             && let longest = check::longest_start(&request)
             && longest > MAX_KEY_BYTES
@@ -423,12 +463,15 @@ impl Store {
         Some(self.finish(effect))
     }
 
-    /// Applies a put that is a command of its own, if its user may.
+    /// Applies a put that is a command of its own, if its user and its quotas allow it.
     fn set(&mut self, user: UserId, hash: KeyHash, key: &[u8], value: &[u8]) -> Applied {
         assert!(self.paused.is_none(), "commands are applied one after another");
         if self.auth.is_enabled()
             && let Err(refusal) = self.check_set(user, key)
         {
+            return self.refuse(refusal);
+        }
+        if let Err(refusal) = self.check_quotas(key, value.len()) {
             return self.refuse(refusal);
         }
 
@@ -438,7 +481,7 @@ impl Store {
         self.finish(Ok(Effect::Changed))
     }
 
-    fn refuse(&mut self, refusal: AuthError) -> Applied {
+    fn refuse(&mut self, refusal: impl Into<StoreError>) -> Applied {
         self.work.charge(1);
         self.finish(Err(refusal.into()))
     }
@@ -474,6 +517,7 @@ impl Store {
             let is_new = self.revision == Revision(0);
             self.revision.0 += 1;
             self.retention.compacted = if is_new { Revision(0) } else { self.revision };
+            self.deletes.restart(self.retention.compacted);
         }
         self.format = self.format.max(format);
     }
@@ -504,7 +548,7 @@ impl Store {
 
     /// Removes everything. Open views end, and a paused command is discarded.
     pub fn clear(&mut self) -> Garbage {
-        self.sizes.clear();
+        self.sizes = Sizes::default();
         let unread = self.retention.clear(self.events.len());
         (self.paused, self.auth) = (None, Auth::default());
         if let Some(changes) = &mut self.changes {
@@ -587,7 +631,7 @@ impl Store {
         wanted.filter_map(|newest| self.at(newest, self.revision)).map(Version::state_hash).sum()
     }
 
-    /// Returns the hash of the leases, the users and all versions since the compacted revision, without the
+    /// Returns the hash of the leases, the users, the quotas and all versions since the compacted revision, without the
     /// deletes at that revision: a member may [forget](Store::forget_deletes) those.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
@@ -602,6 +646,7 @@ impl Store {
             .filter(is_kept)
             .map(Version::state_hash)
             .chain([self.lease_hash(), self.auth.state_hash()])
+            .chain(self.supplements().iter().map(StateHash::of_supplement))
             .sum()
     }
 }

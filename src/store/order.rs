@@ -324,6 +324,29 @@ impl Order {
         revision: Revision,
         from: Revision,
     ) -> impl Iterator<Item = &'a Version> {
+        self.range_skipping(start, end, revision, move |chunk| chunk.put_at < from)
+    }
+
+    /// Returns the versions of a range, without most keys that were neither put nor deleted from revision `from` on.
+    pub(super) fn range_changed_from<'a>(
+        &'a self,
+        start: &'a [u8],
+        end: Option<&'a [u8]>,
+        from: Revision,
+    ) -> impl Iterator<Item = &'a Version> {
+        self.range_skipping(start, end, Revision(0), move |it| {
+            it.put_at.max(it.counted_from) < from
+        })
+    }
+
+    /// Returns the same as [`range_at`](Order::range_at), but only the last key of each chunk that `is_skipped`.
+    fn range_skipping<'a>(
+        &'a self,
+        start: &'a [u8],
+        end: Option<&'a [u8]>,
+        revision: Revision,
+        is_skipped: impl Fn(&Chunk) -> bool,
+    ) -> impl Iterator<Item = &'a Version> {
         let mut chunks = self.chunks_of(start, end, revision).enumerate().peekable();
         let next_part = move || {
             let (number, (_, chunk)) = chunks.next()?;
@@ -336,8 +359,7 @@ impl Order {
                 Some(end) if chunks.peek().is_none() => chunk.first_near(first, end),
                 _ => chunk.versions.len(),
             };
-            let first =
-                if chunk.put_at < from { first.max(after.saturating_sub(1)) } else { first };
+            let first = if is_skipped(chunk) { first.max(after.saturating_sub(1)) } else { first };
             Some(chunk.versions_in(first..after, revision))
         };
         std::iter::from_fn(next_part).flatten()

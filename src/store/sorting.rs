@@ -232,7 +232,7 @@ fn sorted(mut versions: Vec<(u64, Version)>, meter: &Meter) -> Vec<(u64, Version
 }
 
 /// Returns the start that two keys have in common.
-fn common<'a>(one: &'a [u8], other: &[u8]) -> &'a [u8] {
+pub(super) fn common<'a>(one: &'a [u8], other: &[u8]) -> &'a [u8] {
     &one[..one.iter().zip(other).take_while(|(one, other)| one == other).count()]
 }
 

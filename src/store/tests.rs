@@ -3,7 +3,9 @@
 mod imported;
 mod limits;
 mod pages;
+mod quotas;
 mod recovery;
+mod resume;
 mod work;
 
 use bytes::Bytes;
@@ -16,6 +18,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
+use crate::types::Quota;
 
 fn upgraded() -> Store {
     let mut store = Store::new(1, false, 2);
@@ -71,6 +74,7 @@ fn restored(store: &mut Store) -> Store {
     let mut view = store.open_snapshot(Reader::Server);
     loop {
         let page = store.next_page(&mut view, 20).expect("the view is open");
+        page.supplement.into_iter().for_each(|part| copy.load_supplement(part));
         copy.load(&messages(&page.versions, true));
         if page.is_last {
             store.close(&view);
@@ -318,7 +322,25 @@ fn any_command() -> impl Strategy<Value = Command> {
         3 => key.prop_map(|key| Command::Delete { key }),
         1 => (b'a'..b'n', b'a'..b'n').prop_map(|(start, end)| delete_range(start, end)),
         1 => (0u64..60).prop_map(|at| Command::Compact(Revision(at))),
+        1 => (b'a'..b'e', 0u64..300).prop_map(|(prefix, bytes)| quota(&[prefix], bytes)),
+        1 => (b'a'..b'e').prop_map(put_then_delete),
     ]
+}
+
+fn quota(prefix: &[u8], limit_bytes: u64) -> Command {
+    Command::Quota(Quota { prefix: Bytes::copy_from_slice(prefix), limit_bytes })
+}
+
+/// Returns a transaction that puts a key in one inner transaction, and deletes it in the next.
+fn put_then_delete(key: u8) -> Command {
+    let key = Bytes::from(vec![key]);
+    let put = Request::RequestPut(PutRequest { key: key.clone(), ..PutRequest::default() });
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() });
+    let of = |all: Vec<Request>| TxnRequest {
+        success: all.into_iter().map(|it| RequestOp { request: Some(it) }).collect(),
+        ..TxnRequest::default()
+    };
+    Command::Txn(Box::new(of([put, delete].map(|it| Request::RequestTxn(of(vec![it]))).into())))
 }
 
 proptest! {
@@ -341,6 +363,7 @@ proptest! {
         store.trim();
         let mut copy = restored(&mut store);
         prop_assert_eq!(copy.history_hash(), store.history_hash());
+        prop_assert_eq!(copy.quotas(), store.quotas());
         for revision in store.compacted().0..=store.revision().0 {
             prop_assert_eq!(all_at(&mut copy, revision), all_at(&mut store, revision));
         }

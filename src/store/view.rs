@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   a list       keys at revision r
-//!   a snapshot   users, leases, keys at the compacted revision that no event has, all events up to r, claims
+//!   a snapshot   users, leases, their owners, quotas, keys at the compacted revision that no event has,
+//!                all events up to r, the summary of the earlier deletes, claims
 //! ```
 //!
 //! A view copies no key. That of a client keeps the store from trimming; that of a snapshot gets the trimmed
@@ -10,10 +11,12 @@
 
 use std::mem::size_of;
 
+use bytes::Bytes;
+
 use super::retention::Pin;
 use super::spared::Spared;
 use super::{PREFETCH_KEYS, Store, StoreError, Version};
-use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision};
+use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision, Supplement};
 
 /// The most keys that one page visits. That takes some tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
@@ -34,6 +37,10 @@ pub struct View {
     leases: Vec<Lease>,
     /// The users and roles that come first.
     auth: Vec<AuthPart>,
+    /// The quotas and the owners of leases, which come before the keys.
+    supplements: Vec<Supplement>,
+    /// The number of the next compacted event that the summary of deletes may lack, if that follows the events.
+    unsummarized: Option<u64>,
     /// The claims, which come last.
     claims: Vec<ClaimPart>,
 }
@@ -81,8 +88,21 @@ pub struct Page {
     pub auth: Option<Box<AuthPart>>,
     /// Claims of a snapshot.
     pub claims: Option<ClaimPart>,
+    /// A further part of a snapshot.
+    pub supplement: Option<Supplement>,
     /// True for the last page of the view.
     pub is_last: bool,
+}
+
+impl Page {
+    /// Removes what no backup may have. With the key of tokens, its reader could log in to the running cluster. The
+    /// summary names deleted keys, and differs between members.
+    #[must_use]
+    pub fn for_backup(mut self) -> Page {
+        self.auth.iter_mut().for_each(|part| part.token_key = Bytes::new());
+        self.supplement.take_if(|part| matches!(part, Supplement::Deletes(_)));
+        self
+    }
 }
 
 impl Store {
@@ -112,9 +132,13 @@ impl Store {
         } else {
             // Without a compaction, the events have everything.
             let next = (self.retention.compacted > Revision(1)).then(Vec::new);
+            let has_summary =
+                next.is_some() && self.format >= Format::SHARED && reader == Reader::Server;
+            let unsummarized = has_summary.then_some(self.retention.trimmed);
             let view = View {
                 next,
                 has_events: true,
+                unsummarized,
                 ..self.open_with_leases(self.retention.compacted, reader)
             };
             (view, self.first_event()..self.revision.next())
@@ -142,6 +166,8 @@ impl Store {
             has_events: false,
             leases: Vec::new(),
             auth: Vec::new(),
+            supplements: Vec::new(),
+            unsummarized: None,
             claims: Vec::new(),
         }
     }
@@ -151,9 +177,16 @@ impl Store {
         View {
             leases: self.leases().collect(),
             auth: self.auth.parts(),
+            supplements: self.supplements(),
             claims: self.leases.claims.parts(),
             ..self.open_keys(revision, reader)
         }
+    }
+
+    /// Returns the replicated supplements of a snapshot.
+    pub(super) fn supplements(&self) -> Vec<Supplement> {
+        let owners = self.leases.owners.parts().into_iter().map(Supplement::Owners);
+        owners.chain(self.sizes.quotas.part().map(Supplement::Quotas)).collect()
     }
 
     /// Returns whether a view was neither closed nor ended.
@@ -215,6 +248,9 @@ impl Store {
             page.leases = view.leases.split_off(view.leases.len().saturating_sub(MAX_PAGE_LEASES));
             return Some(page);
         }
+        if let Some(part) = view.supplements.pop() {
+            return Some(Page { supplement: Some(part), ..page });
+        }
         let (mut own, mut none) = (self.retention.spared.remove(&view.pin), Spared::default());
         let spared = own.as_mut().unwrap_or(&mut none);
         match view.next.take() {
@@ -222,12 +258,18 @@ impl Store {
             None if view.has_events => {
                 view.has_events = self.read_history(spared, max_bytes, &mut page)
             }
+            None if view.unsummarized.is_some() => {
+                page.supplement = self.read_summary(view, spared.history.start);
+            }
             None => page.claims = view.claims.pop(),
         }
         self.retention
             .spared
             .extend(own.map(|it| (view.pin, Spared { next_key: view.next.clone(), ..it })));
-        page.is_last = view.next.is_none() && !view.has_events && view.claims.is_empty();
+        page.is_last = view.next.is_none()
+            && !view.has_events
+            && view.unsummarized.is_none()
+            && view.claims.is_empty();
         Some(page)
     }
 
@@ -258,6 +300,24 @@ impl Store {
         }
         let next = stored.next().into_iter().chain(spared.keys.first().map(|first| &first.0));
         next.map(Version::key).min().map(<[u8]>::to_vec)
+    }
+
+    /// Adds further deletes before revision `end` to the summary, since some may not be trimmed yet. Returns the
+    /// summary once it has all.
+    fn read_summary(&mut self, view: &mut View, end: Revision) -> Option<Supplement> {
+        let first = view.unsummarized.take()?.max(self.retention.trimmed);
+        let events = self.events.iter_from((first - self.retention.trimmed) as usize);
+        let mut visited = 0;
+        for event in events.take(MAX_PAGE_KEYS).take_while(|event| event.revision() < end) {
+            visited += 1;
+            if event.is_deleted() {
+                self.deletes.add(event.key(), event.revision());
+            }
+        }
+        self.work.charge(visited);
+
+        view.unsummarized = (visited == MAX_PAGE_KEYS).then_some(first + visited as u64);
+        view.unsummarized.is_none().then(|| Supplement::Deletes(self.deletes.part(view.revision)))
     }
 
     /// Returns whether events are left.

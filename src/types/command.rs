@@ -19,6 +19,7 @@
 //!  kind 12 withdraws a claim: the value is a `Withdrawal`
 //!  kind 13 begins a forwarded batch: the value is its origin and its number, u64 each
 //!  kind 14 upgrades like kind 5, to a format above 3
+//!  kind 15 sets the quota of the prefix that is its key: the value is the limit, u64, or 0 for none
 //!
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
@@ -34,7 +35,7 @@ use thiserror::Error;
 
 use super::{
     AuthChange, Claim, Entry, EntryBuilder, EntryKind, Format, HEADER_BYTES, MAX_AUTH_CHANGE_BYTES,
-    Revision, UserId, Withdrawal,
+    Quota, Revision, UserId, Withdrawal,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 pub use reader::{Commands, RawCommand, RawCommands, check_commands, inspect_commands};
@@ -67,6 +68,7 @@ const CLAIM: u8 = 11;
 const WITHDRAW: u8 = 12;
 const BATCH: u8 = 13;
 const FINISH: u8 = 14;
+const QUOTA: u8 = 15;
 const HAS_USER: u8 = 128;
 const COMMAND_HEADER_BYTES: usize = 7;
 
@@ -99,6 +101,8 @@ pub enum Command {
     Claim(Box<Claim>),
     /// Removes a call from such a queue.
     Withdraw(Box<Withdrawal>),
+    /// Sets or deletes the quota of a prefix.
+    Quota(Quota),
     /// Changes nothing. The commands of this forwarded batch follow it.
     Batch(BatchId),
     /// Applies a command if the user may. [`Command::by`] makes it.
@@ -281,6 +285,7 @@ impl Command {
             Command::Auth(change) => change.encoded_len(),
             Command::Claim(claim) => claim.encoded_len(),
             Command::Withdraw(withdrawal) => withdrawal.encoded_len(),
+            Command::Quota(quota) => quota.prefix.len() + size_of::<u64>(),
             Command::Batch(_) => size_of::<[u64; 2]>(),
             Command::By(_, command) => return size_of::<UserId>() + command.len_bytes(),
             Command::SetBy { key, value, .. } => size_of::<UserId>() + key.len() + value.len(),
@@ -297,7 +302,7 @@ impl EntryBuilder {
             Command::SetBy { user, .. } => (Some(*user), command),
             _ => (None, command),
         };
-        let (compacted, format);
+        let (number, format);
         let (kind, key, value) = match command {
             Command::Set { key, value } | Command::SetBy { key, value, .. } => {
                 (SET, &key[..], value.as_ref())
@@ -316,8 +321,12 @@ impl EntryBuilder {
                 return [origin, number].into_iter().for_each(|it| self.body_mut().put_u64_le(*it));
             }
             Command::Compact(revision) => {
-                compacted = revision.0.to_le_bytes();
-                (COMPACT, &[][..], &compacted[..])
+                number = revision.0.to_le_bytes();
+                (COMPACT, &[][..], &number[..])
+            }
+            Command::Quota(Quota { prefix, limit_bytes }) => {
+                number = limit_bytes.to_le_bytes();
+                (QUOTA, &prefix[..], &number[..])
             }
             Command::Upgrade(to) => {
                 format = [to.0];
@@ -446,7 +455,7 @@ impl Header {
         let kind = first & !HAS_USER;
         let key_bytes = body.get_u16_le() as usize;
         let value_bytes = body.get_u32_le() as usize;
-        if !(SET..=FINISH).contains(&kind) {
+        if !(SET..=QUOTA).contains(&kind) {
             return Err(CommandError::Kind(first));
         }
         let user = (first != kind).then(|| body.try_get_u64_le().map(UserId));
@@ -502,6 +511,7 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
     match kind {
         SET => has_key && value_bytes <= MAX_VALUE_BYTES,
         DELETE => has_key && value_bytes == 0,
+        QUOTA => has_key && value_bytes == size_of::<u64>(),
         TXN | CLAIM | WITHDRAW => key_bytes == 0 && value_bytes <= MAX_TXN_BYTES,
         COMPACT | REVOKE | TICK => key_bytes == 0 && value_bytes == size_of::<u64>(),
         GRANT | BATCH => key_bytes == 0 && value_bytes == size_of::<[u64; 2]>(),

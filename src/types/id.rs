@@ -44,13 +44,17 @@ impl Format {
     pub const LARGE: Format = Format(3);
     /// Apply limits the bytes that a transaction compares to sort by value.
     pub const SORTS_METERED: Format = Format(4);
+    /// Prefixes have quotas, and leases have owners. Snapshots have those, and a summary of the compacted deletes.
+    pub const SHARED: Format = Format(5);
+    /// An inner transaction may delete a key that an earlier one has put.
+    pub const PUT_THEN_DELETE: Format = Format(5);
     /// The oldest format in which a member serves clients. Earlier ones are only replayed from stored data.
     pub const SERVED: Format = Format(3);
     /// The format to which a leader raises a cluster at once. The previous release knows it, so a rollback stays
     /// possible. A later format waits until the upgrade is finished.
     pub const AUTOMATIC: Format = Format(4);
     /// The latest format that this release knows.
-    pub const LATEST: Format = Format(4);
+    pub const LATEST: Format = Format(5);
 }
 
 /// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.

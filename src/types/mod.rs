@@ -19,6 +19,7 @@ mod release;
 mod roster;
 mod stored_log;
 mod succession;
+mod supplement;
 mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
@@ -49,7 +50,12 @@ pub use roster::{
 };
 pub use stored_log::StoredLog;
 pub use succession::{ForeignDial, Successor};
+pub use supplement::{DeletePart, DeletedRange, Owner, OwnerPart, Quota, QuotaPart, Supplement};
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, Timing};
+
+/// A quota charges each key this much beside its own bytes and its value, for its memory in the indexes. The number is
+/// a part of the store's format.
+pub const KEY_CHARGE_BYTES: usize = 128;
 
 /// Returns the CRC-32 of the encoding of a message.
 #[must_use]

@@ -185,14 +185,13 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
 
 #[tokio::test]
 async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
-    let mut cluster = Cluster::empty();
-    cluster.settings = "prefix-quotas: [ads/=4kB]\n".into();
-    let cluster = cluster.grow(1).await;
+    let cluster = Cluster::empty().grow(1).await;
     let file = cluster.directory().join("keys.jsonl");
     let line = |number| format!("{{\"key\":\"ads/{number}\",\"value\":\"v\"}}\n");
     std::fs::write(&file, String::from_iter((0..1_000).map(line))).expect("it is writable");
 
     let addr = &cluster.nodes[0].rpc_addr;
+    cli::at(addr, "quota set ads/ 40kB").await.ok();
     let ran = cli::at(addr, &format!("import {}", file.display())).await;
     let stored = cluster.status(0).await.expect("it runs").keys;
     ran.says(1, &format!("the import stopped after {stored} keys"));
@@ -200,10 +199,11 @@ async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
 
 #[tokio::test]
 async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics() {
-    let (cluster, addr) =
-        &auth::start(1, "prefix-quotas: [ads/=1kB, shop/=1MB]\nshards: 2\n").await;
+    let (cluster, addr) = &auth::start(1, "shards: 2\n").await;
+    cli::at(addr, "quota set ads/ 1kB").await.ok();
+    cli::at(addr, "quota set shop/ 1MB").await.ok();
     let client = cluster.client();
-    client.set("ads/1", vec![0; 895]).await.expect("it fits");
+    client.set("ads/1", vec![0; 767]).await.expect("it fits");
 
     // Calls that are open together share a pipeline, and a group of writes.
     let set = |key| client.set(key, vec![0; 200]);

@@ -24,6 +24,8 @@ use crate::proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::proto::mvccpb::Event;
+use crate::proto::v1::admin_client::AdminClient;
+use crate::proto::v1::{BrowseQuota, QuotasRequest};
 use crate::request::Try;
 use crate::tries::MAX_LOGINS;
 
@@ -165,6 +167,21 @@ impl FeedSource {
             match AuthClient::new(member.channel).auth_status(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Ok(None),
                 answer => Ok(Some(answer?.into_inner())),
+            }
+        })
+        .await
+    }
+
+    /// Returns all quotas. A server without them, such as etcd, has none.
+    ///
+    /// # Errors
+    /// When the member does not answer in time, or refuses the user.
+    pub async fn quotas(&self) -> Result<Vec<BrowseQuota>, Error> {
+        self.call(|member| async move {
+            let request = member.stream_request(QuotasRequest::default());
+            match AdminClient::new(member.channel).quotas(request).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
+                answer => Ok(answer?.into_inner().quotas),
             }
         })
         .await

@@ -101,6 +101,7 @@ impl Answers {
             Ok(messages) => Ok(messages),
             Err(error @ Error::Store(StoreError::Auth(_))) => return self.refuses(request, &error),
             Err(Error::Store(error)) => Err(error),
+            Err(Error::PrefixQuotaExceeded(quota)) => Err(StoreError::PrefixQuotaExceeded(quota)),
             Err(Error::KeyNotFound) => return Ok(Return::Read(None)),
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(Return::Unknown),
             Err(error) => return self.refuses(request, &error),

@@ -104,6 +104,7 @@ impl Need {
             | Command::Upgrade(_)
             | Command::Withdraw(_)
             | Command::Batch(_)
+            | Command::Quota(_)
             | Command::Auth(_) => vec![Need::Root],
         }
     }

@@ -7,17 +7,15 @@ use super::service::{put, watch};
 use crate::rpc::{Pace, Reply, Rpc};
 use crate::values::decode;
 use crate::workload::RequestId;
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{self as pb, WatchResponse};
-use mokv::replica::PrefixQuota;
+use mokv::proto::mokv::v1::SetQuotaRequest;
 use mokv::service::{Error, Request};
 
-/// Restarts each member with its quotas.
-fn limit(cluster: &mut Cluster, prefix_bytes: Option<usize>, quota_bytes: [Option<usize>; 3]) {
+/// Restarts each member with its quota of the store.
+fn limit(cluster: &mut Cluster, quota_bytes: [Option<usize>; 3]) {
     for (at, quota_bytes) in quota_bytes.into_iter().enumerate() {
-        let host = &mut cluster.world.hosts[at];
-        host.prefix_quotas =
-            prefix_bytes.map(|bytes| vec![PrefixQuota { prefix: "a/".into(), bytes }]);
-        host.quota_bytes = quota_bytes;
+        cluster.world.hosts[at].quota_bytes = quota_bytes;
         cluster.restart(at);
         cluster.run_until("all serve", |cluster| (0..3).all(|at| cluster.replica(at).is_serving()));
     }
@@ -36,9 +34,12 @@ fn delete(key: &'static str) -> Request {
 #[test]
 fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_deletes() {
     let mut cluster = super::snapshots::with_short_logs(3);
-    limit(&mut cluster, Some(1_000), [None; 3]);
     let (leader, behind) = (cluster.leader(), cluster.followers()[0]);
     cluster.call(leader, put("a/1", 400));
+    cluster.call(
+        behind,
+        Request::SetQuota(SetQuotaRequest { prefix: "a/".into(), quota_bytes: 1_300 }),
+    );
 
     cluster.cut_off(behind, true);
     cluster.call(leader, put("a/2", 500));
@@ -64,7 +65,7 @@ fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_dele
 #[test]
 fn a_put_that_adds_nothing_passes_in_a_batch_that_the_leaders_quota_refuses() {
     let mut cluster = Cluster::settled(3);
-    limit(&mut cluster, None, [Some(1_000), None, None]);
+    limit(&mut cluster, [Some(1_000), None, None]);
     if cluster.leader() != 0 {
         cluster.transfer(cluster.leader(), 0);
     }
@@ -87,6 +88,46 @@ fn compact_after_other_writes(cluster: &mut Cluster, at: usize) -> i64 {
     let revision = cluster.world.watch.model().revision();
     cluster.call(at, Request::Compact(pb::CompactionRequest { revision, physical: false }));
     revision
+}
+
+#[test]
+fn a_quiet_watch_resumes_below_the_leaders_compaction_after_crashes_and_snapshots() {
+    let mut cluster = Cluster::planned(3, |plan| {
+        (plan.seed, plan.history_ms, plan.snapshot_log_bytes) = (1, 1_000, 1);
+    })
+    .settle();
+    for key in ["quiet", "changed", "deleted"] {
+        cluster.call(0, put(key, 1));
+    }
+    let start_revision = cluster.world.watch.model().revision() + 1;
+
+    cluster.call(0, put("other", 1));
+    cluster.call(0, put("changed", 1));
+    cluster.call(0, delete("deleted"));
+    for at in (0..3).cycle().take(6) {
+        (0..10).for_each(|_| cluster.call(at, put("other", 1)));
+        cluster.run_for(3_000);
+        cluster.restart(at);
+        cluster.run_until("all serve", |cluster| (0..3).all(|at| cluster.replica(at).is_serving()));
+    }
+
+    let is_cancelled = |cluster: &mut Cluster, at: usize, key: &'static str| {
+        assert!(cluster.replica(at).store().compacted().0.cast_signed() > start_revision + 3);
+        let create =
+            pb::WatchCreateRequest { key: key.into(), start_revision, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let stream = cluster.world.open(at, Rpc::new(0, Request::Watch(request)));
+        cluster.run_for(1_000);
+        responses(cluster, stream).iter().any(|it| it.canceled)
+    };
+    for at in 0..3 {
+        let cancelled = ["quiet", "absent", "changed", "deleted"]
+            .map(|key| is_cancelled(&mut cluster, at, key));
+        assert_eq!(cancelled, [false, false, true, true], "member {at}");
+    }
+
+    compact_after_other_writes(&mut cluster, 0);
+    assert!(is_cancelled(&mut cluster, 0, "quiet"), "a client has asked for this compaction");
 }
 
 /// Returns the responses of a stream after the creation of its watch.

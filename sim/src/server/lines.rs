@@ -19,6 +19,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::BadGossip { .. }
         | Event::NoCluster { .. }
         | Event::Removed
+        | Event::BackupLacksQuotas
         | Event::TimedOut
         | Event::SmallNonVoter { .. }
         | Event::SnapshotTaken { .. }

@@ -1,6 +1,7 @@
 //! Checks the sums that the quotas of prefixes rely on.
 
 use super::{Server, Turn};
+use crate::model::charge;
 use crate::violation::Property;
 use mokv::store::Scan;
 
@@ -10,28 +11,29 @@ impl Server {
     pub(super) fn check_sums(&mut self, turn: &mut Turn<'_>) {
         let replica = self.service.replica();
         let store = replica.store();
-        if !replica.has_prefix_quotas() || store.is_paused() || replica.is_loading() {
+        if store.quotas().is_empty() || store.is_paused() || replica.is_loading() {
             return;
         }
-        if self.summed_at.replace(store.revision()) == Some(store.revision()) {
+        let state = (store.revision(), store.quotas().len());
+        if self.summed_at.replace(state) == Some(state) {
             return;
         }
 
-        for (quota, sum) in replica.prefix_quotas() {
-            let prefix = quota.prefix.as_bytes();
+        for quota in store.quotas() {
+            let prefix = &quota.prefix[..];
             let mut scan =
                 Scan { next: prefix.into(), range_end: vec![0], revision: None, passes: 0 };
             let mut counted = 0;
             let scanned = store.scan(&mut scan, usize::MAX, |version| {
                 let is_below = version.key().starts_with(prefix);
-                counted += usize::from(is_below) * (version.key().len() + version.value().len());
+                counted += u64::from(is_below) * charge(version.key(), version.value());
                 is_below
             });
             scanned.expect("the present is readable");
 
-            if sum != counted {
-                let detail = format!("{} sums {quota:?} to {sum} bytes, not {counted}", self.id);
-                turn.watch.report(Property::StateMachineSafety, detail);
+            if quota.used_bytes != counted {
+                let detail = format!("{} has {quota:?}, whose keys take {counted} bytes", self.id);
+                turn.watch.report(Property::Quotas, detail);
             }
         }
     }

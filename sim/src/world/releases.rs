@@ -1,7 +1,7 @@
 //! Chooses the release of each process, as an operator does who upgrades, goes back and finishes.
 //!
-//! The formats of this release and the previous one are the same. So [`Fault::Upgrade`] plays the last change of the
-//! format: servers of [`OLD_FORMAT`] found the cluster, and each later start has either release, until the faults end.
+//! With [`Fault::Upgrade`], servers of [`OLD_FORMAT`] found the cluster, and each later start has either release, until
+//! the faults end.
 //! A disk in the new format gets the new release.
 
 use super::World;

@@ -146,7 +146,7 @@ pub struct Base {
     pub compacted: u64,
     /// The time at which the source began to send it, in milliseconds since 1970.
     pub time_ms: u64,
-    /// A number that changes with the users and roles, or 0 if the source reports none.
+    /// A number that changes with the users, roles and quotas, or 0 if the source reports none.
     pub users: u64,
     /// The size of the object.
     pub bytes: u64,

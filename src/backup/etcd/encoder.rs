@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes};
 use prost::Message;
 
 use super::bolt::BoltWriter;
-use super::{ETCD_VERSION, LeaseRecord};
+use super::{ETCD_STORAGE_VERSION, LeaseRecord};
 use crate::proto::authpb;
 use crate::proto::mvccpb::KeyValue;
 use crate::store::{Page, Store, Version, messages};
@@ -111,7 +111,7 @@ impl EtcdEncoder {
         };
         encoder.insert("meta", "consistent_index", meta.index.0.to_be_bytes());
         encoder.insert("meta", "term", meta.term.0.to_be_bytes());
-        encoder.insert("meta", "storageVersion", ETCD_VERSION);
+        encoder.insert("meta", "storageVersion", ETCD_STORAGE_VERSION);
         if compacted > Revision(0) {
             encoder.insert("meta", "finishedCompactRev", place(compacted, 0));
             encoder.insert("meta", "scheduledCompactRev", place(compacted, 0));

@@ -26,8 +26,8 @@ pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use log::EtcdLog;
 pub(crate) use reader::{Head, Reader, inspect};
 
-/// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
-pub const ETCD_VERSION: &str = "3.6.0";
+/// The version of etcd's storage that a snapshot states. etcd refuses one that is newer than itself.
+pub const ETCD_STORAGE_VERSION: &str = "3.6.0";
 
 /// A lease, as etcd stores it.
 #[derive(prost::Message)]

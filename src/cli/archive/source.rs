@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::hash::Hash;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after a watch could not be opened. Each wrong password costs a member a hash.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(500);
-/// The pause between two questions about the users. Each is an entry in etcd's log.
+/// The pause between two questions about the users and quotas. Each is an entry in etcd's log.
 const USERS_INTERVAL: Duration = Duration::from_secs(5);
 /// The most leases whose time to live is remembered, and for how long: an id can be granted again.
 const KNOWN_LEASES: (usize, u64) = (1 << 16, 60_000);
@@ -227,10 +228,15 @@ async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> ! {
     }
 }
 
-/// Returns the value of [`Base::users`]. Switching access control on does not raise etcd's count.
+/// Returns the value of [`Base::users`]. Switching access control on does not raise etcd's count. A change of
+/// the quotas raises none, since a new revision of the users would end every JWT. So the upper half is their checksum.
 async fn users(source: &FeedSource) -> Result<u64, Error> {
-    let status = source.auth_status().await?;
-    Ok(status.map_or(0, |it| it.auth_revision << 1 | u64::from(it.enabled)))
+    let (status, quotas) = tokio::try_join!(source.auth_status(), source.quotas())?;
+    let mut checksum = crc32fast::Hasher::new();
+    quotas.iter().for_each(|quota| (&quota.prefix, quota.quota_bytes).hash(&mut checksum));
+
+    let count = status.map_or(0, |it| it.auth_revision << 1 | u64::from(it.enabled));
+    Ok(count ^ u64::from(checksum.finalize()) << 31)
 }
 
 /// A backup in a temporary file, and a key in it that mökv cannot hold.

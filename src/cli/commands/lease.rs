@@ -27,10 +27,18 @@ Exits with 3 when the lease is gone.";
 const TTL_HELP: &str = "\
 Output:
   plain  the whole seconds left, then a line a key (the default)
-  table  ID, TTL, GRANTED, KEYS
-  json   {\"id\", \"ttl\", \"granted_ttl\", \"keys\"}
+  table  ID, TTL, GRANTED, KEYS, USER
+  json   {\"id\", \"ttl\", \"granted_ttl\", \"keys\", \"user\"}
 
-Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 for a missing lease.";
+Only the role root sees the user that has taken a lease. Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 for a missing lease.";
+
+const LIST_HELP: &str = "\
+Output:
+  plain  a line for each id (the default)
+  table  ID, USER
+  json   a list of {\"id\", \"user\"}
+
+Only the role root sees the user that has taken a lease.";
 
 const KEY_TTL_HELP: &str = "\
 Output:
@@ -81,8 +89,8 @@ pub(crate) enum LeaseCommand {
         #[command(flatten)]
         target: Target,
     },
-    /// Print the ids of all leases
-    #[command(visible_alias = "ls")]
+    /// Print all leases
+    #[command(visible_alias = "ls", after_help = LIST_HELP)]
     List(ClientArgs),
 }
 
@@ -112,13 +120,41 @@ pub(crate) fn run(command: &LeaseCommand) -> Result<(), CliError> {
         LeaseCommand::Ttl { keys, target } => {
             target.client.run(|client| time_to_live(client, target, *keys))
         }
-        LeaseCommand::List(args) => args.run(|client| async move {
-            let ids: Vec<_> = client.leases().await?.into_iter().map(hex).collect();
-            let (mut printer, format) = (Printer::stdout(), args.output.unwrap_or(Format::Plain));
-            printer.rows(format, &["ID"], ids.iter().map(|id| [id.clone()]), &ids)?;
-            printer.finish()
-        }),
+        LeaseCommand::List(args) => {
+            args.run(|client| list(client, args.output.unwrap_or(Format::Plain)))
+        }
     }
+}
+
+async fn list(client: Client, format: Format) -> Result<(), CliError> {
+    let (ids, mut printer) = (client.leases().await?, Printer::stdout());
+    if format == Format::Plain {
+        ids.into_iter().try_for_each(|id| printer.line(format_args!("{}", hex(id))))?;
+        return printer.finish();
+    }
+
+    let users = unless_hidden(client.lease_users().await)?;
+    let row = |id: &i64| {
+        [hex(*id), users.get(id).map_or_default(|user| escape(user.as_bytes()).into_owned())]
+    };
+    match format {
+        Format::Json => printer.json(&Vec::from_iter(
+            ids.iter().map(|id| json!({"id": hex(*id), "user": users.get(id)})),
+        ))?,
+        _ => printer.table(&["ID", "USER"], ids.iter().map(row))?,
+    }
+    printer.finish()
+}
+
+/// Returns no users of leases if the caller may not see them, or the cluster is one of etcd.
+fn unless_hidden<T: Default>(users: Result<T, Error>) -> Result<T, Error> {
+    users.or_else(|error| {
+        if error.is_permission_denied() || error.is_unimplemented() {
+            Ok(T::default())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<(), CliError> {
@@ -153,10 +189,16 @@ async fn time_to_live(client: Client, target: &Target, with_keys: bool) -> Resul
     let (id, ttl, granted) = (hex(target.id), found.ttl, found.granted_ttl);
     let keys: Vec<_> = found.keys.iter().map(|key| escape(key)).collect();
     let plain = keys.iter().fold(ttl.to_string(), |text, key| text + "\n" + key.as_ref());
-    let json =
-        json!({"id": id, "ttl": ttl, "granted_ttl": granted, "keys": with_keys.then_some(&keys)});
-    let row = [id, ttl.to_string(), granted.to_string(), keys.join(" ")];
-    print(&target.client, &plain, &["ID", "TTL", "GRANTED", "KEYS"], row, &json)
+    let user = match target.client.output {
+        None | Some(Format::Plain) => None,
+        Some(_) => unless_hidden(client.lease_user(target.id).await)?,
+    };
+
+    let listed = with_keys.then_some(&keys);
+    let json = json!({"id": id, "ttl": ttl, "granted_ttl": granted, "keys": listed, "user": user});
+    let user = user.map_or_default(|user| escape(user.as_bytes()).into_owned());
+    let row = [id, ttl.to_string(), granted.to_string(), keys.join(" "), user];
+    print(&target.client, &plain, &["ID", "TTL", "GRANTED", "KEYS", "USER"], row, &json)
 }
 
 pub(crate) fn ttl_of_key(mut args: KeyTtlArgs) -> Result<(), CliError> {

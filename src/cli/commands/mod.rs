@@ -23,6 +23,7 @@ pub(super) mod members;
 pub(super) mod migrate;
 mod past;
 pub(super) mod pre_stop;
+pub(super) mod quota;
 pub(super) mod recover;
 pub(super) mod resume;
 pub(super) mod seccomp;

@@ -38,11 +38,25 @@ pub(crate) struct Ports {
     pub(crate) key_file: PathBuf,
     pub(crate) trusted_ca_file: PathBuf,
     pub(crate) gossip_key_file: PathBuf,
-    pub(crate) client_cert_auth: bool,
+    pub(crate) client_cert_auth: ClientCertAuth,
     pub(crate) peer_name: String,
     pub(crate) admin_names: Vec<String>,
     /// Also accepts plaintext, while the servers of a running cluster are restarted with TLS.
     pub(crate) allow_plaintext: bool,
+}
+
+/// The use of clients' certificates. One that is shown must be valid in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+pub(crate) enum ClientCertAuth {
+    /// A client needs none, and its common name is no user.
+    #[strum(to_string = "false")]
+    Off,
+    /// A client needs none, and the common name of one that it shows is its user.
+    #[strum(to_string = "optional")]
+    Optional,
+    /// Each client needs one, whose common name is its user.
+    #[strum(to_string = "true")]
+    Required,
 }
 
 impl Default for Ports {
@@ -55,7 +69,7 @@ impl Default for Ports {
             key_file: PathBuf::new(),
             trusted_ca_file: PathBuf::new(),
             gossip_key_file: PathBuf::new(),
-            client_cert_auth: false,
+            client_cert_auth: ClientCertAuth::Off,
             peer_name: PEER_NAME.to_owned(),
             admin_names: Vec::new(),
             allow_plaintext: false,
@@ -93,8 +107,8 @@ impl Options {
             peers: vec![(at(peer_port), scheme)],
             metrics: Some(at(ports.metrics)),
             client_tls: peer_tls.clone().map(|of_peers| TlsConfig {
-                allows_anonymous: !ports.client_cert_auth,
-                names_users: ports.client_cert_auth,
+                allows_anonymous: ports.client_cert_auth != ClientCertAuth::Required,
+                names_users: ports.client_cert_auth != ClientCertAuth::Off,
                 admin_names: Some(ports.admin_names.clone()),
                 ..of_peers
             }),
@@ -152,7 +166,7 @@ impl Ports {
     fn tls_fault(&self) -> Option<(&'static str, String)> {
         if !self.has_tls() {
             let needless = [
-                ("tls-client-cert-auth", self.client_cert_auth),
+                ("tls-client-cert-auth", self.client_cert_auth != ClientCertAuth::Off),
                 ("tls-admin-names", !self.admin_names.is_empty()),
                 ("tls-allow-plaintext", self.allow_plaintext),
             ];
@@ -206,7 +220,10 @@ mod tests {
                 with(|it| it.ports.cert_file = "a".into()),
                 "tls-key-file: it is not given; TLS needs",
             ),
-            (with(|it| it.ports.client_cert_auth = true), "tls-client-cert-auth: it has no effect"),
+            (
+                with(|it| it.ports.client_cert_auth = ClientCertAuth::Optional),
+                "tls-client-cert-auth: it has no effect",
+            ),
             (with(with_files), "tls-peer-name: \"10.0.0.1\" is not a DNS name"),
         ] {
             let error = result.expect_err(expected);

@@ -1,7 +1,6 @@
 //! Declares each setting once. Its flag, variable, YAML key, help, line in `mokv config` and row in
 //! docs/reference/configuration.md all come from [`SETTINGS`]. Its default is that of [`Options`].
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -10,11 +9,11 @@ use std::time::Duration;
 
 use tracing::Level;
 
-use super::ports::Options;
+use super::ports::{ClientCertAuth, Options};
 use super::token;
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
-use crate::server::{Io, JwtConfig, LogFormat, PrefixQuota};
+use crate::server::{Io, JwtConfig, LogFormat};
 
 /// One setting of a server.
 pub(in crate::cli) struct Setting {
@@ -122,10 +121,6 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
          75% of the memory of the container or the machine";
     "quota-bytes" => server.member.quota_bytes: SIZE,
         "Refuse puts that add data while live keys and values exceed this size; 0 is no limit";
-    "prefix-quotas" => server.member.prefix_quotas: PREFIX_QUOTAS,
-        "Refuse puts that would take the keys and values with a prefix beyond a size, such as ads/=1Gi; \
-         comma separated or repeated",
-        default "none";
     "history-bytes" => server.member.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
@@ -181,7 +176,9 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "The CA certificates for members and clients, in PEM";
     "tls-gossip-key-file" [Server] => ports.gossip_key_file: path("FILE"),
         "The gossip keys, 32 bytes in base64 on each line: the first encrypts, all decrypt";
-    "tls-client-cert-auth" [Server] => ports.client_cert_auth: SWITCH, "Refuse clients without a certificate";
+    "tls-client-cert-auth" [Server] => ports.client_cert_auth: SWITCH_OR_OPTIONAL,
+        "Refuse clients without a certificate, and let its common name be the user; optional also serves \
+         clients without one";
     "tls-peer-name" [Server] => ports.peer_name: text("NAME"),
         "The DNS name that every member's certificate has, and no client's";
     "tls-admin-names" [Server] => ports.admin_names: list("NAME"),
@@ -190,6 +187,20 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         default "only members";
     "tls-allow-plaintext" [Server] => ports.allow_plaintext: SWITCH,
         "Also accept plaintext, while a running cluster changes to TLS";
+};
+
+/// A setting of earlier releases. A server that ignored it would enforce none of its limits, so it refuses to start.
+pub(super) const PREFIX_QUOTAS: &Setting = &Setting {
+    name: "prefix-quotas",
+    help: "quotas are no longer a setting, but a part of the store. Remove the setting from all members, upgrade \
+           them, run `mokv upgrade finish`, and then `mokv quota set PREFIX SIZE` for each prefix. No quota holds \
+           in between. A quota now counts 128 bytes more for each key (docs/upgrade.md)",
+    value_name: "PREFIX=SIZE",
+    shape: Shape::List,
+    tags: &[],
+    default: None,
+    set: |_, _| Ok(()),
+    get: |_| String::new(),
 };
 
 /// Returns whether the setting with this name has a tag.
@@ -239,15 +250,16 @@ const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
     parse: |text| values::size(text).map(Some),
     show: |size| size.map_or_default(|size| size.to_string()),
 };
-const PREFIX_QUOTAS: Kind<Vec<PrefixQuota>> = Kind {
-    value_name: "PREFIX=SIZE",
-    shape: Shape::List,
-    parse: prefix_quotas,
-    show: |quotas| {
-        Vec::from_iter(quotas.iter().map(|it| format!("{}={}", it.prefix, it.bytes))).join(",")
-    },
-};
 const SWITCH: Kind<bool> = Kind { shape: Shape::Switch, ..scalar("BOOL", boolean) };
+const SWITCH_OR_OPTIONAL: Kind<ClientCertAuth> = Kind {
+    shape: Shape::Switch,
+    ..scalar("BOOL|optional", |text| match boolean(text) {
+        Ok(true) => Ok(ClientCertAuth::Required),
+        Ok(false) => Ok(ClientCertAuth::Off),
+        Err(_) if text.eq_ignore_ascii_case("optional") => Ok(ClientCertAuth::Optional),
+        Err(_) => Err(format!("{} is not true, false or optional", quote(text))),
+    })
+};
 const LEVEL: Kind<Level> =
     Kind { show: |level| level.as_str().to_lowercase(), ..scalar("LEVEL", log_level) };
 const MILLISECONDS: Kind<u64> = Kind {
@@ -354,30 +366,6 @@ fn parsed<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{} is not {expected}", quote(text)))
 }
 
-/// Parses a list of `PREFIX=SIZE`, and sorts it.
-fn prefix_quotas(text: &str) -> Result<Vec<PrefixQuota>, String> {
-    let mut quotas = BTreeMap::new();
-    for item in values::list(text) {
-        let fault = |problem: &str| format!("{} {problem}", quote(&item));
-        let (prefix, size) =
-            item.rsplit_once('=').ok_or_else(|| fault("is not PREFIX=SIZE; write ads/=1Gi"))?;
-
-        let (prefix, bytes) = (prefix.trim_end(), values::size(size.trim())?);
-        if prefix.is_empty() {
-            return Err(fault("has no prefix; quota-bytes limits all keys"));
-        } else if prefix.ends_with('*') {
-            return Err(fault("has a wildcard; give the prefix without it"));
-        } else if bytes == 0 {
-            return Err(fault(
-                "has the size 0; leave the prefix out, or give 1 to refuse new keys",
-            ));
-        } else if quotas.insert(prefix.to_owned(), bytes).is_some() {
-            return Err(fault("repeats a prefix; give it one quota"));
-        }
-    }
-    Ok(quotas.into_iter().map(|(prefix, bytes)| PrefixQuota { prefix, bytes }).collect())
-}
-
 fn boolean(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
@@ -394,28 +382,5 @@ fn log_level(text: &str) -> Result<Level, String> {
         "debug" => Ok(Level::DEBUG),
         "trace" => Ok(Level::TRACE),
         _ => Err(format!("{} is not a level; give error, warn, info, debug or trace", quote(text))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotas_of_prefixes_are_sorted_and_slips_are_refused() {
-        let shown = |text| prefix_quotas(text).map(|quotas| (PREFIX_QUOTAS.show)(&quotas));
-        assert_eq!(shown("b/ = 1Ki, a=b/=2kB,a=7").as_deref(), Ok("a=7,a=b/=2000,b/=1024"));
-        assert_eq!(shown("").as_deref(), Ok(""));
-
-        for (text, problem) in [
-            ("ads/", "is not PREFIX=SIZE"),
-            ("ads/=much", "is not a size"),
-            ("=1Gi", "has no prefix"),
-            ("ads/*=1Gi", "has a wildcard"),
-            ("ads/=0", "has the size 0"),
-            ("ads/=1,ads/=2", "repeats a prefix"),
-        ] {
-            assert!(shown(text).is_err_and(|it| it.contains(problem)), "{text}");
-        }
     }
 }

@@ -34,7 +34,7 @@ impl Args for TuningArgs {
         let all = ServeArgs::augment_args(Command::new("serve"));
         let flags = all.get_arguments().filter(|flag| flag.get_id() != "data-dir");
         let flags = flags.map(|flag| {
-            let is_refused = remedy(flag.get_id().as_str()).is_some();
+            let is_refused = flag.is_hide_set() || remedy(flag.get_id().as_str()).is_some();
             flag.clone().hide(is_refused).hide_short_help(true).display_order(None)
         });
         command.next_help_heading(HEADING).args(flags)

@@ -1,6 +1,7 @@
 //! Raises the format of the store, and keeps the way back to the previous release open until then.
 //!
-//! Every member knows [`Format::AUTOMATIC`], so the leader logs that at once. A later format waits until each member
+//! Every member knows [`Format::AUTOMATIC`], so the leader logs that at once. A new cluster has no release to go back to,
+//! and gets the latest format if all its members know that. Otherwise a later format waits until each member
 //! has said that it knows it, and the upgrade is
 //! finished: at a client's request, or after [`finish_upgrade_after_ms`](crate::replica::startup::MemberSettings::finish_upgrade_after_ms).
 //!
@@ -23,7 +24,7 @@ use crate::replica::context::Context;
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::Requests;
 use crate::storage::snapshot_format;
-use crate::types::{Command, Entry, Format, NodeId, Term};
+use crate::types::{Command, Entry, Format, NodeId, Revision, Term};
 
 /// The least time for which the replies to a poll count.
 const POLL_MS: u64 = 1_000;
@@ -108,12 +109,28 @@ impl<R> Applier<R> {
         Finishing::Asked
     }
 
-    pub(super) fn propose_upgrade(
+    /// Proposes the first format of a new cluster, or raises that of old data.
+    pub(super) fn raise_old_format(
         &mut self,
-        format: Format,
         requests: &mut Requests<R>,
+        cx: &Context<'_, R>,
         now_ms: u64,
     ) {
+        let latest = cx.config.tuning.latest_format;
+        let members = cx.peers.other_members(cx.raft.configuration());
+        let least = members.map(|id| cx.peers.format_of(id)).fold(Some(latest), Ord::min);
+        let is_new = self.store.revision() == Revision(0);
+
+        // A member names its formats when it connects, and a founder may be a moment behind the others.
+        let connects_until_ms = cx.leadership.since_ms + POLL_MS.max(cx.raft.timing().settle_ms());
+        if is_new && least.is_none() && now_ms < connects_until_ms {
+            return;
+        }
+        let format = if is_new && least == Some(latest) { latest } else { Format::AUTOMATIC };
+        self.propose_upgrade(format, requests, now_ms);
+    }
+
+    fn propose_upgrade(&mut self, format: Format, requests: &mut Requests<R>, now_ms: u64) {
         self.upgrade.proposed = self.upgrade.proposed.max(format);
         requests.write_own(&Command::Upgrade(format), now_ms);
     }

@@ -19,7 +19,7 @@ use crate::replica::config::Config;
 use crate::replica::context::{Context, Leadership};
 use crate::replica::requests::Requests;
 use crate::store::Reader;
-use crate::types::{Command, LogRoom, Revision};
+use crate::types::{Command, Format, LogRoom, Revision};
 
 /// The age of a revision is known to this part of the time for which history is kept.
 const AGE_PARTS: u64 = 60;
@@ -70,8 +70,8 @@ impl<R> Applier<R> {
         if !self.may_maintain(requests, cx.leadership) {
             return;
         }
-        if self.store.format() < cx.config.tuning.automatic_format {
-            return self.propose_upgrade(cx.config.tuning.automatic_format, requests, now_ms);
+        if self.store.format() < Format::AUTOMATIC {
+            return self.raise_old_format(requests, cx, now_ms);
         }
         self.finish_upgrade_if_due(requests, cx, now_ms);
         let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::{Capacity, adds_values};
 use crate::replica::context::Leadership;
-use crate::store::{Puts, Store};
+use crate::store::Store;
 use crate::types::{Command, Commands, QuotaState};
 
 /// The quota, and whether it applies.
@@ -74,7 +74,17 @@ impl Capacity {
 
 /// Returns whether a command adds a key or a lease, or makes a key larger.
 pub(crate) fn grows(store: &Store, command: &Command) -> bool {
-    adds_values(command) && Puts::of(command).is_none_or(|puts| store.grows(puts))
+    match command {
+        Command::Set { key, value } | Command::SetBy { key, value, .. } => {
+            store.put_grows(key, value.len())
+        }
+        Command::Claim(claim) => {
+            store.put_grows(&claim.key, claim.value.as_ref().map_or(0, Bytes::len))
+        }
+        Command::Txn(txn) => store.txn_grows(txn),
+        Command::By(_, command) => grows(store, command),
+        _ => adds_values(command),
+    }
 }
 
 /// Returns the same for any command of an encoded batch.

@@ -146,9 +146,9 @@ pub(crate) fn adds_values(command: &Command) -> bool {
         Command::By(_, command) => adds_values(command),
         Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => true,
         Command::Lease(LeaseCommand::Grant { .. }) | Command::Claim(_) => true,
-        // A full store must not keep an operator from logging in, or from revoking a permission.
+        // A full store must not keep an operator from logging in, revoking a permission, or limiting a team.
         Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => false,
-        Command::Delete { .. } | Command::Batch(_) => false,
+        Command::Quota(_) | Command::Delete { .. } | Command::Batch(_) => false,
     }
 }
 

@@ -207,6 +207,7 @@ impl Persistence {
             pieces.extend(encoder.push(&item));
         }
         pieces.extend(page.claims.map(|part| encoder.push_claims(&part)));
+        pieces.extend(page.supplement.and_then(|part| encoder.push_supplement(&part)));
         let stage = if page.is_last {
             pieces.push(encoder.finish());
             store.close(view);

@@ -225,6 +225,9 @@ impl<R> Replica<R> {
         if is_partial || self.applier.is_replaying() || !self.store().is_ordered() {
             return None;
         }
+        if latest < Format::SHARED && !self.store().quotas().is_empty() {
+            self.output.event(Event::BackupLacksQuotas);
+        }
         Some(self.applier.open_snapshot(self.cluster()?, reader, latest))
     }
 

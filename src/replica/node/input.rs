@@ -7,7 +7,7 @@ use crate::replica::apply::refuses_format;
 use crate::replica::capacity::room_received;
 use crate::replica::input::Input;
 use crate::replica::message::PeerMessage;
-use crate::types::{Index, NodeId, Profile};
+use crate::types::{Format, Index, NodeId, Profile};
 
 impl<R> Replica<R> {
     /// Handles an event. [`advance`](Replica::advance) works out what follows from it.
@@ -52,7 +52,7 @@ impl<R> Replica<R> {
             }
             Input::PeerLinked(peer, latest) => {
                 self.peers.linked(peer, latest, now_ms);
-                if latest < self.config.tuning.automatic_format {
+                if latest < Format::AUTOMATIC {
                     return self.refuse_release(peer);
                 }
                 self.applier.format_received(peer, latest, context!(&self));

@@ -4,14 +4,12 @@ use bytes::Bytes;
 
 use super::Replica;
 use crate::replica::capacity::{
-    Fit, batch_grows, fit, grows, needed_room, needed_room_of_batch, room_received,
+    batch_grows, grows, needed_room, needed_room_of_batch, room_received,
 };
-use crate::replica::config::PrefixQuota;
 use crate::replica::failure::{Failure, Unready};
 use crate::replica::flow::{Backpressure, Conditions, REFUSED_PAUSE_MS, WriteKind};
 use crate::replica::message::PeerMessage;
 use crate::replica::requests::{Batch, Waiter};
-use crate::store::Puts;
 use crate::types::{Command, EncodedTxn, LogRoom, NodeId, UserId, are_renewals};
 
 impl<R> Replica<R> {
@@ -43,31 +41,6 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn share_bytes(&self, kind: WriteKind, now_ms: u64) -> usize {
         self.requests.flow().share_bytes(&self.conditions(kind, now_ms))
-    }
-
-    /// Returns whether any prefix has a quota.
-    #[must_use]
-    pub fn has_prefix_quotas(&self) -> bool {
-        !self.config.settings.prefix_quotas.is_empty()
-    }
-
-    /// Returns each quota of a prefix, with the size of its keys and values in this member's store.
-    pub fn prefix_quotas(&self) -> impl Iterator<Item = (&PrefixQuota, usize)> {
-        let quotas = self.config.settings.prefix_quotas.iter().enumerate();
-        quotas.map(|(position, quota)| (quota, self.store().prefix_bytes(position)))
-    }
-
-    /// Compares a client's write with those quotas, beside writes in flight that may add `pending_bytes` to each
-    /// prefix. The caller refuses it, since nothing checks it later.
-    #[must_use]
-    pub fn fit(&self, puts: Puts<'_>, pending_bytes: &[usize]) -> Fit<'_> {
-        fit(
-            &self.config.settings.prefix_quotas,
-            puts,
-            self.store(),
-            pending_bytes,
-            self.has_caught_up(),
-        )
     }
 
     fn conditions(&self, kind: WriteKind, now_ms: u64) -> Conditions {

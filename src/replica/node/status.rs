@@ -221,9 +221,7 @@ impl<R> Replica<R> {
 
     /// Returns the latest format to which the log may have an upgrade.
     pub(super) fn reachable_format(&self) -> Format {
-        self.stored_format()
-            .max(self.applier.proposed_format())
-            .max(self.config.tuning.automatic_format)
+        self.stored_format().max(self.applier.proposed_format()).max(Format::AUTOMATIC)
     }
 }
 

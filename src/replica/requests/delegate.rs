@@ -36,7 +36,8 @@ impl<R> Requests<R> {
         peers: &Peers,
     ) -> Option<NodeId> {
         let inner = if let Command::By(_, command) = command { &**command } else { command };
-        if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) = inner {
+        if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) | Command::Quota(_) = inner
+        {
             // Its response comes from the store of this member.
             return None;
         }

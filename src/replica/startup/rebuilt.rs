@@ -1,13 +1,10 @@
 //! Rebuilds the store of a stopped server from its files.
 
-use bytes::Bytes;
-
 use super::files::Parts;
 use crate::storage::{Disk, FileName, Recovered, RecoveryError, SnapshotPart, read_parts};
 use crate::store::{Page, Reader, Store, messages};
 use crate::types::{
-    AuthPart, Bump, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta,
-    StoredLog,
+    Bump, ClusterId, Command, CommandError, Entry, Format, Revision, SnapshotMeta, StoredLog,
 };
 
 /// The payload of one page.
@@ -81,6 +78,7 @@ impl Rebuilt {
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Auth(part) => self.store.load_auth(part),
             SnapshotPart::Claims(part) => self.store.load_claims(&part),
+            SnapshotPart::Supplement(part) => self.store.load_supplement(part),
             SnapshotPart::Footer => {}
         }
     }
@@ -109,7 +107,7 @@ impl Rebuilt {
         Ok(())
     }
 
-    /// Returns the state as the parts of a backup, which lacks the key of tokens. A `revision` above the store's
+    /// Returns the state as the parts of a backup. A `revision` above the store's
     /// drops the history: a client that has seen a lost revision then learns that it must list again.
     pub fn into_parts(self, revision: Revision) -> Parts {
         let Rebuilt { cluster, meta, mut store } = self;
@@ -126,18 +124,20 @@ impl Rebuilt {
             let mut page = store.next_page(view.as_mut()?, PAGE_BYTES).expect("the view is open");
             page.versions.retain(|version| !is_bumped || store.get(version.key()) == Some(version));
             view.take_if(|_| page.is_last);
-            Some(page)
+            Some(page.for_backup())
         });
         let header = SnapshotPart::Header { cluster, meta, compacted, keys };
         Box::new([header].into_iter().chain(pages.flat_map(parts_of)).map(Ok))
     }
 }
 
-fn parts_of(Page { versions, leases, auth, claims, is_last }: Page) -> Vec<SnapshotPart> {
-    let auth = auth.map(|it| SnapshotPart::Auth(AuthPart { token_key: Bytes::new(), ..*it }));
+fn parts_of(
+    Page { versions, leases, auth, claims, supplement, is_last }: Page,
+) -> Vec<SnapshotPart> {
     let parts = [
         Some(SnapshotPart::Leases(leases)),
-        auth,
+        auth.map(|part| SnapshotPart::Auth(*part)),
+        supplement.map(SnapshotPart::Supplement),
         Some(SnapshotPart::Items(messages(&versions, true))),
         claims.map(SnapshotPart::Claims),
         is_last.then_some(SnapshotPart::Footer),

@@ -1,7 +1,7 @@
 //! Rebuilds a store from the intact parts of damaged files.
 //!
-//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, or on the
-//! permissions of their user. Apply would refuse them, and intact data would be dropped. So after the first gap, each
+//! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, on the
+//! permissions of their user, or on a delete that made room in a quota. Apply would refuse them, and intact data would be dropped. So after the first gap, each
 //! command gets what it needs. A change of users is never completed by a guess, and is reported instead.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use super::rebuilt::{RebuildError, Rebuilt};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::storage::{Finding, SnapshotPart};
-use crate::store::Store;
+use crate::store::{Store, deletes_own_put};
 use crate::types::{
     AuthChange, ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId,
 };
@@ -106,6 +106,7 @@ impl Repairs {
     fn note_gap(&mut self, store: &mut Store) {
         self.has_gap = true;
         self.known_leases = store.lease_ids().collect();
+        store.waive_quotas();
 
         // The lost entries may have had an upgrade, without which apply ignores leases and users, and renewals.
         store.replay(Command::Upgrade(Format::AUTOMATIC));
@@ -116,6 +117,13 @@ impl Repairs {
     /// Applies a command of the entry at `index`, which follows a gap.
     fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
         let command = if let Command::By(_, command) = command { *command } else { command };
+
+        // A later format ends the way back to the previous release, so it takes a command that proves it.
+        if matches!(command, Command::Quota(_)) {
+            store.replay(Command::Upgrade(Format::SHARED));
+        } else if command.txn().is_some_and(deletes_own_put) {
+            store.replay(Command::Upgrade(Format::PUT_THEN_DELETE));
+        }
 
         match &command {
             Command::Lease(LeaseCommand::Grant { id, .. }) => _ = self.known_leases.insert(*id),
@@ -224,6 +232,17 @@ mod tests {
         store.replay(tick(0));
         store.replay(tick(REPLACED_TTL_S));
         assert!(store.get(b"a").is_none());
+    }
+
+    #[test]
+    fn a_put_outlasts_the_lost_delete_that_made_room_and_a_quota_its_lost_upgrade() {
+        let quota = Command::Quota(crate::types::Quota { prefix: "a".into(), limit_bytes: 200 });
+        let delete = Command::Delete { key: "a1".into() };
+        let log = [Command::Upgrade(Format::LATEST), quota, put("a1", 0), delete, put("a2", 0)];
+        for lost in [0, 3] {
+            let (store, _) = salvage(&log, lost);
+            assert!(store.get(b"a2").is_some() && store.quota(b"a").is_some(), "{lost}");
+        }
     }
 
     #[test]

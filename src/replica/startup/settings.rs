@@ -7,7 +7,7 @@ use super::address::PeerSettings;
 use super::launch::Launch;
 use super::table::{InitialState, Intent};
 use crate::replica::advice::FlagNames;
-use crate::replica::config::{Config, MembershipPolicy, PrefixQuota, Tuning};
+use crate::replica::config::{Config, MembershipPolicy, Tuning};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::{ClusterId, Seat, Timing};
 use crate::{gossip, raft};
@@ -68,8 +68,6 @@ pub struct MemberSettings {
     pub finish_upgrade_after_ms: Option<u64>,
     /// The size of the present keys and values above which new values are refused; 0 means no limit.
     pub quota_bytes: usize,
-    /// The quotas of prefixes, in ascending order. No prefix has two.
-    pub prefix_quotas: Vec<PrefixQuota>,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
     /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
@@ -102,7 +100,6 @@ impl MemberSettings {
             corrupt_check_ms: 10 * 60 * 1_000,
             finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
             quota_bytes: 0,
-            prefix_quotas: Vec::new(),
             history_bytes: None,
             // Kubernetes expects five minutes.
             retention: HistoryPolicy {

@@ -264,6 +264,7 @@ fn encode(encoder: &mut Option<SnapshotEncoder>, part: SnapshotPart) -> Vec<Byte
         SnapshotPart::Leases(leases) => Vec::from_iter(open.push_leases(&leases)),
         SnapshotPart::Auth(part) => vec![open.push_auth(&part)],
         SnapshotPart::Claims(part) => vec![open.push_claims(&part)],
+        SnapshotPart::Supplement(part) => Vec::from_iter(open.push_supplement(&part)),
         SnapshotPart::Footer => Vec::from_iter(encoder.take().map(SnapshotEncoder::finish)),
     }
 }

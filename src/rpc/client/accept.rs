@@ -13,7 +13,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use super::port::Services;
 use crate::rpc::failure_log::FailureLog;
 use crate::rpc::host_addresses::HostAddresses;
-use crate::runtime::{self, Detached, Listener, Timer};
+use crate::runtime::{self, Address, Detached, Listener, Timer};
 
 /// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -29,6 +29,8 @@ pub struct ClientAcceptor {
     max_connections: usize,
     /// The executor that wins the next tie.
     next: Cell<usize>,
+    /// The connections from before a restart of the program.
+    inherited: Vec<Detached>,
 }
 
 /// The new connections of one executor. They end when the acceptor does.
@@ -45,8 +47,8 @@ pub(super) struct Accepted {
 impl ClientAcceptor {
     /// Creates an acceptor without executors.
     #[must_use]
-    pub fn new(max_connections: usize) -> ClientAcceptor {
-        ClientAcceptor { executors: Vec::new(), max_connections, next: Cell::new(0) }
+    pub fn new(max_connections: usize, inherited: Vec<Detached>) -> ClientAcceptor {
+        ClientAcceptor { executors: Vec::new(), max_connections, next: Cell::new(0), inherited }
     }
 
     /// Adds an executor, which must [serve](super::serve) the result.
@@ -59,13 +61,24 @@ impl ClientAcceptor {
     /// Accepts connections until `shutdown` is ready, and closes the listeners. Their ports also listen at the
     /// addresses of `host`.
     pub async fn run(
-        self,
+        mut self,
         listeners: Vec<(Listener, Services)>,
         host: HostAddresses,
         shutdown: impl Future<Output = ()>,
     ) {
+        let with_services = |socket: Detached| {
+            let served = listeners.iter().map(|(it, services)| (it.addr(), *services));
+            services_at(&socket.dialed()?, served).map(|services| (socket, services))
+        };
+        let inherited: Vec<_> = self.inherited.drain(..).filter_map(with_services).collect();
+
         let acceptor = Rc::new(self);
-        let mut tasks = Vec::new();
+        let heir = Rc::clone(&acceptor);
+        let mut tasks = vec![runtime::spawn(async move {
+            for (socket, services) in inherited {
+                heir.pass_on(socket, services).await;
+            }
+        })];
         for (listener, services) in listeners {
             let (acceptor, first) = (Rc::clone(&acceptor), listener.addr().as_ip());
             let accept = move |listener| Rc::clone(&acceptor).accept_all(listener, services);
@@ -138,13 +151,25 @@ impl ClientAcceptor {
     }
 }
 
+/// Returns the services of the listener with this address. Failing that, a listener with its port serves it: one on
+/// all addresses, or one with further addresses.
+fn services_at<'a>(
+    dialed: &Address,
+    listeners: impl Iterator<Item = (&'a Address, Services)>,
+) -> Option<Services> {
+    let port = |addr: &Address| addr.as_ip().map(|it| it.port());
+    let is_any = |addr: &Address| addr.as_ip().is_some_and(|it| it.ip().is_unspecified());
+    let near = listeners.filter(|(addr, _)| port(addr) == port(dialed));
+    near.max_by_key(|(addr, _)| (*addr == dialed, is_any(addr))).map(|(_, services)| services)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_executor_with_the_fewest_is_chosen_and_at_the_limit_each_in_turn() {
-        let mut acceptor = ClientAcceptor::new(7);
+        let mut acceptor = ClientAcceptor::new(7, Vec::new());
         let _incoming = [(); 3].map(|()| acceptor.add_executor());
         let connect = |()| {
             let executor = acceptor.choose();

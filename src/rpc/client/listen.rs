@@ -21,7 +21,7 @@ use super::http1::Http1;
 use super::http2::{CorkedSocket, Http2};
 use super::observe::Observer;
 use super::port::{Port, PortConfig, Remote, Services};
-use super::slots::{Slot, Slots};
+use super::slots::{Slot, Slots, Usage};
 use crate::rpc::failure_log::FailureLog;
 use crate::rpc::stream::{Stream, origin_of};
 use crate::runtime;
@@ -168,6 +168,14 @@ async fn serve_connection<B: Backend>(
 ) -> Result<(), ConnectionEnd> {
     // The gate polls all of this function with one waker.
     let task = current_waker().await;
+    if services.grpc && port.config.lobby.is_holding() {
+        let held = async {
+            port.config.lobby.hold(stream.socket(), services.scheme).await;
+            Ok(())
+        };
+        Box::pin(or(async { Err(interruption(slot, port).await) }, held)).await?;
+        slot.usage.update(|usage| Usage { last: Instant::now(), ..usage });
+    }
     let (received, is_http1) = match handshake(read_first(&mut stream), slot, port).await {
         Err(end @ ConnectionEnd::Handshake(_)) => {
             // The client can read the TLS alert, which says what is wrong.

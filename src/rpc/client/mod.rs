@@ -4,7 +4,7 @@
 //! ```text
 //!   accept         gives each connection to an executor
 //!      |
-//!   listen         admits, evicts and drains connections        slots
+//!   listen         admits, evicts and drains connections        slots, lobby
 //!      |           their first bytes choose the version of HTTP
 //!   connection     one task each, which runs in turns           fair, turn
 //!    /     \
@@ -39,6 +39,7 @@ mod http1;
 mod http2;
 mod json;
 mod listen;
+mod lobby;
 mod observe;
 mod outflow;
 mod port;
@@ -58,6 +59,7 @@ pub use accept::{ClientAcceptor, Incoming};
 pub use backend::{Backend, Router};
 pub(crate) use http2::LOG_FILTER;
 pub use listen::serve;
+pub use lobby::Lobby;
 pub use observe::{CallEnd, Observer};
 pub use port::{PortConfig, Services, Totals};
 

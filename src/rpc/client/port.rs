@@ -10,6 +10,7 @@ use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue};
 use tokio_util::sync::CancellationToken;
 
+use super::lobby::Lobby;
 use super::observe::Observer;
 use crate::rpc::stream::{Scheme, Stream, origin_of};
 use crate::rpc::tls::Tls;
@@ -29,6 +30,8 @@ pub struct PortConfig {
     pub jwt: Option<Arc<Jwt>>,
     /// The counters through which the executors share their limits.
     pub totals: Totals,
+    /// Holds clients while the server starts.
+    pub lobby: Lobby,
 }
 
 /// The use of the limits by all executors. Clones share it.

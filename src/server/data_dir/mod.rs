@@ -16,7 +16,8 @@ pub(super) use files::StdFiles;
 pub use files::{LOCK_FILE, home_of};
 pub(super) use lock::{Lock, LockError, lock, lock_to_read};
 pub(super) use restart::{
-    Damage, inherited_recovery, inherited_rejoin, restart, restart_to_recover, restart_to_rejoin,
+    Damage, inherited_connections, inherited_recovery, inherited_rejoin, restart,
+    restart_to_recover, restart_to_rejoin,
 };
 pub(super) use start::{NotStarted, start};
 

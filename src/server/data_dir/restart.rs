@@ -7,9 +7,11 @@ use std::env;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::replica::RecoveryOrder;
 use crate::replica::startup::Rejoin;
+use crate::runtime::{self, Detached};
 use crate::server::{fail_stop, logging};
 use crate::storage::RecoveryError;
 use crate::types::ClusterId;
@@ -24,6 +26,8 @@ const REJOIN_ENV: &str = "_MOKV_REJOIN";
 const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
 /// The variable with the process id and the order of `mokv recover`, in JSON.
 const RECOVERY_ENV: &str = "_MOKV_RECOVERY";
+/// The variable with the process id and the descriptors of the clients that wait for a first leader.
+const CONNECTIONS_ENV: &str = "_MOKV_CONNECTIONS";
 
 /// Damage that a server has found after its recovery.
 #[derive(Debug)]
@@ -79,6 +83,15 @@ pub(in crate::server) fn inherited_recovery() -> Option<RecoveryOrder> {
     serde_json::from_str(&inherited(RECOVERY_ENV)?).ok()
 }
 
+/// Returns the connections that this process has held before it started again. Only the first call has them.
+#[allow(unsafe_code, reason = "only a number passes to the new program")]
+pub(in crate::server) fn inherited_connections() -> Vec<Detached> {
+    static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+    let list = inherited(CONNECTIONS_ENV).filter(|_| !IS_TAKEN.swap(true, Ordering::Relaxed));
+    // SAFETY: only `exec` sets the variable, with the id of this process, and it does so at each restart.
+    unsafe { runtime::inherited::inherit(&list.unwrap_or_default()) }
+}
+
 /// Returns a variable that this process has set before it started again.
 fn inherited(name: &str) -> Option<String> {
     env::var(name).ok()?.strip_prefix(&format!("{} ", process::id())).map(str::to_owned)
@@ -107,13 +120,15 @@ pub(in crate::server) fn restart_to_recover(order: &RecoveryOrder) {
 
 fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
     logging::flush();
-    crate::runtime::unpin();
+    runtime::unpin();
     let mut args = env::args_os();
     let name = args.next().unwrap_or_default();
     // An upgrade may have replaced the file.
     let paths = env::current_exe().into_iter().chain([PathBuf::from("/proc/self/exe")]);
     let program = paths.into_iter().find(|path| path.exists());
-    let error = Command::new(program.unwrap_or_else(|| name.clone().into()))
+    let own = |text| format!("{} {text}", process::id());
+    let mut command = Command::new(program.unwrap_or_else(|| name.clone().into()));
+    command
         .arg0(name)
         .args(args)
         .env_remove(DAMAGE_ENV)
@@ -121,7 +136,7 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
         .env_remove(REJOIN_ENV)
         .env_remove(QUARANTINES_ENV)
         .env_remove(RECOVERY_ENV)
-        .envs(variables.into_iter().map(|(name, text)| (name, format!("{} {text}", process::id()))))
-        .exec();
+        .envs(variables.into_iter().map(|(name, text)| (name, own(text))));
+    let error = runtime::inherited::bequeath(|list| command.env(CONNECTIONS_ENV, own(list)).exec());
     tracing::error!(%error, "cannot restart");
 }

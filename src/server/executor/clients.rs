@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::common::Common;
 use crate::rpc::client::{self, Backend, ClientAcceptor, Incoming};
-use crate::runtime::{self, Listener, Priority, every};
+use crate::runtime::{self, Detached, Listener, Priority, every};
 use crate::server::error::{ServeError, cannot_listen};
 use crate::server::metrics::{PUBLISH_INTERVAL, RpcTally};
 use crate::server::readiness;
@@ -22,8 +22,12 @@ pub(super) struct Clients {
 
 impl Clients {
     /// Returns the part of each executor that has connections.
-    pub(super) fn of_executors(layout: Layout, max_connections: usize) -> BTreeMap<usize, Clients> {
-        let mut acceptor = ClientAcceptor::new(max_connections);
+    pub(super) fn of_executors(
+        layout: Layout,
+        max_connections: usize,
+        inherited: Vec<Detached>,
+    ) -> BTreeMap<usize, Clients> {
+        let mut acceptor = ClientAcceptor::new(max_connections, inherited);
         let add =
             |executor| (executor, Clients { incoming: acceptor.add_executor(), acceptor: None });
         let mut all: BTreeMap<_, _> = layout.serving().map(add).collect();

@@ -258,6 +258,10 @@ impl Driver {
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
+        if self.common.port.lobby.is_holding() && service.replica().raft().leadership().1.is_some()
+        {
+            self.common.port.lobby.release();
+        }
         self.quota.update(service.replica(), &self.files, self.home);
         has_more
     }

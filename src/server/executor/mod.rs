@@ -23,7 +23,7 @@ use super::readiness::TimeoutExtension;
 use super::settings::Settings;
 use super::shared::{POLL_INTERVAL, Phase};
 use crate::replica::Input;
-use crate::runtime::{self, Io, Priority, Timer, every, wait};
+use crate::runtime::{self, Detached, Io, Priority, Timer, every, wait};
 use crate::service::{Layout, Message, SERVICE_EXECUTOR, Shard};
 use clients::Clients;
 pub(super) use common::Common;
@@ -38,10 +38,12 @@ pub(super) fn run_all(
     io: Io,
     common: &Common,
     plan: Plan,
+    inherited: Vec<Detached>,
 ) -> Result<(), ServeError> {
     let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
     let mut plan = Some(plan);
-    let mut clients = Clients::of_executors(Layout { executors }, common.limits.max_connections);
+    let mut clients =
+        Clients::of_executors(Layout { executors }, common.limits.max_connections, inherited);
     let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
         let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);

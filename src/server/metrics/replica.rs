@@ -7,13 +7,13 @@ use prometheus::{IntCounter, IntGaugeVec};
 use strum::VariantArray;
 
 use super::table::Metrics;
+use crate::escape::escape;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{
-    Action, Answer, Contents, Event, Failure, Integrity, PrefixQuota, Role, Slowness,
-};
+use crate::replica::{Action, Answer, Contents, Event, Failure, Integrity, Role, Slowness};
 use crate::service::{Service, WatchCounts};
 use crate::storage::{BlockWrite, DiskOp, FileName};
+use crate::store::QuotaUse;
 use crate::types::{Configuration, NodeId, Timing};
 
 /// A voter that has not answered the leader for this time counts as failed. This is many
@@ -89,7 +89,7 @@ impl Metrics {
     /// Updates the metrics from the replica's status at `now_ms` of its clock.
     pub(in crate::server) fn observe(&self, service: &Service, now_ms: u64) {
         // An executor does not wait for a scrape. The next update follows soon.
-        let Ok(_updating) = self.gauges.try_lock() else { return };
+        let Ok(mut shown_quotas) = self.gauges.try_lock() else { return };
         let replica = service.replica();
         let status = replica.status();
         for role in Role::VARIANTS {
@@ -130,7 +130,8 @@ impl Metrics {
         show(&self.mokv_wal_size_bytes, replica.storage().log_bytes());
         show(&self.mokv_wal_segments, replica.storage().log_segments() as u64);
         self.observe_contents(status.contents, replica.store().auth().is_enabled());
-        self.observe_prefixes(replica.prefix_quotas(), status.contents.is_some());
+        let quotas = if status.contents.is_some() { replica.store().quotas() } else { &[] };
+        self.observe_quotas(&mut shown_quotas, quotas);
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_occupied_bytes.set(replica.occupied_memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
@@ -170,21 +171,21 @@ impl Metrics {
         }
     }
 
-    /// Updates the gauges of the prefixes. Their sizes have no value while the store is being recovered.
-    fn observe_prefixes<'a>(
-        &self,
-        quotas: impl Iterator<Item = (&'a PrefixQuota, usize)>,
-        is_recovered: bool,
-    ) {
-        if !is_recovered {
+    /// Updates the gauges of the prefixes whose quota or use has changed since `shown`.
+    fn observe_quotas(&self, shown: &mut Vec<QuotaUse>, quotas: &[QuotaUse]) {
+        if !shown.iter().map(|it| &it.prefix).eq(quotas.iter().map(|it| &it.prefix)) {
             self.mokv_prefix_size_bytes.reset();
+            self.mokv_prefix_quota_bytes.reset();
+            shown.clear();
         }
-        for (quota, size_bytes) in quotas {
-            let labels = [quota.prefix.as_str()];
-            self.mokv_prefix_quota_bytes.with_label_values(&labels).set(quota.bytes as f64);
-            if is_recovered {
-                self.mokv_prefix_size_bytes.with_label_values(&labels).set(size_bytes as f64);
-            }
+
+        shown.resize(quotas.len(), QuotaUse::default());
+        for (shown, quota) in shown.iter_mut().zip(quotas).filter(|(shown, quota)| *shown != *quota)
+        {
+            let labels = [escape(&quota.prefix)];
+            self.mokv_prefix_quota_bytes.with_label_values(&labels).set(quota.limit_bytes as f64);
+            self.mokv_prefix_size_bytes.with_label_values(&labels).set(quota.used_bytes as f64);
+            shown.clone_from(quota);
         }
     }
 

@@ -75,8 +75,9 @@ metrics! {
     /// All metrics of this server.
     Metrics {
         data_dir: PathBuf,
-        /// Held while the gauges are updated or read: a scrape shows them at one moment.
-        gauges: Mutex<()>,
+        /// Held while the gauges are updated or read: a scrape shows them at one moment. It has the quotas
+        /// that they show.
+        gauges: Mutex<Vec<crate::store::QuotaUse>>,
         etcd: Option<EtcdMetrics>,
     }
 
@@ -176,7 +177,7 @@ metrics! {
     mokv_store_keys: IntGaugeVec[],
     /// Bytes of all keys and values, without overhead
     mokv_store_payload_bytes: IntGaugeVec[],
-    /// Bytes of the keys and values with a prefix that has a quota
+    /// Bytes that the keys with a prefix take of its quota: their own, their values, and 128 for each
     mokv_prefix_size_bytes: GaugeVec["prefix"],
     /// The quota of that prefix
     mokv_prefix_quota_bytes: GaugeVec["prefix"],

@@ -22,19 +22,17 @@ use std::sync::Arc;
 use super::records::is_slow;
 use super::writes::Queued;
 use super::{Action, Service};
-use crate::replica::Fit;
 use crate::service::admission::writes::Ticket;
 use crate::service::call::{Call, Envelope, Wait, patience_ms};
 use crate::service::call_id::CallId;
 use crate::service::context::{Context, Permits, Progress};
 use crate::service::guard;
 use crate::service::handlers::txn_admission;
-use crate::service::methods::Request;
 use crate::service::record::Times;
 use crate::service::shards::mesh::Message;
 use crate::service::shards::writes::{SmallWrite, WriteGroup, WriteResult, WriteResults};
 use crate::service::slots::Slots;
-use crate::store::{Applied, Effect, PREFETCH_KEYS, Puts};
+use crate::store::{Applied, Effect, PREFETCH_KEYS};
 use crate::types::{UserId, response_bytes};
 
 /// The size at which a part ends. The next one needs another turn of its client, and another check of the memory.
@@ -186,9 +184,6 @@ impl Service {
             let write = group.writes.pop_front().expect("it has its budgets");
             len_bytes += write.len_bytes;
             ids.push(write.id);
-            if let Some(puts) = self.puts_under_quotas(&write) {
-                self.shared.quotas.begin(write.id, puts, self.replica.store());
-            }
 
             if self.groups.places.take(write.id).is_none() {
                 self.pending_writes += 1;
@@ -219,8 +214,8 @@ impl Service {
         part
     }
 
-    /// Returns the budgets for the next write of a group, unless there is none, it would have to wait for them, or a quota
-    /// may refuse it. `position` is its number in the part.
+    /// Returns the budgets for the next write of a group, unless there is none, or it would have to wait for them.
+    /// `position` is its number in the part.
     fn reserve_for_next(
         &mut self,
         group: &WriteGroup,
@@ -229,10 +224,6 @@ impl Service {
         now_ms: u64,
     ) -> Option<Permits> {
         let write = group.writes.front()?;
-        let fits = |puts| self.shared.quotas.fit(&self.replica, puts) == Fit::Fits;
-        if !self.puts_under_quotas(write).is_none_or(fits) {
-            return None;
-        }
         let Some(txn) = write.txn() else { return Some(None) };
 
         if position.is_multiple_of(PREFETCH_KEYS) {
@@ -244,20 +235,6 @@ impl Service {
             txn_admission::admit(txn, &mut self.context(write.id, &mut model.progress, now_ms));
         let permits = model.progress.permits.take();
         admitted.ok().map(|()| permits)
-    }
-
-    /// Returns the puts of a write, unless no prefix has a quota.
-    fn puts_under_quotas<'a>(&self, write: &'a SmallWrite) -> Option<Puts<'a>> {
-        match &write.envelope.request {
-            _ if !self.replica.has_prefix_quotas() => None,
-            Request::Set(set) => {
-                Some(Puts::One { key: set.key.as_bytes(), value_bytes: set.value.len() })
-            }
-            Request::Put(put) => Some(Puts::of_request(put)),
-            Request::Txn(txn) => Some(Puts::Txn(txn)),
-            Request::Delete(_) | Request::DeleteRange(_) => None,
-            _ => unreachable!("no other request joins a group"),
-        }
     }
 
     fn context<'a>(

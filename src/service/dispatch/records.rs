@@ -327,7 +327,7 @@ fn verdict(call: &Call, result: &Result<Option<Response>, Error>) -> Verdict {
         _ if !progress.is_cancelled => Verdict::Ok,
         // A lock is released again.
         _ if !is_write || method.is_endless() => Verdict::Cancelled,
-        (_, Some(Applied { result: Err(error), .. })) => Verdict::of(&Error::Store(*error)),
+        (_, Some(Applied { result: Err(error), .. })) => Verdict::of(&Error::Store(error.clone())),
         (_, Some(_)) => Verdict::Ok,
         _ if call.trace.has_responded || progress.executed_at.is_some() => Verdict::Ok,
         // The leader may have the request for a change of the members.

@@ -93,7 +93,6 @@ impl Service {
                 call.trace.times.backpressure = Some(queue.reason);
             } else {
                 queue.finish(ticket, false, now_ms);
-                self.shared.quotas.end(id);
             }
         }
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {

@@ -6,11 +6,10 @@
 use super::Service;
 use crate::replica::{Backpressure, Failure, WriteKind};
 use crate::service::admission::writes::{Lane, Ticket};
-use crate::service::call::{Call, Envelope, Wait};
+use crate::service::call::{Call, Wait};
 use crate::service::call_id::CallId;
-use crate::service::context::{Handled, Write};
+use crate::service::context::Write;
 use crate::service::error::Overload;
-use crate::store::Puts;
 
 /// A larger write counts as this size, so that several fit into the largest window.
 const MAX_COUNTED_BYTES: usize = 1 << 20;
@@ -25,10 +24,6 @@ pub(super) enum Queued {
 impl Service {
     /// Passes the write of a call on, or lets it wait.
     pub(super) fn commit(&mut self, id: CallId, write: Write, now_ms: u64) {
-        if let Err(halt) = self.check_quotas(id, &write, now_ms) {
-            return self.halt(id, halt, now_ms);
-        }
-
         let call = self.calls.open(id);
         let (kind, bytes) = call.envelope.measure(&write);
         let lane = Lane::of(kind, bytes);
@@ -83,21 +78,7 @@ impl Service {
         let Some(Queued::Write(id, write)) = self.writes[lane].remove(client, ticket) else {
             unreachable!("the write has its turn");
         };
-
-        // The writes that went before it may have filled its prefix.
-        match self.check_quotas(id, &write, now_ms) {
-            Ok(()) => self.admit_write(id, ticket, write, now_ms),
-            Err(halt) => self.halt(id, halt, now_ms),
-        }
-    }
-
-    fn check_quotas(&self, id: CallId, write: &Write, now_ms: u64) -> Handled<()> {
-        if !self.replica.has_prefix_quotas() {
-            return Ok(());
-        }
-        let Call { envelope, progress, .. } = self.calls.peek(id).expect("the call is open");
-        let Some(puts) = puts_of(write, envelope) else { return Ok(()) };
-        progress.require_fit(self.shared.quotas.fit(&self.replica, puts), now_ms)
+        self.admit_write(id, ticket, write, now_ms);
     }
 
     /// Returns whether the replica admits the next write of a lane. If not, the lane keeps the reason.
@@ -174,11 +155,6 @@ impl Service {
         self.calls.open(id).progress.is_in_doubt = true;
         self.record_proposal(id);
         self.wait(id, Wait::Commit, None, now_ms);
-        if self.replica.has_prefix_quotas()
-            && let Some(puts) = puts_of(&write, &self.calls.open(id).envelope)
-        {
-            self.shared.quotas.begin(id, puts, self.replica.store());
-        }
 
         match write {
             Write::Command(command) => self.replica.request_write(id, command, now_ms),
@@ -186,12 +162,5 @@ impl Service {
                 self.replica.request_txn(id, self.calls.open(id).envelope.txn_by(user), now_ms);
             }
         }
-    }
-}
-
-fn puts_of<'a>(write: &'a Write, envelope: &'a Envelope) -> Option<Puts<'a>> {
-    match write {
-        Write::Command(command) => Puts::of(command),
-        Write::EncodedTxn(user) => Some(Puts::Txn(envelope.txn_by(*user).request)),
     }
 }

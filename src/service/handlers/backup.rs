@@ -4,7 +4,7 @@
 //! format that both know. All others get the database of etcd (`backup/etcd`).
 
 use crate::backup::etcd::EtcdEncoder;
-use crate::backup::{ETCD_VERSION, Encoder, Writer};
+use crate::backup::{ETCD_STORAGE_VERSION, Encoder, Writer};
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::{Error, Overload};
@@ -24,7 +24,8 @@ pub(crate) fn snapshot(
                       save`, and then `mokv snapshot convert`";
         return Err(cx.poll_or(Error::Refused(advice.to_owned())));
     }
-    let opened = cx.replica.open_snapshot(Reader::Backup, format.unwrap_or(Format::LATEST));
+    // The database of etcd has no quotas either.
+    let opened = cx.replica.open_snapshot(Reader::Backup, format.unwrap_or(Format::SERVED));
     let Some((view, snapshot)) = opened else {
         return Err(cx.poll_or(Error::Overloaded(Overload::LargeWrite)));
     };
@@ -65,7 +66,7 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
         if let Some(blob) = self.file.take() {
             let (len_bytes, version) = match &self.file.encoder {
                 Encoder::Native(_) => (None, ""),
-                Encoder::Etcd(encoder) => (encoder.len_bytes(), ETCD_VERSION),
+                Encoder::Etcd(encoder) => (encoder.len_bytes(), ETCD_STORAGE_VERSION),
             };
             self.sent_bytes += blob.len() as u64;
             let remaining_bytes =

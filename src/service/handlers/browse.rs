@@ -6,11 +6,12 @@
 use bytes::Bytes;
 use prost::Message;
 
+use super::quota;
 use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
-use crate::store::{INDEX_BYTES, Item, Scan, Use, Version};
+use crate::store::{INDEX_BYTES, Item, Scan, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The most entries of a response.
@@ -52,7 +53,7 @@ pub(crate) fn browse(
         return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
     }
     cx.read(request.stale)?;
-    let quotas = if request.with_quotas { quotas_around(&request.prefix, cx)? } else { Vec::new() };
+    let quotas = if request.with_quotas { quota::around(&request.prefix, cx)? } else { Vec::new() };
     let quota_bytes: usize = quotas.iter().map(|it| size_of_val(it) + it.prefix.len()).sum();
     cx.reserve(Resource::ResponseBytes, MAX_RESPONSE_BYTES + quota_bytes)?;
     let [next, range_end] = bounds(request);
@@ -76,22 +77,6 @@ pub(crate) fn browse(
             is_full: false,
         },
     })))
-}
-
-/// Returns the quotas that cover a key with this prefix. A size tells about all keys of its quota, so the caller
-/// must be able to read those.
-fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<BrowseQuota>> {
-    let (rights, mut quotas) = (cx.rights()?, Vec::new());
-    for (quota, size_bytes) in cx.replica.prefix_quotas() {
-        let own = Bytes::copy_from_slice(quota.prefix.as_bytes());
-        let [key, end] = bounds(&BrowseRequest { prefix: own.clone(), ..BrowseRequest::default() });
-        let overlaps = own.starts_with(prefix) || prefix.starts_with(&own);
-        if overlaps && rights.check(Use::Read, &key, &end).is_ok() {
-            let (size_bytes, quota_bytes) = (size_bytes as u64, quota.bytes as u64);
-            quotas.push(BrowseQuota { prefix: own, size_bytes, quota_bytes });
-        }
-    }
-    Ok(quotas)
 }
 
 struct Browsing {

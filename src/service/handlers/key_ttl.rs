@@ -27,11 +27,13 @@ use prost::Message;
 use super::{kv, lease, txn_admission};
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, TxnRequest, TxnResponse};
+use crate::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest, TxnResponse,
+};
 use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Stream};
 use crate::service::error::{Error, Outcome, Overload};
-use crate::store::{Effect, Puts, StoreError};
+use crate::store::{Effect, StoreError};
 use crate::types::{Command, LeaseCommand};
 
 const SERIAL_BITS: u32 = 38;
@@ -55,12 +57,15 @@ pub struct RenewKeyRequest {
 }
 
 impl PutTtlRequest {
-    fn key(&self) -> &[u8] {
-        let operation = self.txn.success.first().or(self.txn.failure.first());
-        match operation.and_then(|operation| operation.request.as_ref()) {
-            Some(Request::RequestPut(put)) => &put.key,
-            _ => &[],
+    fn put(&self) -> Option<&PutRequest> {
+        match self.txn.success.first().or(self.txn.failure.first())?.request.as_ref()? {
+            Request::RequestPut(put) => Some(put),
+            _ => None,
         }
+    }
+
+    fn key(&self) -> &[u8] {
+        self.put().map_or(&[], |put| &put.key)
     }
 
     /// Returns the revisions of the preconditions. Each compare is true if the key has another one.
@@ -88,8 +93,9 @@ impl PutTtlRequest {
         let passes_quota = alarms.quota
             && !alarms.disk
             && !cx.replica.is_memory_full()
-            && !store.grows(Puts::Txn(&self.txn));
-        let is_accepted = !branch.is_empty() && (!alarms.any() || passes_quota);
+            && !store.txn_grows(&self.txn);
+        let fits_prefix = store.check_quotas(self.key(), self.put()?.value.len()).is_ok();
+        let is_accepted = !branch.is_empty() && fits_prefix && (!alarms.any() || passes_quota);
 
         (is_own && is_accepted).then_some(lease.id)
     }
@@ -127,10 +133,6 @@ pub(crate) fn put(
         cx.read(false)?;
     }
     cx.whole_store()?;
-
-    // A put that its prefix refuses must neither grant a lease nor renew one.
-    let fit = cx.shared.quotas.fit(cx.replica, Puts::Txn(&request.txn));
-    cx.progress.require_fit(fit, cx.now_ms)?;
 
     let stage = request.reusable_lease(cx).map_or(PutStage::Granting, PutStage::Renewing);
     Ok(Reply::Stream(Box::new(LeasedPut { request: request.clone(), stage })))

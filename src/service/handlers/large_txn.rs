@@ -23,7 +23,7 @@ use crate::proto::etcdserverpb::{
 use crate::service::context::{Context, Halt, Handled, Next, Resource, Stream};
 use crate::service::error::Error;
 use crate::service::response::{KVS, Parted};
-use crate::store::{Deleted, Effect, Estimate, Hold, Query, Reader, StoreError};
+use crate::store::{Deleted, Effect, Estimate, Hold, Query, Reader, StoreError, deletes_own_put};
 use crate::types::Revision;
 
 /// The numbers of fields in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
@@ -102,7 +102,8 @@ impl LargeDelete {
         cx: &Context<'_>,
     ) -> Handled<LargeDelete> {
         let mut logged = request.clone();
-        if !clear_prev_kv(&mut logged) {
+        // The revision before the transaction lacks a value that it puts and then deletes.
+        if !clear_prev_kv(&mut logged) || deletes_own_put(&request) {
             return Err(StoreError::LargeTxn.into());
         }
         // The transport would refuse the response only after the delete.

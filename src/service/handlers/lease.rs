@@ -10,8 +10,8 @@ use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::{Error, Overload};
 use crate::service::response::Several;
-use crate::store::{AuthError, Effect, LeasedKeys, Use};
-use crate::types::{Command, LeaseCommand};
+use crate::store::{AuthError, Effect, LeasedKeys, Store, Use};
+use crate::types::{Command, LeaseCommand, UserId};
 
 /// The most responses of one turn. Together they are small.
 const TURN_RESPONSES: usize = 128;
@@ -23,6 +23,8 @@ const CHECK_KEYS: usize = 16;
 const MAX_DEFERRED: usize = 128;
 /// A renewal is deferred only if its lease has this much time left, beside that of a commit.
 const MIN_LEFT_MS: u64 = 1_000;
+/// A user holds few leases if they are less than one in this many parts of all.
+const SMALL_SHARE_PARTS: usize = 100;
 
 pub(crate) fn grant(
     request: &pb::LeaseGrantRequest,
@@ -33,9 +35,7 @@ pub(crate) fn grant(
         if ttl > Limits::MAX_TTL_S {
             return Err(Error::TtlTooLarge.into());
         }
-        if cx.replica.store().leases().len() >= Limits::MAX_LEASES {
-            return Err(Error::TooManyLeases.into());
-        }
+        check_share(cx.replica.store(), cx.progress.caller.user?, cx.replica.max_memory_bytes())?;
         let id = if request.id == 0 { cx.replica.choose_id() } else { request.id };
         Ok(Command::Lease(LeaseCommand::Grant { id, ttl_s: ttl.cast_unsigned() }))
     });
@@ -43,6 +43,21 @@ pub(crate) fn grant(
         return Err(Error::OutcomeUnknown.into());
     };
     Ok(pb::LeaseGrantResponse { header: Some(header), id, ttl, error: String::new() })
+}
+
+/// Checks that a user may take another lease. No quota counts leases, so these limits keep them from stopping the puts
+/// and locks of others. Grants in flight are not counted, which the headroom covers.
+fn check_share(store: &Store, user: UserId, max_memory_bytes: usize) -> Result<(), Error> {
+    let count = store.leases().len();
+    let holds_few = store.leases_held_by(user) * SMALL_SHARE_PARTS < count;
+    let keeps_last_tenth = store.auth().is_enabled() && !holds_few;
+    if count >= if keeps_last_tenth { Limits::MAX_LEASES / 10 * 9 } else { Limits::MAX_LEASES } {
+        return Err(Error::TooManyLeases);
+    }
+
+    // Over a hundred users could all hold few.
+    let max_bytes = max_memory_bytes / if holds_few { 2 } else { 4 };
+    (store.empty_lease_bytes() < max_bytes).ok_or(Error::TooManyEmptyLeases)
 }
 
 pub(crate) fn revoke(

@@ -1,10 +1,11 @@
 //! `etcdserverpb.Maintenance`, except for `Snapshot`.
 
 use super::admin::{not_leader, transfer};
-use crate::backup::ETCD_VERSION;
+use crate::backup::ETCD_STORAGE_VERSION;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::replica::Role;
+use crate::service::ETCD_VERSION;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
 use crate::store::{StateHash, Version, View};
@@ -56,7 +57,7 @@ pub(crate) fn status(
         errors: no_leader.into_iter().chain(raised_alarms(cx).map(alarm)).collect(),
         db_size_in_use: db_size,
         is_learner: status.role.is_learner(),
-        storage_version: ETCD_VERSION.to_owned(),
+        storage_version: ETCD_STORAGE_VERSION.to_owned(),
         db_size_quota: i64::try_from(cx.replica.quota_bytes()).unwrap_or(i64::MAX),
     }))
 }

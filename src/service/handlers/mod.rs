@@ -20,6 +20,7 @@ pub(super) mod maintenance;
 pub(super) mod native;
 pub(super) mod overview;
 pub(super) mod queue;
+pub(super) mod quota;
 pub(super) mod range;
 pub(super) mod range_stream;
 pub(super) mod reflection;

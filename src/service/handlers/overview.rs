@@ -1,17 +1,20 @@
 //! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
 
 use bytes::Bytes;
+use prost::Message;
 
 use super::admin::{alarm_names, certificate_warnings};
 use crate::proto::mokv::v1;
 use crate::replica::{MemberProgress, Report, Role, ServerView, Unready};
-use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
+use crate::store::Version;
 use crate::types::{Lease, NodeId};
 
 /// The longest wait for the other members, beyond a round trip.
 const MAX_WAIT_MS: u64 = 500;
-/// The most leases of a response, which then needs no budget.
+/// The most leases of a response with their keys, and without.
 const MAX_LEASES: usize = 100;
+const MAX_BARE_LEASES: usize = 2 << 10;
 /// The most keys of a lease that are counted.
 const MAX_COUNTED_KEYS: usize = 100;
 /// The most bytes of a lease's first key.
@@ -124,23 +127,29 @@ pub(crate) fn leases(
 ) -> Handled<v1::LeasesResponse> {
     cx.read(false)?;
     cx.turn()?;
-    let store = cx.replica.store();
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-    let describe = |lease: Lease| v1::Lease {
-        id: lease.id,
-        granted_ttl: lease.ttl_s,
-        left_ms: cx.replica.lease_left_ms(lease),
-        keys: store.leased_keys(lease.id).take(MAX_COUNTED_KEYS).count() as u32,
-        first_key: store.leased_keys(lease.id).next().map_or_else(Bytes::new, |version| {
-            let key = version.key();
-            Bytes::copy_from_slice(&key[..key.len().min(MAX_FIRST_KEY_BYTES)])
-        }),
+    let (store, is_root) = (cx.replica.store(), cx.rights()?.check_root().is_ok());
+    let describe = |lease: Lease| {
+        let keys = (!request.omits_keys).then(|| store.leased_keys(lease.id));
+        let mut keys = keys.into_iter().flatten().map(Version::key).peekable();
+        let first_key =
+            keys.peek().map_or(&[][..], |key| &key[..key.len().min(MAX_FIRST_KEY_BYTES)]);
+        v1::Lease {
+            id: lease.id,
+            granted_ttl: lease.ttl_s,
+            left_ms: cx.replica.lease_left_ms(lease),
+            first_key: Bytes::copy_from_slice(first_key),
+            keys: keys.take(MAX_COUNTED_KEYS).count() as u32,
+            user: store.lease_owner(lease.id).filter(|_| is_root).map_or_default(str::to_owned),
+        }
     };
-    let mut rest = store.leases_from(request.from);
-    let page = rest.by_ref().take(limit.unwrap_or(MAX_LEASES).min(MAX_LEASES));
-    Ok(v1::LeasesResponse {
-        leases: page.map(describe).collect(),
-        next: rest.next().map_or(0, |lease| lease.id),
-        count: store.leases().len() as u64,
-    })
+
+    let most = if request.omits_keys { MAX_BARE_LEASES } else { MAX_LEASES };
+    let limit = if request.limit == 0 { most } else { most.min(request.limit as usize) };
+    let (leases, next) = {
+        let mut rest = store.leases_from(request.from);
+        (rest.by_ref().take(limit).map(describe).collect(), rest.next().map_or(0, |lease| lease.id))
+    };
+    let response = v1::LeasesResponse { leases, next, count: store.leases().len() as u64 };
+    cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+    Ok(response)
 }

@@ -110,14 +110,22 @@ pub(crate) struct Candidate<R> {
     epoch: u64,
     /// An earlier call created the key. If that key goes and the lease stays, this call joins again.
     is_retry: bool,
+    /// The client has named no lease, so the call takes one.
+    takes_lease: bool,
     respond: fn(pb::ResponseHeader, LeaderKey) -> R,
 }
 
 enum Stage {
     Joining,
-    Searching { has_waited: bool },
+    /// The store has refused its key for this reason, and the lease that it has taken is being revoked.
+    Refused(Error),
+    Searching {
+        has_waited: bool,
+    },
     Behind(Version),
-    First { has_waited: bool },
+    First {
+        has_waited: bool,
+    },
     Granted,
 }
 
@@ -137,6 +145,7 @@ impl<R> Candidate<R> {
             id: None,
             epoch: 0,
             is_retry: false,
+            takes_lease: lease == 0,
             respond,
         }
     }
@@ -180,7 +189,7 @@ impl<R> Candidate<R> {
     /// Returns the command that removes an ended call from the queue, if it needs one.
     fn withdrawal(&self, id: u64, progress: &Progress) -> Option<Command> {
         let is_queued = match self.stage {
-            Stage::Joining => false,
+            Stage::Joining | Stage::Refused(_) => false,
             Stage::Granted => progress.is_cancelled,
             Stage::Searching { .. } | Stage::Behind(_) | Stage::First { .. } => true,
         };
@@ -192,8 +201,22 @@ impl<R> Candidate<R> {
 
 impl<Q, R> Stream<Q, R> for Candidate<R> {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
-        match self.stage {
-            Stage::Joining => self.join(cx)?,
+        match &self.stage {
+            Stage::Joining => match self.join(cx) {
+                Err(Halt::Fail(cause @ (Error::Store(_) | Error::PrefixQuotaExceeded(_))))
+                    if self.takes_lease && self.own.lease != 0 =>
+                {
+                    self.stage = Stage::Refused(cause);
+                    return Err(Halt::Turn);
+                }
+                joined => joined?,
+            },
+            Stage::Refused(cause) => {
+                return match lease::revoke(&pb::LeaseRevokeRequest { id: self.own.lease }, cx) {
+                    Ok(_) | Err(Halt::Fail(_)) => Err(cause.clone().into()),
+                    Err(wait) => Err(wait),
+                };
+            }
             // The lease may have expired while this member was cut off.
             Stage::First { has_waited: true } => cx.read(false)?,
             _ => {}
@@ -221,7 +244,9 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
                 cx.progress.has_read_index = false;
                 return Err(Halt::Idle(None));
             }
-            Stage::Joining | Stage::Behind(_) => Stage::Searching { has_waited: true },
+            Stage::Joining | Stage::Refused(_) | Stage::Behind(_) => {
+                Stage::Searching { has_waited: true }
+            }
             &Stage::Searching { has_waited } => self
                 .queue
                 .find(Some(self.own.rev), cx)?
@@ -233,7 +258,7 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
     fn close(&mut self, cx: &mut Context<'_>) {
         self.queue.reset(cx);
         let Some(id) = self.id else { return };
-        if cx.progress.applied.is_some() {
+        if cx.progress.applied.is_some() && !matches!(self.stage, Stage::Refused(_)) {
             // The call was cancelled while it joined.
             let _ = self.join(cx);
         }

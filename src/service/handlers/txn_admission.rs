@@ -6,8 +6,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::service::context::{Context, Handled, Resource};
 use crate::service::error::Error;
-use crate::store::{Estimate, TxnLimits, check_txn, is_read_only};
-use crate::types::Command;
+use crate::store::{Estimate, TxnLimits, check_txn, deletes_own_put, is_read_only};
+use crate::types::{Command, Format};
 
 /// The most transactions in flight whose cost the store could not tell at their admission.
 const UNCERTAIN_TXNS: usize = 64;
@@ -76,6 +76,9 @@ pub(crate) fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
     if !cx.replica.has_caught_up() {
         // The cost of a transaction depends on the data.
         cx.read(false)?;
+    }
+    if cx.replica.store().format() < Format::PUT_THEN_DELETE && deletes_own_put(request) {
+        cx.require_format(Format::PUT_THEN_DELETE)?;
     }
 
     let (store, limits) = (cx.replica.store(), &cx.shared.limits);

@@ -8,6 +8,7 @@
 //! twice: to measure it, and to send it as fast as the client reads.
 
 mod parting;
+mod resuming;
 mod rights;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,7 +23,7 @@ use crate::service::error::{Error, Overload};
 use crate::service::loans::Loan;
 use crate::service::response::{Encode, Several, WatchPart};
 use crate::service::watchers::{Options, Slot};
-use crate::store::{Allowance, Cursor, Events, Filter, Store, StoreError};
+use crate::store::{Allowance, Cursor, Events, Filter, Resumption, Store, StoreError};
 use crate::types::{Format, Revision};
 use parting::Parting;
 use rights::check_rights;
@@ -59,6 +60,7 @@ pub(crate) fn watch(
         slots: BTreeMap::new(),
         next_id: 0,
         future_starts: BTreeSet::new(),
+        resuming: BTreeMap::new(),
         overtaken: BTreeSet::new(),
         overtaken_end_ms: 0,
         memory: memory_permit(cx),
@@ -87,7 +89,9 @@ struct Watches {
     next_id: i64,
     /// The start revisions that were beyond the horizon at the creation, with the ids of their watches.
     future_starts: BTreeSet<(Revision, i64)>,
-    /// The ids of the watches from a compacted revision, and the time at which they end.
+    /// The watchers from a compacted revision that may have missed nothing. Each is ready or woken.
+    resuming: BTreeMap<Slot, Resumption>,
+    /// The ids of the other watches from a compacted revision, and the time at which they end.
     overtaken: BTreeSet<i64>,
     overtaken_end_ms: u64,
     memory: Permit,
@@ -329,16 +333,16 @@ impl Watches {
             cx.shared.refused_watches.borrow_mut().push((filter, Overload::Watches.into()));
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
-        let mut next = if start == Revision(0) { store.revision().next() } else { start };
-        let (takes_fragments, mut takes_progress) = (request.fragment, request.progress_notify);
-        if next < store.first_event() || has_gone_back(store, &filter, start) {
-            if self.overtaken.is_empty() {
-                self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
-            }
-            self.overtaken.insert(id);
-            (next, takes_progress) = (NEVER, false);
-        }
-        let slot = cx.watchers.add(cx.id, filter, next, store.revision());
+        let next = if start == Revision(0) { store.revision().next() } else { start };
+        let (is_compacted, is_lost) =
+            (next < store.first_event(), has_gone_back(store, &filter, start));
+        let (takes_fragments, takes_progress) = (request.fragment, request.progress_notify);
+        let slot = cx.watchers.add(
+            cx.id,
+            filter,
+            if is_compacted || is_lost { NEVER } else { next },
+            store.revision(),
+        );
         let resumes_at = if start > Revision(0) { start } else { store.revision() };
         cx.watchers[slot].options = Options {
             id,
@@ -351,7 +355,23 @@ impl Watches {
         self.slots.insert(id, slot);
         self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
+
+        if is_compacted && self.begin_resuming(slot, start, cx) {
+            cx.watchers.wake(slot);
+        } else if is_compacted || is_lost {
+            self.overtake(slot, cx);
+        }
         Ok(())
+    }
+
+    /// Lets a watcher end as compacted at the next interval. Its next revision must be [`NEVER`].
+    fn overtake(&mut self, slot: Slot, cx: &mut Context<'_>) {
+        if self.overtaken.is_empty() {
+            self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
+        }
+        let options = &mut cx.watchers[slot].options;
+        options.takes_progress = false;
+        self.overtaken.insert(options.id);
     }
 
     /// Ends further watches from a compacted revision. The answer to a progress request would let their
@@ -417,16 +437,25 @@ impl Watches {
         }
         let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
         if is_cancelled {
+            self.resuming.remove(&slot);
             let freed_bytes = memory_bytes(&cx.watchers.remove(slot));
             let _fits = self.memory.resize(self.memory.amount() - freed_bytes);
             return;
         }
+        if self.resuming.contains_key(&slot) {
+            return self.continue_resuming(slot, allowance, cx);
+        }
+
         let (store, mut cursor) = (cx.replica.store(), Cursor::at(cx.watchers.next(slot)));
         let Ok(events) =
             store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, allowance)
         else {
+            // The client was slow, or a snapshot has replaced the store.
             self.ready.push_front(slot);
-            return self.cancel(id, store.first_event(), String::new(), cx);
+            if !self.begin_resuming(slot, cursor.revision, cx) {
+                self.cancel(id, cx.replica.store().first_event(), String::new(), cx);
+            }
+            return;
         };
         if cursor.offset > 0 {
             // The allowance is spent. The next turn may have enough, unless this one had all of it.

@@ -60,6 +60,8 @@ pub enum Operation {
     Delete,
     /// The range of a role's permission.
     Permit,
+    /// The prefix of a quota.
+    Limit,
 }
 
 impl<'a> Span<'a> {
@@ -194,7 +196,7 @@ pub(in crate::service) fn is_administrative(request: &Request) -> bool {
     }
 }
 
-/// Returns whether a method changes users, roles, members or the leader.
+/// Returns whether a method changes users, roles, quotas, members or the leader.
 pub(in crate::service) fn is_change(method: Method) -> bool {
     let row = method.row();
     row.right == Right::Root && row.mode == Mode::Write && method != Method::Compact
@@ -202,7 +204,7 @@ pub(in crate::service) fn is_change(method: Method) -> bool {
 
 /// Passes the keys and ranges of a request to `visit`.
 pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(Span<'a>)) {
-    use Operation::{Delete, Permit, Put, Read};
+    use Operation::{Delete, Limit, Permit, Put, Read};
     let (operation, key, range_end): (_, &[u8], &[u8]) = match request {
         Request::Get(it) => (Read, it.key.as_bytes(), &[]),
         Request::Set(it) => (Put, it.key.as_bytes(), &[]),
@@ -236,6 +238,8 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(Span<
             (Permit, &permission.key, &permission.range_end)
         }
         Request::RoleRevokePermission(it) => (Permit, &it.key, &it.range_end),
+        Request::SetQuota(it) => (Limit, &it.prefix, &[]),
+        Request::DeleteQuota(it) => (Limit, &it.prefix, &[]),
         _ => return,
     };
     visit(Span::new(operation, key, range_end));
@@ -326,6 +330,7 @@ fn facts(request: &Request) -> Vec<(&'static str, String)> {
         Request::Put(it) if it.lease != 0 => vec![lease(it.lease)],
         Request::Lock(LockRequest { lease: id, .. })
         | Request::Campaign(CampaignRequest { lease: id, .. }) => vec![lease(*id)],
+        Request::SetQuota(it) => vec![("quota_bytes", it.quota_bytes.to_string())],
         Request::Compact(it) => vec![("revision", it.revision.to_string())],
         Request::Alarm(it) => vec![("action", it.action().as_str_name().to_owned())],
         _ => Vec::new(),

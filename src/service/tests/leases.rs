@@ -197,3 +197,29 @@ fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes
     assert_matches!(outputs[..], [(_, Output::Receive), (_, Output::More(_)), ..]);
     assert!(left_ms(&solo) > 2_900);
 }
+
+#[test]
+fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
+    let solo = Solo::new(Limits { bcrypt_cost: 4, ..Limits::default() }, 4 << 20).ready();
+    let (mut solo, alice) = super::auth::guard(solo);
+    let root = solo.login("root", "secret").unwrap();
+    let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { id: 0, ttl: 3_600 });
+
+    let head = Head { credential: alice.clone(), ..HEAD };
+    for _ in 0..200 {
+        if solo.call_all(head.clone(), vec![grant(); 100]).iter().any(Result::is_err) {
+            break;
+        }
+    }
+    assert_eq!(solo.call_as(alice.clone(), grant()), Err(Error::TooManyEmptyLeases));
+
+    assert_eq!(solo.call_as(alice, Request::Put(put(0, 100))), Ok(()));
+    assert_eq!(
+        solo.call_as(root, Request::Lock(LockRequest { name: "l".into(), lease: 0 })),
+        Ok(())
+    );
+    let store = solo.service.replica.store();
+    let owned_by =
+        |name| store.lease_ids().filter(|id| store.lease_owner(*id) == Some(name)).count();
+    assert_eq!((owned_by("root"), owned_by("alice")), (1, store.leases().len() - 1));
+}

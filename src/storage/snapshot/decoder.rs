@@ -11,7 +11,7 @@ use crate::storage::recovery::RecoveryError;
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{
     AuthPart, ClaimPart, ClusterId, Configuration, Format, HistoryStart, Index, Lease,
-    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, Term,
+    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, Supplement, Term,
 };
 
 /// The number of bytes read from a file at a time.
@@ -29,7 +29,7 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     items: u64,
-    /// The number of leases, and of frames of users and of claims.
+    /// The number of leases, and of frames of users, claims and supplements.
     others: u64,
     finished: bool,
 }
@@ -56,6 +56,8 @@ pub enum SnapshotPart {
     Auth(AuthPart),
     /// Some claims on the keys of locks.
     Claims(ClaimPart),
+    /// Quotas, owners of leases, or the summary of the compacted deletes.
+    Supplement(Supplement),
     /// The last part.
     Footer,
 }
@@ -262,6 +264,14 @@ impl SnapshotDecoder {
                 let part = ClaimPart::decode(frame.payload).map_err(|_| nonsense)?;
                 self.others += 1;
                 SnapshotPart::Claims(part)
+            }
+            FrameKind::Supplement => {
+                let part = Supplement::decode(&frame.payload).ok_or(nonsense)?;
+                if matches!(part, Supplement::Quotas(_)) && self.items > 0 {
+                    return Err(nonsense);
+                }
+                self.others += 1;
+                SnapshotPart::Supplement(part)
             }
             FrameKind::Footer => self.read_footer(frame, nonsense)?,
         };

@@ -9,7 +9,8 @@ use super::frame::{
 };
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
-    AuthPart, ClaimPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta,
+    AuthPart, ClaimPart, ClusterId, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
+    SnapshotMeta, Supplement,
 };
 
 /// Encodes a snapshot, one frame at a time. The returned pieces, in order, are the file. Each piece
@@ -113,6 +114,16 @@ impl SnapshotEncoder {
     pub fn push_claims(&mut self, part: &ClaimPart) -> Bytes {
         self.items += 1;
         self.after_items(FrameKind::Claims, 1, &part.encode_to_vec())
+    }
+
+    /// Adds a supplement. Returns a piece of the file, unless its version has no supplements.
+    #[must_use]
+    pub fn push_supplement(&mut self, part: &Supplement) -> Option<Bytes> {
+        if self.version < FIRST_VERSION + u32::from(Format::SHARED.0) {
+            return None;
+        }
+        self.items += 1;
+        Some(self.after_items(FrameKind::Supplement, 1, &part.to_bytes()))
     }
 
     /// Adds a frame of another snapshot. Returns a piece of the file.

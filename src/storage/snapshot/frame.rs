@@ -36,6 +36,7 @@ pub(super) enum FrameKind {
     Leases = 4,
     Auth = 5,
     Claims = 6,
+    Supplement = 7,
 }
 
 /// A frame whose checksum is correct.
@@ -170,6 +171,7 @@ impl FrameReader {
             4 => FrameKind::Leases,
             5 => FrameKind::Auth,
             6 => FrameKind::Claims,
+            7 => FrameKind::Supplement,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
         self.chain = crc;

@@ -1,7 +1,7 @@
 //! Stores all keys at one index in a file that is written once and sent to peers unchanged.
 //!
 //! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
-//! any number of frames of users, of leases, of items and of claims, and one footer.
+//! any number of frames of users, of leases, of items, of claims and of supplements, and one footer.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24
@@ -20,6 +20,8 @@
 //!                   left or 0, each of 64 bits. The footer counts them as items
 //!  users   kind 5   an `AuthPart`. The footer counts the frame as one item
 //!  claims  kind 6   a `ClaimPart`, after all items. The footer counts the frame as one item
+//!  others  kind 7   a `Supplement`: the quotas, before all items; owners of leases; or the summary of
+//!                   the compacted deletes. The footer counts the frame as one item
 //!  footer  kind 3   +-------+
 //!                   | items |
 //!                   +-------+
@@ -37,7 +39,7 @@
 //!
 //! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
 //! leases and no users. Version 3 has no claims, no roster in its configuration, and no value above 1.5 MiB.
-//! Version 5 has the layout of version 4.
+//! Versions 4 and 5 have no supplements.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all

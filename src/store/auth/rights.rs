@@ -321,6 +321,7 @@ impl Store {
             | Command::Compact(_)
             | Command::Upgrade(_)
             | Command::Auth(_)
+            | Command::Quota(_)
             | Command::Withdraw(_)
             | Command::Batch(_)
             | Command::SetBy { .. }

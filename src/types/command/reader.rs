@@ -6,10 +6,10 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::{
     AUTH, BATCH, BatchId, CLAIM, COMPACT, Command, CommandError, DELETE, FINISH, Header,
-    LeaseCommand, SET, TXN, UPGRADE, WITHDRAW,
+    LeaseCommand, QUOTA, SET, TXN, UPGRADE, WITHDRAW,
 };
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::types::{AuthChange, Format, Revision, UserId};
+use crate::types::{AuthChange, Format, Quota, Revision, UserId};
 
 /// Checks that `body` is a batch of commands. Returns their number.
 ///
@@ -157,6 +157,7 @@ impl<'a> RawCommand<'a> {
             AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
             CLAIM => Command::Claim(Message::decode(value).map_err(|_| CommandError::Claim)?),
             WITHDRAW => Command::Withdraw(Message::decode(value).map_err(|_| CommandError::Claim)?),
+            QUOTA => Command::Quota(Quota { prefix: key, limit_bytes: value.get_u64_le() }),
             BATCH => Command::Batch(BatchId::decode(&value)),
             kind => Command::Lease(LeaseCommand::decode(kind, value)),
         };

@@ -1,4 +1,4 @@
-//! Makes the users and roles of a cluster match a file: `mokv auth apply`.
+//! Makes the users, roles and quotas of a cluster match a file: `mokv auth apply`.
 //!
 //! A second run changes nothing and revokes no token, because the command logs in with each
 //! password to see whether it is already set. While access control is off, no login can test a
@@ -19,6 +19,7 @@ use super::place::Mistake;
 use super::plan::{self, Present};
 use super::policy::{self, Policy};
 use crate::cli::client::ClientArgs;
+use crate::cli::commands::quota;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::directory_of;
 use crate::cli::input::password::{self, Secret};
@@ -36,10 +37,13 @@ Example:
   users:
     root: {password-file: root.password}
     alice: {password-file: alice.password, roles: [app]}
+  quotas:
+    app/: 500Mi
 
-While access control is off, the file must have `enabled`: true turns it on, and false leaves all keys open.
+While access control is off, the file must have `enabled`: true turns it on, and false leaves all keys open. \
+A file with only quotas needs none.
 
-Checks the whole file first, grants before it revokes, and removes no user or role. An interrupted run can \
+Checks the whole file first, grants before it revokes, and removes no user, role or quota. An interrupted run can \
 be repeated. Without an administrator's --user or certificate, it logs in as one from the file. \
 docs/security.md lists all fields.
 
@@ -50,7 +54,7 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ApplyArgs {
-    /// The users and roles, in YAML
+    /// The users, roles and quotas, in YAML
     file: PathBuf,
     /// Print the changes, and make none
     #[arg(long)]
@@ -73,7 +77,9 @@ pub(super) fn run(args: &ApplyArgs) -> Result<(), CliError> {
         let mut logins = Logins { policy, current: given };
         let present = read_cluster(logins.administrator().await?, policy).await?;
         let changes = plan::plan(policy, &present).map_err(located)?;
-        tell_remaining_access(policy, &present, &args.client);
+        if !policy.has_only_quotas() {
+            tell_remaining_access(policy, &present, &args.client);
+        }
 
         if changes.is_empty() {
             return if is_json { Ok(()) } else { print(b"nothing to change\n") };
@@ -193,10 +199,15 @@ fn report(change: &Change, is_json: bool) -> Result<(), CliError> {
     printer.finish()
 }
 
-async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, Error> {
+async fn read_cluster(client: &Client, policy: &Policy) -> Result<Present, CliError> {
     let (is_enabled, _) = change::status(client).await?;
     let roles = read_roles(client, policy).await?;
     let mut present = Present { is_enabled, roles, ..Present::default() };
+    if !policy.quotas.is_empty() {
+        let quotas = client.quotas("").await.map_err(quota::explain)?;
+        present.quotas =
+            quotas.into_iter().map(|quota| (quota.prefix, quota.quota_bytes)).collect();
+    }
     for name in change::users(client).await? {
         let Some(user) = policy.users.get(&name) else {
             present.unlisted_users.push(name);

@@ -1,4 +1,4 @@
-//! One change of users or roles, and the calls that make it and read its result.
+//! One change of users, roles or quotas, and the calls that make it and read its result.
 
 use std::fmt;
 
@@ -6,6 +6,7 @@ use mokv_client::authpb::UserAddOptions;
 use mokv_client::{Client, Credentials, Error, etcdserverpb as pb};
 
 use super::permission::{Permission, Range};
+use crate::cli::commands::quota;
 use crate::cli::exit::CliError;
 use crate::cli::input::password::Secret;
 use crate::cli::output::escape;
@@ -49,6 +50,10 @@ pub(super) enum Change {
     Revoke {
         role: String,
         range: Range,
+    },
+    SetQuota {
+        prefix: String,
+        bytes: u64,
     },
 }
 
@@ -94,6 +99,7 @@ impl Change {
                 let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end: end };
                 client.role_revoke_permission(request).await?;
             }
+            Change::SetQuota { prefix, bytes } => quota::set(client, &prefix, bytes).await?,
         }
         Ok(())
     }
@@ -119,6 +125,9 @@ impl fmt::Display for Change {
                 ("role", role, format!("set {access} on {range}"))
             }
             Change::Revoke { role, range } => ("role", role, format!("revoke {range}")),
+            Change::SetQuota { prefix, bytes } => {
+                ("quota", prefix, format!("set to {bytes} bytes"))
+            }
         };
         write!(f, "{kind} {}: {action}", escape(name.as_bytes()))
     }
@@ -159,7 +168,7 @@ pub(super) async fn can_log_in(
 pub(super) async fn status(client: &Client) -> Result<(bool, Option<u64>), Error> {
     match client.auth_status(pb::AuthStatusRequest {}).await {
         // etcd 3.4 lacks the call. No user has an empty name.
-        Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => {
+        Err(error) if error.is_unimplemented() => {
             Ok((!can_log_in(client, "", &Secret(String::new())).await?, None))
         }
         result => result.map(|status| (status.enabled, Some(status.auth_revision))),

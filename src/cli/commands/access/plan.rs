@@ -1,9 +1,11 @@
 //! Plans the changes that make a cluster match a policy.
 //!
-//! All grants precede all revocations, so a user keeps the access that both states give it. Access
-//! control is turned on last. A plan from any state in between leads to the same end.
+//! Quotas come first, so that no new team writes without one. All grants precede all revocations, so a user keeps the
+//! access that both states give it. Access control is turned on last. A plan from any state in between leads to the same end.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
 
 use super::change::Change;
 use super::permission::{Access, Permission, Range};
@@ -24,6 +26,8 @@ pub(super) struct Present {
     pub(super) unlisted_users: Vec<String>,
     /// The users that have logged in with the password of the policy.
     pub(super) verified: BTreeSet<String>,
+    /// The limits by prefix, if the policy has quotas.
+    pub(super) quotas: BTreeMap<Bytes, u64>,
 }
 
 pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mistake> {
@@ -61,10 +65,15 @@ pub(super) fn plan(policy: &Policy, present: &Present) -> Result<Vec<Change>, Mi
     // The caller may lose the role root.
     revocations
         .sort_by_key(|change| matches!(change, Change::RevokeRole { role, .. } if role == ROOT));
-    let mut changes = [grants, revocations].concat();
+    let quotas = policy
+        .quotas
+        .iter()
+        .filter(|(prefix, bytes)| present.quotas.get(prefix.as_bytes()) != Some(bytes));
+    let quotas = quotas.map(|(prefix, &bytes)| Change::SetQuota { prefix: prefix.clone(), bytes });
+    let mut changes = [quotas.collect(), grants, revocations].concat();
 
     // Users and roles protect nothing while access control is off. Turning it on unasked could lock clients out.
-    if policy.enabled.is_none() && !present.is_enabled {
+    if policy.enabled.is_none() && !present.is_enabled && !policy.has_only_quotas() {
         return Err(Place::default().mistake(
             "access control is off, so all keys would stay open; nothing was changed; add `enabled: true` \
              to turn it on, or `enabled: false` to only prepare the users and roles",

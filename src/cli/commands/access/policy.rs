@@ -6,16 +6,29 @@ use clap::ValueEnum;
 
 use super::permission::{Access, Extent, Permission, Range};
 use super::place::{Mistake, Place};
+use crate::cli::commands::quota;
 use crate::cli::config::yaml::{self, Node, Scalar, Type};
 use crate::cli::input::password::Secret;
 use crate::server::{MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
 
-/// The users and roles that a cluster should have.
+/// The users, roles and quotas that a cluster should have.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Policy {
     pub(super) enabled: Option<bool>,
     pub(super) roles: BTreeMap<String, BTreeMap<Range, Access>>,
     pub(super) users: BTreeMap<String, User>,
+    /// The limits in bytes, by prefix.
+    pub(super) quotas: BTreeMap<String, u64>,
+}
+
+impl Policy {
+    /// Returns whether the file says nothing about access control.
+    pub(super) fn has_only_quotas(&self) -> bool {
+        !self.quotas.is_empty()
+            && self.enabled.is_none()
+            && self.roles.is_empty()
+            && self.users.is_empty()
+    }
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -32,12 +45,13 @@ type ReadPassword<'a> = &'a dyn Fn(&str) -> Result<Secret, String>;
 pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mistake> {
     let place = Place::default();
     let mut documents = yaml::documents(text).map_err(|problem| place.mistake(problem))?;
-    let top = documents.pop().ok_or_else(|| place.mistake("it is empty; give users or roles"))?;
+    let top =
+        documents.pop().ok_or_else(|| place.mistake("it is empty; give users, roles or quotas"))?;
     if !documents.is_empty() {
         return Err(place.mistake("it has several documents; remove the `---` between them"));
     }
     let top = Value { node: &Node::Mapping(top), place };
-    let [enabled, roles, users] = top.fields(["enabled", "roles", "users"])?;
+    let [enabled, roles, users, quotas] = top.fields(["enabled", "roles", "users", "quotas"])?;
 
     let mut policy = Policy { enabled: enabled.map(Value::flag).transpose()?, ..Policy::default() };
     for (name, value) in roles.map(Value::entries).transpose()?.unwrap_or_default() {
@@ -57,6 +71,13 @@ pub(super) fn parse(text: &[u8], read: ReadPassword<'_>) -> Result<Policy, Mista
     }
     for (name, value) in users.map(Value::entries).transpose()?.unwrap_or_default() {
         policy.users.insert(name.to_owned(), user(name, value, read)?);
+    }
+    for (prefix, value) in quotas.map(Value::entries).transpose()?.unwrap_or_default() {
+        let mistake = |problem| value.place.mistake(problem);
+        policy.quotas.insert(
+            quota::prefix(prefix).map_err(mistake)?,
+            quota::size(value.text()?).map_err(mistake)?,
+        );
     }
     Ok(policy)
 }

@@ -348,6 +348,7 @@ fn confirmation(change: &Change) -> String {
         Change::AddRole { role } => format!("Role {role} created"),
         Change::DeleteRole { role } => format!("Role {role} deleted"),
         Change::Permit { role, .. } | Change::Revoke { role, .. } => format!("Role {role} updated"),
+        Change::SetQuota { .. } => unreachable!("only `auth apply` makes this change"),
     }
 }
 

@@ -44,7 +44,7 @@ impl Answer {
         let client = connector.only_at(endpoint)?;
         match client.status(endpoint).await {
             Ok(status) => return Ok(Answer::Mokv { name: status.name }),
-            Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => {}
+            Err(error) if error.is_unimplemented() => {}
             Err(error) => return Err(error.into()),
         }
         // etcd 3.4 has no linearizable member list, but the list is current after this read.

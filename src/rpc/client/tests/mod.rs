@@ -68,7 +68,7 @@ impl Server {
                 vec![(listener, Services::api(tls.as_ref().map_or(Scheme::Plaintext, |it| it.1)))];
             let tls = tls.map(|(config, _)| Arc::new(Tls::load(config, ALPN).unwrap()));
             let config = PortConfig { tls, hosts, has_console: true, ..PortConfig::default() };
-            let mut acceptor = super::ClientAcceptor::new(limits.max_connections);
+            let mut acceptor = super::ClientAcceptor::new(limits.max_connections, Vec::new());
             let incoming = acceptor.add_executor();
             runtime::spawn(acceptor.run(listeners, Default::default(), stopped)).detach();
             serve(incoming, backend, Rc::clone(&census) as _, config, limits).await;

@@ -1,8 +1,9 @@
 //! Lets quiet watches outlive their member.
 //!
 //! A client resumes a watch after the last revision that it was told. If its keys have been quiet for long, that
-//! revision is compacted, and the next member ends the watch although it has missed nothing. So before this member ends
-//! a stream, each such watch gets a progress response. It has the watch's own id, because Node's library fails on -1.
+//! revision is compacted. The next member then ends the watch, unless it can prove that it has missed nothing
+//! (`resuming.rs`), and its summary of deletes may be too coarse for that. So before this member ends a stream,
+//! each such watch gets a progress response. It has the watch's own id, because Node's library fails on -1.
 //! Other watches get none, since some programs take the first event of each response unchecked.
 //!
 //! ```text

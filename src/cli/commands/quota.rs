@@ -1,0 +1,156 @@
+//! Sets, lists and deletes the quotas of prefixes: `mokv quota`.
+
+use indicatif::HumanBytes;
+use mokv_client::{BrowseQuota, Client, Error};
+use serde_json::{Value, json};
+
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::input::values;
+use crate::cli::output::{Format, Printer, escape, json_value, print};
+use crate::cli::quoting::quote;
+use crate::server::MAX_KEY_BYTES;
+
+const SET_HELP: &str = "\
+Each key counts with its value and 128 further bytes. A write that would take the prefix beyond its quota is \
+refused. Deletes always pass. A quota below the present use is accepted, and deletes nothing. Needs the role root.
+
+Example:
+  mokv quota set shop/ 500Mi";
+
+const LIST_HELP: &str = "\
+A user gets the quotas whose keys it may all read.
+
+Output:
+  table  USED, QUOTA, FULL in percent, PREFIX (the default)
+  plain  the same without a header, and in bytes
+  json   a list of {\"prefix\", \"encoding\", \"size_bytes\", \"quota_bytes\"}";
+
+/// The commands for quotas.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum QuotaCommand {
+    /// Limit the keys with a prefix, or change that limit
+    #[command(after_help = SET_HELP)]
+    Set {
+        /// The prefix, such as shop/
+        #[arg(value_parser = prefix)]
+        prefix: String,
+        /// The limit: 500Mi, 1Gi, 2GB
+        #[arg(value_parser = size)]
+        size: u64,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Print the quotas and their use
+    #[command(visible_alias = "ls", after_help = LIST_HELP)]
+    List {
+        /// Only the quotas that cover a key with this prefix
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Lift the quota of a prefix; its keys stay
+    #[command(
+        visible_alias = "del",
+        after_help = "Needs the role root. Exits with 3 if the prefix has no quota."
+    )]
+    Delete {
+        /// The prefix, exactly as `mokv quota list` shows it
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        prefix: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+pub(crate) fn run(command: &QuotaCommand) -> Result<(), CliError> {
+    match command {
+        QuotaCommand::Set { prefix, size, client } => client.run(async |client| {
+            set(&client, prefix, *size).await?;
+            print(b"OK\n")
+        }),
+        QuotaCommand::List { prefix, client: args } => args.run(async |client| {
+            let quotas = client.quotas(prefix).await.map_err(explain)?;
+            print_quotas(&quotas, args.output.unwrap_or(Format::Table))
+        }),
+        QuotaCommand::Delete { prefix, client } => client.run(async |client| {
+            let is_deleted = client.delete_quota(prefix).await.map_err(explain)?;
+            if is_deleted { print(b"OK\n") } else { Err(CliError::NoQuota(prefix.clone())) }
+        }),
+    }
+}
+
+/// Sets a quota, and warns if its prefix exceeds it already.
+pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Result<(), CliError> {
+    let used_bytes = client.set_quota(prefix, quota_bytes).await.map_err(explain)?;
+    if used_bytes > quota_bytes {
+        tell(&format!(
+            "mokv: warning: the keys with the prefix {} take {used_bytes} bytes, which is over the quota of \
+             {quota_bytes}; they stay, and writes that add to them are refused",
+            quote(prefix)
+        ));
+    }
+    Ok(())
+}
+
+/// Names the cause if a cluster lacks the calls for quotas.
+pub(super) fn explain(error: Error) -> CliError {
+    if !error.is_unimplemented() {
+        return error.into();
+    }
+    CliError::Failed(
+        "this cluster stores no quotas: it runs etcd, or an earlier release of mökv".to_owned(),
+    )
+}
+
+/// Checks the prefix of a new quota.
+pub(super) fn prefix(text: &str) -> Result<String, String> {
+    match text.len() {
+        0 => Err("the prefix is empty; the setting quota-bytes limits all keys".to_owned()),
+        _ if text.ends_with('*') => {
+            Err(format!("{} has a wildcard; give the prefix without it", quote(text)))
+        }
+        1..=MAX_KEY_BYTES => Ok(text.to_owned()),
+        _ => Err(format!("a prefix has at most {MAX_KEY_BYTES} bytes")),
+    }
+}
+
+/// Parses the size of a quota. Elsewhere 0 means no limit, so it is refused as ambiguous.
+pub(super) fn size(text: &str) -> Result<u64, String> {
+    match values::size(text)? {
+        0 => Err(
+            "the size is 0; give 1 to refuse new keys, or lift the quota with `mokv quota delete`"
+                .to_owned(),
+        ),
+        bytes => Ok(bytes as u64),
+    }
+}
+
+/// Returns the used part of a quota, in percent.
+pub(super) fn percent(quota: &BrowseQuota) -> u64 {
+    quota.size_bytes.saturating_mul(100) / quota.quota_bytes.max(1)
+}
+
+pub(super) fn json_quota(quota: &BrowseQuota) -> Value {
+    let (prefix, encoding) = json_value(&quota.prefix);
+    json!({"prefix": prefix, "encoding": encoding, "size_bytes": quota.size_bytes, "quota_bytes": quota.quota_bytes})
+}
+
+fn print_quotas(quotas: &[BrowseQuota], format: Format) -> Result<(), CliError> {
+    let size = |bytes: u64| {
+        if format == Format::Table { HumanBytes(bytes).to_string() } else { bytes.to_string() }
+    };
+    let row = |it: &BrowseQuota| {
+        [
+            size(it.size_bytes),
+            size(it.quota_bytes),
+            format!("{}%", percent(it)),
+            escape(&it.prefix).into_owned(),
+        ]
+    };
+
+    let (mut printer, json) = (Printer::stdout(), Value::from_iter(quotas.iter().map(json_quota)));
+    printer.rows(format, &["USED", "QUOTA", "FULL", "PREFIX"], quotas.iter().map(row), &json)?;
+    printer.finish()
+}

@@ -1,0 +1,112 @@
+//! Tests of the watches that start below the compaction, and of the summary of deletes.
+
+use super::*;
+use crate::types::UserId;
+
+/// Returns the verdict on a watch of a range. The check pauses at every opportunity.
+fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> Resumed {
+    let (key, range_end) = (key.into(), range_end.into());
+    let filter =
+        Filter { key, range_end, omits_puts: false, omits_deletes: false, previous_after: None };
+    let Some(mut check) = store.resumption(Revision(start)) else { return Resumed::Missed };
+    loop {
+        if let Some(verdict) =
+            store.resume_on(&mut check, &filter, &mut Allowance { visits: 1, bytes: 1 })
+        {
+            return verdict;
+        }
+    }
+}
+
+/// Returns the keys and revisions of the events after a revision.
+fn events_after(store: &Store, revision: Revision) -> Vec<(u8, u64)> {
+    store.events_after(revision).map(|it| (it.key()[0], it.revision().0)).collect()
+}
+
+proptest! {
+    #[test]
+    fn a_watch_resumes_only_if_it_has_missed_nothing_and_always_if_the_summary_has_room(
+        steps in proptest::collection::vec((any_command(), 0u8..8), 0..60),
+        max_ranges in prop_oneof![3usize..9, Just(SUMMARY_RANGES)],
+        watches in proptest::collection::vec((b'a'..b'n', 0u8..4, 2u64..40), 20),
+    ) {
+        let (mut store, mut all) = (upgraded().summarizing(max_ranges), Vec::new());
+        for (command, step) in steps {
+            let before = store.revision();
+            store.apply(&command);
+            all.extend(events_after(&store, before));
+            match step {
+                0 => store.forget_deletes(),
+                1 => store = restored(&mut store),
+                2..5 => _ = store.trim(),
+                _ => {}
+            }
+        }
+
+        let compacted = store.compacted().0;
+        for (key, width, start) in watches.into_iter().filter(|it| it.2 < store.first_event().0) {
+            let is_missed = |(changed, at): &&(u8, u64)| (key..key + width.max(1)).contains(changed) && (start..=compacted).contains(at);
+            let missed = Vec::from_iter(all.iter().filter(is_missed).copied());
+            let end = [key + width];
+            match resume(&store, (&[key], &end[..usize::from(width > 0)]), start) {
+                Resumed::At { next, put } => {
+                    prop_assert_eq!(next.0, compacted + 1);
+                    prop_assert_eq!(missed, Vec::from_iter(put.map(|it| (it.key()[0], it.revision().0))));
+                }
+                Resumed::Missed => prop_assert!(!missed.is_empty() || max_ranges < SUMMARY_RANGES),
+            }
+        }
+    }
+
+    #[test]
+    fn the_summary_has_each_delete_of_a_plain_list(
+        deleted in proptest::collection::vec(("[ab/]{1,5}", 1u64..50), 0..200),
+        max_ranges in 3usize..40,
+    ) {
+        let mut summary = Deletes::new(max_ranges, Revision(0));
+        for (key, at) in &deleted {
+            summary.add(key.as_bytes(), Revision(*at));
+            prop_assert!(summary.part(Revision(0)).ranges.len() <= max_ranges);
+        }
+
+        let may_have = |key: &str, end: &str, start| summary.may_have(key.as_bytes(), end.as_bytes(), Revision(start), &Meter::default());
+        for (key, at) in &deleted {
+            prop_assert!(may_have(key, "", *at) && may_have(&key[..1], &format!("{key}\0"), *at), "{}", key);
+        }
+        let latest = deleted.iter().map(|it| it.1).max().unwrap_or(0);
+        prop_assert!(!may_have("\0", "\0", latest + 1) && !may_have("c", "\0", 1));
+    }
+}
+
+#[test]
+fn a_compaction_that_a_client_has_requested_cancels_and_keeps_no_name() {
+    let mut store = upgraded();
+    for command in [set("secret", ""), delete("secret"), set("other", ""), set("other", "")] {
+        store.apply(&command);
+    }
+    store.apply(&Command::Compact(Revision(4)));
+    while store.trim() {}
+    assert_eq!(resume(&store, (b"quiet", b""), 2), Resumed::At { next: Revision(5), put: None });
+
+    store.apply(&Command::By(UserId::NOBODY, Box::new(Command::Compact(Revision(5)))));
+    assert_eq!(resume(&store, (b"quiet", b""), 4), Resumed::Missed);
+    assert_eq!(store.deletes.part(Revision(5)).ranges, []);
+}
+
+#[test]
+fn the_summary_of_many_deletes_is_small_and_spares_a_quiet_neighbour() {
+    let (mut summary, mut prng) =
+        (Deletes::new(SUMMARY_RANGES, Revision(0)), crate::prng::Prng::new(1));
+    for at in 1..30_000 {
+        let team = ["jobs", "sessions"][at as usize % 2];
+        summary.add(
+            format!("{:x<100}", format!("{team}/{:x}", prng.next_u64())).as_bytes(),
+            Revision(at),
+        );
+        assert!(
+            summary.snapshot_bytes() + SUMMARY_RANGES * size_of::<crate::types::DeletedRange>()
+                <= 1 << 20
+        );
+    }
+    assert!(!summary.may_have(b"registry/", b"registry0", Revision(1), &Meter::default()));
+}
