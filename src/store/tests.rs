@@ -381,7 +381,7 @@ proptest! {
         store.forget_deletes();
         let [mut quick, mut slow] = [(); 2].map(|()| store.open_snapshot(Reader::Server));
         let read = |store: &mut Store, view: &mut View, bytes| store.next_page(view, bytes).unwrap().versions;
-        let expected = [(); 2].map(|()| read(&mut store, &mut quick, usize::MAX)).concat();
+        let expected = [(); 5].map(|()| read(&mut store, &mut quick, usize::MAX)).concat();
         let mut found = Vec::new();
         for (command, step) in later.into_iter().filter(|it| is_known(&it.0)) {
             store.apply(&command);
@@ -393,7 +393,7 @@ proptest! {
                 _ => found.extend(read(&mut store, &mut slow, 1)),
             }
         }
-        found.extend([(); 2].map(|()| read(&mut store, &mut slow, usize::MAX)).concat());
+        found.extend([(); 5].map(|()| read(&mut store, &mut slow, usize::MAX)).concat());
         prop_assert_eq!(found, expected);
     }
 

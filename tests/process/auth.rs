@@ -306,6 +306,39 @@ async fn a_common_name_is_a_user_of_grpc_but_not_of_the_gateway() {
     assert!(answer.contains(NO_USER), "{answer}");
 }
 
+#[tokio::test]
+async fn optional_certificates_serve_a_certificate_beside_a_password_but_no_foreign_one() {
+    let mut cluster = Cluster::empty();
+    let [own, foreign] = ["own", "foreign"].map(|it| Authority::new(it).expect("an authority"));
+    let tls = Files::new(&cluster, &own).settings();
+    cluster.settings =
+        format!("{SETTINGS}{tls}tls-client-cert-auth: optional\ntls-allow-plaintext: true\n");
+    let cluster = cluster.grow(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    add_users(addr).await;
+    enable(addr).await;
+
+    let client = |signer: Option<&Authority>| {
+        let pair = signer.map(|it| it.sign("alice", &["client.example"]).expect("valid names"));
+        let identity = pair.map(|(cert, key)| Identity::from_pem(cert, key));
+        let tls = Some(identity.into_iter().fold(trusting(&[&own]), |tls, it| tls.identity(it)));
+        Client::new([addr], Options { discover: false, tls, ..Options::default() }).expect("valid")
+    };
+    let password = mokv_client::Credentials::new("alice", mokv_test_support::auth::PASSWORD);
+    client(Some(&own)).set("app/1", "").await.expect("the certificate names the user");
+    client(None)
+        .with_credentials(password.clone())
+        .set("app/2", "")
+        .await
+        .expect("the password does");
+    client(None).set("app/3", "").await.expect_err("it has no user");
+    client(Some(&foreign))
+        .with_credentials(password)
+        .set("app/4", "")
+        .await
+        .expect_err("it is invalid");
+}
+
 /// Asks the gateway for the list of users.
 fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, String)) -> String {
     use std::io::{Read, Write};

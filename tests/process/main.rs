@@ -52,6 +52,8 @@
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
 //! | `auth`         | each method needs its right; users and tokens reach every member        |
 //! | `users`        | `mokv user`, `role` and `auth`, and the advice after a refusal          |
+//! | `quotas`       | a team gets its share in one command, and cannot take more              |
+//! | `waiting`      | gRPC clients wait for a first leader, on one connection that lasts      |
 //! | `certificates` | `mokv tls`; commands follow renewals; members report bad certificates   |
 //! | `file_modes`   | others cannot read a member's files; read-only ones end no member       |
 //! | `on_call`      | slow calls in the log, and the audit log                                |
@@ -119,6 +121,7 @@ mod own_name;
 mod pause;
 mod pipelines;
 mod placement;
+mod quotas;
 mod recovery;
 mod releases;
 mod room;
@@ -135,4 +138,5 @@ mod tools;
 mod typed_input;
 mod undo;
 mod users;
+mod waiting;
 mod zeroing;

@@ -184,49 +184,6 @@ async fn a_quota_refuses_values_and_shows_in_the_status() {
 }
 
 #[tokio::test]
-async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
-    let cluster = Cluster::empty().grow(1).await;
-    let file = cluster.directory().join("keys.jsonl");
-    let line = |number| format!("{{\"key\":\"ads/{number}\",\"value\":\"v\"}}\n");
-    std::fs::write(&file, String::from_iter((0..1_000).map(line))).expect("it is writable");
-
-    let addr = &cluster.nodes[0].rpc_addr;
-    cli::at(addr, "quota set ads/ 40kB").await.ok();
-    let ran = cli::at(addr, &format!("import {}", file.display())).await;
-    let stored = cluster.status(0).await.expect("it runs").keys;
-    ran.says(1, &format!("the import stopped after {stored} keys"));
-}
-
-#[tokio::test]
-async fn a_full_prefix_refuses_only_its_own_puts_and_shows_in_du_and_the_metrics() {
-    let (cluster, addr) = &auth::start(1, "shards: 2\n").await;
-    cli::at(addr, "quota set ads/ 1kB").await.ok();
-    cli::at(addr, "quota set shop/ 1MB").await.ok();
-    let client = cluster.client();
-    client.set("ads/1", vec![0; 767]).await.expect("it fits");
-
-    // Calls that are open together share a pipeline, and a group of writes.
-    let set = |key| client.set(key, vec![0; 200]);
-    let (first, refused, last) = tokio::join!(set("shop/1"), set("ads/2"), set("other"));
-    assert!(first.is_ok() && last.is_ok(), "{first:?}, {last:?}");
-    let refused = refused.expect_err("it does not fit");
-    assert!(
-        refused.is_prefix_quota_exceeded() && refused.to_string().contains("\"ads/\""),
-        "{refused}"
-    );
-
-    let du = cli::at(addr, "du -o table").await;
-    assert!(du.stdout.contains("(quota of ads/: 90% of 1000 B)"), "{du:?}");
-    cli::at(addr, "status").await.says(0, "");
-    poll::until("the metrics have the sum", READY_LIMIT, async || {
-        let page = http_get(&cluster.nodes[0].metrics_addr, "/metrics").await;
-        let lines = ["size_bytes{prefix=\"ads/\"} 900\n", "quota_bytes{prefix=\"ads/\"} 1000\n"];
-        ensure(lines.iter().all(|line| page.contains(&format!("mokv_prefix_{line}"))), ())
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_silent_client_is_pinged_and_closed_by_the_keepalive_settings() {
     const PING: [u8; 5] = [0, 0, 8, 6, 0];
     let server = Server::start("--grpc-keepalive-interval 1s --grpc-keepalive-timeout 1s").await;

@@ -187,7 +187,7 @@ fn the_refusal_names_the_prefix_in_both_apis_and_asks_for_no_retry() {
     let quota = QuotaUse { prefix: "a\"\n/".into(), limit_bytes: 7, used_bytes: 0 };
     let error = Error::PrefixQuotaExceeded(Box::new(quota));
     for status in [Api::Native, Api::Etcd].map(|api| error.status(api)) {
-        assert!(status.message.contains(r#"the prefix "a\"\n/" may take 7 bytes"#), "{status:?}");
+        assert!(status.message.contains(r#"the prefix "a\"\n/" take 0 of 7 bytes"#), "{status:?}");
         assert_eq!((status.code, status.retry_after_ms), (Code::ResourceExhausted, None));
     }
 }

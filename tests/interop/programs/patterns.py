@@ -257,6 +257,18 @@ class Programs(unittest.TestCase):
         self.jobs.attempt(self.cluster, "job ö?", lambda *_: self.fail("a finished job runs"), LONG_TTL_S)
         self.assertEqual((self.values("app/queue/"), self.values("app/results/")), ({}, {"job ö?": "first"}))
 
+    def test_a_full_backlog_is_worked_off(self) -> None:
+        for prefix, size in (("app/", "10200"), (self.jobs.JOBS, "10000")):
+            mokv(self.members, "--user=root:secret", "quota", "set", prefix, size)
+        # Each is charged 1,000 bytes. With its claim, and later its result, the team's prefix is full too.
+        names = [f"job-{number}" for number in range(10)]
+        for name in names:
+            self.jobs.submit(self.cluster, name, "x" * (1000 - 128 - len(self.jobs.JOBS + name)))
+
+        for name in names:
+            self.assertTrue(self.jobs.attempt(self.cluster, name, lambda _, task: task, LONG_TTL_S))
+        self.assertEqual((self.values("app/queue/"), sorted(self.values("app/results/"))), ({}, names))
+
     def test_each_job_gets_one_result_while_workers_and_leaders_are_killed(self) -> None:
         tasks: dict[str, int] = {}
 
@@ -309,9 +321,7 @@ class Commands(unittest.TestCase):
         self.assertRegex(printed, "^" + ".*".join(map(re.escape, shown.split("..."))) + "$")
 
     def test_a_tenant_is_confined_to_its_prefix_and_its_quota(self) -> None:
-        cluster = Cluster(self.box, ["member"], bcrypt_cost=4)
-        self.box.write("member.yaml", (self.box.directory / "member.yaml").read_text() + FILES["mokv.yaml"])
-        cluster.launch()
+        cluster = Cluster(self.box, ["member"], bcrypt_cost=4).launch()
         mokv(cluster, "user", "add", "root:secret")
         mokv(cluster, "auth", "enable")
 

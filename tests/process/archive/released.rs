@@ -74,6 +74,62 @@ async fn a_running_or_paused_archiver_of_format_1_stops_and_costs_no_moment() {
 
 #[tokio::test]
 #[ignore = "needs a released executable; `make upgrade` runs it"]
+async fn a_cluster_and_its_archive_go_forward_back_and_forward_and_are_finalized_under_load() {
+    let mut cluster = Cluster::empty();
+    cluster.binary = released_binary();
+    let mut cluster = cluster.grow(3).await;
+    let new = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+    let old = Archive { binary: released_binary(), ..new.clone() };
+    let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| node.rpc_addr.clone()));
+    let endpoints = format!("--endpoints={}", addrs.join(","));
+    let mut archiver = old.start("archiver.log", &endpoints);
+    old.until_has(1, 1).await;
+
+    let (ledger, client, mut states) = (Arc::default(), cluster.client(), Vec::new());
+    let writers = Writers::start(&ledger, &client, "key", 4);
+    for archive in [&new, &old, &new] {
+        cluster.binary = archive.binary.clone();
+        roll(&mut cluster, Signal::TERM, &writers).await;
+        stop(&mut archiver).await;
+        states.push(state(&client).await.expect("it serves"));
+        archiver = archive.start("archiver.log", &endpoints);
+    }
+    poll::until("the upgrade is finished", READY_LIMIT, async || client.finish_upgrade().await)
+        .await;
+    client.set_quota("key", 1 << 30).await.expect("the format has quotas");
+    roll(&mut cluster, Signal::KILL, &writers).await;
+    writers.stop().await;
+    verify(&ledger, &cluster).await;
+
+    let last = state(&client).await.expect("it serves");
+    assert_eq!(new.until_has(1, last.0).await, [(1, last.0)]);
+    let has_base = async || ensure(new.objects("base").len() > 1, ());
+    poll::until("a base backup has the quota", READY_LIMIT, has_base).await;
+    stop(&mut archiver).await;
+    new.run("archive verify URL").await.ok();
+    for expected in states.iter().chain([&last]) {
+        new.restore(&mut cluster, &format!("--at {}", expected.0)).await;
+        assert!(
+            state(&cluster.client()).await.as_ref() == Ok(expected),
+            "revision {} differs",
+            expected.0
+        );
+    }
+    assert_eq!(cluster.client().quotas("").await.map(|all| all.len()), Ok(1));
+}
+
+/// Restarts each member with the cluster's executable.
+async fn roll(cluster: &mut Cluster, signal: Signal, writers: &Writers) {
+    for number in 0..3 {
+        cluster.stop(number, signal).await;
+        cluster.start_node(number);
+        cluster.wait_until_ready().await;
+        writers.wait_for_acks(ACKS).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs a released executable; `make upgrade` runs it"]
 async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
     // These releases lack format 2. Each later one is tested without a change here.
     if [" 0.1.0", " 0.2.0", " 0.3.0", " 0.4.0"].into_iter().find_map(released).is_some() {
@@ -95,12 +151,7 @@ async fn a_cluster_and_its_archive_are_upgraded_and_downgraded_under_load() {
         // Each archiver follows members of both releases.
         for archive in [&new, &old] {
             cluster.binary = archive.binary.clone();
-            for number in 0..3 {
-                cluster.stop(number, signal).await;
-                cluster.start_node(number);
-                cluster.wait_until_ready().await;
-                writers.wait_for_acks(ACKS).await;
-            }
+            roll(&mut cluster, signal, &writers).await;
             archiver.signal(signal);
             poll::until_exit(&mut archiver, STOP_LIMIT).await;
             writers.wait_for_acks(ACKS).await;

@@ -39,6 +39,9 @@ pub(super) struct Contents {
     /// The members that were added and have not started. Backups do not have them.
     #[serde(default)]
     pub(super) reserved: Vec<String>,
+    /// The quotas with their use, and the users of leases.
+    #[serde(default)]
+    pub(super) shares: Vec<String>,
 }
 
 /// Returns a stopped cluster of one member with the files of an archive.
@@ -67,6 +70,39 @@ pub(super) async fn list(client: &Client) -> Vec<String> {
     }
     lines.sort_unstable();
     lines
+}
+
+/// Returns a line for each quota, and for each lease that has a user. Releases before store format 5 have none.
+pub(super) async fn shares(client: &Client) -> Vec<String> {
+    let quotas = match client.quotas("").await {
+        Err(error) if error.is_unimplemented() => return Vec::new(),
+        quotas => quotas.expect("the server serves").into_iter(),
+    };
+    let quotas = quotas
+        .map(|it| format!("{}: {} of {}", it.prefix.escape_ascii(), it.size_bytes, it.quota_bytes));
+    let users = client.lease_users().await.expect("the server serves").into_iter();
+    quotas.chain(users.map(|(id, user)| format!("{id} of {user}"))).collect()
+}
+
+/// Logs the commands of store format 5, if the release has it: quotas, a put that one refuses, and the delete of an own put.
+pub(super) async fn write_shares(client: &Client, round: usize) {
+    match client.set_quota("key/", 1 << (20 + round)).await {
+        Err(error) if error.is_unimplemented() => return,
+        set => set.expect("the server serves"),
+    };
+    for prefix in [format!("key/{round}/"), format!("full/{round}")] {
+        client
+            .set_quota(&prefix, if prefix.starts_with("key") { 1_000 } else { 1 })
+            .await
+            .expect("the server serves");
+    }
+    client.set(format!("full/{round}"), "").await.expect_err("it does not fit");
+    client.delete_quota("full/0").await.expect("the server serves");
+
+    let delete = pb::DeleteRangeRequest { key: "brief".into(), ..Default::default() };
+    let both = [put("brief", "v".into()), Request::RequestDeleteRange(delete)];
+    let both = both.map(|it| Request::RequestTxn(if_missing("missing", vec![it], vec![])));
+    client.txn(if_missing("missing", both.into(), vec![])).await.expect("the format allows it");
 }
 
 /// Makes three leases with a key each: one is renewed, one revoked, and one expires.

@@ -8,6 +8,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use mokv::service::Method;
 use mokv_client::etcdserverpb::kv_client::KvClient;
 use mokv_client::etcdserverpb::lease_client::LeaseClient;
 use mokv_client::etcdserverpb::request_op::Request;
@@ -22,9 +23,10 @@ use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use super::contents::{
-    Contents, EXPECTED, fill_log, if_missing, list, put, tar, unpack, url, write_leases,
+    Contents, EXPECTED, fill_log, if_missing, list, put, shares, tar, unpack, url, write_leases,
+    write_shares,
 };
-use super::{FIRST, FIRST_IMPORT, SECOND, V0_3, locks, members, releases, run};
+use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, locks, members, releases, run};
 
 /// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
@@ -114,6 +116,7 @@ fn doctor_reports_the_format_of_released_data() {
             SECOND => (2, 2),
             FIRST_IMPORT => (2, 3),
             V0_3 => (2, 4),
+            UNRELEASED => (4, 6),
             _ => (3, 5),
         };
         let (cluster, _) = unpack(&release, "snapshot");
@@ -191,6 +194,13 @@ async fn write_as_user(addr: &str, round: usize) {
     auth::enable(addr).await;
     let alice = auth::login(addr, "alice").await;
     assert_eq!(auth::put(addr, &alice, &format!("app/{round}")).await, None);
+    auth::send(
+        addr,
+        Method::LeaseGrant,
+        &alice,
+        pb::LeaseGrantRequest { id: 100 + round as i64, ttl: 3600 },
+    )
+    .await;
     auth::assert_lease_is_refused(addr, &alice, 3 * round as i64 + 1).await;
     auth::disable(addr).await;
 }
@@ -199,6 +209,7 @@ async fn compare(cluster: &Cluster, expected: &Contents) {
     let client = &client_of(cluster, 0);
     assert_eq!(leases(cluster).await, expected.leases);
     assert_eq!(list(client).await, expected.listed);
+    assert_eq!(shares(client).await, expected.shares);
     for (revision, keys) in &expected.history {
         assert_eq!(keys_at(client, *revision).await.as_ref(), Some(keys), "revision {revision}");
     }
@@ -266,6 +277,7 @@ pub(super) async fn record(release: &str) {
                 write_as_user(&cluster.nodes[0].rpc_addr, round).await;
                 waiter = Some(write_locks(&cluster, format!("lock/{round}")).await);
             }
+            write_shares(&client, round).await;
             revision = write_keys(&client, round).await;
             if has_history {
                 revision = write_transactions(&client, round).await;
@@ -325,7 +337,7 @@ async fn write_expected(cluster: &Cluster, mut contents: Contents, has_history: 
     for at in (1..=contents.revision).filter(|_| has_history) {
         contents.history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
     }
-    contents.listed = list(&client).await;
+    (contents.listed, contents.shares) = (list(&client).await, shares(&client).await);
     let json = serde_json::to_vec_pretty(&contents).expect("it is text");
     fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
 }

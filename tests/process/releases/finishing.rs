@@ -8,9 +8,9 @@ use mokv::types::Format;
 use mokv_client::etcdserverpb::SnapshotResponse;
 use mokv_test_support::auth;
 use mokv_test_support::cli::at;
-use mokv_test_support::cluster::{Cluster, client_of};
+use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::grpc::{self, Call};
-use mokv_test_support::poll::ensure;
+use mokv_test_support::poll::{self, ensure};
 use prost::Message;
 
 use super::V0_3;
@@ -20,7 +20,20 @@ use super::contents::unpack;
 async fn the_first_leader_raises_an_old_format_whatever_the_setting() {
     let cluster = upgraded("finish-upgrade-after: never\n").await;
     assert_eq!(backup_format(&cluster).await, Format::AUTOMATIC);
-    assert_eq!(at(&cluster.nodes[0].rpc_addr, "upgrade finish").await.ok(), "OK\n");
+}
+
+#[tokio::test]
+async fn quotas_wait_for_the_finish_which_a_command_or_the_time_brings() {
+    let cluster = upgraded("finish-upgrade-after: never\n").await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    at(addr, "quota set a/ 1Mi").await.says(1, "mokv upgrade finish");
+    assert_eq!(at(addr, "upgrade finish").await.ok(), "OK\n");
+    assert_eq!(at(addr, "quota set a/ 1Mi").await.ok(), "OK\n");
+    drop(cluster);
+
+    let cluster = upgraded("finish-upgrade-after: 1s\n").await;
+    let is_finished = async || ensure(backup_format(&cluster).await == Format::LATEST, ());
+    poll::until("the leader finishes", READY_LIMIT, is_finished).await;
 }
 
 #[tokio::test]

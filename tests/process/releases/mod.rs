@@ -73,7 +73,7 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     let long = run(Command::new(mokv()).args(["version", "--verbose"]));
     let rest = long.strip_prefix(&format!("{short}commit: ")).and_then(|it| it.split_once('\n'));
     let (commit, formats) = rest.expect("the second line has the commit");
-    assert!(formats.starts_with("WAL formats: 1 to 3\nsnapshot formats: 1 to "), "{long}");
+    assert!(formats.starts_with("WAL formats: 1 to 4\nsnapshot formats: 1 to "), "{long}");
     assert!(formats.ends_with("\narchive formats: 1 to 2\n"), "{long}");
     // Only a release build knows its commit. `make install-test` requires that.
     if commit != "unknown" {

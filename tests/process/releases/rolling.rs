@@ -94,8 +94,13 @@ async fn members_are_upgraded_one_at_a_time() {
 async fn snapshots_are_transferred_to_and_from_a_release() {
     for (sender, receiver) in [(mokv(), released()), (released(), mokv())] {
         let mut cluster = Cluster::empty();
-        cluster.binary = sender;
+        // A cluster that this release creates has a format that the previous one lacks.
+        cluster.binary = released();
         let mut cluster = cluster.grow(1).await;
+        cluster.stop(0, Signal::TERM).await;
+        cluster.binary = sender;
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
         let (client, mut keys) = (cluster.client(), 0u8);
         while count_snapshots(&cluster.nodes[0].data_dir) < 2 {
             client.set(keys.to_string(), vec![keys; 1 << 20]).await.expect("the put succeeds");
