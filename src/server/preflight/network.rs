@@ -16,6 +16,8 @@ use crate::server::retry::retry;
 use crate::types::{addresses, host_and_port};
 
 pub(super) const NAME: &str = "address";
+/// The names of the checks of ports.
+pub(super) const PORTS: [&str; 4] = ["rpc port", "peer port", "gossip port", "metrics port"];
 /// The longest wait for a port. The kernel closes the sockets of a killed server some milliseconds
 /// after its process is gone.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
@@ -104,12 +106,13 @@ pub(super) fn check_all_ports(network: &Network, own: Option<&OwnHost>) -> Vec<C
 /// Checks each of the server's ports. The server's own sockets share their ports (SO_REUSEPORT), so
 /// a later bind would not fail if another process used one.
 fn check_ports(Listeners { clients, peers, metrics }: Listeners, patience: Duration) -> Vec<Check> {
+    let [rpc_port, peer_port, gossip_port, metrics_port] = PORTS;
     let gossip = peers.iter().find_map(|(addr, _)| addr.as_ip());
-    let clients = clients.into_iter().map(|(addr, _)| ("rpc port", "tcp", addr));
+    let clients = clients.into_iter().map(|(addr, _)| (rpc_port, "tcp", addr));
     let ports = clients
-        .chain(peers.into_iter().map(|(addr, _)| ("peer port", "tcp", addr)))
-        .chain(gossip.map(|addr| ("gossip port", "udp", addr.into())))
-        .chain(metrics.map(|addr| ("metrics port", "tcp", addr.into())));
+        .chain(peers.into_iter().map(|(addr, _)| (peer_port, "tcp", addr)))
+        .chain(gossip.map(|addr| (gossip_port, "udp", addr.into())))
+        .chain(metrics.map(|addr| (metrics_port, "tcp", addr.into())));
     let check = |(name, protocol, addr): (_, _, Address)| match &addr {
         Address::Ip(addr) => check_port(name, protocol, *addr, patience),
         Address::Unix(path) => {

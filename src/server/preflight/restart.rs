@@ -58,7 +58,7 @@ pub(super) fn run_beside_member(settings: &Settings) -> Vec<Check> {
         super::run_before(Occasion::Restart, &Settings { network, ..settings.clone() });
 
     // That port 0 is free tells the user nothing.
-    checks.retain(|check| check.outcome != Outcome::Ok || !check.name.ends_with(" port"));
+    checks.retain(|check| check.outcome != Outcome::Ok || !network::PORTS.contains(&check.name));
     checks
 }
 
