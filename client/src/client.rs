@@ -62,8 +62,11 @@ impl Client {
         S: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        let pool = Arc::new(Pool::new(endpoints, options)?);
-        Ok(Client { pool, login: None, has_specific_errors: false, pipelines: true })
+        Pool::new(endpoints, options).map(Client::of)
+    }
+
+    fn of(pool: Pool) -> Client {
+        Client { pool: Arc::new(pool), login: None, has_specific_errors: false, pipelines: true }
     }
 
     /// Creates a client as [`Client::new`] does, whose `verifier` checks the certificates of servers.
@@ -99,12 +102,7 @@ impl Client {
         let options = Options { tls: Some(ClientTlsConfig::new()), ..options };
         let mut pool = Pool::new(endpoints, options)?;
         pool.tls = Some(TlsSource(Box::new(source)));
-        Ok(Client {
-            pool: Arc::new(pool),
-            login: None,
-            has_specific_errors: false,
-            pipelines: true,
-        })
+        Ok(Client::of(pool))
     }
 
     /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
