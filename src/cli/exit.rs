@@ -1,12 +1,13 @@
 //! The exit codes for scripts and the error messages for people.
 
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use mokv_client::Error as ClientError;
 use tracing::Level;
 
-use super::quoting::{printable, quote};
+use super::quoting::{printable, printable_whole, quote};
 use crate::server::journal;
 
 /// The exit codes of commands. `--help` documents them, so the numbers must not change.
@@ -53,12 +54,9 @@ pub(crate) enum CliError {
     /// The call failed or got no response.
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] ClientError),
-    /// A command for administrators was denied.
-    #[error("{0}; give a --user with the role root, which `mokv user grant-role NAME root` grants")]
-    NeedsRoot(ClientError),
-    /// The cluster has no member with this name.
-    #[error("the cluster has no member named {}; `mokv servers` lists the members", quote(.0))]
-    NoMember(String),
+    /// Something other than a key or a lease is missing.
+    #[error("{0}")]
+    Missing(String),
     /// The cluster has no lease with this id.
     #[error("there is no lease {0:016x}; it may have expired")]
     NoLease(i64),
@@ -74,52 +72,84 @@ pub(crate) enum CliError {
     /// The work failed; the text says what to do.
     #[error("{0}")]
     Failed(String),
-    /// Another error, with advice for the user's cluster.
-    #[error("{message}")]
-    Advised {
-        /// The exit code of that error.
-        exit: Exit,
-        /// The whole text.
-        message: String,
-    },
+    /// Another error, with advice that is printed whole.
+    #[error("{cause}{advice}")]
+    Advised { exit: Exit, cause: String, advice: String },
     /// Standard input or output failed.
     #[error("{stream}: {source}")]
-    Stream {
-        /// `stdin` or `stdout`.
-        stream: &'static str,
-        /// The error of the operating system.
-        source: io::Error,
-    },
+    Stream { stream: &'static str, source: io::Error },
 }
 
+/// Returns a [`CliError::Failed`], with the arguments of `format!`.
+macro_rules! failed {
+    ($($text:tt)+) => { $crate::cli::exit::CliError::Failed(format!($($text)+)) };
+}
+
+/// Returns a [`CliError::Usage`], with the arguments of `format!`.
+macro_rules! usage {
+    ($($text:tt)+) => { $crate::cli::exit::CliError::Usage(format!($($text)+)) };
+}
+
+/// Writes `mokv: TEXT` to stderr, with the arguments of `format!`.
+macro_rules! note {
+    ($($text:tt)+) => { $crate::cli::exit::tell(&format!("mokv: {}", format_args!($($text)+))) };
+}
+
+/// Writes `mokv: warning: TEXT` to stderr, as a warning of the journal.
+macro_rules! warning {
+    ($($text:tt)+) => {
+        $crate::cli::exit::tell_at(
+            tracing::Level::WARN,
+            &format!("mokv: warning: {}", format_args!($($text)+)),
+        )
+    };
+}
+
+pub(crate) use {failed, note, usage, warning};
+
 impl CliError {
+    /// Returns the error of a failed read of stdin.
+    pub(crate) fn stdin(source: io::Error) -> CliError {
+        CliError::Stream { stream: "stdin", source }
+    }
+
     /// Returns the error of a failed write to stdout.
     pub(crate) fn stdout(source: io::Error) -> CliError {
         CliError::Stream { stream: "stdout", source }
     }
 
+    /// Appends what to do. A long cause is cut, but advice is not: its command may have a key of any length.
+    pub(crate) fn advising(self, remedy: impl Display) -> CliError {
+        let (exit, cause, advice) = self.parts();
+        CliError::Advised { exit, cause, advice: format!("{advice}; {remedy}") }
+    }
+
+    /// Returns the exit code, the cause and the advice.
+    pub(crate) fn parts(&self) -> (Exit, String, String) {
+        match self {
+            CliError::Advised { exit, cause, advice } => (*exit, cause.clone(), advice.clone()),
+            _ => (Exit::from(self), self.to_string(), String::new()),
+        }
+    }
+
     /// Gives a denial the advice for a command that no permission for keys allows.
     pub(crate) fn needing_root(self) -> CliError {
         match self {
-            CliError::Client(error) if is_denied_to_user(&error) => CliError::NeedsRoot(error),
+            CliError::Client(error) if is_denied_to_user(&error) => {
+                let advice = "; give a --user with the role root, which `mokv user grant-role NAME root` grants";
+                CliError::Advised {
+                    exit: Exit::Denied,
+                    cause: error.to_string(),
+                    advice: advice.into(),
+                }
+            }
             other => other,
         }
     }
 
     /// Returns whether the reader closed the pipe, as `head` does. That is not a failure.
     fn is_closed_pipe(&self) -> bool {
-        match self {
-            CliError::Stream { source, .. } => source.kind() == io::ErrorKind::BrokenPipe,
-            CliError::Client(_)
-            | CliError::NeedsRoot(_)
-            | CliError::NoMember(_)
-            | CliError::NoLease(_)
-            | CliError::NoQuota(_)
-            | CliError::Unreachable(_)
-            | CliError::Usage(_)
-            | CliError::Advised { .. }
-            | CliError::Failed(_) => false,
-        }
+        matches!(self, CliError::Stream { source, .. } if source.kind() == io::ErrorKind::BrokenPipe)
     }
 }
 
@@ -130,30 +160,37 @@ impl Exit {
             Ok(()) => Exit::Success,
             Err(error) if error.is_closed_pipe() => Exit::Success,
             Err(error) => {
-                tell_at(Level::ERROR, &format!("mokv: {error}"));
-                Exit::from(&error)
+                let (exit, cause, advice) = error.parts();
+                advise(Level::ERROR, &format!("mokv: {cause}"), &advice);
+                exit
             }
         }
     }
 }
 
-/// Writes a line to stderr. In the journal it is a warning if it says so.
+/// Writes a line to stderr as it is. Most messages use [`note!`] or [`warning!`].
 pub(crate) fn tell(text: &str) {
-    tell_at(if text.starts_with("mokv: warning: ") { Level::WARN } else { Level::INFO }, text);
+    tell_at(Level::INFO, text);
 }
 
-/// Writes [printable] lines to stderr, with their level in the journal. Ignores a failed write, on which `eprintln!` panics.
+/// Does the same with this level in the journal.
 pub(crate) fn tell_at(level: Level, text: &str) {
-    let lines = journal::with_level(level, (printable(text) + "\n").into_bytes());
-    let _unread = io::stderr().write_all(&lines);
+    advise(level, text, "");
+}
+
+/// Writes [printable] lines to stderr, and then advice that is never cut. Ignores a failed write, on which
+/// `eprintln!` panics.
+pub(crate) fn advise(level: Level, text: &str, advice: &str) {
+    let lines = printable(text) + &printable_whole(advice) + "\n";
+    let _unread = io::stderr().write_all(&journal::with_level(level, lines.into_bytes()));
 }
 
 /// Warns if this build is too slow to be judged by.
 pub(crate) fn tell_if_unoptimised() {
     if env!("OPT_LEVEL") == "0" {
-        tell(
-            "mokv: this build is unoptimised, and several times slower than a release; \
-             `make build` writes the fast one to target/release/mokv",
+        note!(
+            "this build is unoptimised, and several times slower than a release; \
+             `make build` writes the fast one to target/release/mokv"
         );
     }
 }
@@ -180,9 +217,9 @@ fn is_denied_to_user(error: &ClientError) -> bool {
 impl From<&CliError> for Exit {
     fn from(error: &CliError) -> Exit {
         match error {
-            CliError::Client(error) | CliError::NeedsRoot(error) => Exit::from(error),
+            CliError::Client(error) => Exit::from(error),
             CliError::Unreachable(_) => Exit::Unavailable,
-            CliError::NoMember(_) | CliError::NoLease(_) | CliError::NoQuota(_) => Exit::NotFound,
+            CliError::Missing(_) | CliError::NoLease(_) | CliError::NoQuota(_) => Exit::NotFound,
             CliError::Usage(_) => Exit::Usage,
             CliError::Advised { exit, .. } => *exit,
             CliError::Failed(_) | CliError::Stream { .. } => Exit::Failure,

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{PROC_SUPER_MAGIC, statfs};
 use tempfile::NamedTempFile;
 
-use super::exit::{CliError, tell};
+use super::exit::{CliError, failed, warning};
 use super::quoting::shown;
 
 /// The bytes between two flushes of a [`Paced`] file.
@@ -91,11 +91,7 @@ pub(super) fn replace_or_keep<T>(
         && let Some(reason) = reason_to_keep(path, part.path())
         && let Some(kept) = set_aside(path).map_err(failed)?
     {
-        tell(&format!(
-            "mokv: warning: renamed the old {} to {}: {reason}",
-            shown(path),
-            shown(kept)
-        ));
+        warning!("renamed the old {} to {}: {reason}", shown(path), shown(kept));
     }
 
     part.persist(path).map_err(|error| failed(error.error))?;
@@ -153,5 +149,5 @@ pub(super) fn absolute(path: &Path) -> PathBuf {
 
 /// Returns an error that names a file.
 pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
-    CliError::Failed(format!("{}: {problem}", shown(path)))
+    failed!("{}: {problem}", shown(path))
 }

@@ -100,11 +100,28 @@ impl<W: Write> Printer<W> {
     }
 }
 
+/// Lets `write` print to stdout, and flushes that.
+pub(crate) fn print_with(
+    write: impl FnOnce(&mut Printer<BufWriter<StdoutLock<'static>>>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    write(&mut printer)?;
+    printer.finish()
+}
+
 /// Writes `text` to stdout.
 pub(crate) fn print(text: &[u8]) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    printer.bytes(text)?;
-    printer.finish()
+    print_with(|out| out.bytes(text))
+}
+
+/// Writes [rows](Printer::rows) to stdout.
+pub(crate) fn print_rows<const N: usize>(
+    format: Format,
+    header: &[&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+    json: &impl Serialize,
+) -> Result<(), CliError> {
+    print_with(|out| out.rows(format, header, rows.into_iter(), json))
 }
 
 /// Returns a bar on stderr, which is only visible in a terminal.

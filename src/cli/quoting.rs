@@ -20,7 +20,7 @@ use crate::escape::{escape, escape_except};
 
 /// The most bytes of an input that a message shows.
 const MAX_INPUT_BYTES: usize = 256;
-/// The longest line of a message that is printed whole, if it has no command.
+/// The longest line of a message that is printed whole, apart from its advice.
 const MAX_LINE_BYTES: usize = 4096;
 /// The most bytes that remain of the start of a longer text. Half as many remain of its end.
 const MAX_START_BYTES: usize = 512;
@@ -64,11 +64,13 @@ pub(crate) fn quote(input: impl Input) -> String {
 /// Returns a message with short lines and without controls. It may have text of a server or a library, which
 /// quote their input in ways of their own.
 pub(crate) fn printable(message: &str) -> String {
-    let lines = message.split('\n').map(|line| {
-        let limit = if line.contains("`mokv ") { usize::MAX } else { MAX_LINE_BYTES };
-        shortened(line.as_bytes(), limit, "\t\\")
-    });
+    let lines = message.split('\n').map(|line| shortened(line.as_bytes(), MAX_LINE_BYTES, "\t\\"));
     Vec::from_iter(lines).join("\n")
+}
+
+/// Does the same, but cuts nothing.
+pub(crate) fn printable_whole(advice: &str) -> Cow<'_, str> {
+    escape_except(advice.as_bytes(), "\n\t\\")
 }
 
 /// Keeps the start and the end: a path ends with its file, and an error with its remedy.
@@ -88,8 +90,8 @@ fn shortened(bytes: &[u8], limit: usize, kept: &str) -> String {
 /// A command that the user can paste into a shell. Messages print it between backticks.
 ///
 /// A command that calls a cluster begins with `ClientArgs::advice`. Otherwise it would act on the cluster
-/// of the reader's variables.
-#[derive(Clone, Debug)]
+/// of the reader's variables. The default has no program, and prints only its arguments.
+#[derive(Clone, Debug, Default)]
 #[must_use]
 pub(crate) struct Advice {
     /// The program and its verb.
@@ -109,13 +111,13 @@ enum Word {
 impl Advice {
     /// Begins a command that calls no cluster. `verb` may have several words, as in `archive prune`.
     pub(crate) fn local(verb: &'static str) -> Advice {
-        Advice { start: format!("mokv {verb}"), words: Vec::new(), cluster: Vec::new() }
+        Advice { start: format!("mokv {verb}"), ..Advice::default() }
     }
 
     /// Begins a command of etcdctl with these options of its cluster. etcdctl refuses a flag whose variable
     /// is set, so the command replaces such a variable instead.
     pub(super) fn of_etcdctl(verb: &'static str, options: &[(&'static str, OsString)]) -> Advice {
-        let mut advice = Advice { start: format!("etcdctl {verb}"), ..Advice::local(verb) };
+        let mut advice = Advice { start: format!("etcdctl {verb}"), ..Advice::default() };
         for (name, value) in options {
             let variable = format!("ETCDCTL_{}", name.to_uppercase());
             if std::env::var_os(&variable).is_some() {
@@ -159,6 +161,11 @@ impl Advice {
     pub(crate) fn number(mut self, name: &'static str, number: impl Into<u64>) -> Advice {
         self.words.push(Word::Flag(format!("--{name} {}", number.into())));
         self
+    }
+
+    /// Adds `--name NUMBER`, if there is a number.
+    pub(crate) fn number_if(self, name: &'static str, number: Option<impl Into<u64>>) -> Advice {
+        number.into_iter().fold(self, |advice, number| advice.number(name, number))
     }
 
     /// Moves the options so far to the end of the command, where they disturb the reader least.
@@ -261,6 +268,6 @@ mod tests {
         assert!(error.len() < MAX_LINE_BYTES && error.ends_with("; the remedy"));
 
         let advice = format!("run `{}`", Advice::local("delete").operand(&long));
-        assert_eq!(printable(&advice), advice);
+        assert_eq!(printable_whole(&advice), advice);
     }
 }

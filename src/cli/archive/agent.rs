@@ -17,7 +17,7 @@ use super::clock::mono_ms;
 use super::patience::{MAX_OUTAGE, Outcome, Patience};
 use super::proxy::Proxies;
 use crate::backup::archive::RemoteClock;
-use crate::cli::exit::tell;
+use crate::cli::exit::warning;
 use crate::cli::quoting::shown;
 
 /// The most requests at a time.
@@ -107,7 +107,7 @@ impl Agent {
                     Err(error) => shown(error.to_string()),
                 };
                 let seconds = MAX_OUTAGE.as_secs();
-                tell(&format!("mokv: warning: waiting up to {seconds} s for the bucket: {cause}"));
+                warning!("waiting up to {seconds} s for the bucket: {cause}");
             }
             std::thread::sleep(pause.length);
         }

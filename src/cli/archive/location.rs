@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::backup::archive::MARKER;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, usage};
 use crate::cli::quoting::Advice;
 
 /// The forms of a location, for messages.
@@ -33,15 +33,16 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     } else if !missing.is_empty() && is_like_url(path.to_string_lossy().to_lowercase().trim()) {
         "looks like a mistyped URL"
     } else if path == Path::new("/") && !path.join(MARKER).exists() {
-        let problem = "the location is the root directory; set the variable before the slash";
-        return Err(CliError::Usage(problem.to_owned()));
+        return Err(usage!(
+            "the location is the root directory; set the variable before the slash"
+        ));
     } else {
         return Ok(());
     };
     // A URL may have a key, so the error does not show it.
-    Err(CliError::Usage(format!(
+    Err(usage!(
         "the location {mistake}; write {FORMS}, or create the directory first if this is its name"
-    )))
+    ))
 }
 
 /// Returns whether a path begins with `USER:PASSWORD@`, and not with an existing directory. A secret key may

@@ -30,7 +30,7 @@ pub(super) fn clocks(bucket_ms: u64, local_ms: u64) -> Option<String> {
     let direction = if bucket_ms < local_ms { "behind" } else { "ahead of" };
     (distance_ms > TOLERANCE_MS).then(|| {
         format!(
-            "warning: the bucket's clock is {} {direction} this machine's, and the archive has the \
+            "the bucket's clock is {} {direction} this machine's, and the archive has the \
              bucket's times; allow for that in a time such as '5m ago', or give a revision",
             duration((distance_ms + 500) / 1000 * 1000)
         )
@@ -41,7 +41,7 @@ pub(super) fn clocks(bucket_ms: u64, local_ms: u64) -> Option<String> {
 pub(crate) fn outlasted(reader: &Reader, chosen: &Catalog) -> Option<String> {
     let (other, chosen) = (reader.outlasted(chosen)?.timeline.number, chosen.timeline.number);
     Some(format!(
-        "warning: using timeline {chosen}, since the overlapping timeline {other} has been silent for its \
+        "using timeline {chosen}, since the overlapping timeline {other} has been silent for its \
          whole retention; --timeline {other} reads that one, and deletes it in `mokv archive prune`"
     ))
 }
@@ -59,13 +59,13 @@ pub(crate) fn gone_back(reader: &Reader, chosen: &Catalog) -> Option<String> {
     ))
 }
 
-/// Returns the lines that say which state a moment has selected.
+/// Returns the lines that say which state a moment has selected, and a warning if that is in doubt.
 pub(super) fn point(
     archive: &Location,
     at: Option<Moment>,
     point: &Point,
     timelines: usize,
-) -> Vec<String> {
+) -> (Vec<String>, Option<String>) {
     let Point { timeline, revision, time_ms, doubt, .. } = *point;
     let asked = match at {
         Some(Moment::Time(time_ms)) => format!("{} is ", show_time(time_ms)),
@@ -110,8 +110,7 @@ pub(super) fn point(
             format!("the log goes on to revision {end}, but after a hole that no base follows")
         }
     });
-    lines.extend(warning.map(|it| format!("warning: {it}")));
-    lines
+    (lines, warning)
 }
 
 /// Says why a moment cannot be restored, and names the nearest ones that can.
@@ -216,7 +215,7 @@ pub(crate) fn outlived(archive: &Location, outlived: &Outlived) -> String {
     };
 
     format!(
-        "warning: timeline {timeline} ({}) ended at {}, and has outlived its retention of {}; {advice} \
+        "timeline {timeline} ({}) ended at {}, and has outlived its retention of {}; {advice} \
          with `{}`",
         HumanBytes(bytes),
         show_time(ended_ms),
@@ -228,7 +227,7 @@ pub(crate) fn outlived(archive: &Location, outlived: &Outlived) -> String {
 pub(super) fn notice(notice: &Notice, timeline: u32) -> String {
     match notice {
         Notice::Hole(first, last) => format!(
-            "warning: the archive has a hole: the source compacted revisions {first} to {last} before \
+            "the archive has a hole: the source compacted revisions {first} to {last} before \
              they were read; keep more history there"
         ),
         Notice::Retention(old, new) => {
@@ -236,10 +235,10 @@ pub(super) fn notice(notice: &Notice, timeline: u32) -> String {
             format!("--retention changes the retention of timeline {timeline} from {old} to {new}")
         }
         Notice::Lost(loss) => format!(
-            "warning: the latest moment cannot be restored: {loss}; archiving it again, but check what \
+            "the latest moment cannot be restored: {loss}; archiving it again, but check what \
              else deletes objects"
         ),
-        Notice::Replaced => "warning: the volume was full for the whole retention, so a new base has \
+        Notice::Replaced => "the volume was full for the whole retention, so a new base has \
                              replaced the log, and a hole follows; enlarge the volume, or shorten --retention"
             .to_owned(),
     }

@@ -9,7 +9,7 @@ use http::uri::Authority;
 use hyper_util::client::proxy::matcher::Matcher;
 use ureq::{Proxy, ProxyProtocol};
 
-use crate::cli::exit::tell;
+use crate::cli::exit::warning;
 
 /// The variables in the order of their precedence, and whether each also applies to `http` URLs.
 /// For these, `http_proxy` comes first.
@@ -42,9 +42,9 @@ impl Proxies {
         for (name, is_for_http) in VARIABLES {
             let Some(url) = value(name) else { continue };
             let Some(proxy) = web_proxy(url.trim()) else {
-                tell(&format!(
-                    "mokv: warning: {name} is ignored; write http://HOST:PORT, and a /, ? or # in a password as %2F, %3F or %23"
-                ));
+                warning!(
+                    "{name} is ignored; write http://HOST:PORT, and a /, ? or # in a password as %2F, %3F or %23"
+                );
                 continue;
             };
             if name == "http_proxy" || is_for_http && http.is_none() {

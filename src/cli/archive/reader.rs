@@ -19,7 +19,7 @@ use crate::backup::archive::{
     marked_format, marker,
 };
 use crate::backup::{Backup, Progress};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, note, usage, warning};
 use crate::cli::file::absolute;
 use crate::cli::input::{moment, values};
 use crate::cli::output::progress;
@@ -85,7 +85,7 @@ impl Archive {
 
     fn at(location: &Path, purpose: Purpose) -> Result<Archive, CliError> {
         let creates = purpose == Purpose::Archive;
-        let usage = |why: &str| CliError::Usage(format!("{why}; write {FORMS}"));
+        let usage = |why: &str| usage!("{why}; write {FORMS}");
         let provider = |scheme: &str| PROVIDERS.iter().find(|provider| provider.scheme == scheme);
         let text = location.to_string_lossy();
         let root = match split_scheme(location) {
@@ -111,7 +111,7 @@ impl Archive {
                 let location = Location(format!("{scheme}://{rest}").into());
                 let name = shown(&location.0);
                 let bucket = Remote::new(provider, bucket, prefix, purpose);
-                let bucket = bucket.map_err(|why| CliError::Usage(format!("{name}: {why}")))?;
+                let bucket = bucket.map_err(|why| usage!("{name}: {why}"))?;
                 let archive = Archive { name, location, bucket: Arc::new(bucket) };
                 let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);
                 if is_mistake && !archive.has_marker()? {
@@ -145,7 +145,7 @@ impl Archive {
     /// Warns of a wrong clock. The bucket's is known after its first response.
     fn compare_clocks(&self) {
         if let Some(warning) = messages::clocks(self.bucket.now_ms(), moment::now_ms()) {
-            tell(&format!("mokv: {warning}"));
+            warning!("{warning}");
         }
     }
 
@@ -155,7 +155,7 @@ impl Archive {
 
     /// Returns an error that names the archive.
     pub(crate) fn failed(&self, problem: impl Display) -> CliError {
-        CliError::Failed(format!("{}: {problem}", self.name))
+        failed!("{}: {problem}", self.name)
     }
 
     /// Returns all timelines or the one with a number, the oldest first.
@@ -183,17 +183,17 @@ impl Archive {
         Ok(Listing { archive: self, reader: reader.map_err(|error| self.failed(error))? })
     }
 
-    /// Returns the state at a moment, or the latest one. Refuses a timeline that has gone back, unless it is named.
-    pub(crate) fn backup(
+    /// Lists enough for the state at a moment, or the latest one. That listing refuses a timeline that has gone
+    /// back, unless it is named. `trusts_seams` applies `--cross-seams`.
+    pub(crate) fn list_for_state(
         &self,
-        at: Option<Moment>,
         timeline: Option<u32>,
+        at: Option<Moment>,
         trusts_seams: bool,
-    ) -> Result<Backup, CliError> {
-        let listing = self.list(timeline, at.or(Some(Moment::END)))?.trusting_seams(trusts_seams);
-        let point = listing.reader.locate(at).map_err(|why| listing.refused(at, why))?;
-        listing.tell_point(at, &point);
-        listing.backup(&point)
+    ) -> Result<Listing<'_>, CliError> {
+        let mut listing = self.list(timeline, at.or(Some(Moment::END)))?;
+        listing.reader.catalogs.iter_mut().for_each(|it| it.trusts_seams = trusts_seams);
+        Ok(listing)
     }
 }
 
@@ -223,12 +223,6 @@ pub(crate) struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    /// Applies `--cross-seams`.
-    pub(crate) fn trusting_seams(mut self, trusts: bool) -> Self {
-        self.reader.catalogs.iter_mut().for_each(|it| it.trusts_seams = trusts);
-        self
-    }
-
     /// Returns the timeline of a moment or the newest, and names it on stderr if there are others.
     pub(crate) fn choose(&self, at: Option<Moment>) -> Result<&Catalog, CliError> {
         let empty = || self.archive.failed("the archive is empty");
@@ -236,7 +230,7 @@ impl Listing<'_> {
         self.reader.check_not_gone_back(catalog).map_err(|why| self.refused(at, why))?;
         if self.reader.catalogs.len() > 1 {
             let number = catalog.timeline.number;
-            tell(&format!("mokv: this is timeline {number}; --timeline takes another"));
+            note!("this is timeline {number}; --timeline takes another");
         }
         Ok(catalog)
     }
@@ -246,6 +240,13 @@ impl Listing<'_> {
         let found = self.reader.locate(at);
         let point = found
             .or_else(|why| self.in_next_base(at, &why).ok_or_else(|| self.refused(at, why)))?;
+        self.tell_point(at, &point);
+        Ok(point)
+    }
+
+    /// Does the same for a restore, which takes no revision from the history of a later base.
+    pub(crate) fn locate_exactly(&self, at: Option<Moment>) -> Result<Point, CliError> {
+        let point = self.reader.locate(at).map_err(|why| self.refused(at, why))?;
         self.tell_point(at, &point);
         Ok(point)
     }
@@ -266,21 +267,25 @@ impl Listing<'_> {
     }
 
     fn tell_point(&self, at: Option<Moment>, point: &Point) {
-        let lines = messages::point(&self.archive.location, at, point, self.reader.catalogs.len());
-        for line in lines.into_iter().chain(messages::outlasted(&self.reader, self.catalog(point)))
-        {
-            tell(&format!("mokv: {line}"));
-        }
+        let timelines = self.reader.catalogs.len();
+        let (lines, doubt) = messages::point(&self.archive.location, at, point, timelines);
+        lines.iter().for_each(|line| note!("{line}"));
+
+        let outlasted = messages::outlasted(&self.reader, self.catalog(point));
+        doubt.iter().chain(&outlasted).for_each(|warning| warning!("{warning}"));
     }
 
     pub(crate) fn catalog(&self, point: &Point) -> &Catalog {
         self.reader.catalog(point.timeline).expect("the point is from this listing")
     }
 
-    /// Returns the state at a point, with its history.
+    /// Returns the state at a point, with its history, and prints its warnings.
     pub(crate) fn backup(&self, point: &Point) -> Result<Backup, CliError> {
         let backup = self.catalog(point).backup(point, &ThisMachine);
-        backup.map_err(|why| self.refused(Some(Moment::Revision(point.revision)), why))
+        let backup =
+            backup.map_err(|why| self.refused(Some(Moment::Revision(point.revision)), why))?;
+        backup.warnings.iter().for_each(|warning| warning!("{warning}"));
+        Ok(backup)
     }
 
     pub(crate) fn refused(&self, at: Option<Moment>, why: Refusal) -> CliError {

@@ -26,7 +26,7 @@ use crate::backup::archive::{
     Action, Archiver, Base, Done, End, Error, Known, Notice, Now, Pruned, Start, Timeline,
 };
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, Exit, tell};
+use crate::cli::exit::{CliError, Exit, failed, note, warning};
 use crate::cli::input::moment::show_time;
 use crate::cli::input::values;
 use crate::cli::process::signals::Signals;
@@ -159,16 +159,16 @@ impl Driver<'_> {
             self.measure(&work);
             // The lag is unknown until the archive was read.
             if let Some(addr) = metrics_addr.take() {
-                let failed = |error| CliError::Failed(format!("cannot listen at {addr}: {error}"));
+                let failed = |error| failed!("cannot listen at {addr}: {error}");
                 let metrics = Arc::clone(&self.metrics);
                 let served = spawn_blocking(move || metrics.serve(addr)).await;
                 served.expect("listening does not panic").map_err(failed)?;
             }
-            damage.inspect(|it| tell(&format!("mokv: warning: {it}; beginning timeline {number}")));
+            damage.inspect(|it| warning!("{it}; beginning timeline {number}"));
             let Some((end, findings)) = self.drive(&mut work).await? else { break };
             known = findings;
             if let End::Leave(why) = end {
-                tell(&format!("mokv: warning: {why}; leaving timeline {number} for another"));
+                warning!("{why}; leaving timeline {number} for another");
             }
         }
         Ok(())
@@ -202,7 +202,7 @@ impl Driver<'_> {
                 (&self.archive.name, progress.stored, work.timeline.number);
             if !std::mem::replace(&mut is_current, progress.current_ms.is_some()) && is_current {
                 self.was_current = true;
-                tell(&format!("mokv: {name} is current: timeline {number}, revision {stored}"));
+                note!("{name} is current: timeline {number}, revision {stored}");
             }
             if let Some((signal_ms, deadline)) = self.stop {
                 if !self.has_reached_source && self.failing.contains_key(&Task::Watch) {
@@ -211,7 +211,7 @@ impl Driver<'_> {
                 } else if progress.current_ms >= Some(signal_ms)
                     || progress.is_flushed && work.source.is_none()
                 {
-                    tell(&format!("mokv: stopped at revision {stored}"));
+                    note!("stopped at revision {stored}");
                     return Ok(None);
                 } else if Instant::now() >= deadline {
                     let why = format!("stopped before all was stored, at revision {stored}");
@@ -253,7 +253,12 @@ impl Driver<'_> {
             }
             Action::Report(notice) => {
                 self.metrics.holes.inc_by(matches!(notice, Notice::Hole(..)).into());
-                tell(&format!("mokv: {}", messages::notice(&notice, timeline.number)));
+                let text = messages::notice(&notice, timeline.number);
+                if let Notice::Retention(..) = notice {
+                    note!("{text}")
+                } else {
+                    warning!("{text}")
+                }
             }
             Action::End(end, known) => return Some((end, known)),
         }
@@ -317,7 +322,7 @@ impl Driver<'_> {
                 work.backup = None;
                 self.metrics.bases.inc();
                 let time = show_time(*time_ms);
-                tell(&format!("mokv: stored a base: revision {revision} of {time}, {bytes} bytes"));
+                note!("stored a base: revision {revision} of {time}, {bytes} bytes");
                 (Task::Base, None)
             }
             Done::Uploaded(Err(error)) => (Task::Base, Some(error)),
@@ -341,10 +346,10 @@ impl Driver<'_> {
         let lacking = all.iter().filter(|it| it.retention_ms.or(flag(it.timeline)).is_none());
         self.metrics.without_retention.set(lacking.clone().count() as i64);
         for pruned in lacking.filter(|it| self.unpruned.insert(it.timeline)) {
-            tell(&format!("mokv: warning: {}", messages::pruned(pruned, false)));
+            warning!("{}", messages::pruned(pruned, false));
         }
         for pruned in all.iter().filter(|it| it.objects > 0) {
-            tell(&format!("mokv: {}", messages::pruned(pruned, false)));
+            note!("{}", messages::pruned(pruned, false));
         }
     }
 
@@ -357,7 +362,7 @@ impl Driver<'_> {
 
         for outlived in found {
             if reported.iter().all(|earlier| earlier.timeline != outlived.timeline) {
-                tell(&format!("mokv: {}", messages::outlived(&self.archive.location, &outlived)));
+                warning!("{}", messages::outlived(&self.archive.location, &outlived));
             }
         }
     }
@@ -365,7 +370,7 @@ impl Driver<'_> {
     fn warn_of(&mut self, key: &Oversized) {
         if self.oversized.is_none_or(|warned| warned.elapsed() >= OVERSIZED_INTERVAL) {
             self.oversized = Some(Instant::now());
-            tell(&format!("mokv: warning: {}", key.warning()));
+            warning!("{}", key.warning());
         }
     }
 
@@ -390,13 +395,13 @@ impl Driver<'_> {
         self.metrics.failures.with_label_values(&[<&str>::from(task)]).inc();
         if self.failing.get(&task).is_none_or(|reported| reported.elapsed() >= REPORT_INTERVAL) {
             self.failing.insert(task, Instant::now());
-            tell(&format!("mokv: warning: cannot {}: {error}; retrying", doing(task)));
+            warning!("cannot {}: {error}; retrying", doing(task));
         }
     }
 
     fn succeeded(&mut self, task: Task) {
         if self.failing.remove(&task).is_some() {
-            tell(&format!("mokv: can {} again", doing(task)));
+            note!("can {} again", doing(task));
         }
     }
 }

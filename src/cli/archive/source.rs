@@ -13,17 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use mokv_client::{Client, Error, Feed, FeedSource, WatchError};
 use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::clock::{mono_ms, now};
 use super::spool::temporary_file;
 use crate::backup::archive::{Base, Bucket, Events, Now, Source};
 use crate::backup::{self, Inspected, Oversized};
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed};
 use crate::cli::file::{Paced, in_temporary_directory};
 
 /// The pause between two reads of the source's revision, which show the lag and a member that is cut off.
@@ -137,7 +138,7 @@ async fn read_events(
             let _ = queue.send(Arrival { time, revision: (revision, Events(bytes)), _memory });
         }
         if !response.0.is_empty() {
-            return Err(Closed::Failed(CliError::Failed("it has sent an invalid event".into())));
+            return Err(Closed::Failed(failed!("it has sent an invalid event")));
         }
     }
 }
@@ -181,15 +182,14 @@ async fn look_up(
     known: &mut BTreeMap<i64, u64>,
 ) -> Result<(), Error> {
     let is_new = |id: &i64| known.get(id).is_none_or(|it| *it == 0);
-    let (mut new, mut calls) = (Vec::from_iter(ids.iter().copied().filter(is_new)), JoinSet::new());
-    loop {
-        while let Some(id) = new.pop_if(|_| calls.len() < MAX_LEASE_CALLS) {
-            let source = source.clone();
-            calls.spawn(async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) });
-        }
-        let Some(answer) = calls.join_next().await else { return Ok(()) };
-        known.extend([answer.expect("a call does not panic")?]);
+    let new = Vec::from_iter(ids.iter().copied().filter(is_new));
+    let ask = |id| async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) };
+
+    let mut answers = stream::iter(new).map(ask).buffer_unordered(MAX_LEASE_CALLS);
+    while let Some(answer) = answers.next().await {
+        known.extend([answer?]);
     }
+    Ok(())
 }
 
 /// Waits for the next attempt. Returns the error if the user is refused, or the time is up.

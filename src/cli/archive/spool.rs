@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 
 use crate::backup::archive::Spool;
-use crate::cli::exit::tell;
+use crate::cli::exit::warning;
 use crate::cli::file::in_temporary_directory;
 
 pub(super) fn temporary_file() -> io::Result<File> {
@@ -49,7 +49,7 @@ impl Spool for FileSpool {
         if let Err(error) = &pushed
             && !std::mem::replace(&mut self.is_reported, true)
         {
-            tell(&format!("mokv: warning: {error}; the watch pauses until the bucket catches up"));
+            warning!("{error}; the watch pauses until the bucket catches up");
         }
         pushed.map(|()| self.ranges.push_back(range)).is_ok()
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use mokv_client::{ClientTlsConfig, Identity};
 use rustls::client::danger::ServerCertVerifier;
 
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, usage};
 use crate::cli::file::about;
 use crate::cli::input::values;
 use crate::cli::quoting::shown;
@@ -32,7 +32,7 @@ impl<T: Clone> Renewable<T> {
         let mut files = Vec::new();
         for path in paths {
             let path = values::expand_home(path.into()).map_err(CliError::Usage)?;
-            let unreadable = |error| CliError::Usage(format!("{}: {error}", shown(&path)));
+            let unreadable = |error| usage!("{}: {error}", shown(&path));
             let contents = read(&path).map_err(unreadable)?;
             files.push((path, contents));
         }
@@ -58,7 +58,7 @@ impl<T: Clone> Renewable<T> {
             && let Ok(value) = (self.parse)(&files)
         {
             *last_valid = (files, value);
-            tell("mokv: using the new certificates or password");
+            note!("using the new certificates or password");
         }
         last_valid.1.clone()
     }

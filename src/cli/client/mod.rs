@@ -6,21 +6,20 @@ mod http;
 mod user;
 
 use std::ffi::OsString;
-use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mokv_client::{Client, Credentials, Options, Status};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::Level;
 
 use crate::cli::config;
-use crate::cli::exit::{CliError, Exit, tell, tell_at};
+use crate::cli::exit::{CliError, Exit, failed, note, tell_at, usage};
 use crate::cli::input::environment::{
-    self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Unknown, Value,
+    self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Value,
 };
 use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
@@ -86,7 +85,11 @@ impl Connector {
         options.try_timeout = options.timeout;
         options.connect_timeout = options.timeout;
         options.keepalive_timeout = options.timeout;
-        client(vec![endpoint.to_owned()], options, self.tls.clone(), self.credentials.clone())
+        self.client_at(vec![endpoint.to_owned()], options)
+    }
+
+    fn client_at(&self, endpoints: Vec<String>, options: Options) -> Result<Client, CliError> {
+        client(endpoints, options, self.tls.clone(), self.credentials.clone())
     }
 
     /// Runs `work` on this thread, with a client that has connections of its own.
@@ -155,7 +158,7 @@ impl ClientArgs {
         if found.user.is_some_and(|user| self.user.set_if_missing(user, found.password)) {
             used.push("ETCDCTL_USER".to_owned());
         }
-        tell(&format!("mokv: using {}", used.join(", ")));
+        note!("using {}", used.join(", "));
     }
 
     /// Does the same for a command that prints keys, unless a server listens at the default endpoint.
@@ -236,9 +239,7 @@ impl ClientArgs {
     /// Returns whether an endless output is JSON. Refuses a table, which needs all rows first.
     pub(crate) fn streams_json(&self) -> Result<bool, CliError> {
         if self.output == Some(Format::Table) {
-            return Err(CliError::Usage(
-                "this command prints no table; use -o plain or -o json".to_owned(),
-            ));
+            return Err(usage!("this command prints no table; use -o plain or -o json"));
         }
         Ok(self.output == Some(Format::Json))
     }
@@ -265,29 +266,25 @@ impl ClientArgs {
     }
 
     fn connector(&self) -> Result<Connector, CliError> {
-        // Other unknown variables may belong to the user's scripts.
-        for Unknown { name, similar } in environment::unknown(config::env_names()) {
-            if let Some(similar) = similar {
-                let text =
-                    format!("mokv: unknown variable {name} is ignored; did you mean {similar}?");
-                tell_at(Level::WARN, &text);
-            }
+        for problem in environment::misspelled(config::env_names()) {
+            tell_at(Level::WARN, &format!("mokv: {problem}"));
         }
         if self.endpoints().is_empty() {
-            return Err(CliError::Usage("--endpoints is empty; give HOST:PORT".to_owned()));
+            return Err(usage!("--endpoints is empty; give HOST:PORT"));
         }
         // `MOKV_ENDPOINTS=$UNSET` was meant for another cluster than that of this machine.
         if self.endpoints.is_empty() && std::env::var_os(ENDPOINTS_ENV).is_some() {
-            return Err(CliError::Usage(format!(
+            return Err(usage!(
                 "{ENDPOINTS_ENV} is empty; set it to HOST:PORT, or give --endpoints={DEFAULT_ENDPOINT} for this machine"
-            )));
+            ));
         }
         without_password(&self.endpoints_text())
-            .map_err(|problem| CliError::Usage(format!("ETCDCTL_ENDPOINTS: {problem}")))?;
+            .map_err(|problem| usage!("ETCDCTL_ENDPOINTS: {problem}"))?;
 
         let lone = || {
-            let problem = "--key needs its certificate; give --cert, or name a key of the store as in `mokv check KEY`";
-            CliError::Usage(problem.to_owned())
+            usage!(
+                "--key needs its certificate; give --cert, or name a key of the store as in `mokv check KEY`"
+            )
         };
         let pair = match self.key_file.as_deref() {
             Some(key) => Some([self.cert.as_deref().ok_or_else(lone)?, key]),
@@ -308,20 +305,15 @@ impl ClientArgs {
         F: FnOnce(Vec<(String, Client)>) -> Fut,
         Fut: Future<Output = Result<(), CliError>>,
     {
-        let Connector { options, tls, credentials, .. } = self.connector()?;
-        let options = Options { discover: false, ..options };
+        let mut connector = self.connector()?;
+        connector.options.discover = false;
         on_this_thread(async {
-            let client_at = |endpoint: &String| {
-                let client = client(
-                    vec![endpoint.clone()],
-                    options.clone(),
-                    tls.clone(),
-                    credentials.clone(),
-                )?;
-                Ok((endpoint.clone(), client))
-            };
-            let clients: Result<_, CliError> = self.endpoints().iter().map(client_at).collect();
-            let clients: Vec<_> = clients?;
+            let mut clients = Vec::new();
+            for endpoint in self.endpoints() {
+                let client =
+                    connector.client_at(vec![endpoint.clone()], connector.options.clone())?;
+                clients.push((endpoint, client));
+            }
             let first = clients[0].1.clone();
             self.explained(work(clients).await, &first).await
         })
@@ -344,15 +336,17 @@ impl ClientArgs {
 
     /// Completes the advice of an error with what only these options know.
     fn advised(&self, error: CliError) -> CliError {
-        let (exit, original) = (Exit::from(&error), error.to_string());
-        let mut message = DIAGNOSES.into_iter().fold(original.clone(), |message, verb| {
-            message
+        let (exit, original, mut advice) = error.parts();
+        let cause = DIAGNOSES.into_iter().fold(original.clone(), |cause, verb| {
+            cause
                 .replace(&format!("`{}`", Advice::local(verb)), &format!("`{}`", self.advice(verb)))
         });
-        if exit == Exit::Unauthenticated {
-            message.extend(self.user.doubt());
+        let doubt = self.user.doubt().filter(|_| exit == Exit::Unauthenticated);
+        if cause == original && doubt.is_none() {
+            return error;
         }
-        if message == original { error } else { CliError::Advised { exit, message } }
+        advice.extend(doubt);
+        CliError::Advised { exit, cause, advice }
     }
 
     /// Asks the members why none has served a call.
@@ -404,19 +398,9 @@ fn absolute(path: &Path) -> OsString {
 
 /// Returns the statuses of the servers at `addrs` that answer at once.
 async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<Status> {
-    let ask = |addr: String| {
-        let client = client.clone();
-        async move { timeout(DIAGNOSIS_TIMEOUT, client.status(&addr)).await.ok()?.ok() }
-    };
-    addrs
-        .into_iter()
-        .map(ask)
-        .collect::<JoinSet<_>>()
-        .join_all()
-        .await
-        .into_iter()
-        .flatten()
-        .collect()
+    let answers =
+        join_all(addrs.iter().map(|addr| timeout(DIAGNOSIS_TIMEOUT, client.status(addr)))).await;
+    answers.into_iter().flatten().flatten().collect()
 }
 
 /// Returns whether one of these members reaches no majority, and none knows a leader.
@@ -429,16 +413,10 @@ pub(crate) fn has_lost_majority<'a>(
 
 /// Returns the cause and the remedy for a cluster that [`has_lost_majority`].
 pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a Status>) -> String {
-    let caveats: String = statuses
-        .into_iter()
-        .filter(|it| !it.unready_caveat.is_empty())
-        .flat_map(|it| {
-            [
-                format!("; on {}: ", quote(&it.name)),
-                escape(it.unready_caveat.as_bytes()).into_owned(),
-            ]
-        })
-        .collect();
+    let caveat =
+        |it: &Status| format!("; on {}: {}", quote(&it.name), escape(it.unready_caveat.as_bytes()));
+    let caveats = statuses.into_iter().filter(|it| !it.unready_caveat.is_empty());
+    let caveats = String::from_iter(caveats.map(caveat));
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
 }
 
@@ -468,11 +446,14 @@ pub(crate) async fn check_credentials(client: &Client) -> Result<(), CliError> {
     }
 }
 
+/// Returns a runtime whose tasks all run on this thread.
+pub(crate) fn event_loop() -> Result<tokio::runtime::Runtime, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| failed!("cannot start an event loop: {error}"))
+}
+
 fn on_this_thread<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::Failed(format!("cannot start an event loop: {error}")))?;
+    let runtime = event_loop()?;
     let result = runtime.block_on(work);
     // A DNS lookup of another member may still block a thread.
     runtime.shutdown_background();

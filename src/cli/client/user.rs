@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use mokv_client::Credentials;
 
 use super::files::Renewable;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, usage};
 use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, Value};
 use crate::cli::input::password::{self, Secret, line_of};
 use crate::cli::quoting::{quote, shown};
@@ -27,7 +27,7 @@ pub(super) struct UserArgs {
 }
 
 /// The origin of a password.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Password<'a> {
     Given(&'a str),
     File(&'a Path),
@@ -102,49 +102,53 @@ impl UserArgs {
         self.user.as_ref().is_some_and(|Secret(user)| is_variable(USER_ENV, user.as_ref()))
     }
 
-    /// Returns the name, and the origin of the password. Any flag wins over all variables.
+    /// Returns the name, and the origin of the password. The first source that has a password wins:
+    ///
+    /// | source | the name is |
+    /// |---|---|
+    /// | `--password` or `--password-file` | all of the user, which may have a colon |
+    /// | `--user NAME:PASSWORD` | the part before the colon |
+    /// | `MOKV_PASSWORD` or `MOKV_PASSWORD_FILE` | all of the user |
+    /// | `MOKV_USER=NAME:PASSWORD` | the part before the colon |
+    /// | the terminal | all of the user |
     fn choose(
         &self,
         is_variable: impl Fn(&str, &OsStr) -> bool,
     ) -> Result<Option<(&str, Password<'_>)>, &'static str> {
-        let (mut of_flags, mut of_variables) = (Vec::new(), Vec::new());
-        let given =
-            self.password.iter().map(|Secret(it)| (PASSWORD_ENV, it.as_ref(), Password::Given(it)));
+        let text = self
+            .password
+            .as_ref()
+            .map(|Secret(it)| (is_variable(PASSWORD_ENV, it.as_ref()), Password::Given(it)));
         let file = self
             .password_file
-            .iter()
-            .map(|it| (PASSWORD_FILE_ENV, it.as_os_str(), Password::File(it)));
-        for (variable, value, password) in given.chain(file) {
-            if is_variable(variable, value) { &mut of_variables } else { &mut of_flags }
-                .push(password);
-        }
+            .as_deref()
+            .map(|it| (is_variable(PASSWORD_FILE_ENV, it.as_ref()), Password::File(it)));
+        let (of_variables, of_flags): (Vec<_>, Vec<_>) =
+            [text, file].into_iter().flatten().partition(|(is_variable, _)| *is_variable);
+
         let Some(Secret(user)) = &self.user else {
-            return if of_flags.is_empty() {
-                Ok(None)
-            } else {
-                Err("a password needs its user; give --user")
-            };
+            let problem = "a password needs its user; give --user";
+            return if of_flags.is_empty() { Ok(None) } else { Err(problem) };
         };
-        if of_flags.len() > 1 {
-            return Err("--password and --password-file exclude each other; give one");
-        }
         let inline = user.split_once(':').map(|(name, password)| (name, Password::Given(password)));
-        let (name, password) = match (of_flags.pop(), inline) {
-            (Some(password), _) => (user.as_str(), password),
-            (None, Some(both))
-                if of_variables.is_empty() || !is_variable(USER_ENV, user.as_ref()) =>
-            {
-                both
+        let inline_flag = inline.filter(|_| !is_variable(USER_ENV, user.as_ref()));
+
+        let chosen = match (&of_flags[..], inline_flag, &of_variables[..]) {
+            ([(_, password)], ..) => (user.as_str(), *password),
+            ([_, _, ..], ..) => {
+                return Err("--password and --password-file exclude each other; give one");
             }
-            _ if of_variables.len() > 1 => {
+            ([], Some(both), _) => both,
+            ([], None, [(_, password)]) => (user.as_str(), *password),
+            ([], None, [_, _, ..]) => {
                 return Err("MOKV_PASSWORD and MOKV_PASSWORD_FILE exclude each other; unset one");
             }
-            _ => (user.as_str(), of_variables.pop().unwrap_or(Password::Prompt)),
+            ([], None, []) => inline.unwrap_or((user, Password::Prompt)),
         };
-        if name.is_empty() {
+        if chosen.0.is_empty() {
             return Err("the name of the user is empty; write --user NAME or NAME:PASSWORD");
         }
-        Ok(Some((name, password)))
+        Ok(Some(chosen))
     }
 }
 
@@ -155,7 +159,7 @@ fn is_variable(name: &str, value: &OsStr) -> bool {
 fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
     let password = Renewable::load(&[path], crate::text::read, |files| {
         let (path, text) = &files[0];
-        line_of(text).map_err(|problem| CliError::Usage(format!("{}: {problem}", shown(path))))
+        line_of(text).map_err(|problem| usage!("{}: {problem}", shown(path)))
     })?;
     Ok(Credentials::with_password_source(name, move || password.current()))
 }

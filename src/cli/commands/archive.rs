@@ -19,9 +19,9 @@ use crate::backup::archive::{
 };
 use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{Archive, ThisMachine, for_client, messages};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, warning};
 use crate::cli::input::moment::{self, rfc_3339, show_time};
-use crate::cli::output::{Format, Printer, escape};
+use crate::cli::output::{Format, Printer, escape, print_with};
 use crate::cli::quoting::quote;
 use crate::duration;
 
@@ -162,16 +162,16 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
         && let Some(other) = reader.overlapping(newest)
     {
         let (other, newest) = (other.timeline.number, newest.timeline.number);
-        tell(&format!(
-            "mokv: warning: the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
-        ));
+        warning!(
+            "the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
+        );
     } else if let Some(problem) =
         reader.choose(None).and_then(|it| messages::gone_back(&reader, it))
     {
-        tell(&format!("mokv: warning: {problem}"));
+        warning!("{problem}");
     }
     if let Some(warning) = reader.choose(None).and_then(|it| messages::outlasted(&reader, it)) {
-        tell(&format!("mokv: {warning}"));
+        warning!("{warning}");
     }
 
     for catalog in &reader.catalogs {
@@ -183,7 +183,7 @@ fn status(args: &StatusArgs) -> Result<(), CliError> {
         if args.max_age.is_none() && !outlived.contains_key(&catalog.timeline.number) {
             return Err(loss);
         }
-        tell(&format!("mokv: warning: {loss}"));
+        warning!("{loss}");
     }
 
     match args.max_age {
@@ -217,7 +217,7 @@ fn find_outlived(listed: &Reader, all: &Reader) -> BTreeMap<u32, Outlived> {
 
 fn warn_of_outlived<'a>(archive: &Archive, all: impl Iterator<Item = &'a Outlived>) {
     for outlived in all {
-        tell(&format!("mokv: {}", messages::outlived(&archive.location, outlived)));
+        warning!("{}", messages::outlived(&archive.location, outlived));
     }
 }
 
@@ -301,7 +301,7 @@ fn prune(args: &PruneArgs) -> Result<(), CliError> {
     let (done, skipped): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.retention_ms.is_some());
     let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, args.dry_run)));
     for pruned in &skipped {
-        tell(&format!("mokv: warning: {}", messages::pruned(pruned, args.dry_run)));
+        warning!("{}", messages::pruned(pruned, args.dry_run));
     }
     warn_of_outlived(&archive, all.iter().filter_map(|pruned| pruned.outlived.as_ref()));
 
@@ -314,9 +314,7 @@ fn prune(args: &PruneArgs) -> Result<(), CliError> {
 }
 
 fn print_lines(mut lines: impl Iterator<Item = String>) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    lines.try_for_each(|line| printer.line(format_args!("{line}")))?;
-    printer.finish()
+    print_with(|out| lines.try_for_each(|line| out.line(format_args!("{line}"))))
 }
 
 fn verify(archive: &Archive) -> Result<(), CliError> {
@@ -342,7 +340,7 @@ fn verify(archive: &Archive) -> Result<(), CliError> {
         for (_, _, last) in stretches(catalog).into_iter().filter(|it| it.0 == SEAM) {
             let at = Some(Moment::Revision(last.revision));
             if let Err(why) = catalog.locate(at).and_then(|it| catalog.backup(&it, &ThisMachine)) {
-                tell(&format!("mokv: warning: {}", listing.refused(at, why)));
+                warning!("{}", listing.refused(at, why));
             }
         }
     }
@@ -397,7 +395,7 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
     let catalog = listing.choose(args.until)?;
     for (flag, moment) in [("since", args.since), ("until", args.until)] {
         if let Some(Moment::Time(time_ms)) = moment {
-            tell(&format!("mokv: {flag} {}", show_time(time_ms)));
+            note!("{flag} {}", show_time(time_ms));
         }
     }
     let first = match args.since {
@@ -416,14 +414,14 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
                 if args.misses(&part) {
                     let (first, last) = (part.first, part.segment.head.extent.last());
                     let hole = format!("revisions {first} to {last} are in a hole");
-                    tell(&format!("mokv: warning: {}", loss.insert(hole)));
+                    warning!("{}", loss.insert(hole));
                 }
                 if !print_part(&mut printer, args, part)? {
                     break;
                 }
             }
             Err((_, error)) if error.is_loss() => {
-                tell(&format!("mokv: warning: {}", loss.insert(error.to_string())));
+                warning!("{}", loss.insert(error.to_string()));
             }
             Err((_, error)) => return Err(archive.failed(error)),
         }

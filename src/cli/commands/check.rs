@@ -9,8 +9,8 @@ use mokv_client::Client;
 use serde::Serialize;
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::CliError;
-use crate::cli::output::{Format, Printer};
+use crate::cli::exit::{CliError, failed};
+use crate::cli::output::{Format, print_rows};
 use crate::cli::quoting::quote;
 
 const CHECK_HELP: &str = "\
@@ -75,10 +75,10 @@ async fn refuse_used_key(client: &Client, key: &str) -> Result<(), CliError> {
         port.trim_end_matches('/').parse::<u16>().ok()
     };
     match client.get(key).await {
-        Ok(found) if port_in(&found.value).is_none() => Err(CliError::Failed(format!(
+        Ok(found) if port_in(&found.value).is_none() => Err(failed!(
             "{} has a value that `mokv check` did not write; name an unused key",
             quote(key)
-        ))),
+        )),
         Ok(_) | Err(mokv_client::Error::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -112,11 +112,11 @@ async fn read(endpoint: &str, client: &Client, key: &str, written: &str) -> Resu
         Err(mokv_client::Error::NotFound) => "nothing".to_owned(),
         Err(error) => return Err(error.into()),
     };
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "{endpoint} reads {found} where {} was written: does another client write this \
          key, or do the endpoints belong to different clusters?",
         quote(written)
-    )))
+    ))
 }
 
 /// Returns the milliseconds since `began`, with a precision of microseconds.
@@ -129,12 +129,5 @@ fn print(format: Format, checked: &[Checked<'_>]) -> Result<(), CliError> {
     let row = |line: &Checked<'_>| {
         [line.endpoint.to_owned(), ms(line.written_in_ms), ms(line.read_in_ms)]
     };
-    let mut printer = Printer::stdout();
-    printer.rows(
-        format,
-        &["ENDPOINT", "WRITTEN IN", "READ IN"],
-        checked.iter().map(row),
-        &checked,
-    )?;
-    printer.finish()
+    print_rows(format, &["ENDPOINT", "WRITTEN IN", "READ IN"], checked.iter().map(row), &checked)
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::etcd::is_etcd;
 use crate::cli::config::etcd::{self, Flags, Plan};
 use crate::cli::config::{self, Resolved, ServeArgs};
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::output::{Format, Printer};
 use crate::server::Settings;
 use crate::server::preflight::{self, Check, Occasion, OtherFiles, Outcome};
@@ -75,9 +75,9 @@ pub(super) fn examined(
         return Ok(Examined { settings, source, warnings, files });
     }
     if let Some(own) = serve.own_server(&|_| None)? {
-        return Err(CliError::Usage(format!(
+        return Err(usage!(
             "{own} is not among the flags of etcd; put those after the word `etcd`"
-        )));
+        ));
     }
     let words = &flags[usize::from(flags.first().is_some_and(|word| is_etcd(word)))..];
     let env = [&serve.to_variables(), env].concat();
@@ -124,7 +124,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
         0 => Ok(()),
         count => {
             let checks = if count == 1 { "check" } else { "checks" };
-            Err(CliError::Failed(format!("a server cannot start here: {count} {checks} failed")))
+            Err(failed!("a server cannot start here: {count} {checks} failed"))
         }
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
-use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::cli::output::{Format, escape, json_value, print_rows};
 use crate::server::LEASE_BYTES;
 
 const HELP: &str = "\
@@ -187,9 +187,7 @@ fn print(
     json["leases"] = leases.into();
     json["lease_bytes"] = lease_bytes.into();
     json["quotas"] = Value::from_iter(quotas.iter().map(json_quota));
-    let mut printer = Printer::stdout();
-    printer.rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], rows.into_iter(), &json)?;
-    printer.finish()
+    print_rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], rows, &json)
 }
 
 fn json_quota(quota: &BrowseQuota) -> Value {

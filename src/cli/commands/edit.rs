@@ -14,9 +14,9 @@ use tempfile::TempDir;
 use super::batch::MAX_STORED_BYTES;
 use super::kv::print_written;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, Exit, failed, note, usage};
 use crate::cli::file::{about, in_temporary_directory};
-use crate::cli::output::Printer;
+use crate::cli::output::print_with;
 use crate::cli::process::job::{Group, Job};
 use crate::cli::process::signals::{KEYSTROKES, Signals};
 use crate::cli::quoting::{quote, shown};
@@ -55,14 +55,12 @@ pub(crate) fn run(args: &EditArgs) -> Result<(), CliError> {
         let new = draft.read().map(|new| without_added_newline(text, new));
         if new.as_ref().is_ok_and(|new| new == text) {
             edited.inspect_err(|_| draft.keep(text))?;
-            tell("mokv: the text is unchanged; nothing was written");
+            note!("the text is unchanged; nothing was written");
             return Ok(());
         }
         let saved = async { save(&client, args, old, &edited.and(new)?).await };
         let revision = saved.await.inspect_err(|_| draft.keep(text))?;
-        let mut printer = Printer::stdout();
-        print_written(&mut printer, args.client.output, &[(key.clone(), revision)])?;
-        printer.finish()
+        print_with(|out| print_written(out, args.client.output, &[(key.clone(), revision)]))
     })
 }
 
@@ -75,11 +73,9 @@ fn editor() -> Result<Vec<OsString>, CliError> {
         Some((name, line)) => shlex::bytes::split(line.as_bytes())
             .filter(|words| !words.is_empty())
             .map(|words| words.into_iter().map(OsString::from_vec).collect())
-            .ok_or_else(|| {
-                CliError::Usage(format!("{name}: {} is not a command line", quote(&line)))
-            }),
+            .ok_or_else(|| usage!("{name}: {} is not a command line", quote(&line))),
         None if io::stdin().is_terminal() => Ok(vec!["vi".into()]),
-        None => Err(CliError::Usage("vi needs a terminal; set EDITOR, or use `mokv set`".into())),
+        None => Err(usage!("vi needs a terminal; set EDITOR, or use `mokv set`")),
     }
 }
 
@@ -93,7 +89,9 @@ async fn save(
     let key = &args.key;
     if new.is_empty() {
         let set = args.client.advice("set").operand(key).operand("");
-        return Err(refused(key, &format!("the text is empty, which needs `{set}`")));
+        let advice = format!(", which needs `{set}`; nothing was written");
+        let cause = format!("{}: the text is empty", shown(key));
+        return Err(CliError::Advised { exit: Exit::Failure, cause, advice });
     }
     let update = client.try_update(key, |present| match present {
         _ if present == old => Ok(Some(new.to_vec())),
@@ -104,7 +102,7 @@ async fn save(
 }
 
 fn refused(key: &str, problem: &str) -> CliError {
-    CliError::Failed(format!("{}: {problem}; nothing was written", shown(key)))
+    failed!("{}: {problem}; nothing was written", shown(key))
 }
 
 /// Removes the line ending with which most editors complete the last line.
@@ -173,7 +171,7 @@ impl Draft {
         let files = self.directory.path().read_dir().into_iter().flatten().flatten();
         for file in files.filter(|file| file.metadata().is_ok_and(|it| it.len() > 0)) {
             self.directory.disable_cleanup(true);
-            tell(&format!("mokv: your text is kept in {}", shown(file.path())));
+            note!("your text is kept in {}", shown(file.path()));
         }
     }
 }

@@ -10,7 +10,7 @@ use nix::unistd::dup2_stderr;
 
 use super::serve;
 use crate::cli::config::etcd::{Flags, Plan, help, plan};
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed};
 use crate::cli::output::print;
 use crate::server::ETCD_VERSION;
 
@@ -47,8 +47,7 @@ pub(crate) fn run(words: &[OsString]) -> Result<(), CliError> {
     let Plan { settings, warnings, log_output, ignored, .. } = read().map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         let file = open_log(&output).map_err(CliError::Usage)?;
-        dup2_stderr(&file)
-            .map_err(|error| CliError::Failed(format!("cannot redirect the log: {error}")))?;
+        dup2_stderr(&file).map_err(|error| failed!("cannot redirect the log: {error}"))?;
     }
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
     let reread = move || {

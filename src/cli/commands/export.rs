@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use indicatif::{ProgressBar, ProgressStyle};
 use mokv_client::{Client, KeyValue, Keys, RangeRequest};
 
-use super::past::{Saved, Source, SourceArgs, max_held_bytes, revision_of};
+use super::past::{Saved, Source, StateArgs, max_held_bytes, revision_of};
 use crate::backup::Pages;
-use crate::cli::archive::{Archive, for_client};
+use crate::cli::archive::for_client;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note};
 use crate::cli::file::{self, about};
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{self, write_json};
@@ -58,10 +58,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, value_name = "TIME|REVISION", value_parser = existing_moment, conflicts_with = "revision")]
     at: Option<Moment>,
     #[command(flatten)]
-    source: SourceArgs,
-    /// Replay across seams of the archive that no base backup confirms
-    #[arg(long, requires = "from")]
-    cross_seams: bool,
+    state: StateArgs,
     /// Leave out keys with a lease, such as locks
     #[arg(long)]
     skip_leased: bool,
@@ -81,15 +78,13 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     let path = &args.file;
     let failed = |error| about(path, error);
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        return Err(about(
-            path,
-            "it names a directory; give a file, and select keys with --prefix",
-        ));
+        let problem = "it names a directory; give a file, and select keys with --prefix";
+        return Err(about(path, problem));
     }
     let is_source = |from: &PathBuf| {
         from.canonicalize().is_ok_and(|from| path.canonicalize().is_ok_and(|path| path == from))
     };
-    if args.source.from.as_ref().is_some_and(is_source) {
+    if args.state.source.from.as_ref().is_some_and(is_source) {
         return Err(about(path, "the export would replace its own backup; give another file"));
     }
 
@@ -102,9 +97,9 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
         write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed)?
     };
 
-    tell(&format!("mokv: exported {keys} keys"));
+    note!("exported {keys} keys");
     if skipped > 0 {
-        tell(&format!("mokv: skipped {skipped} keys that have a lease"));
+        note!("skipped {skipped} keys that have a lease");
     }
     Ok(())
 }
@@ -127,7 +122,7 @@ fn write_lines(
     };
 
     let at = args.at.or(args.revision.map(Moment::Revision));
-    match args.source.open()? {
+    match args.state.source.open()? {
         Source::Cluster => {
             let revision = at.map(revision_of).transpose()?.unwrap_or(0);
             args.client.run(async |client| of_cluster(&client, revision, args, write).await)?;
@@ -137,7 +132,9 @@ fn write_lines(
             of_saved(&mut saved, revision, args, &mut write)?;
         }
         Source::Archive(archive) => {
-            let mut saved = state_at(&archive, at, args)?;
+            let StateArgs { source, cross_seams } = &args.state;
+            let listing = archive.list_for_state(source.timeline, at, *cross_seams)?;
+            let mut saved = Saved::at(&listing, &listing.locate(at)?)?;
             let revision = saved.revision();
             of_saved(&mut saved, revision, args, &mut write)?;
         }
@@ -190,14 +187,6 @@ fn of_saved(
         }
     }
     Ok(())
-}
-
-/// Returns a moment of an archive, or the latest one. Like a restore, refuses a timeline that has gone back.
-fn state_at(archive: &Archive, at: Option<Moment>, args: &ExportArgs) -> Result<Saved, CliError> {
-    let listing = archive.list(args.source.timeline, at.or(Some(Moment::END)))?;
-    let listing = listing.trusting_seams(args.cross_seams);
-    let point = listing.locate(at)?;
-    Saved::at(&listing, &point)
 }
 
 /// Returns a count of keys on stderr, which is only visible in a terminal.

@@ -14,7 +14,7 @@ use super::watch::json_pair;
 use crate::backup::archive::Change;
 use crate::cli::archive::{Listing, for_client};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, Exit, tell};
+use crate::cli::exit::{CliError, failed, note, usage, warning};
 use crate::cli::input::moment::{rfc_3339, show_time};
 use crate::cli::output::{Printer, escape};
 use crate::cli::quoting::quote;
@@ -49,8 +49,7 @@ pub(crate) struct HistoryArgs {
 
 pub(crate) fn run(mut args: HistoryArgs) -> Result<(), CliError> {
     if args.key.is_empty() {
-        let problem = "the key is empty; name one, or run `mokv undo --list` for all keys";
-        return Err(CliError::Usage(problem.to_owned()));
+        return Err(usage!("the key is empty; name one, or run `mokv undo --list` for all keys"));
     }
     let mut lines = Lines::new(&args.key, args.client.streams_json()?);
 
@@ -208,20 +207,19 @@ impl<'a> Lines<'a> {
     }
 
     fn warn(&mut self, gap: String) {
-        tell(&format!("mokv: warning: {}", self.gap.insert(gap)));
+        warning!("{}", self.gap.insert(gap));
     }
 
     /// Says how far back the lines reach. `extent` adds what is special about their source.
     fn finish(self, extent: &str) -> Result<(), CliError> {
         self.printer.finish()?;
-        tell(&format!("mokv: the history reaches back to revision {}; {extent}", self.reach));
+        note!("the history reaches back to revision {}; {extent}", self.reach);
 
         match self.gap {
-            Some(gap) => Err(CliError::Failed(format!("the history is incomplete: {gap}"))),
-            None if self.last_revision == 0 => Err(CliError::Advised {
-                exit: Exit::NotFound,
-                message: format!("the key {} has no version in it", quote(self.key)),
-            }),
+            Some(gap) => Err(failed!("the history is incomplete: {gap}")),
+            None if self.last_revision == 0 => {
+                Err(CliError::Missing(format!("the key {} has no version in it", quote(self.key))))
+            }
             None => Ok(()),
         }
     }

@@ -3,7 +3,7 @@
 use mokv_client::{Item, Value};
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed};
 use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair};
 use crate::cli::quoting::shown;
 
@@ -25,8 +25,7 @@ pub(crate) struct IncrArgs {
 }
 
 pub(crate) fn run(args: &IncrArgs) -> Result<(), CliError> {
-    let refused =
-        |problem| CliError::Failed(format!("{}: {problem}; nothing was written", shown(&args.key)));
+    let refused = |problem| failed!("{}: {problem}; nothing was written", shown(&args.key));
     args.client.run(async |client| {
         let update = client.try_update(&args.key, |old| {
             sum(old, args.amount).map(|sum| Some(sum.to_string())).map_err(refused)

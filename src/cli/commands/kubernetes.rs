@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::https;
 use crate::cli::quoting::quote;
 
@@ -100,10 +100,10 @@ impl Pod {
         // With an empty name in its URL, the API would answer as for a deleted StatefulSet.
         let variable = |name: &str| {
             std::env::var(name).ok().filter(|value| !value.is_empty()).ok_or_else(|| {
-                CliError::Usage(format!(
+                usage!(
                     "{name} is not set: this command works in a pod whose manifest sets POD_NAME, \
                      POD_NAMESPACE and STATEFULSET_NAME"
-                ))
+                )
             })
         };
         let host = variable("KUBERNETES_SERVICE_HOST")?;
@@ -117,10 +117,7 @@ impl Pod {
         let name = variable("POD_NAME")?;
         let ordinal = name.rsplit_once('-').and_then(|(_, ordinal)| ordinal.parse().ok());
         let ordinal = ordinal.ok_or_else(|| {
-            CliError::Usage(format!(
-                "POD_NAME is {}, which does not end in an ordinal",
-                quote(&name)
-            ))
+            usage!("POD_NAME is {}, which does not end in an ordinal", quote(&name))
         })?;
         Ok(Pod { name, ordinal, url, credentials: CREDENTIALS.into() })
     }
@@ -139,7 +136,7 @@ impl Pod {
     pub(crate) fn stateful_set(&self) -> Result<Answer, CliError> {
         self.request().map_err(|cause| {
             let url = &self.url;
-            CliError::Failed(format!("cannot read this pod's StatefulSet at {url}: {cause}"))
+            failed!("cannot read this pod's StatefulSet at {url}: {cause}")
         })
     }
 

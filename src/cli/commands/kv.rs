@@ -11,10 +11,10 @@ use serde::Serialize;
 
 use super::{lease, list};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::values;
 use crate::cli::output::{
-    Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair,
+    Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair, print_with,
 };
 use crate::cli::quoting::{Advice, shown};
 
@@ -184,9 +184,7 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
         }
         let written = written.map_err(lease::about(lease))?;
         let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
-        let mut printer = Printer::stdout();
-        print_written(&mut printer, format, &[(key, revision)])?;
-        printer.finish()
+        print_with(|out| print_written(out, format, &[(key, revision)]))
     })
 }
 
@@ -199,22 +197,17 @@ impl SetArgs {
 
         let piped = read_stdin("value", MAX_VALUE_BYTES)?;
         if piped.is_empty() {
-            return Err(CliError::Usage(format!(
-                "there is no value, and stdin is empty; nothing was written; to write an empty value, run `{}`",
-                self.with_empty_value()
-            )));
+            let advice = format!("to write an empty value, run `{}`", self.with_empty_value());
+            return Err(usage!("there is no value, and stdin is empty; nothing was written")
+                .advising(advice));
         }
         Ok(piped)
     }
 
     fn with_empty_value(&self) -> Advice {
         let mut set = self.client.advice("set").operand(&self.key).operand("");
-        if let Some(revision) = self.if_revision {
-            set = set.number("if-revision", revision);
-        }
-        if let Some(ttl) = self.ttl {
-            set = set.number("ttl", ttl.as_secs());
-        }
+        set = set.number_if("if-revision", self.if_revision);
+        set = set.number_if("ttl", self.ttl.map(|ttl| ttl.as_secs()));
         if let Some(id) = self.lease {
             set = set.option("lease", lease::hex(id));
         }
@@ -248,12 +241,10 @@ pub(crate) fn delete(mut args: DeleteArgs) -> Result<(), CliError> {
             }
         };
         if let Some(note) = removal_note(&args.keys, args.prefix, removed) {
-            tell(&format!("mokv: {note}"));
+            note!("{note}");
         }
         let deleted: Vec<_> = args.keys.into_iter().map(|key| (key, revision)).collect();
-        let mut printer = Printer::stdout();
-        print_written(&mut printer, args.client.output, &deleted)?;
-        printer.finish()
+        print_with(|out| print_written(out, args.client.output, &deleted))
     })
 }
 
@@ -263,22 +254,19 @@ impl DeleteArgs {
         let delete = || self.client.advice("delete");
         let count = self.keys.len();
 
-        let problem = if self.if_revision.is_some() && count > 1 {
-            "--if-revision takes one key; for more, use `mokv txn`".to_owned()
+        if self.if_revision.is_some() && count > 1 {
+            Err(usage!("--if-revision takes one key; for more, use `mokv txn`"))
         } else if self.prefix && self.keys.iter().any(String::is_empty) {
             let all = delete().flag("all");
-            format!("the prefix is empty; nothing was removed; to remove all keys, run `{all}`")
+            Err(usage!("the prefix is empty; nothing was removed; to remove all keys, run `{all}`"))
         } else if self.prefix && count > 1 {
             let each = self.keys.iter().map(|key| delete().flag("prefix").operand(key).to_string());
-            format!(
-                "--prefix takes one word, but got {count}; nothing was removed; if each word is a \
-                 prefix to remove, run `{}`",
-                Vec::from_iter(each).join(" && ")
-            )
+            let each = Vec::from_iter(each).join(" && ");
+            let error = usage!("--prefix takes one word, but got {count}; nothing was removed");
+            Err(error.advising(format!("if each word is a prefix to remove, run `{each}`")))
         } else {
-            return Ok(());
-        };
-        Err(CliError::Usage(problem))
+            Ok(())
+        }
     }
 }
 
@@ -291,11 +279,10 @@ async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, Cli
 
 fn changed(key: &str, expected: u64) -> CliError {
     let key = shown(key);
-    let problem = match expected {
-        0 => format!("{key} has a value; nothing was written"),
-        _ => format!("{key} has another revision than {expected}; nothing was written"),
-    };
-    CliError::Failed(problem)
+    match expected {
+        0 => failed!("{key} has a value; nothing was written"),
+        _ => failed!("{key} has another revision than {expected}; nothing was written"),
+    }
 }
 
 /// Describes the effect of a delete, unless it has removed exactly the named keys.
@@ -318,16 +305,12 @@ fn removal_note(keys: &[String], is_prefix: bool, removed: u64) -> Option<String
 pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliError> {
     let stdin = io::stdin();
     if stdin.is_terminal() {
-        tell(&format!("mokv: reading the {what} from the terminal; Ctrl-D ends it"));
+        note!("reading the {what} from the terminal; Ctrl-D ends it");
     }
     let mut bytes = Vec::new();
-    stdin
-        .lock()
-        .take(max_bytes as u64 + 1)
-        .read_to_end(&mut bytes)
-        .map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    stdin.lock().take(max_bytes as u64 + 1).read_to_end(&mut bytes).map_err(CliError::stdin)?;
     if bytes.len() > max_bytes {
-        return Err(CliError::Failed(format!("the {what} is longer than {max_bytes} bytes")));
+        return Err(failed!("the {what} is longer than {max_bytes} bytes"));
     }
     Ok(bytes)
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::export::TimesLeft;
 use super::export::format::Line;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, note};
 use crate::cli::output::{Format, PAIR_HEADER, Printer, escape, json_value};
 
 /// The most rows of a table. All rows are held in memory to align the columns.
@@ -50,7 +50,7 @@ pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
     let request = RangeRequest { keys_only: args.keys_only, ..request };
     args.client.run(|client| async move {
         if print(&client, request, args.client.output).await? == 0 && prefix.contains('*') {
-            tell(&format!("mokv: no key has this prefix{NO_WILDCARD}"));
+            note!("no key has this prefix{NO_WILDCARD}");
         }
         Ok(())
     })
@@ -110,8 +110,7 @@ fn json_key(pair: &KeyValue) -> serde_json::Value {
 
 fn keep_row(rows: &mut Vec<[String; 3]>, pair: &KeyValue) -> Result<(), CliError> {
     if rows.len() == MAX_TABLE_ROWS {
-        let problem = format!("more than {MAX_TABLE_ROWS} keys; use -o plain or -o json");
-        return Err(CliError::Failed(problem));
+        return Err(failed!("more than {MAX_TABLE_ROWS} keys; use -o plain or -o json"));
     }
     let [key, value] = [&pair.key, &pair.value].map(|bytes| escape(bytes).into_owned());
     rows.push([key, value, pair.mod_revision.to_string()]);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::watch;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
 use crate::cli::input::values;
 use crate::cli::output::{Printer, escape};
@@ -99,10 +99,8 @@ impl Holder {
         if !job::is_missing(&self.command) {
             return Ok(());
         }
-        Err(CliError::Usage(format!(
-            "no command follows --; to hold the lock without one, run `{}`",
-            alone()
-        )))
+        let advice = format!("to hold the lock without one, run `{}`", alone());
+        Err(usage!("no command follows --").advising(advice))
     }
 }
 
@@ -154,10 +152,7 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
         // Without a command, the end of this process is the only notice of the loss.
         let must_hurry = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
         if !must_hurry && let Err(error) = candidate.release().await {
-            tell(&format!(
-                "mokv: cannot release {}, so others wait for its TTL: {error}",
-                quote(name)
-            ));
+            note!("cannot release {}, so others wait for its TTL: {error}", quote(name));
         }
         std::process::exit(code?)
     })
@@ -179,7 +174,7 @@ async fn give_up(
                 blocker(client, name, candidate).await
                 && named.as_ref() != Some(&found.key)
             {
-                tell(&format!("mokv: warning: {}", blocked_by(name, &found)));
+                warning!("{}", blocked_by(name, &found));
                 named = Some(found.key);
             }
         }
@@ -189,7 +184,7 @@ async fn give_up(
         None => warn.await,
     }
     if let Some(found) = blocker(client, name, candidate).await? {
-        tell(&format!("mokv: gave up waiting: {}", blocked_by(name, &found)));
+        note!("gave up waiting: {}", blocked_by(name, &found));
         return Ok(EXIT_BUSY);
     }
     // The candidate is first, so its election ends this call unless the cluster fails.
@@ -289,7 +284,7 @@ fn lost(candidate: &Candidate) -> i32 {
         true => "may be lost: no member renewed its lease in time",
         false => "is lost: it was removed, or its lease has ended",
     };
-    tell(&format!("mokv: the key {} {cause}", quote(candidate.key())));
+    note!("the key {} {cause}", quote(candidate.key()));
     EXIT_LOST
 }
 

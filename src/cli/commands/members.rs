@@ -7,8 +7,8 @@ use mokv_client::{Client, Server};
 use serde::Serialize;
 
 use crate::cli::client::{ClientArgs, check_credentials};
-use crate::cli::exit::CliError;
-use crate::cli::output::{self, Format, Printer, escape};
+use crate::cli::exit::{CliError, failed, usage};
+use crate::cli::output::{self, Format, Printer, escape, print_with};
 use crate::cli::quoting::{quote, shown};
 use crate::server::{are_urls, overlap};
 
@@ -116,9 +116,7 @@ pub(crate) fn servers(mut args: ServersArgs) -> Result<(), CliError> {
         let (mut servers, non_voters) = client.servers_and_non_voters().await?;
         servers.extend(non_voters.clone());
         servers.sort_by(|a, b| (&a.id, &a.node_id).cmp(&(&b.id, &b.node_id)));
-        let mut printer = Printer::stdout();
-        print_servers(&mut printer, format, &servers, &non_voters)?;
-        printer.finish()?;
+        print_with(|out| print_servers(out, format, &servers, &non_voters))?;
         check_credentials(&client).await
     })
 }
@@ -151,14 +149,14 @@ async fn cancel_add(client: &Client, urls: &[String; 1]) -> Result<(), CliError>
     };
     match members.iter().find(|member| overlap(&member.peer_urls, urls)) {
         Some(member) if is_reserved(member) => Ok(client.member_remove(member.id).await?),
-        Some(Member { name, .. }) => Err(CliError::Failed(format!(
+        Some(Member { name, .. }) => Err(failed!(
             "{} has joined at that address; remove it with `mokv leave` or `mokv remove`",
             quote(name)
-        ))),
-        None => Err(CliError::Failed(format!(
+        )),
+        None => Err(failed!(
             "no `member add` has named {}; spell the address as it was added",
             shown(&urls[0])
-        ))),
+        )),
     }
 }
 
@@ -174,8 +172,7 @@ fn peer_url(addr: &str) -> Result<String, String> {
 
 pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
     let [endpoint] = &args.client.endpoints()[..] else {
-        let problem = "name the one member that shall leave: --endpoints HOST:PORT";
-        return Err(CliError::Usage(problem.to_owned()));
+        return Err(usage!("name the one member that shall leave: --endpoints HOST:PORT"));
     };
     args.client.run(async |client| {
         if !args.yes {
@@ -191,20 +188,20 @@ async fn confirm_leave(client: &Client, endpoint: &str, args: &LeaveArgs) -> Res
     if !io::stdin().is_terminal() {
         let leave =
             args.client.advice_at("leave", endpoint).flag("yes").flag_if(args.force, "force");
-        return Err(CliError::Usage(format!(
+        return Err(usage!(
             "this removes the member at {endpoint} for good, and there is no terminal to confirm it; \
              run `{leave}`"
-        )));
+        ));
     }
     let name = client.status(endpoint).await?.name;
     let _unseen =
         write!(io::stderr(), "Remove {name} ({endpoint}) from its cluster for good? [y/N] ");
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
-    read.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    read.map_err(CliError::stdin)?;
     match answer.trim() {
         "y" | "Y" | "yes" => Ok(()),
-        _ => Err(CliError::Failed(format!("not confirmed; {name} stays a member"))),
+        _ => Err(failed!("not confirmed; {name} stays a member")),
     }
 }
 
@@ -231,7 +228,10 @@ pub(crate) fn transfer_leadership(args: TransferLeadershipArgs) -> Result<(), Cl
 /// Returns the error of a call that names a member.
 fn about_member(name: &str, error: mokv_client::Error) -> CliError {
     match error {
-        mokv_client::Error::NotFound => CliError::NoMember(name.to_owned()),
+        mokv_client::Error::NotFound => CliError::Missing(format!(
+            "the cluster has no member named {}; `mokv servers` lists the members",
+            quote(name)
+        )),
         error => error.into(),
     }
 }

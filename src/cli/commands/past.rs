@@ -17,7 +17,7 @@ use super::snapshot::Input;
 use crate::backup::Backup;
 use crate::backup::archive::{Catalog, Change, Moment, Point};
 use crate::cli::archive::{Archive, Listing, for_client, is_archive};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, usage, warning};
 use crate::cli::file::about;
 use crate::cli::output::progress;
 use crate::cli::quoting::shown;
@@ -35,6 +35,16 @@ pub(super) struct SourceArgs {
     /// Accept a file of etcd without a valid SHA-256
     #[arg(long, requires = "from")]
     pub(super) skip_hash_check: bool,
+}
+
+// The origin of all keys at one moment.
+#[derive(Debug, clap::Args)]
+pub(super) struct StateArgs {
+    #[command(flatten)]
+    pub(super) source: SourceArgs,
+    /// Replay across seams of the archive that no base backup confirms
+    #[arg(long, requires = "from")]
+    pub(super) cross_seams: bool,
 }
 
 /// The origin of old versions.
@@ -73,9 +83,11 @@ pub(super) struct Saved {
 impl Saved {
     /// Puts the state at a point together, and prints its warnings.
     pub(super) fn at(listing: &Listing<'_>, point: &Point) -> Result<Saved, CliError> {
-        let backup = listing.backup(point)?;
-        backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
-        Ok(Saved { backup, name: listing.archive.name.clone(), _copy: None })
+        Ok(Saved {
+            backup: listing.backup(point)?,
+            name: listing.archive.name.clone(),
+            _copy: None,
+        })
     }
 
     pub(super) fn revision(&self) -> u64 {
@@ -97,7 +109,7 @@ impl Saved {
         revisions: RangeInclusive<u64>,
         mut each: impl FnMut(KeyValue) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let failed = |error| CliError::Failed(format!("{}: {error}", self.name));
+        let failed = |error| failed!("{}: {error}", self.name);
         for version in self.backup.versions(progress()).map_err(failed)? {
             let version = for_client(version.map_err(failed)?);
             if revisions.contains(&version.revision()) {
@@ -108,7 +120,7 @@ impl Saved {
     }
 
     pub(super) fn failed(&self, problem: impl Display) -> CliError {
-        CliError::Failed(format!("{}: {problem}", self.name))
+        failed!("{}: {problem}", self.name)
     }
 }
 
@@ -141,7 +153,7 @@ pub(super) fn each_archived(
                 part.changes.iter().try_for_each(|change| each(Archived::Logged(change)))?;
                 next = part.first + part.changes.len() as u64;
             }
-            Err((_, error)) if error.is_loss() => tell(&format!("mokv: warning: {error}")),
+            Err((_, error)) if error.is_loss() => warning!("{error}"),
             Err((_, error)) => return Err(listing.archive.failed(error)),
         }
     }
@@ -182,9 +194,8 @@ fn fill(
 pub(super) fn revision_of(moment: Moment) -> Result<u64, CliError> {
     match moment {
         Moment::Revision(revision) => Ok(revision),
-        Moment::Time(_) => Err(CliError::Usage(
+        Moment::Time(_) => Err(usage!(
             "only an archive has times; give one in --from, or a revision from `mokv undo --list`"
-                .to_owned(),
         )),
     }
 }

@@ -21,7 +21,7 @@ use tokio::time::timeout_at;
 
 use super::kubernetes::{Answer, Pod, StatefulSet};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::input::values::time_limit;
 
 /// After this time a healthy majority is enough: one dead member must not stop a rollout.
@@ -99,8 +99,7 @@ struct Hook {
 
 pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
     let [endpoint] = &args.client.endpoints()[..] else {
-        let problem = "--endpoints must be the one address of the member in this pod";
-        return Err(CliError::Usage(problem.to_owned()));
+        return Err(usage!("--endpoints must be the one address of the member in this pod"));
     };
     let (endpoint, pod, began) = (endpoint.clone(), Pod::from_env()?, Instant::now());
     args.client.run(|client| async move {
@@ -268,11 +267,11 @@ impl Hook {
             .filter(|it| it.is_unauthenticated() || it.is_permission_denied());
         match self.fate() {
             Some(Fate::Removed) if let Some(refusal) = refusal => Err(refusal.into()),
-            Some(Fate::Removed) => Err(CliError::Failed(format!(
+            Some(Fate::Removed) => Err(failed!(
                 "the StatefulSet was scaled down, but {} did not leave the cluster in time. Scale up to the \
                  old number of replicas, and down again when all members are healthy",
                 self.endpoint
-            ))),
+            )),
             Some(Fate::Restarted | Fate::Stopped) | None => {
                 self.log(
                     "stopping although other members are not healthy: the time limit has passed",

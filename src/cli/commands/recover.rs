@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::doctor::examined;
 use super::snapshot::BumpArgs;
 use crate::cli::config::{ConfigError, ServeArgs, given_data_dir};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::file::about;
 use crate::cli::input::confirm_blocking;
 use crate::cli::output::{escape, print};
@@ -73,23 +73,19 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
         args.lost.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()),
     );
     if args.yes && lost.is_empty() && !args.dry_run {
-        return Err(CliError::Usage(
-            "--yes needs --lost NAME,...; --dry-run names the silent members".to_owned(),
-        ));
+        return Err(usage!("--yes needs --lost NAME,...; --dry-run names the silent members"));
     }
 
     let failed = |error| about(&dir, error);
     let session = Session::open(&dir).map_err(failed)?;
-    tell("mokv: asking the other members");
-    let plan = session
-        .plan()
-        .map_err(|error| CliError::Failed(format!("nothing was changed: {error}")))?;
+    note!("asking the other members");
+    let plan = session.plan().map_err(|error| failed!("nothing was changed: {error}"))?;
     print(describe(&plan, args.bump.least()).as_bytes())?;
     if !lost.is_empty() && lost != plan.silent {
         let silent = list(&plan.silent);
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "nothing was changed: --lost must name exactly the silent members, {silent}"
-        )));
+        ));
     }
 
     if args.dry_run {
@@ -97,8 +93,8 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
     } else if !args.yes {
         confirm_blocking("Are the silent members lost for good?")?;
     }
-    tell("mokv: restarting the member in a new cluster");
-    tell("mokv: once it has restarted, ending this command no longer cancels the recovery");
+    note!("restarting the member in a new cluster");
+    note!("once it has restarted, ending this command no longer cancels the recovery");
     let outcome = session
         .execute(RecoveryOrder { log: plan.log, bump: args.bump.least() })
         .map_err(failed)?;
@@ -108,9 +104,7 @@ pub(crate) fn run(args: &RecoverArgs) -> Result<(), CliError> {
 /// Returns the data directory, if an option or the config file gives it.
 fn data_dir(args: &RecoverArgs) -> Result<Option<PathBuf>, CliError> {
     given_data_dir(&args.serve).map_err(|error| match error {
-        ConfigError::UnknownKey { .. } => CliError::Usage(format!(
-            "{error}\nIf this is a config file of etcd, run: mokv recover [OPTIONS] etcd --config-file=FILE"
-        )),
+        ConfigError::UnknownKey { .. } => usage!("{error}\nIf this is a config file of etcd, run: mokv recover [OPTIONS] etcd --config-file=FILE"),
         _ => error.into(),
     })
 }

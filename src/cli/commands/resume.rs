@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::cli::exit::CliError;
 use crate::cli::file::about;
 use crate::cli::input::values;
-use crate::cli::output::Printer;
+use crate::cli::output::print_with;
 use crate::cli::quoting::shown;
 use crate::server::data_dir;
 
@@ -32,7 +32,5 @@ pub(crate) fn run(ResumeArgs { data_dir: dir }: &ResumeArgs) -> Result<(), CliEr
         true => "the member can start again; stop the forced cluster first",
         false => "no forced cluster has stopped this member; nothing was changed",
     };
-    let mut printer = Printer::stdout();
-    printer.line(format_args!("{}: {outcome}", shown(dir)))?;
-    printer.finish()
+    print_with(|out| out.line(format_args!("{}: {outcome}", shown(dir))))
 }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::cli::exit::CliError;
-use crate::cli::output::Printer;
+use crate::cli::exit::{CliError, failed};
+use crate::cli::output::print_with;
 use crate::cli::quoting::shown;
 
 /// Docker's default profile, extended by io_uring.
@@ -24,11 +24,9 @@ pub(crate) struct SeccompArgs {
 
 pub(crate) fn run(args: SeccompArgs) -> Result<(), CliError> {
     let Some(file) = args.install else {
-        let mut printer = Printer::stdout();
-        printer.line(format_args!("{}", PROFILE.trim_end()))?;
-        return printer.finish();
+        return print_with(|out| out.line(format_args!("{}", PROFILE.trim_end())));
     };
-    let problem = |error| CliError::Failed(format!("cannot install {}: {error}", shown(&file)));
+    let problem = |error| failed!("cannot install {}: {error}", shown(&file));
     let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(problem)?;
     // The rename is atomic, so a kubelet never reads an incomplete profile.
     let partial = file.with_extension("partial");

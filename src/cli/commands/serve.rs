@@ -1,7 +1,7 @@
 //! Runs one server in this process until a signal stops it: `mokv` and `mokv serve`.
 
 use crate::cli::config::{self, Resolved, ServeArgs, etcd};
-use crate::cli::exit::{CliError, Exit};
+use crate::cli::exit::{CliError, Exit, failed};
 use crate::cli::process::parent;
 use crate::server::preflight::Check;
 use crate::server::recovery::Reread;
@@ -24,8 +24,7 @@ pub(super) fn start(
     warning: Option<String>,
 ) -> Result<(), CliError> {
     parent::end_with_parent()?;
-    logging::start(&settings)
-        .map_err(|error| CliError::Failed(format!("cannot start logging: {error}")))?;
+    logging::start(&settings).map_err(|error| failed!("cannot start logging: {error}"))?;
     let of_settings = warnings.into_iter().map(|check| check.to_string());
     for warning in warning.into_iter().chain(of_settings) {
         tracing::warn!("{warning}");

@@ -15,7 +15,7 @@ use crate::backup::{self, Backup, Bump, BumpError, Kind, MAX_BUMPED_REVISION, Su
 use crate::cli::archive::{Archive, is_archive};
 use crate::cli::client::ClientArgs;
 use crate::cli::config::{self, ServeArgs};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::{self, about};
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{Format, Printer, progress};
@@ -134,7 +134,7 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
     match command {
         SnapshotCommand::Save { file, source, keep, client } if file.as_os_str() == "-" => {
             if keep.is_some() {
-                return Err(CliError::Usage("--keep needs a file, not standard output".to_owned()));
+                return Err(usage!("--keep needs a file, not standard output"));
             }
             save_to_stdout(&source, &client)
         }
@@ -148,23 +148,22 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             serve,
         } => {
             if mark_compacted && bump.least() == 0 {
-                let why = "--bump-revision=0 keeps the history that --mark-compacted drops; give one of them";
-                return Err(CliError::Usage(why.to_owned()));
+                return Err(usage!(
+                    "--bump-revision=0 keeps the history that --mark-compacted drops; give one of them"
+                ));
             }
             restore(&input, &at, bump.least(), skip_oversized_keys, &serve)
         }
         SnapshotCommand::Status { input, at, output } => {
             let (mut backup, _copy) = input.read(&at)?;
             if let Err(refusal) = backup.plan(&Target::unlimited(Kind::Mokv)) {
-                tell(&format!("mokv: warning: a restore for mokv would fail: {refusal}"));
+                warning!("a restore for mokv would fail: {refusal}");
             }
             print(Printer::stdout(), &backup.summary, output)
         }
         SnapshotCommand::Convert { input, converted, at, to, skip_oversized_keys } => {
             if converted.as_os_str() == "-" || converted == input.file {
-                return Err(CliError::Usage(
-                    "give the converted backup a file name of its own".into(),
-                ));
+                return Err(usage!("give the converted backup a file name of its own"));
             }
             check_target(&converted)?;
             let (mut backup, _copy) = input.read(&at)?;
@@ -194,9 +193,8 @@ impl Input {
             return if has_moment { Err(CliError::Usage(why)) } else { self.verify() };
         }
         let archive = Archive::open(&self.file)?;
-        let backup = archive.backup(at.moment, at.timeline, at.cross_seams)?;
-        backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
-        Ok((backup, None))
+        let listing = archive.list_for_state(at.timeline, at.moment, at.cross_seams)?;
+        Ok((listing.backup(&listing.locate_exactly(at.moment)?)?, None))
     }
 
     /// Prints the warnings of the plan, or returns its refusal.
@@ -205,7 +203,7 @@ impl Input {
             backup::Error::Bump(BumpError::Least(..)) => CliError::Usage(error.to_string()),
             _ => about(&self.file, error),
         })?;
-        plan.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
+        plan.warnings.iter().for_each(|warning| warning!("{warning}"));
         Ok(())
     }
 
@@ -214,9 +212,7 @@ impl Input {
         let file = &self.file;
         let copy = if file.as_os_str() == "-" {
             if io::stdin().is_terminal() {
-                return Err(CliError::Usage(
-                    "a backup is binary; redirect standard input, or name a file".into(),
-                ));
+                return Err(usage!("a backup is binary; redirect standard input, or name a file"));
             }
             packing::copy(file, io::stdin().lock())?
         } else if file.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
@@ -243,7 +239,7 @@ impl Input {
 /// Refuses another kind of file, such as a device, which would be replaced.
 fn check_target(path: &Path) -> Result<(), CliError> {
     let target = file::regular_target(path).map_err(|error| about(path, error))?;
-    let refusal = || CliError::Usage(format!("{} is not a file; give another name", shown(path)));
+    let refusal = || usage!("{} is not a file; give another name", shown(path));
     target.map(drop).ok_or_else(refusal)
 }
 
@@ -255,7 +251,7 @@ fn restore(
     serve: &ServeArgs,
 ) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
-    config::etcd::unread_variables().inspect(|it| tell(&format!("mokv: warning: {it}")));
+    config::etcd::unread_variables().inspect(|it| warning!("{it}"));
     // A damaged backup must leave the data directory empty.
     let (mut backup, _copy) = input.read(at)?;
     let memory_bytes = memory_limit_bytes(settings.max_memory_bytes);
@@ -268,16 +264,14 @@ fn restore(
         .map_err(|error| about(&input.file, error))?;
 
     if is_auth_enabled {
-        tell(
-            "mokv: warning: users, roles and passwords are those of the backup, so replaced passwords \
+        warning!(
+            "users, roles and passwords are those of the backup, so replaced passwords \
              work again, and newer ones fail, even in `mokv status`; once the cluster runs, repeat \
-             later changes, for example with `mokv auth apply` (docs/restore.md)",
+             later changes, for example with `mokv auth apply` (docs/restore.md)"
         );
     } else if settings.network.client_tls.is_some() {
         // A backup from before `auth enable` would open a secured cluster unnoticed.
-        tell(
-            "mokv: access control is off in this backup; if it was turned on later, do that again",
-        );
+        note!("access control is off in this backup; if it was turned on later, do that again");
     }
 
     let mut printer = Printer::stdout();
@@ -295,9 +289,9 @@ fn restore(
 
 fn verify(path: &Path, skips_hash: bool) -> Result<Backup, CliError> {
     if files::is_outdated(path) {
-        tell(
-            "mokv: warning: this file of etcd is outdated: it lacks all that mokv has written in its data directory; \
-              `mokv snapshot save FILE --data-dir DIR` saves that",
+        warning!(
+            "this file of etcd is outdated: it lacks all that mokv has written in its data directory; \
+              `mokv snapshot save FILE --data-dir DIR` saves that"
         );
     }
     verify_as(path, path, skips_hash)
@@ -308,7 +302,7 @@ fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Backup, CliEr
     let backup =
         files::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;
     for warning in &backup.warnings {
-        tell(&format!("mokv: warning: {}: {warning}", shown(name)));
+        warning!("{}: {warning}", shown(name));
     }
     Ok(backup)
 }

@@ -3,13 +3,13 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use mokv_client::{Client, Error, MemberProgress, Server, Status};
 use serde::Serialize;
-use tokio::task::JoinSet;
 
 use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_majority};
-use crate::cli::exit::{CliError, tell};
-use crate::cli::output::{Format, Printer, escape};
+use crate::cli::exit::{CliError, note, warning};
+use crate::cli::output::{Format, Printer, escape, print_with};
 
 /// The least time in which a healthy member applies what is committed, and an election ends.
 const SETTLE_LIMIT: Duration = Duration::from_secs(1);
@@ -112,16 +112,14 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         faults.splice(..0, unlocated.iter().map(|member| lacks_address(member)));
         let mut shown = [&answers[..], &beyond_tunnel].concat();
         shown.sort_by(|a, b| a.0.cmp(&b.0));
-        let mut printer = Printer::stdout();
         let format = args.client.output.unwrap_or(Format::Table);
-        let printed =
-            print_status(&mut printer, format, &shown, &unlocated).and_then(|()| printer.finish());
+        let printed = print_with(|out| print_status(out, format, &shown, &unlocated));
         if !beyond_tunnel.is_empty() {
             let (count, total) = (beyond_tunnel.len(), members.len());
-            tell(&format!(
-                "mokv: {count} of {total} members are alive but cannot be reached from here; \
+            note!(
+                "{count} of {total} members are alive but cannot be reached from here; \
                  the leader reports that they have stored its log"
-            ));
+            );
         }
         answered(&answers).for_each(|(_, status)| tell_remarks(status));
         tell_lags(&answers);
@@ -150,10 +148,7 @@ fn tell_lags(answers: &[Answer]) {
         .filter(|(_, status)| status.role == NON_VOTER && !status.leader.is_empty());
     for (_, status) in following {
         let lag = committed.saturating_sub(status.applied_index);
-        tell(&format!(
-            "mokv: the non-voter {} has a lag of {lag} entries",
-            escape(status.name.as_bytes())
-        ));
+        note!("the non-voter {} has a lag of {lag} entries", escape(status.name.as_bytes()));
     }
 }
 
@@ -162,51 +157,46 @@ fn tell_remarks(status: &Status) {
     let Status { slow_disk_ms, slow_link_ms, .. } = status;
     let (name, peer) = (escape(status.name.as_bytes()), escape(status.slow_peer.as_bytes()));
     if status.role == RESTORED {
-        tell(&format!("mokv: {name} takes no write yet: {}", escape(status.unready.as_bytes())));
+        note!("{name} takes no write yet: {}", escape(status.unready.as_bytes()));
     }
     if status.unready.is_empty() && !status.unready_caveat.is_empty() {
-        tell(&format!("mokv: on {name}, {}", escape(status.unready_caveat.as_bytes())));
+        note!("on {name}, {}", escape(status.unready_caveat.as_bytes()));
     }
     if !status.foreign_servers.is_empty() && !status.has_lasting_foreign_server {
-        tell(&format!("mokv: {}", escape(second_cluster(status).as_bytes())));
+        note!("{}", escape(second_cluster(status).as_bytes()));
     }
     for warning in &status.certificate_warnings {
-        tell(&format!("mokv: warning: {name}: {}", escape(warning.as_bytes())));
+        warning!("{name}: {}", escape(warning.as_bytes()));
     }
     let percent =
         status.occupied_memory_bytes.saturating_mul(100).checked_div(status.max_memory_bytes);
     if let Some(percent @ FILLING_PERCENT..) = percent {
-        tell(&format!(
-            "mokv: warning: {name} uses {percent}% of its memory limit; see docs/runbook.md#mokvmemoryfilling"
-        ));
+        warning!(
+            "{name} uses {percent}% of its memory limit; see docs/runbook.md#mokvmemoryfilling"
+        );
     }
     if status.lacks_inodes {
-        tell(&format!(
-            "mokv: warning: the disk of {name} is out of inodes; see docs/runbook.md#mokvdiskfilling"
-        ));
+        warning!("the disk of {name} is out of inodes; see docs/runbook.md#mokvdiskfilling");
     }
     if *slow_disk_ms > 0 {
-        tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
+        note!("{name} has a slow disk: a durable write took {slow_disk_ms} ms");
     }
     if *slow_link_ms > 0 {
         let peer = if peer.is_empty() { "a server outside the cluster" } else { &peer };
-        tell(&format!("mokv: {name} has a slow link to {peer}: it took {slow_link_ms} ms"));
+        note!("{name} has a slow link to {peer}: it took {slow_link_ms} ms");
     }
     if status.clock_skew_ms != 0 {
         let (peer, ms) =
             (escape(status.clock_skew_peer.as_bytes()), status.clock_skew_ms.unsigned_abs());
         let side = if status.clock_skew_ms > 0 { "behind" } else { "ahead of" };
-        tell(&format!("mokv: clock skew: {name} is {ms} ms {side} {peer}; synchronize the clocks"));
+        note!("clock skew: {name} is {ms} ms {side} {peer}; synchronize the clocks");
     }
 }
 
 /// Requests the status at all addresses concurrently. Sorts the responses by address.
 async fn ask(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<Answer> {
-    let ask_one = |addr: String| {
-        let client = client.clone();
-        async move { (addr.clone(), client.status(&addr).await) }
-    };
-    let mut answers = addrs.map(ask_one).collect::<JoinSet<_>>().join_all().await;
+    let ask_one = |addr: String| async move { (addr.clone(), client.status(&addr).await) };
+    let mut answers = join_all(addrs.map(ask_one)).await;
     answers.sort_by(|a, b| a.0.cmp(&b.0));
     answers
 }
@@ -229,13 +219,10 @@ async fn discover(
             Err(_) => *addr == member.rpc_addr,
         })
     };
-    let ask_one = |member: &Server| {
-        let (client, member, cluster) = (client.clone(), member.clone(), source.cluster_id.clone());
-        async move { (ask_member(&client, &member, &cluster).await, member) }
-    };
-    let located = members.iter().filter(|member| !member.rpc_addr.is_empty());
-    let asked: JoinSet<_> = located.filter(|it| !is_asked(it)).map(ask_one).collect();
-    let found = asked.join_all().await;
+    let located = members.iter().filter(|member| !member.rpc_addr.is_empty() && !is_asked(member));
+    let asked =
+        located.map(|it| async { (ask_member(client, it, &source.cluster_id).await, it.clone()) });
+    let found = join_all(asked).await;
     let mut alive = Vec::new();
     // Where the advertised addresses work, a member must also answer clients.
     if found.iter().any(|(answer, _)| answer.is_err())
@@ -458,21 +445,13 @@ const STATUS_HEADER: [&str; 9] =
     ["ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION"];
 
 fn status_row((endpoint, answer): &Answer) -> [String; 9] {
-    let dash = || "-".to_owned();
-    match answer {
-        Ok(s) => [
-            escape(endpoint.as_bytes()).into_owned(),
-            escape(s.name.as_bytes()).into_owned(),
-            escape(s.role.as_bytes()).into_owned(),
-            if s.leader.is_empty() { dash() } else { escape(s.leader.as_bytes()).into_owned() },
-            s.term.to_string(),
-            s.commit_index.to_string(),
-            s.applied_index.to_string(),
-            if s.recovering { dash() } else { s.keys.to_string() },
-            escape(s.version.as_bytes()).into_owned(),
-        ],
-        Err(_) => unreachable_row(endpoint, "-"),
-    }
+    let Ok(it) = answer else { return unreachable_row(endpoint, "-") };
+    let leader = if it.leader.is_empty() { "-" } else { &it.leader };
+    let keys = if it.recovering { "-".to_owned() } else { it.keys.to_string() };
+    let [term, commit, applied] =
+        [it.term, it.commit_index, it.applied_index].map(|it| it.to_string());
+    [endpoint, &it.name, &it.role, leader, &term, &commit, &applied, &keys, &it.version]
+        .map(|field: &str| escape(field.as_bytes()).into_owned())
 }
 
 fn unreachable_row(endpoint: &str, name: &str) -> [String; 9] {

@@ -8,7 +8,7 @@ use rustls::pki_types::{DnsName, ServerName};
 
 use crate::cli::config::Ports;
 use crate::cli::config::yaml;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, warning};
 use crate::cli::file::about;
 use crate::cli::input::values;
 use crate::cli::output::print;
@@ -121,12 +121,12 @@ fn member(args: &MemberArgs) -> Result<(), CliError> {
         && let Some(host) = bound_host(&folder).or(first_host)
         && !certifies_host(&folder, &host)
     {
-        tell(&format!(
-            "mokv: warning: the certificate lacks {}, the address of {}, so clients that dial it will \
+        warning!(
+            "the certificate lacks {}, the address of {}, so clients that dial it will \
              fail; renew it again with all hosts of this one member, or change its bind-addr if it moves",
             shown(&host),
             args.name
-        ));
+        );
     }
     Ok(())
 }
@@ -166,7 +166,8 @@ impl Issuing {
             let (kind, verb) =
                 if holder.is_member { ("member", "tls member") } else { ("client", "tls client") };
             let renewal = Advice::local(verb).operand(name).flag("renew").option("dir", &self.dir);
-            return Err(about(&folder, format!("it belongs to a {kind}; use `{renewal}`")));
+            return Err(about(&folder, format!("it belongs to a {kind}"))
+                .advising(format!("use `{renewal}`")));
         }
         Ok(holder)
     }

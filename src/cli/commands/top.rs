@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note};
 use crate::cli::output::{self, Format, Printer, escape, json_value};
 
 /// The pause between two questions. The members report at that interval.
@@ -106,7 +106,7 @@ async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
                 output::print(&screen)?;
             }
             Err(Unavailable { message, .. } | DeadlineExceeded { message }) => {
-                tell(&format!("mokv: {message}"))
+                note!("{message}")
             }
             Err(error) => return Err(error.into()),
         }

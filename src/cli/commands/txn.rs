@@ -11,7 +11,7 @@ use mokv_client::{Compare, DeleteRangeRequest, Keys, PutRequest, RangeRequest, T
 use super::kv::read_stdin;
 use super::watch::json_pair;
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::input::marks;
 use crate::cli::input::words::{split, unquote};
 use crate::cli::output::{Format, Printer, escape};
@@ -57,13 +57,11 @@ pub(crate) struct TxnArgs {
 pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
     let format = args.client.output.unwrap_or(Format::Plain);
     if format == Format::Table {
-        return Err(CliError::Usage(
-            "there is no table of a transaction; use plain or json".into(),
-        ));
+        return Err(usage!("there is no table of a transaction; use plain or json"));
     }
     let bytes = read_stdin("transaction", MAX_TEXT_BYTES)?;
     let text = io::read_to_string(crate::text::decoded(&bytes[..]));
-    let text = text.map_err(|_| CliError::Usage("the transaction is not UTF-8".into()))?;
+    let text = text.map_err(|_| usage!("the transaction is not UTF-8"))?;
     let request = parse(&text).map_err(CliError::Usage)?;
     check_parts(&request).map_err(|problem| CliError::Usage(problem.to_owned()))?;
 
@@ -75,7 +73,7 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
         // A closed pipe must not hide the failure.
         let printed = print(response, format);
         if !is_done {
-            return Err(CliError::Failed("a comparison is false; nothing was written".to_owned()));
+            return Err(failed!("a comparison is false; nothing was written"));
         }
         printed
     })

@@ -15,10 +15,10 @@ use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 use serde_json::json;
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, note, usage};
 use crate::cli::input::environment::WATCH_ENVS;
 use crate::cli::input::values;
-use crate::cli::output::{Printer, escape, json_value};
+use crate::cli::output::{Printer, escape, json_value, print_with};
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
 use crate::cli::quoting::quote;
@@ -77,30 +77,29 @@ pub(crate) struct WatchArgs {
 impl WatchArgs {
     /// Removes and returns the key. It may follow two dashes itself: `watch -- KEY [-- COMMAND]`.
     fn take_key(&mut self) -> Result<String, CliError> {
-        let usage = |problem: &str| CliError::Usage(problem.to_owned());
         let key = match self.key.take() {
             Some(key) => key,
             None if self.command.get(1).is_some_and(|it| it != "--") => {
-                return Err(usage("the key is missing; write `mokv watch KEY -- COMMAND`"));
+                return Err(usage!("the key is missing; write `mokv watch KEY -- COMMAND`"));
             }
             None => {
                 let key = self.command.drain(..self.command.len().min(2)).next();
                 let key = key.unwrap_or_default().into_string();
-                let key = key.map_err(|_| usage("the key is not UTF-8"))?;
+                let key = key.map_err(|_| usage!("the key is not UTF-8"))?;
 
                 // An unset variable leaves this of `watch $KEY -- ./reload`.
                 if self.command.is_empty() && is_program(&key) {
-                    return Err(CliError::Usage(format!(
+                    return Err(usage!(
                         "the key is missing before the command {}; if that is the key, write it \
                          without the two dashes",
                         quote(&key)
-                    )));
+                    ));
                 }
                 key
             }
         };
         if key.is_empty() && !self.prefix && self.range_end.is_none() {
-            return Err(usage("the key is empty; add --prefix to watch all keys"));
+            return Err(usage!("the key is empty; add --prefix to watch all keys"));
         }
         Ok(key)
     }
@@ -108,9 +107,7 @@ impl WatchArgs {
     fn keys(&self, key: &str) -> Result<Keys, CliError> {
         match &self.range_end {
             Some(end) if end.as_str() <= key => {
-                let problem =
-                    format!("the range is empty; give a --range-end after {}", quote(key));
-                Err(CliError::Usage(problem))
+                Err(usage!("the range is empty; give a --range-end after {}", quote(key)))
             }
             Some(end) => Ok(Keys::between(key, end)),
             None => Ok(values::keys(key, self.prefix)),
@@ -133,8 +130,9 @@ fn is_program(word: &str) -> bool {
 /// Refuses `-- $UNSET`, which would run nothing, and succeed.
 pub(super) fn check_command(command: &[OsString]) -> Result<(), CliError> {
     if job::is_missing(command) {
-        let problem = "the command after the two dashes is empty; name one, or remove the dashes";
-        return Err(CliError::Usage(problem.to_owned()));
+        return Err(usage!(
+            "the command after the two dashes is empty; name one, or remove the dashes"
+        ));
     }
     Ok(())
 }
@@ -204,22 +202,18 @@ async fn run_for_each(
         };
 
         if args.client.output.is_some() || args.prev_kv {
-            let mut printer = Printer::stdout();
-            let printed = print(&mut printer, &change, is_json, args.prev_kv);
+            let printed = print_with(|out| print(out, &change, is_json, args.prev_kv));
 
             // A reader that is gone ends a plain watch with 0, but here a change has had no command.
-            printed.and_then(|()| printer.finish()).map_err(|error| {
-                CliError::Failed(format!(
-                    "{error}; the command has not run; {}",
-                    resume(&change, args)
-                ))
+            printed.map_err(|error| {
+                failed!("{error}; the command has not run; {}", resume(&change, args))
             })?;
         }
 
         let code = run_command(&change, args, &mut signals).await;
         if code != 0 {
             let program = quote(&args.command[0]);
-            tell(&format!("mokv: {program} ended with code {code}; {}", resume(&change, args)));
+            note!("{program} ended with code {code}; {}", resume(&change, args));
             return Ok(code);
         }
     }

@@ -97,6 +97,13 @@ pub(crate) fn unknown(settings: impl Iterator<Item = String>) -> Vec<Unknown> {
     unknown_among(settings, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
 }
 
+/// Describes the unknown variables that resemble a known one. Others may belong to the user's scripts.
+pub(crate) fn misspelled(settings: impl Iterator<Item = String>) -> impl Iterator<Item = String> {
+    unknown(settings).into_iter().filter_map(|Unknown { name, similar }| {
+        Some(format!("unknown variable {name} is ignored; did you mean {}?", similar?))
+    })
+}
+
 fn unknown_among(
     settings: impl Iterator<Item = String>,
     variables: impl Iterator<Item = (String, String)>,

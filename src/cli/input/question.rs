@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, tell};
 
 const MAX_ANSWER_BYTES: u64 = 64;
 
@@ -19,13 +19,13 @@ pub(crate) fn confirm_blocking(question: &str) -> Result<(), CliError> {
     let _unread = write!(io::stderr(), "{question} [y/N] ");
     let mut answer = Vec::new();
     let read = io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer);
-    read.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    read.map_err(CliError::stdin)?;
 
     if !io::stdin().is_terminal() || !answer.ends_with(b"\n") {
         tell("");
     }
     match &answer.trim_ascii().to_ascii_lowercase()[..] {
         b"y" | b"yes" => Ok(()),
-        _ => Err(CliError::Failed("nothing was written; answer y, or give --yes".to_owned())),
+        _ => Err(failed!("nothing was written; answer y, or give --yes")),
     }
 }

@@ -39,7 +39,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::parent;
 use super::signals::{ENDING, Keystrokes, Signals, killed_by};
 use super::tree::{self, Process};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, warning};
 use crate::cli::input::environment::LOCK_JOB_ENV;
 use crate::cli::quoting::quote;
 
@@ -194,10 +194,10 @@ impl Job {
         if timeout(KILL_LIMIT, self.wait_for_all(forwarded)).await.is_err()
             && let Some(id) = self.descendants().first()
         {
-            tell(&format!(
-                "mokv: warning: cannot end process {} of the command; it may belong to another user",
+            warning!(
+                "cannot end process {} of the command; it may belong to another user",
                 id.as_raw_nonzero()
-            ));
+            );
         }
     }
 
@@ -368,7 +368,7 @@ pub(crate) fn is_missing(command: &[OsString]) -> bool {
 
 /// Reports that a program cannot be started. Returns the exit code.
 pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> i32 {
-    tell(&format!("mokv: cannot run {}: {error}", quote(program)));
+    note!("cannot run {}: {error}", quote(program));
     if error.kind() == ErrorKind::NotFound { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN }
 }
 
@@ -377,7 +377,7 @@ pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> i32 {
 pub(crate) fn guard() -> Result<(), CliError> {
     let mut input = Vec::new();
     let read = io::stdin().take(size_of::<i32>() as u64 + 1).read_to_end(&mut input);
-    read.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    read.map_err(CliError::stdin)?;
     // To the kernel, group 1 means all processes.
     let id = input.try_into().ok().map(i32::from_ne_bytes).filter(|id| *id > 1);
     if let Some(group) = id.and_then(Pid::from_raw) {

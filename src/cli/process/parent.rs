@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed};
 use crate::cli::input::environment::PARENT_PID_ENV;
 
 /// Returns the program with which to start a child `mokv`: `from_proc`, or the name by which this
@@ -23,7 +23,7 @@ pub(crate) fn own_program(from_proc: Option<PathBuf>) -> PathBuf {
 /// When that process has ended or is not the parent.
 pub(crate) fn end_with_parent() -> Result<(), CliError> {
     let Ok(expected) = std::env::var(PARENT_PID_ENV) else { return Ok(()) };
-    let failed = |problem: String| CliError::Failed(format!("{PARENT_PID_ENV}: {problem}"));
+    let failed = |problem: String| failed!("{PARENT_PID_ENV}: {problem}");
     set_parent_process_death_signal(Some(Signal::TERM))
         .map_err(|error| failed(format!("cannot watch the parent process: {error}")))?;
     let parent = getppid().map(Pid::as_raw_nonzero);

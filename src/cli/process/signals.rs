@@ -11,7 +11,7 @@ use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 use tokio::signal::unix::{self, SignalKind};
 
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed};
 
 /// The signals that a wrapper passes on to its command.
 const FORWARDED: [Signal; 6] =
@@ -51,7 +51,7 @@ fn is_ignored(signal: Signal) -> bool {
 }
 
 fn no_handler(error: std::io::Error) -> CliError {
-    CliError::Failed(format!("no signal handler: {error}"))
+    failed!("no signal handler: {error}")
 }
 
 /// Signals that no longer have their default action.

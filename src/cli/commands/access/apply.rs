@@ -20,7 +20,7 @@ use super::plan::{self, Present};
 use super::policy::{self, Policy};
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::quota;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, tell, warning};
 use crate::cli::file::directory_of;
 use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;
@@ -115,11 +115,11 @@ fn tell_remaining_access(policy: &Policy, present: &Present, client: &ClientArgs
     {
         if !names.is_empty() {
             let names = Vec::from_iter(names.iter().map(shown)).join(", ");
-            tell(&format!(
-                "mokv: warning: {kind}s that are not in the file keep their access: {names}; \
+            warning!(
+                "{kind}s that are not in the file keep their access: {names}; \
                  `{}` removes one",
                 client.advice(delete).operand("NAME")
-            ));
+            );
         }
     }
 }

@@ -11,7 +11,7 @@ use super::apply::{self, ApplyArgs};
 use super::change::{self, Change};
 use super::permission::{Access, Extent, Permission, Range};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, usage};
 use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;
 use crate::cli::output::{Format, Printer, escape, json_value};
@@ -276,9 +276,8 @@ pub(crate) fn role(command: RoleCommand) -> Result<(), CliError> {
             if keys.key.as_deref() == Some("") {
                 let grant = client.advice("role grant-permission").operand(&role);
                 let all = grant.operand(access.to_string()).flag("all");
-                return Err(CliError::Usage(format!(
-                    "the key is empty; nothing was changed; to grant all keys, run `{all}`"
-                )));
+                let error = usage!("the key is empty; nothing was changed");
+                return Err(error.advising(format!("to grant all keys, run `{all}`")));
             }
             let permission = Permission { access, range: keys.range()? };
             make(&client, Change::Permit { role, permission })

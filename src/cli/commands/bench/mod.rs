@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 
 use self::load::{Load, Stop, Tally, Workload};
 use crate::cli::client::{ClientArgs, Connector};
-use crate::cli::exit::{CliError, tell, tell_if_unoptimised};
+use crate::cli::exit::{CliError, failed, note, tell, tell_if_unoptimised, warning};
 use crate::cli::input::{confirm, values};
-use crate::cli::output::{Format, Printer};
+use crate::cli::output::{Format, print_rows};
 use crate::cli::process::signals::{Signals, killed_by};
 
 const HELP: &str = "\
@@ -127,16 +127,14 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         let prefix = format!("{}{:016x}/", args.prefix, RandomState::new().hash_one(()));
         let space = client.space().await?;
         if space.free_bytes.is_none() && args.quota.is_none() {
-            tell("mokv: warning: this etcd does not tell its quota; if that is below 2GiB, give --quota");
+            warning!("this etcd does not tell its quota; if that is below 2GiB, give --quota");
         }
         let free_bytes = args.free_bytes(space);
         let load = Arc::new(Load::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
         let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
         if needed_bytes > free_bytes / 2 {
             let (needed, free) = (HumanBytes(needed_bytes), HumanBytes(free_bytes));
-            return Err(CliError::Failed(format!(
-                "the keys need {needed}, which is over half of the free {free}; lower --keys or --value-size"
-            )));
+            return Err(failed!("the keys need {needed}, which is over half of the free {free}; lower --keys or --value-size"));
         }
         if !args.yes && has_keys(&client).await? {
             confirm("This cluster has keys, and the load will slow its clients. Its writes stay in the history, and may take half of the free space. Go on?").await?;
@@ -145,15 +143,15 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         let run = Run { args, client, connector, load: Arc::clone(&load), free_bytes };
         let interrupted = async {
             load.stop(Stop::Signal(signals.next().await.as_raw()));
-            tell("mokv: stopping, and removing the keys");
+            note!("stopping, and removing the keys");
             signals.next().await;
             "interrupted again".to_owned()
         };
         let removal = args.client.advice("delete").flag("prefix").operand(&prefix);
-        let left = |why| format!("{why}; remove the keys with `{removal}`");
+        let left = |why| CliError::Failed(why).advising(format!("remove the keys with `{removal}`"));
         let (measured, removed) = tokio::select! {
             results = async { (run.measure().await, remove(&run.client, &prefix).await) } => results,
-            why = interrupted => return Err(CliError::Failed(left(why))),
+            why = interrupted => return Err(left(why)),
         };
         let reported = measured.and_then(|tally| run.report(&tally));
         if removed.is_ok() && load.answered() > 0 {
@@ -161,7 +159,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         }
         match (removed, load.stopped()) {
             (Err(error), _) if error.is_permission_denied() && load.answered() == 0 => reported,
-            (Err(error), _) => Err(CliError::Failed(left(error.to_string()))),
+            (Err(error), _) => Err(left(error.to_string())),
             (Ok(()), Some(Stop::Signal(signal))) => std::process::exit(killed_by(*signal)),
             (Ok(()), _) => reported,
         }
@@ -247,12 +245,8 @@ impl Run<'_> {
         let revision = read.map_or("REVISION".to_owned(), |it| it.revision().to_string());
         let compact = self.args.client.etcdctl("compact").operand(revision);
         let defrag = self.args.client.etcdctl("defrag").flag("cluster");
-        tell(&format!(
-            "mokv: the keys are removed, but their history stays until a compaction{room}"
-        ));
-        tell(&format!(
-            "mokv: to drop the history of all keys now, run `{compact}`, and on etcd also `{defrag}`"
-        ));
+        note!("the keys are removed, but their history stays until a compaction{room}");
+        note!("to drop the history of all keys now, run `{compact}`, and on etcd also `{defrag}`");
     }
 
     fn report(&self, tally: &Tally) -> Result<(), CliError> {
@@ -264,7 +258,7 @@ impl Run<'_> {
             Some(Stop::Refusal(_)) => "error",
             Some(Stop::Signal(_)) => "signal",
             Some(Stop::Memory) => {
-                tell("mokv: stopped early, at half of the free memory, disk or quota");
+                note!("stopped early, at half of the free memory, disk or quota");
                 "memory"
             }
         };
@@ -289,18 +283,14 @@ impl Run<'_> {
         let (calls, rate) = (report.calls.to_string(), report.calls_per_second.to_string());
         let row = [calls, errors.to_string(), rate, p50, p90, p99, p999, max];
         let header = ["CALLS", "ERRORS", "CALLS/S", "P50", "P90", "P99", "P99.9", "MAX"];
-        let (mut printer, format) = (Printer::stdout(), self.args.client.output);
-        printer.rows(format.unwrap_or(Format::Table), &header, [row].into_iter(), &report)?;
-        let printed = printer.finish();
+        let format = self.args.client.output.unwrap_or(Format::Table);
+        let printed = print_rows(format, &header, [row], &report);
 
         // A closed pipe counts as success, so it must not hide a failure.
         match &tally.error {
-            Some(error) => {
-                Err(CliError::Failed(format!("{errors} calls failed, such as: {error}")))
-            }
-            None if report.calls == 0 => Err(CliError::Failed(
+            Some(error) => Err(failed!("{errors} calls failed, such as: {error}")),
+            None if report.calls == 0 => Err(failed!(
                 "no call was measured; raise --duration, or lower --keys or --value-size"
-                    .to_owned(),
             )),
             None => printed,
         }

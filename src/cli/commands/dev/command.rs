@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::plan::NodePlan;
 use super::scratch;
 use crate::cli::config::{self, Tuning};
-use crate::cli::exit::{CliError, Exit};
+use crate::cli::exit::{CliError, Exit, failed};
 use crate::cli::input::environment::{
     CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, PASSWORD_ENV, PASSWORD_FILE_ENV, SERVER_NAME_ENV,
     USER_ENV, VERBATIM_ENV,
@@ -153,7 +153,7 @@ fn start_keeper(flags: Vec<OsString>) -> Result<Child, CliError> {
 
     keeper.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
     let started = tokio::process::Command::from(keeper).spawn();
-    started.map_err(|error| CliError::Failed(format!("cannot start the cluster: {error}")))
+    started.map_err(|error| failed!("cannot start the cluster: {error}"))
 }
 
 async fn run_job(words: &[OsString], access: &Access, signals: &mut Signals) -> i32 {

@@ -29,9 +29,9 @@ use self::screen::Screen;
 use self::supervisor::{Event, News, Order, keep_running};
 use super::watch::check_command;
 use crate::cli::config::{self, Tuning, TuningArgs};
-use crate::cli::exit::{CliError, tell, tell_if_unoptimised};
-use crate::cli::input::environment::{self, Unknown};
-use crate::cli::output::Printer;
+use crate::cli::exit::{CliError, failed, tell_if_unoptimised, usage, warning};
+use crate::cli::input::environment;
+use crate::cli::output::print_with;
 use crate::cli::process::signals::Signals;
 use crate::cli::quoting::shown;
 use crate::server::data_dir::has_data;
@@ -121,11 +121,11 @@ impl DevArgs {
         match self.nodes {
             None => Ok(stored.max(if self.keeper { 1 } else { 3 })),
             Some(nodes) if nodes > stored / 2 => Ok(nodes),
-            Some(nodes) => Err(CliError::Usage(format!(
+            Some(nodes) => Err(usage!(
                 "{} has the data of {stored} nodes, and {nodes} would be no majority; give --nodes {stored}, \
                  choose another --data-dir, or delete the directories of the nodes that have left the cluster",
                 shown(data_dir)
-            ))),
+            )),
         }
     }
 }
@@ -136,10 +136,7 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
     if !args.keeper {
         warn_of_unused_settings(&tuning);
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::Failed(format!("cannot start an event loop: {error}")))?;
+    let runtime = crate::cli::client::event_loop()?;
 
     if !args.command.is_empty() {
         std::process::exit(runtime.block_on(command::run(&args.command, args.flags(tuning)))?)
@@ -150,17 +147,9 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
 fn warn_of_unused_settings(tuning: &Tuning) {
     if !tuning.left_out.is_empty() {
         let sources = tuning.left_out.join(", ");
-        tell(&format!("mokv: warning: not applying the settings of another server: {sources}"));
+        warning!("not applying the settings of another server: {sources}");
     }
-
-    // Other unknown variables may belong to the user's scripts.
-    for Unknown { name, similar } in environment::unknown(config::env_names()) {
-        if let Some(similar) = similar {
-            tell(&format!(
-                "mokv: warning: unknown variable {name} is ignored; did you mean {similar}?"
-            ));
-        }
-    }
+    environment::misspelled(config::env_names()).for_each(|problem| warning!("{problem}"));
 }
 
 async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
@@ -168,10 +157,7 @@ async fn run_cluster(args: &DevArgs, tuning: &Tuning) -> Result<(), CliError> {
     let signals = Signals::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
 
     let unwritable = |dir: &Path, error: std::io::Error| {
-        CliError::Failed(format!(
-            "{} cannot be written: {error}; choose another --data-dir",
-            shown(dir)
-        ))
+        failed!("{} cannot be written: {error}; choose another --data-dir", shown(dir))
     };
     let scratch;
     let data_dir = match &args.data_dir {
@@ -227,7 +213,7 @@ fn check(plans: &[NodePlan]) -> Result<(), CliError> {
         return Ok(());
     }
     let told: Vec<String> = told.into_iter().collect();
-    Err(CliError::Failed(format!("the cluster cannot start:\n{}", told.join("\n"))))
+    Err(failed!("the cluster cannot start:\n{}", told.join("\n")))
 }
 
 /// Runs the servers until a signal arrives, their command ends or the cluster fails to start, then stops them.
@@ -294,9 +280,7 @@ async fn watch_over(
             () = sleep_until(deadline), if !started => {
                 let names: Vec<&str> = waiting.iter().map(|n| name(&plans[*n])).collect();
                 let logs = screen::tail(&plans[*waiting.first().expect("a node is not ready")].log_path);
-                return CliError::Failed(format!(
-                    "not ready after {} s: {}\n{logs}", READY_PATIENCE.as_secs(), names.join(", ")
-                ));
+                return failed!("not ready after {} s: {}\n{logs}", READY_PATIENCE.as_secs(), names.join(", "));
             }
             Some(ended) = nodes.join_next() => {
                 let cause = match ended {
@@ -304,7 +288,7 @@ async fn watch_over(
                     Ok(Err(error)) => error.to_string(),
                     Err(panic) => panic.to_string(),
                 };
-                return CliError::Failed(format!("a server cannot be run: {cause}"));
+                return failed!("a server cannot be run: {cause}");
             }
             Some(Event { node, news }) = events.recv() => match news {
                 News::Ready => {
@@ -319,7 +303,7 @@ async fn watch_over(
                 // A server that ends by itself before it is ready would fail again.
                 News::Ended { how, was_killed: false, .. } if waiting.contains(&node) => {
                     let log = screen::tail(&plans[node].log_path);
-                    return CliError::Failed(format!("{} {how}\n{log}", name(&plans[node])));
+                    return failed!("{} {how}\n{log}", name(&plans[node]));
                 }
                 News::Ended { how, pause, .. } => screen.ended(node, &how, pause),
             },
@@ -328,9 +312,7 @@ async fn watch_over(
 }
 
 fn print_access(plans: &[NodePlan]) -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    printer.json(&Access::of(plans))?;
-    printer.finish()
+    print_with(|out| out.json(&Access::of(plans)))
 }
 
 fn name(plan: &NodePlan) -> &str {

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use socket2::{Domain, Socket, Type};
 
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed, usage};
 
 /// The base port that stands for free ports.
 pub(super) const FREE: u16 = 0;
@@ -37,14 +37,12 @@ impl Reservations {
         metrics_base_port: u16,
     ) -> Result<Vec<NodePorts>, CliError> {
         let mut port = |base: u16, offset: u16| match base {
-            FREE => self.reserve().map_err(|error| {
-                CliError::Failed(format!("cannot find a free port on 127.0.0.1: {error}"))
-            }),
-            _ => base.checked_add(offset).ok_or_else(|| {
-                CliError::Usage(format!(
-                    "the ports of {nodes} nodes from {base} on go beyond 65535"
-                ))
-            }),
+            FREE => self
+                .reserve()
+                .map_err(|error| failed!("cannot find a free port on 127.0.0.1: {error}")),
+            _ => base
+                .checked_add(offset)
+                .ok_or_else(|| usage!("the ports of {nodes} nodes from {base} on go beyond 65535")),
         };
         let mut chosen = Vec::new();
         for offset in (0..nodes).map(|node| node * PORT_STEP) {
@@ -58,9 +56,9 @@ impl Reservations {
         let mut all = Vec::from_iter(chosen.iter().flat_map(|it| [it.rpc, it.peers, it.metrics]));
         all.sort_unstable();
         match all.array_windows().find(|[port, next]| port == next) {
-            Some([port, _]) => Err(CliError::Usage(format!(
+            Some([port, _]) => Err(usage!(
                 "port {port} would be used twice; choose another --base-port or --metrics-base-port"
-            ))),
+            )),
             None => Ok(chosen),
         }
     }

@@ -17,9 +17,9 @@ use super::progress;
 use super::replaced::is_backup;
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::batch::{BATCH_BYTES, BATCH_KEYS, is_too_large};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::about;
-use crate::cli::output::{Format, Printer};
+use crate::cli::output::{Format, print_rows};
 use crate::cli::packing;
 use crate::cli::quoting::{Advice, shown};
 
@@ -86,10 +86,8 @@ struct Import<'a> {
 fn refusal(path: &Path, problem: String) -> CliError {
     if is_backup(path) {
         let advice = Advice::local("export").option("from", path);
-        return about(
-            path,
-            format!("it is a backup; restore it, or import the output of `{advice}`"),
-        );
+        let advice = format!("restore it, or import the output of `{advice}`");
+        return about(path, "it is a backup").advising(advice);
     }
     packing::refusal(path).unwrap_or_else(|| about(path, problem))
 }
@@ -134,9 +132,8 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     // Finishing would move the bar to its end, and `keys` reads its position.
     import.bar.set_length(import.bar.position());
     import.bar.finish_and_clear();
-    pairs.dropped().for_each(|what| tell(&format!("mokv: dropped {what}")));
-    stored
-        .inspect_err(|_| tell(&format!("mokv: the import stopped after {} keys", import.keys())))?;
+    pairs.dropped().for_each(|what| note!("dropped {what}"));
+    stored.inspect_err(|_| note!("the import stopped after {} keys", import.keys()))?;
     import.print()
 }
 
@@ -145,12 +142,11 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
 fn check_stdin() -> Result<(), CliError> {
     let stdin = io::stdin();
     if stdin.is_terminal() {
-        tell("mokv: reading the keys from the terminal; Ctrl-D ends it");
+        note!("reading the keys from the terminal; Ctrl-D ends it");
     } else if fstat(&stdin)
         .is_ok_and(|it| FileType::from_raw_mode(it.st_mode) == FileType::CharacterDevice)
     {
-        let problem = "there is no input; give a FILE, or pipe an export into the command";
-        return Err(CliError::Usage(problem.to_owned()));
+        return Err(usage!("there is no input; give a FILE, or pipe an export into the command"));
     }
     Ok(())
 }
@@ -267,7 +263,7 @@ impl Import<'_> {
     }
 
     fn warn(&self, warning: &str) {
-        self.bar.suspend(|| tell(&format!("mokv: warning: {warning}")));
+        self.bar.suspend(|| warning!("{warning}"));
     }
 
     /// Returns the number of written and equal keys.
@@ -278,32 +274,27 @@ impl Import<'_> {
 
     fn print(&self) -> Result<(), CliError> {
         if self.kept_leases > 0 {
-            tell(&format!(
-                "mokv: {} keys had their value already, and still expire",
-                self.kept_leases
-            ));
+            note!("{} keys had their value already, and still expire", self.kept_leases);
         }
         if self.expired > 0 {
-            tell(&format!("mokv: skipped {} keys whose lease has ended", self.expired));
+            note!("skipped {} keys whose lease has ended", self.expired);
         }
         if self.unreadable > 0 {
             let count = self.unreadable;
-            tell(&format!("mokv: skipped {count} keys with a lease, which this user may not read"));
+            note!("skipped {count} keys with a lease, which this user may not read");
         }
 
         let mut json = serde_json::json!({"keys": self.keys()});
         if self.args.if_absent {
-            tell(&format!("mokv: skipped {} keys that have a value", self.skipped));
+            note!("skipped {} keys that have a value", self.skipped);
             json["skipped"] = self.skipped.into();
         } else if self.skipped > 0 {
             let reason = "a line with a lease overwrites nothing";
-            tell(&format!("mokv: skipped {} keys that have a value; {reason}", self.skipped));
+            note!("skipped {} keys that have a value; {reason}", self.skipped);
         }
 
-        let (mut printer, format) =
-            (Printer::stdout(), self.args.client.output.unwrap_or(Format::Plain));
-        printer.rows(format, &["KEYS"], [[self.keys().to_string()]].into_iter(), &json)?;
-        printer.finish()
+        let format = self.args.client.output.unwrap_or(Format::Plain);
+        print_rows(format, &["KEYS"], [[self.keys().to_string()]], &json)
     }
 }
 
@@ -360,7 +351,7 @@ async fn check_size(client: &Client, entry: Entry, if_absent: bool) -> Result<()
         if is_too_large(error) {
             let (key, bytes) = (shown(&entry.key), entry.value.len());
             let limit = "its request must fit the servers' max-request-bytes";
-            tell(&format!("mokv: the value of {key} has {bytes} bytes; {limit}"));
+            note!("the value of {key} has {bytes} bytes; {limit}");
         }
     })
 }

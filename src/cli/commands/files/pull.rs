@@ -14,15 +14,16 @@ use bytes::Bytes;
 use mokv_client::{Cache, Client, Error, KeyValue, Keys, Mirror};
 use serde_json::json;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Level;
 
 use super::paths::{Files, MAX_ATTEMPTS, Prefix, check_path, is_folder};
 use super::record::Record;
 use super::target::{self, Target};
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::watch::check_command;
-use crate::cli::exit::{CliError, Exit, tell};
+use crate::cli::exit::{CliError, Exit, advise, failed, note, usage, warning};
 use crate::cli::file::{about, absolute};
-use crate::cli::output::{Format, Printer};
+use crate::cli::output::{Format, print_with};
 use crate::cli::process::job::{self, Group, Job};
 use crate::cli::process::signals::Signals;
 use crate::cli::quoting::{quote, shell_word, shown};
@@ -119,13 +120,9 @@ impl PullArgs {
         if last == own || !last.starts_with(own) {
             return Ok(());
         }
-        Err(CliError::Usage(format!(
-            "{} has the keys below {}, and {} is a parent of that; if no variable is unset, run {}",
-            shown(&self.dir),
-            quote(last),
-            quote(own),
-            self.with_flag("force")
-        )))
+        let (dir, last, own) = (shown(&self.dir), quote(last), quote(own));
+        let error = usage!("{dir} has the keys below {last}, and {own} is a parent of that");
+        Err(error.advising(format!("if no variable is unset, run {}", self.with_flag("force"))))
     }
 }
 
@@ -177,7 +174,7 @@ impl Retry {
         match round {
             Ok(()) => return Ok(Retry::NONE),
             Err(fatal @ Failure::Fatal(_)) => return Err(fatal),
-            Err(Failure::Error(error)) => tell(&format!("mokv: {error}; trying again soon")),
+            Err(Failure::Error(error)) => note!("{error}; trying again soon"),
             Err(Failure::Command(_)) => {}
         }
         let at = Some(Instant::now() + self.pause);
@@ -227,12 +224,10 @@ impl Pull<'_> {
         let (revision, pairs) = match self.wait(read(mirror)).await? {
             Err(error) if error.is_gone_back() => {
                 self.target.set_gone_back();
-                return Err(CliError::Failed(format!(
-                    "{error}; {} stays as it is; restore the keys, or take them as they are with {}",
-                    shown(&self.args.dir),
-                    self.args.with_flag("force")
-                ))
-                .into());
+                let error = failed!("{error}; {} stays as it is", shown(&self.args.dir));
+                let force = self.args.with_flag("force");
+                let advice = format!("restore the keys, or take them as they are with {force}");
+                return Err(error.advising(advice).into());
             }
             listed => listed?,
         };
@@ -244,12 +239,9 @@ impl Pull<'_> {
 
         let skipped = self.skipped.values().filter(|fault| *fault != LEASED).count();
         if skipped > 0 && !self.args.allow_skipped {
-            return Err(CliError::Failed(format!(
-                "{} lacks the skipped keys ({skipped}); rename or delete them, or run {}",
-                shown(&self.args.dir),
-                self.args.with_flag("allow-skipped")
-            ))
-            .into());
+            let error = failed!("{} lacks the skipped keys ({skipped})", shown(&self.args.dir));
+            let allowing = self.args.with_flag("allow-skipped");
+            return Err(error.advising(format!("rename or delete them, or run {allowing}")).into());
         }
         if self.has_lost_output { Err(Failure::Fatal(Exit::Failure as i32)) } else { Ok(()) }
     }
@@ -274,7 +266,7 @@ impl Pull<'_> {
                 self.tell_error(&error);
             } else if !self.told.is_empty() {
                 self.told.clear();
-                tell("mokv: following the cluster again");
+                note!("following the cluster again");
             }
 
             // Locks and expiring keys wake the cache too, and must not hasten a retry.
@@ -346,7 +338,7 @@ impl Pull<'_> {
         }
 
         for (key, fault) in skipped.iter().filter(|(key, _)| !self.skipped.contains_key(*key)) {
-            tell(&format!("mokv: warning: skipping the key {}: {fault}", shown(key)));
+            warning!("skipping the key {}: {fault}", shown(key));
         }
         self.skipped = skipped;
         files
@@ -357,22 +349,21 @@ impl Pull<'_> {
     async fn deliver(&mut self, revision: u64, files: &Files) -> Result<(), Failure> {
         let dir = shown(&self.args.dir);
         if files.is_empty() {
-            tell(&format!("mokv: warning: {}", self.no_files()));
+            warning!("{}", self.no_files());
             return self.run_command().await;
         }
 
         let has_switched = self.target.update(files)?;
         self.target.set_record(revision, &self.args.prefix, files);
         if !has_switched {
-            tell(&format!("mokv: {dir} is up to date"));
+            note!("{dir} is up to date");
         } else if self.args.client.output == Some(Format::Json) {
             // The command must run also if the reader of this line is gone.
-            let mut printer = Printer::stdout();
             let line = json!({"revision": revision, "files": files.len()});
-            let printed = Exit::report(printer.json(&line).and_then(|()| printer.finish()));
+            let printed = Exit::report(print_with(|out| out.json(&line)));
             self.has_lost_output = printed != Exit::Success;
         } else {
-            tell(&format!("mokv: switched {dir} to revision {revision}"));
+            note!("switched {dir} to revision {revision}");
         }
 
         // The removal of a large state must not delay the reload.
@@ -391,13 +382,13 @@ impl Pull<'_> {
         let mut job = Job::start(command, Group::Shared)
             .map_err(|error| Failure::Fatal(job::cannot_run(program, &error)))?;
         if timeout(SLOW_COMMAND, job.wait(&mut self.signals)).await.is_err() {
-            tell(&format!(
-                "mokv: warning: {} has run for {} s, and {} gets no change until it ends; \
+            warning!(
+                "{} has run for {} s, and {} gets no change until it ends; \
                  to limit it, put `timeout 60` before it",
                 quote(program),
                 SLOW_COMMAND.as_secs(),
                 shown(&self.args.dir)
-            ));
+            );
         }
         let code = job.wait(&mut self.signals).await;
 
@@ -408,13 +399,13 @@ impl Pull<'_> {
         if code != 0 {
             let next =
                 if self.args.watch { "trying again soon" } else { "the next pull runs it again" };
-            tell(&format!("mokv: {} ended with code {code}; {next}", quote(program)));
+            note!("{} ended with code {code}; {next}", quote(program));
             return Err(Failure::Command(code));
         }
 
         // A full disk must not make a watch repeat a command that has succeeded.
         if let Err(error) = target::create_file(&mark, b"", 0o600) {
-            tell(&format!("mokv: warning: {}; the command may run again", about(&mark, error)));
+            warning!("{}; the command may run again", about(&mark, error));
         }
         Ok(())
     }
@@ -438,7 +429,11 @@ impl Pull<'_> {
             );
         }
         let dir = shown(&self.args.dir);
-        tell(&format!("mokv: warning: {error}; {dir} stays as it is meanwhile{remedy}"));
+        advise(
+            Level::WARN,
+            &format!("mokv: warning: {error}; {dir} stays as it is meanwhile"),
+            &remedy,
+        );
     }
 }
 

@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use mokv_client::{Client, Compare, Error, KeyValue, Keys};
 use serde_json::json;
+use tracing::Level;
 
 use super::paths::{MAX_ATTEMPTS, Prefix};
 use super::plan::{Change, DELETE, Excess, Leased, Plan};
@@ -32,9 +33,9 @@ use crate::cli::commands::batch::{
     BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
 };
 use crate::cli::commands::undo;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, advise, failed, note, warning};
 use crate::cli::file::{about, absolute};
-use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::cli::output::{Format, escape, json_value, print_rows};
 use crate::cli::quoting::{Advice, shown};
 use crate::server::MAX_TXN_BYTES;
 
@@ -107,10 +108,8 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
     let source = source::read(&args.dir, &args.prefix)?;
     if source.files.is_empty() && args.prune {
         let delete = args.client.advice("delete").flag("prefix").operand(&args.prefix.0);
-        let problem = format!(
-            "it has no files, so --prune would delete every key; to do that, run `{delete}`"
-        );
-        return Err(about(&args.dir, problem));
+        let error = about(&args.dir, "it has no files, so --prune would delete every key");
+        return Err(error.advising(format!("to do that, run `{delete}`")));
     }
 
     args.client.run(|client| async move {
@@ -133,12 +132,12 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             // A closed pipe must not hide the failure.
             let _unread = push.print();
             push.tell_undo();
-            tell(&format!("mokv: the push stopped after {} changes; repeat it", push.done.len()));
+            note!("the push stopped after {} changes; repeat it", push.done.len());
         }
         if push.in_doubt.is_empty() {
             return Err(error);
         }
-        tell(&format!("mokv: while checking an unanswered write: {error}"));
+        note!("while checking an unanswered write: {error}");
         Err(Error::OutcomeUnknown { message: "repeat the push".to_owned() }.into())
     })
 }
@@ -151,11 +150,10 @@ impl PushArgs {
     /// Returns this push as a command, with a value for `--max-delete`.
     fn command(&self, max_delete: Option<usize>) -> Advice {
         let dir = absolute(&self.dir);
-        let mut push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
-        push = push.flag_if(self.prune, "prune");
-        if let Some(count) = max_delete {
-            push = push.number("max-delete", count as u64);
-        }
+        let push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
+        let push = push
+            .flag_if(self.prune, "prune")
+            .number_if("max-delete", max_delete.map(|it| it as u64));
         push.flag_if(self.dry_run, "dry-run").flag_if(self.split, "split")
     }
 }
@@ -168,7 +166,11 @@ impl Push<'_> {
             let plan = self.plan(&stored)?;
             let changes = &plan.changes;
             if attempt == 0 {
-                plan.clashes.iter().for_each(warn_of_clash);
+                for key in plan.clashes.iter().map(shown) {
+                    warning!(
+                        "with the old key {key}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key"
+                    );
+                }
             }
 
             // An unanswered change that is no longer needed was applied.
@@ -207,9 +209,9 @@ impl Push<'_> {
                 self.doubt_base.get_or_insert(revision);
             }
         }
-        Err(CliError::Failed(format!(
+        Err(failed!(
             "other clients changed the same keys during {MAX_ATTEMPTS} attempts; repeat the push"
-        )))
+        ))
     }
 
     fn plan(&self, stored: &[KeyValue]) -> Result<Plan, CliError> {
@@ -263,12 +265,11 @@ impl Push<'_> {
 
         let first = shown(keys.first().expect("an excess has keys"));
         let effect = if self.done.is_empty() { ", so nothing was written" } else { "" };
-        Err(CliError::Failed(format!(
-            "--prune would delete {} keys, such as {first}, and {reason}{effect}; \
-             check the directory and the prefix, and if they are right, run `{}`",
-            keys.len(),
-            self.args.command(Some(keys.len()))
-        )))
+        let (count, push) = (keys.len(), self.args.command(Some(keys.len())));
+        let advice =
+            format!("check the directory and the prefix, and if they are right, run `{push}`");
+        Err(failed!("--prune would delete {count} keys, such as {first}, and {reason}{effect}")
+            .advising(advice))
     }
 
     fn deleted(&self) -> impl Iterator<Item = &Bytes> {
@@ -296,10 +297,10 @@ impl Push<'_> {
         if !self.args.split {
             let size = format!("{} changes of {} bytes", changes.len(), total_bytes(changes));
             let split = self.args.command(self.args.max_delete).flag("split");
-            let problem = format!(
-                "{size} are too large for one transaction, so nothing was written; give --split if readers may see a part of them: `{split}`"
-            );
-            return Err(about(&self.args.dir, problem));
+            let problem =
+                format!("{size} are too large for one transaction, so nothing was written");
+            let advice = format!("give --split if readers may see a part of them: `{split}`");
+            return Err(about(&self.args.dir, problem).advising(advice));
         }
 
         let mut rest = changes;
@@ -402,19 +403,13 @@ impl Push<'_> {
         });
         let json = json!({"changes": Vec::from_iter(changes), "dry_run": self.args.dry_run});
 
-        let mut printer = Printer::stdout();
-        printer.rows(
-            self.args.client.output.unwrap_or(Format::Plain),
-            &["CHANGE", "KEY"],
-            rows,
-            &json,
-        )?;
-        printer.finish()?;
+        let format = self.args.client.output.unwrap_or(Format::Plain);
+        print_rows(format, &["CHANGE", "KEY"], rows, &json)?;
 
         if self.done.is_empty() {
-            tell("mokv: nothing to change");
+            note!("nothing to change");
         } else if self.args.dry_run {
-            tell("mokv: this was a dry run; nothing was written");
+            note!("this was a dry run; nothing was written");
         }
         Ok(())
     }
@@ -430,19 +425,16 @@ impl Push<'_> {
         } else {
             ", and any other write below the prefix during it"
         };
-        let command =
-            undo::command(written, &self.args.client).option("prefix", &self.args.prefix.0);
-        tell(&format!("mokv: to revert this push{others}, run: {command}"));
+        let undo = undo::naming(self.args.client.advice("undo"), written);
+        let undo = undo.option("prefix", &self.args.prefix.0);
+        advise(
+            Level::INFO,
+            &format!("mokv: to revert this push{others}, run: "),
+            &undo.to_string(),
+        );
     }
 }
 
 fn total_bytes(changes: &[Change]) -> usize {
     changes.iter().map(Change::bytes).sum()
-}
-
-fn warn_of_clash(key: &Bytes) {
-    tell(&format!(
-        "mokv: warning: with the old key {}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key",
-        shown(key)
-    ));
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::paths::{Files, Prefix, check_path};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note};
 use crate::cli::file::about;
 use crate::cli::quoting::shown;
 use crate::server::{MAX_KEY_BYTES, MAX_TXN_BYTES};
@@ -71,7 +71,7 @@ impl Walk<'_> {
                 name @ [b'.', ..] => {
                     self.hidden += 1;
                     if !name.starts_with(b".git") {
-                        tell(&format!("mokv: skipping the hidden {}", shown(self.dir.join(inner))));
+                        note!("skipping the hidden {}", shown(self.dir.join(inner)));
                     }
                 }
                 _ => self.add(&inner, entry.path())?,

@@ -31,7 +31,7 @@ use rustix::process::geteuid;
 
 use super::paths::{Files, Prefix, check_path, folders, is_folder};
 use super::record::Record;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, warning};
 use crate::cli::file::{about, directory_of};
 use crate::cli::quoting::shown;
 use crate::server::filter;
@@ -143,9 +143,7 @@ impl Target {
     fn check_record(&self, written: io::Result<()>) {
         if let Err(error) = written {
             let problem = about(&self.home, error);
-            tell(&format!(
-                "mokv: warning: {problem}; the next pull may not notice an emptied cluster"
-            ));
+            warning!("{problem}; the next pull may not notice an emptied cluster");
         }
     }
 
@@ -195,7 +193,7 @@ impl Target {
                 "the files cannot get the directory's group {group}; if a service needs that, \
                  pull as a member of the group, and give it to the directory again"
             );
-            tell(&format!("mokv: warning: {}", about(&self.link, problem)));
+            warning!("{}", about(&self.link, problem));
         }
     }
 
@@ -293,9 +291,7 @@ impl Target {
             let Err((path, error)) = self.remove(&name) else { continue };
             if !self.stuck.contains(&path) {
                 let path = shown(&path);
-                tell(&format!(
-                    "mokv: warning: cannot remove {path}: {error}; remove it to free its space"
-                ));
+                warning!("cannot remove {path}: {error}; remove it to free its space");
             }
             stuck.insert(path);
         }

@@ -3,11 +3,12 @@
 //! The given endpoints come first, and then the client URLs of the members that they did not reach. An
 //! address may lead to any server, so a member counts only if the ids in its responses are its own.
 
+use futures_util::future::join_all;
 use mokv_client::etcdserverpb::{self as pb, MemberListResponse, ResponseHeader};
 use mokv_client::{Client, Error, RangeRequest};
 
 use crate::cli::client::Connector;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed, usage};
 use crate::cli::output::escape;
 use crate::cli::quoting::quote;
 
@@ -76,11 +77,8 @@ impl Cluster {
         endpoints: Vec<String>,
     ) -> Result<Cluster, CliError> {
         let (mut answers, mut failure) = (Vec::new(), None);
-        let ask = |endpoint: String| {
-            let connector = connector.clone();
-            async move { Answer::of(&connector, &endpoint).await.map(|it| (endpoint, it)) }
-        };
-        for answer in together(endpoints.into_iter().map(ask)).await {
+        let ask = async |at: String| Answer::of(connector, &at).await.map(|it| (at, it));
+        for answer in join_all(endpoints.into_iter().map(ask)).await {
             match answer {
                 Ok(answer) => answers.push(answer),
                 Err(CliError::Client(error))
@@ -96,20 +94,17 @@ impl Cluster {
         }
         let list = current_list(&answers)?;
         let id = ids(list.header).0;
-        let locate = |listed: &pb::Member| {
+        let locate = async |listed: &pb::Member| {
             let known = answers.iter().find_map(|(endpoint, answer)| {
                 Some((endpoint.clone(), answer.state_of(id, listed)?))
             });
-            let (connector, listed) = (connector.clone(), listed.clone());
-            async move {
-                let (endpoint, state) = match known {
-                    Some(known) => known,
-                    None => dial(&connector, id, &listed).await,
-                };
-                Member { listed, endpoint, state }
-            }
+            let (endpoint, state) = match known {
+                Some(known) => known,
+                None => dial(connector, id, listed).await,
+            };
+            Member { listed: listed.clone(), endpoint, state }
         };
-        let mut members = together(list.members.iter().map(locate)).await;
+        let mut members = join_all(list.members.iter().map(locate)).await;
         members.sort_by(|a, b| a.listed.name.cmp(&b.listed.name));
         Ok(Cluster { id, members })
     }
@@ -147,7 +142,7 @@ impl Cluster {
             let (client, expected) = (member.client().cloned(), (self.id, member.listed.id));
             async move { Some(flush(&client?, expected).await) }
         };
-        let (results, mut revision) = (together(self.members.iter().map(flush)).await, 0);
+        let (results, mut revision) = (join_all(self.members.iter().map(flush)).await, 0);
         for (member, result) in self.members.iter_mut().zip(results) {
             match result {
                 Some(Ok(flushed)) => revision = flushed.max(revision),
@@ -190,19 +185,19 @@ fn current_list(answers: &[(String, Answer)]) -> Result<&MemberListResponse, Cli
         Answer::Mokv { .. } => None,
     });
     let Some((endpoint, list, _)) = lists.clone().max_by_key(|(.., is_current)| *is_current) else {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "{} already runs mokv; give a member that runs etcd in --endpoints, or see `mokv status`",
             answers[0].0
-        )));
+        ));
     };
     let is_foreign = |(_, answer): &&(String, Answer)| match answer {
         Answer::Etcd { list: other, .. } => ids(other.header).0 != ids(list.header).0,
         Answer::Mokv { name } => list.members.iter().all(|it| it.name != *name),
     };
     match answers.iter().find(is_foreign) {
-        Some((other, _)) => Err(CliError::Usage(format!(
+        Some((other, _)) => Err(usage!(
             "{other} is not in the cluster of {endpoint}; give the members of one in --endpoints"
-        ))),
+        )),
         None => Ok(list),
     }
 }
@@ -231,7 +226,7 @@ async fn flush(client: &Client, expected: (u64, u64)) -> Result<u64, CliError> {
     let read = catch_up(client).await?;
     client.backup().await?.next().await?;
     if [read, catch_up(client).await?].map(ids) != [expected; 2] {
-        return Err(CliError::Failed("its address also leads to other members".to_owned()));
+        return Err(failed!("its address also leads to other members"));
     }
     Ok(read.unwrap_or_default().revision.cast_unsigned())
 }
@@ -250,15 +245,4 @@ pub(super) fn cause(error: &CliError) -> String {
         other => other.to_string(),
     };
     escape(text.as_bytes()).into_owned()
-}
-
-/// Runs the calls concurrently, and returns their results in order.
-async fn together<T: Send + 'static>(
-    calls: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
-) -> Vec<T> {
-    let mut results = Vec::new();
-    for task in Vec::from_iter(calls.map(tokio::spawn)) {
-        results.push(task.await.expect("a call does not panic"));
-    }
-    results
 }

@@ -24,10 +24,10 @@ use tokio::task::spawn_blocking;
 
 use crate::backup::{self, Backup, Contents, FREEZE_MEMBER_ID, Kind, StoredCluster, Target};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, note, tell, warning};
 use crate::cli::file::{Paced, in_temporary_directory};
 use crate::cli::input::confirm;
-use crate::cli::output::{Format, Printer, escape, progress};
+use crate::cli::output::{Format, escape, print_rows, progress};
 use crate::server::memory_limit_bytes;
 use members::{Cluster, Member, State};
 
@@ -94,22 +94,22 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
 
 async fn check(cluster: &Cluster, args: &ClientArgs) -> Result<Report, CliError> {
     let file = download(&cluster.quorum()?).await?;
-    cluster.members.iter().filter_map(Member::problem).for_each(warn);
-    v2_warning(cluster, args).await.into_iter().for_each(warn);
+    cluster.members.iter().filter_map(Member::problem).for_each(|text| warning!("{text}"));
+    v2_warning(cluster, args).await.into_iter().for_each(|text| warning!("{text}"));
     // The connections must answer pings meanwhile.
     let scan = spawn_blocking(move || -> Result<_, backup::Error> {
         let stored = StoredCluster::read(&file)?;
         Ok((stored, Backup::open(file, false, memory_limit_bytes(0), &progress())?))
     });
     let (stored, mut backup) = (scan.await.expect("a scan does not panic"))
-        .map_err(|error| CliError::Failed(format!("etcd's snapshot: {error}")))?;
-    backup.warnings.drain(..).for_each(warn);
+        .map_err(|error| failed!("etcd's snapshot: {error}"))?;
+    backup.warnings.drain(..).for_each(|text| warning!("{text}"));
     let listed = Vec::from_iter(cluster.members.iter().map(|it| it.listed.clone()));
     let mut found = obstacles::find(&listed, &stored, args);
     found.extend(backup.plan(&Target::unlimited(Kind::Mokv)).err().map(|it| it.to_string()));
     if !found.is_empty() {
-        found.iter().for_each(|obstacle| tell(&format!("mokv: {obstacle}")));
-        return Err(CliError::Failed("etcd cannot be migrated yet; nothing was changed".into()));
+        found.iter().for_each(|obstacle| note!("{obstacle}"));
+        return Err(failed!("etcd cannot be migrated yet; nothing was changed"));
     }
     let min_memory_bytes = backup.min_memory_bytes();
     let recommended_memory_bytes = backup::recommended_memory_bytes(min_memory_bytes);
@@ -155,12 +155,12 @@ async fn freeze(cluster: &mut Cluster, args: &ClientArgs, yes: bool) -> Result<R
 
 async fn thaw(cluster: &mut Cluster, args: &ClientArgs) -> Result<Report, CliError> {
     if let Some(moved) = cluster.moved().and_then(Member::problem) {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "{moved}; switch it back to etcd first. If a majority has run mokv, roll back as in \
              docs/migrate.md"
-        )));
+        ));
     }
-    cluster.members.iter().filter_map(Member::problem).for_each(warn);
+    cluster.members.iter().filter_map(Member::problem).for_each(|text| warning!("{text}"));
     Ok(Report { frozen: false, revision: set_frozen(cluster, args, false).await?, data: None })
 }
 
@@ -191,19 +191,19 @@ async fn set_frozen(
     let revision = cluster.flush().await;
     let client = cluster.quorum().map_err(unfinished)?;
     let problems = cluster.members.iter().filter_map(Member::problem);
-    problems.filter(|it| !known.contains(it)).for_each(warn);
+    problems.filter(|it| !known.contains(it)).for_each(|text| warning!("{text}"));
     let alarms = client.alarm(AlarmRequest::default()).await.map_err(|it| unfinished(it.into()))?;
     let alarms = Vec::from_iter(alarms.iter().map(|it| (it.member_id, it.alarm)));
     if alarms.contains(&(member_id, alarm)) != frozen {
-        let why = "another client has changed the alarm; stop it, and run this command again";
-        return Err(CliError::Failed(why.to_owned()));
+        return Err(failed!(
+            "another client has changed the alarm; stop it, and run this command again"
+        ));
     }
-    alarms.into_iter().filter_map(|alarm| obstacles::other_alarm(alarm, args)).for_each(warn);
+    alarms
+        .into_iter()
+        .filter_map(|alarm| obstacles::other_alarm(alarm, args))
+        .for_each(|text| warning!("{text}"));
     Ok(revision)
-}
-
-fn warn(text: String) {
-    tell(&format!("mokv: warning: {text}"));
 }
 
 /// Prints the members to stdout, and the state of the cluster and the next step to stderr.
@@ -222,9 +222,8 @@ fn print(cluster: &Cluster, report: &Report, args: &ClientArgs) -> Result<(), Cl
         serde_json::json!({ "name": name, "id": id, "endpoint": endpoint, "state": state })
     }));
     let rows = rows.map(|row| row.map(|cell| escape(cell.as_bytes()).into_owned()));
-    let (mut printer, header) = (Printer::stdout(), ["NAME", "ID", "ENDPOINT", "STATE"]);
-    printer.rows(args.output.unwrap_or(Format::Table), &header, rows, &json)?;
-    printer.finish()?;
+    let header = ["NAME", "ID", "ENDPOINT", "STATE"];
+    print_rows(args.output.unwrap_or(Format::Table), &header, rows, &json)?;
     let Report { frozen, revision, data } = report;
     if let Some(Data { contents, min_memory_bytes, recommended_memory_bytes }) = data {
         let mib = min_memory_bytes.div_ceil(1 << 20);

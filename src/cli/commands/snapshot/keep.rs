@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use crate::backup::Label;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, warning};
 use crate::cli::file::{self, about, directory_of};
 use crate::cli::quoting::shown;
 
@@ -45,16 +45,16 @@ pub(super) fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     let Plan { removed, uncounted } = plan(&backups, new, keep);
     if let Some((example, reason)) = uncounted.iter().max() {
         let (count, example) = (uncounted.len(), shown(path.with_file_name(&example.name)));
-        tell(&format!(
-            "mokv: warning: --keep has not counted {count} other backups, such as {example}, {reason}; \
+        warning!(
+            "--keep has not counted {count} other backups, such as {example}, {reason}; \
              remove those that you no longer need"
-        ));
+        );
     }
 
     for backup in removed {
         let path = path.with_file_name(&backup.name);
         match fs::remove_file(&path) {
-            Ok(()) => tell(&format!("mokv: removed {}", shown(&path))),
+            Ok(()) => note!("removed {}", shown(&path)),
             // Another save has removed it.
             Err(_) if !path.exists() => {}
             Err(error) => return Err(about(&path, format!("--keep cannot remove it: {error}"))),

@@ -10,7 +10,7 @@ use super::keep::remove_older;
 use super::{check_target, print};
 use crate::backup::{self, Label, Summary};
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::{self, about};
 use crate::cli::output::{Printer, progress};
 use crate::cli::packing;
@@ -73,19 +73,19 @@ pub(super) fn save(
     )?;
     print(Printer::stdout(), &summary, client.output)?;
     if let Some(Caveat::Stopped { term, index }) = caveat {
-        tell(&format!(
-            "mokv: the log ends in term {term}, at index {index}; among several members, the highest \
+        note!(
+            "the log ends in term {term}, at index {index}; among several members, the highest \
              term and then the highest index has the newest data"
-        ));
+        );
     }
 
     match keep {
-        Some(_) if summary.etcd.is_some() => tell(
-            "mokv: warning: --keep removes nothing: snapshots of etcd name no cluster, so the others \
-             may be of another one; remove old ones yourself",
+        Some(_) if summary.etcd.is_some() => warning!(
+            "--keep removes nothing: snapshots of etcd name no cluster, so the others \
+             may be of another one; remove old ones yourself"
         ),
         Some(_) if caveat == Some(Caveat::Stale) => {
-            tell("mokv: --keep removes nothing: others may have more")
+            note!("--keep removes nothing: others may have more")
         }
         Some(keep) => remove_older(file, keep as usize)?,
         None => {}
@@ -136,8 +136,7 @@ fn reason_to_keep(old: &Path, new: &Path, is_overtaken: bool) -> Option<String> 
 
 pub(super) fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
     if io::stdout().is_terminal() {
-        let why = "a backup is binary; redirect standard output, or name a file";
-        return Err(CliError::Usage(why.to_owned()));
+        return Err(usage!("a backup is binary; redirect standard output, or name a file"));
     }
     let (out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
     let (_, summary) = copy_verified(source, client, out, name)?;
@@ -153,7 +152,7 @@ fn copy_verified(
 ) -> Result<(Option<Caveat>, Summary), CliError> {
     let caveat = copy(source, client, &mut out, name)?;
     let (summary, warnings) = out.finish(&progress()).map_err(|error| about(name, error))?;
-    warnings.iter().for_each(|it| tell(&format!("mokv: warning: {}: {it}", shown(name))));
+    warnings.iter().for_each(|it| warning!("{}: {it}", shown(name)));
     Ok((caveat, summary))
 }
 
@@ -195,12 +194,12 @@ fn download(
         } else {
             client.backup().await.inspect_err(|error| {
                 if matches!(error, mokv_client::Error::Unavailable { .. }) {
-                    tell(&format!("mokv: to save the member's own data instead, run `{advice}`"));
+                    note!("to save the member's own data instead, run `{advice}`");
                 }
             })?
         };
         if is_stale {
-            tell(&format!("mokv: saving the data of {}", backup.source()));
+            note!("saving the data of {}", backup.source());
         }
 
         let (progress, mut saved) = (progress(), 0);

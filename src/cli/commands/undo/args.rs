@@ -4,8 +4,8 @@ use clap::ArgGroup;
 
 use crate::backup::undo::{Mistake, Policy};
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::past::SourceArgs;
-use crate::cli::exit::CliError;
+use crate::cli::commands::past::StateArgs;
+use crate::cli::exit::{CliError, usage};
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::Format;
 use crate::cli::quoting::Advice;
@@ -52,10 +52,7 @@ pub(crate) struct UndoArgs {
     #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
     until: Option<Moment>,
     #[command(flatten)]
-    pub(super) source: SourceArgs,
-    /// Replay across seams of the archive that no base backup confirms
-    #[arg(long, requires = "from")]
-    pub(super) cross_seams: bool,
+    pub(super) state: StateArgs,
     #[command(flatten)]
     exceptions: Exceptions,
     /// Do not ask
@@ -89,10 +86,7 @@ impl UndoArgs {
             return Ok(());
         }
 
-        let mut all = self.client.advice("undo").flag("all");
-        if let Some(revision) = self.revision {
-            all = all.number("revision", revision);
-        }
+        let mut all = self.client.advice("undo").flag("all").number_if("revision", self.revision);
         for (name, given) in [("to", self.to), ("until", self.until)] {
             match given {
                 Some(Moment::Revision(revision)) => all = all.number(name, revision),
@@ -100,25 +94,23 @@ impl UndoArgs {
                 None => {}
             }
         }
-        if let Some(timeline) = self.source.timeline {
-            all = all.number("timeline", timeline);
-        }
+        let all =
+            self.with_flags(all.number_if("timeline", self.state.source.timeline), self.policy());
+
         // A URL is not yet checked here, and may have a password.
-        let source = if self.source.from.is_some() { " with the same --from" } else { "" };
-        Err(CliError::Usage(format!(
-            "the prefix is empty; nothing was written; for all keys, run `{}`{source}",
-            self.with_flags(all, self.policy())
-        )))
+        let source = if self.state.source.from.is_some() { " with the same --from" } else { "" };
+        let error = usage!("the prefix is empty; nothing was written");
+        Err(error.advising(format!("for all keys, run `{all}`{source}")))
     }
 
     /// Returns this undo as a command that names the mistake by its revisions. It asks before it writes.
     pub(super) fn command(&self, mistake: Mistake, policy: Policy) -> Advice {
-        let mut undo = command(mistake, &self.client);
+        let mut undo = naming(self.client.advice("undo"), mistake);
         undo = match &self.prefix {
             Some(prefix) => undo.option("prefix", prefix),
             None => undo.flag_if(self.all, "all"),
         };
-        if let Some(from) = &self.source.from {
+        if let Some(from) = &self.state.source.from {
             let absolute = std::path::absolute(from).ok().filter(|path| path.exists());
             undo = undo.option("from", absolute.as_ref().unwrap_or(from));
         }
@@ -126,8 +118,8 @@ impl UndoArgs {
     }
 
     fn with_flags(&self, undo: Advice, policy: Policy) -> Advice {
-        undo.flag_if(self.cross_seams, "cross-seams")
-            .flag_if(self.source.skip_hash_check, "skip-hash-check")
+        undo.flag_if(self.state.cross_seams, "cross-seams")
+            .flag_if(self.state.source.skip_hash_check, "skip-hash-check")
             .flag_if(policy.overwrite, "overwrite")
             .flag_if(policy.drop_ended_leases, "drop-ended-leases")
             .flag_if(self.dry_run, "dry-run")
@@ -150,14 +142,13 @@ impl UndoArgs {
     ) -> Result<Mistake, CliError> {
         let base = self.revision.map(|it| it - 1).map(Moment::Revision).or(self.to);
         let base = base.or(default_base.map(Moment::Revision));
-        let missing =
-            || CliError::Usage("an archive has many moments; give --to or --revision".into());
+        let missing = || usage!("an archive has many moments; give --to or --revision");
         let base = resolve(base.ok_or_else(missing)?)?;
         let until = self.revision.map(Moment::Revision).or(self.until).map(resolve).transpose()?;
         if let Some(until) = until.filter(|until| *until < base) {
-            let problem =
-                format!("--until is revision {until}, which is before {base}; give a later one");
-            return Err(CliError::Usage(problem));
+            return Err(usage!(
+                "--until is revision {until}, which is before {base}; give a later one"
+            ));
         }
         Ok(Mistake { base, until, timeline: None })
     }
@@ -167,19 +158,11 @@ impl UndoArgs {
     }
 }
 
-/// Begins the command that undoes a mistake. Without a prefix, it needs the permission to read all keys.
-pub(in crate::cli::commands) fn command(
-    Mistake { base, until, timeline }: Mistake,
-    client: &ClientArgs,
-) -> Advice {
-    let undo = client.advice("undo");
-    let undo = match until {
-        Some(until) if until == base + 1 => undo.number("revision", until),
-        Some(until) => undo.number("to", base).number("until", until),
-        None => undo.number("to", base),
+/// Adds the flags that name a mistake by its revisions. A time such as `20m ago` moves.
+pub(in crate::cli::commands) fn naming(undo: Advice, mistake: Mistake) -> Advice {
+    let undo = match mistake.until {
+        Some(until) if until == mistake.base + 1 => undo.number("revision", until),
+        until => undo.number("to", mistake.base).number_if("until", until),
     };
-    match timeline {
-        Some(timeline) => undo.number("timeline", timeline),
-        None => undo,
-    }
+    undo.number_if("timeline", mistake.timeline)
 }

@@ -16,15 +16,16 @@ use std::io::{self, IsTerminal};
 
 use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
+use tracing::Level;
 
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Mistake, Step};
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, advise, failed, note};
 use crate::cli::input::confirm;
 use crate::cli::output::{Format, Printer, escape};
-use crate::cli::quoting::quote;
+use crate::cli::quoting::{Advice, quote};
 pub(crate) use args::UndoArgs;
-pub(super) use args::command;
+pub(super) use args::naming;
 use writes::Done;
 
 /// The most keys with one action that a terminal shows before the question.
@@ -59,7 +60,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     match print(&steps, args.format(), if is_cut { MAX_SHOWN_KEYS } else { usize::MAX }) {
         // A closed pipe would count as success.
         Err(error) if !args.dry_run => {
-            return Err(CliError::Failed(format!("{error}; nothing was written")));
+            return Err(failed!("{error}; nothing was written"));
         }
         printed => printed?,
     }
@@ -68,7 +69,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let (mut steps, skipped): (Vec<_>, Vec<_>) =
         steps.into_iter().partition(|step| step.action.is_write());
     if args.dry_run || steps.is_empty() {
-        tell("mokv: nothing was written");
+        note!("nothing was written");
         return if args.dry_run {
             Ok(())
         } else {
@@ -87,14 +88,14 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions =
         done.revisions.map(|(first, last)| format!(" in the revisions {first} to {last}"));
-    tell(&format!("mokv: put back {} keys{}", done.written, revisions.unwrap_or_default()));
+    note!("put back {} keys{}", done.written, revisions.unwrap_or_default());
     if !steps.is_empty() {
-        tell(&format!("mokv: skipped {} more that changed meanwhile", steps.len()));
+        note!("skipped {} more that changed meanwhile", steps.len());
     }
 
     result.inspect_err(|_| {
         let again = args.command(mistake, args.policy());
-        tell(&format!("mokv: the undo is incomplete; repeat it with `{again}`"));
+        advise(Level::INFO, "mokv: the undo is incomplete", &format!("; repeat it with `{again}`"));
     })?;
     check_skips(skipped.iter().chain(&steps), newer, args, mistake)?;
     printed
@@ -102,19 +103,18 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
 
 fn no_change_in(revision: u64, args: &UndoArgs) -> CliError {
     let list = args.client.advice("undo").flag("list");
-    CliError::Failed(match args.prefix() {
+    match args.prefix() {
         // Each revision changes a key, so the source lacks its events.
-        [] => format!(
+        [] => failed!(
             "found no change in revision {revision}, so nothing was written; check it with `{list}`, or \
              give an archive or a backup that has it in --from"
         ),
-        prefix => format!(
-            "revision {revision} changed no key with the prefix {}, so nothing was written; check both \
-             with `{}`",
-            quote(prefix),
-            list.option("prefix", prefix)
-        ),
-    })
+        prefix => {
+            let (list, prefix) = (list.option("prefix", prefix), quote(prefix));
+            failed!("revision {revision} changed no key with the prefix {prefix}, so nothing was written")
+                .advising(format!("check both with `{list}`"))
+        }
+    }
 }
 
 /// Fails if keys were skipped: they are not as they were before the mistake. `newer` counts the keys that were created
@@ -142,50 +142,31 @@ fn check_skips<'a>(
         }
         _ => String::new(),
     };
-    Err(CliError::Failed(format!(
-        "{count} keys were skipped; check them, and if they should go back too, run `{all}`{effect}"
-    )))
-}
-
-/// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.
-fn flags(Mistake { base, until, timeline }: Mistake) -> String {
-    let revisions = match until {
-        Some(until) if until == base + 1 => format!("--revision {until}"),
-        Some(until) => format!("--to {base} --until {until}"),
-        None => format!("--to {base}"),
-    };
-    revisions + &timeline.map_or_default(|number| format!(" --timeline {number}"))
+    let advice = format!("check them, and if they should go back too, run `{all}`{effect}");
+    Err(failed!("{count} keys were skipped").advising(advice))
 }
 
 fn summarize(steps: &[Step], newer: usize, mistake: Mistake) {
     let [create, update, delete, written, ended] =
         [Action::Create, Action::Update, Action::Delete, Action::SkipWritten, Action::SkipEnded]
             .map(|action| steps.iter().filter(|step| step.action == action).count());
-    let flags = flags(mistake);
-    tell(&format!(
-        "mokv: undo {flags}: {create} keys to create, {update} to update, {delete} to delete"
-    ));
+    let flags = naming(Advice::default(), mistake);
+    note!("undo{flags}: {create} keys to create, {update} to update, {delete} to delete");
     if mistake.until.is_none() {
         let base = mistake.base;
-        tell(&format!(
-            "mokv: these are the keys and values of revision {base}; to undo a later delete exactly, give its --revision"
-        ));
+        note!(
+            "these are the keys and values of revision {base}; to undo a later delete exactly, give its --revision"
+        );
     }
     if newer > 0 {
-        tell(&format!(
-            "mokv: leaving {newer} keys that were created later; --until or --overwrite includes them"
-        ));
+        note!("leaving {newer} keys that were created later; --until or --overwrite includes them");
     }
     if written > 0 {
         let remedy = if mistake.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
-        tell(&format!(
-            "mokv: skipping {written} keys that were written later; {remedy} includes them"
-        ));
+        note!("skipping {written} keys that were written later; {remedy} includes them");
     }
     if ended > 0 {
-        tell(&format!(
-            "mokv: skipping {ended} keys whose lease has ended; --drop-ended-leases includes them"
-        ));
+        note!("skipping {ended} keys whose lease has ended; --drop-ended-leases includes them");
     }
 }
 
@@ -202,7 +183,7 @@ fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
     printer.finish()?;
     let hidden: usize = counts.values().map(|count| count.saturating_sub(limit)).sum();
     if hidden > 0 {
-        tell(&format!("mokv: and {hidden} more keys; --dry-run prints all"));
+        note!("and {hidden} more keys; --dry-run prints all");
     }
     Ok(())
 }

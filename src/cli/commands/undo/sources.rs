@@ -11,9 +11,9 @@ use crate::backup::undo::{self, Mistake, Survey, TooLarge};
 use crate::cli::archive::{Archive, Listing, for_client};
 use crate::cli::commands::export::progress;
 use crate::cli::commands::past::{
-    Archived, Saved, Source, each_archived, max_held_bytes, revision_of,
+    Archived, Saved, Source, StateArgs, each_archived, max_held_bytes, revision_of,
 };
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, failed, warning};
 
 impl From<TooLarge> for CliError {
     fn from(error: TooLarge) -> CliError {
@@ -27,7 +27,7 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     // A wrong endpoint or user shows before a large file is read.
     let present = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?;
     let (now, cluster) = (present.revision(), present.header.unwrap_or_default().cluster_id);
-    let (mut survey, known) = match args.source.open()? {
+    let (mut survey, known) = match args.state.source.open()? {
         Source::Cluster => return of_history(client, args, now).await,
         Source::Backup(mut saved) => of_backup(&mut saved, args, now)?,
         Source::Archive(archive) => of_archive(&archive, args, cluster)?,
@@ -66,10 +66,10 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
     let (mut survey, bar) = (Survey::new(mistake, true, max_held_bytes()), progress(None));
     let gone = |first: Option<u64>| {
         let nearest = first.map_or_default(|it| format!(", and its history begins at {it}"));
-        CliError::Failed(format!(
+        failed!(
             "the cluster has compacted revision {}{nearest}; give an archive or a backup in --from",
             mistake.base
-        ))
+        )
     };
     let mut add = |Event { kv, prev_kv, .. }| {
         let change = kv.unwrap_or_default();
@@ -134,8 +134,8 @@ fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Surve
             }
             return Ok(until.revision);
         }
-        let listing = archive.list(args.source.timeline, Some(moment))?;
-        let mut listing = listing.trusting_seams(args.cross_seams);
+        let StateArgs { source, cross_seams } = &args.state;
+        let mut listing = archive.list_for_state(source.timeline, Some(moment), *cross_seams)?;
         let base = listing.locate(Some(moment))?;
         listing.reader.catalogs.retain(|it| it.timeline.number == base.timeline);
         Ok(found.insert((listing, base)).1.revision)
@@ -144,7 +144,7 @@ fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Surve
     let (mistake, catalog) =
         (Mistake { timeline: Some(base.timeline), ..mistake }, listing.catalog(&base));
     if base.cluster != cluster {
-        tell("mokv: warning: that moment is of another cluster, or of this one before a restore");
+        warning!("that moment is of another cluster, or of this one before a restore");
     }
 
     let mut survey = Survey::new(mistake, mistake.until.is_some(), max_held_bytes());
@@ -173,7 +173,7 @@ fn of_archive(archive: &Archive, args: &UndoArgs, cluster: u64) -> Result<(Surve
 
         // The comparison with the present keys still protects every later value.
         if let Err(error) = read(until + 1, catalog.revisions().1) {
-            tell(&format!("mokv: warning: keys that were deleted again later may return: {error}"));
+            warning!("keys that were deleted again later may return: {error}");
         }
     }
     add_old_versions(&mut survey, &mut Saved::at(&listing, &base)?, args)?;
@@ -203,9 +203,7 @@ fn add_old_versions(
 
 fn check_past(revision: u64, now: u64) -> Result<(), CliError> {
     if revision > now {
-        return Err(CliError::Failed(format!(
-            "revision {revision} does not exist yet; the latest is {now}"
-        )));
+        return Err(failed!("revision {revision} does not exist yet; the latest is {now}"));
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::cli::commands::batch::{
     BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
 };
 use crate::cli::commands::export::progress;
-use crate::cli::exit::CliError;
+use crate::cli::exit::{CliError, failed};
 use crate::server::MAX_TXN_BYTES;
 
 /// The most attempts at one transaction while other clients write to its range.
@@ -158,7 +158,7 @@ async fn write_batch(
             let ended =
                 ended(client, batch.iter().filter_map(|step| step.lease()).collect()).await?;
             batch.iter_mut().for_each(|step| step.note_ended(&ended, policy));
-            let problem = || CliError::Failed("a lease was revoked and granted again".to_owned());
+            let problem = || failed!("a lease was revoked and granted again");
             return if ended.is_empty() { Err(problem()) } else { Ok(()) };
         }
         // The servers have lower limits than the defaults.

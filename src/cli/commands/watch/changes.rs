@@ -6,7 +6,7 @@
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};
 
-use crate::cli::exit::{CliError, Exit, tell};
+use crate::cli::exit::{CliError, Exit, note, warning};
 
 /// An event to report.
 pub(super) struct Change {
@@ -44,7 +44,7 @@ impl Changes {
     pub(super) async fn of_mirror(mut mirror: Mirror, key: &str) -> Result<Changes, Error> {
         let mut first = loop {
             match mirror.next().await {
-                Err(error) if error.is_compacted() => tell(&format!("mokv: {error}; retrying")),
+                Err(error) if error.is_compacted() => note!("{error}; retrying"),
                 first => break first?,
             }
         };
@@ -87,7 +87,7 @@ async fn next_of_watch(watch: &mut Watch, in_parts: bool) -> Result<Vec<Event>, 
         let next = if in_parts { watch.next_part().await } else { watch.next().await };
         match next {
             Ok(events) => return Ok(events),
-            Err(WatchError::Interrupted(error)) => tell(&format!("mokv: {error}; retrying")),
+            Err(WatchError::Interrupted(error)) => note!("{error}; retrying"),
             Err(WatchError::Refused(error)) => return Err(error.into()),
             Err(end) => return Err(CliError::Failed(end.to_string())),
         }
@@ -99,24 +99,24 @@ async fn next_of_mirror(mirror: &mut Mirror) -> Result<Vec<Event>, Error> {
     let mut update = loop {
         match mirror.next().await {
             Err(error) if error.is_compacted() || Exit::from(&error) == Exit::Unavailable => {
-                tell(&format!("mokv: {error}; retrying"));
+                note!("{error}; retrying");
             }
             update => break update?,
         }
     };
 
     if update.is_list {
-        tell(
-            "mokv: the next changes were compacted, or the cluster was rolled back; reporting the keys \
-             that differ now",
+        note!(
+            "the next changes were compacted, or the cluster was rolled back; reporting the keys \
+             that differ now"
         );
         update.events.sort_by_key(Event::revision);
     }
     if let Some(error) = update.gone_back {
-        tell(&format!(
-            "mokv: warning: {error}; holding back their deletes until half are back; restore them, \
+        warning!(
+            "{error}; holding back their deletes until half are back; restore them, \
              or restart this watch to begin with the keys as they are"
-        ));
+        );
     }
     Ok(update.events)
 }
