@@ -229,15 +229,18 @@ impl DataDir {
     ///
     /// A saturated disk is shared in proportion to the bytes in flight. With small writes of zeros, a busy log would
     /// reach the end of its segment before the next one is ready, and all writes would stop until it is. So each write
-    /// is twice as large as what the log has written since the last one.
+    /// is twice as large as what the log has written since the last one. Before the first segment, no append can wait.
     async fn zero(&self, file: &runtime::File, len_bytes: u64) -> io::Result<()> {
+        let has_log = self.needed.borrow().iter().any(|it| matches!(it, FileName::Segment(_)));
+        let least_bytes = if has_log { MIN_ZEROS_BYTES } else { MAX_ZEROS_BYTES };
+
         let mut offset = 0;
         let mut logged_before = self.logged_bytes.get();
         while offset < len_bytes {
             let logged_since = self.logged_bytes.get() - logged_before;
             logged_before += logged_since;
 
-            let chunk_bytes = (2 * logged_since).clamp(MIN_ZEROS_BYTES, MAX_ZEROS_BYTES);
+            let chunk_bytes = (2 * logged_since).clamp(least_bytes, MAX_ZEROS_BYTES);
             let chunk_bytes = chunk_bytes.min(len_bytes - offset);
             file.write(offset, &[], chunk_bytes as usize).await?;
             offset += chunk_bytes;
