@@ -14,15 +14,16 @@ use crate::service::error::Error;
 use crate::store::{INDEX_BYTES, Item, Scan, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
+/// The entries of a response without a limit.
+const DEFAULT_ENTRIES: usize = 200;
 /// The most entries of a response.
-const MAX_ENTRIES: usize = 200;
-/// The size of the names after which a response takes no further entry.
-const MAX_TEXT_BYTES: usize = 32 << 10;
+const MAX_ENTRIES: usize = 8192;
+/// The size of the names after which a response takes no further entry, for each entry of its limit.
+const TEXT_BYTES_PER_ENTRY: usize = 128;
+/// The same for a small limit.
+const MIN_TEXT_BYTES: usize = 32 << 10;
 /// The most bytes of a value in an entry.
 const MAX_VALUE_BYTES: usize = 128;
-/// The most memory of a response.
-const MAX_RESPONSE_BYTES: usize =
-    MAX_TEXT_BYTES + 2 * MAX_KEY_BYTES + MAX_ENTRIES * (size_of::<BrowseEntry>() + MAX_VALUE_BYTES);
 /// The longest text of a search. It bounds the work for one key.
 const MAX_SEARCH_BYTES: usize = 256;
 /// The longest separator.
@@ -55,10 +56,16 @@ pub(crate) fn browse(
     cx.read(request.stale)?;
     let quotas = if request.with_quotas { quota::around(&request.prefix, cx)? } else { Vec::new() };
     let quota_bytes: usize = quotas.iter().map(|it| size_of_val(it) + it.prefix.len()).sum();
-    cx.reserve(Resource::ResponseBytes, MAX_RESPONSE_BYTES + quota_bytes)?;
+
+    let limit =
+        if request.limit == 0 { DEFAULT_ENTRIES } else { MAX_ENTRIES.min(request.limit as usize) };
+    let max_text_bytes = MIN_TEXT_BYTES.max(limit * TEXT_BYTES_PER_ENTRY);
+    let entry_bytes = limit * (size_of::<BrowseEntry>() + MAX_VALUE_BYTES);
+    let response_bytes = max_text_bytes + 2 * MAX_KEY_BYTES + entry_bytes + quota_bytes;
+    cx.reserve(Resource::ResponseBytes, response_bytes)?;
+
     let [next, range_end] = bounds(request);
     let revision = (request.revision > 0).then(|| Revision(request.revision.cast_unsigned()));
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
     Ok(Reply::Stream(Box::new(Browsing {
         scan: Scan { next, range_end, revision, passes: 1 + request.search.len() },
         begun_at: cx.replica.store().revision(),
@@ -71,7 +78,8 @@ pub(crate) fn browse(
             separator: Some(request.separator.clone())
                 .filter(|it| !it.is_empty())
                 .unwrap_or("/".into()),
-            limit: limit.unwrap_or(MAX_ENTRIES).min(MAX_ENTRIES),
+            limit,
+            max_text_bytes,
             entries: Vec::new(),
             text_bytes: 0,
             is_full: false,
@@ -117,6 +125,7 @@ struct Listing {
     search: Bytes,
     separator: Bytes,
     limit: usize,
+    max_text_bytes: usize,
     entries: Vec<BrowseEntry>,
     text_bytes: usize,
     /// A key was declined for lack of room.
@@ -129,7 +138,8 @@ impl Listing {
         let item = version.item();
         let Some((name, is_folder)) = self.entry_of(&item) else { return true };
         if self.entries.last().is_none_or(|last| last.name != name) {
-            self.is_full = self.entries.len() >= self.limit || self.text_bytes >= MAX_TEXT_BYTES;
+            self.is_full =
+                self.entries.len() >= self.limit || self.text_bytes >= self.max_text_bytes;
             if self.is_full {
                 return false;
             }

@@ -108,12 +108,26 @@ fn a_call_visits_and_returns_a_limited_number_of_keys() {
     (0..1200).for_each(|key| _ = solo.put_key(format!("f/{key:04}").as_bytes(), "v", 0));
     let folder = Sums::from([("f/".into(), (1200, 1200 * 7))]);
     assert_eq!(solo.browse_all(BrowseRequest::default()), (folder, 3));
-    let inside = BrowseRequest { prefix: "f/".into(), limit: u32::MAX, ..Default::default() };
+    let inside = BrowseRequest { prefix: "f/".into(), ..Default::default() };
     assert_eq!(solo.browse(&inside).unwrap().next, "f/0200");
 
     (0..20).for_each(|byte| _ = solo.put_key(&[b'g' + byte; MAX_KEY_BYTES], "", 0));
     let long = BrowseRequest { from: "g".into(), ..Default::default() };
     assert_eq!(solo.browse(&long).unwrap().entries.len(), 8);
+}
+
+#[test]
+fn a_high_limit_is_honoured_up_to_a_number_of_entries_and_a_size_of_names() {
+    let mut solo = ready(Limits::default());
+    (0..8200).for_each(|key| _ = solo.put_key(format!("f/{key:04}").as_bytes(), "v", 0));
+    (0..300).for_each(|key| _ = solo.put_key(format!("g/{key:04094}").as_bytes(), "", 0));
+
+    for (prefix, limit, entries) in
+        [("f/", 1000, 1000), ("f/", u32::MAX, 8192), ("g/", u32::MAX, 256)]
+    {
+        let request = BrowseRequest { prefix: prefix.into(), limit, ..Default::default() };
+        assert_eq!(solo.browse(&request).unwrap().entries.len(), entries, "{prefix} {limit}");
+    }
 }
 
 #[test]
