@@ -50,7 +50,9 @@ pub use crate::rpc::tls::{
 };
 pub use crate::runtime::{Address, Io, private};
 pub use crate::service::ETCD_VERSION;
-pub use crate::store::{LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size};
+pub use crate::store::{
+    LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size, key_memory_bytes,
+};
 pub use crate::types::{KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
 pub use crate::types::{are_urls, overlap};
 pub use error::ServeError;

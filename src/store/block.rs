@@ -71,7 +71,12 @@ impl Block {
 
     /// Returns the size of the allocation.
     pub(super) fn memory_bytes(&self) -> usize {
-        pool::rounded(size_of::<Head>() + self.bytes().len())
+        Block::memory_bytes_for(self.bytes().len())
+    }
+
+    /// Returns the same for a block of this length.
+    pub(super) fn memory_bytes_for(len: usize) -> usize {
+        pool::rounded(size_of::<Head>() + len)
     }
 
     fn head(&self) -> &Head {

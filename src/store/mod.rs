@@ -103,7 +103,7 @@ pub use resume::{Resumed, Resumption};
 pub use scan::Scan;
 pub use table::{Keyed, Table};
 pub use txn::{has_puts, is_read_only};
-pub use version::{Item, StateHash, Version, messages};
+pub use version::{Item, StateHash, Version, key_memory_bytes, messages};
 pub use view::{Hold, Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};

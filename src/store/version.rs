@@ -61,6 +61,12 @@ impl Item<'_> {
     }
 }
 
+/// Returns the memory of a new key without a lease, whose name and value have `payload_bytes`.
+#[must_use]
+pub fn key_memory_bytes(payload_bytes: usize) -> usize {
+    Block::memory_bytes_for(payload_bytes + CHECKSUM_BYTES) + super::INDEX_BYTES
+}
+
 /// A hash of keys and values: the sum of a 64-bit hash of each. It is the same on every server.
 /// Different data almost surely has different hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
