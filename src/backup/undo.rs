@@ -85,6 +85,7 @@ struct Key {
 struct Present {
     revision: u64,
     lease: i64,
+    value_bytes: usize,
     has_old_value: bool,
 }
 
@@ -119,6 +120,8 @@ pub struct Step {
     pub before: Option<Before>,
     /// The revision of the present version, or 0 without one.
     pub expected: u64,
+    /// The write creates the key, or makes its value longer.
+    pub grows: bool,
 }
 
 impl Survey {
@@ -159,6 +162,7 @@ impl Survey {
             key.present = version.value.map(|value| Present {
                 revision: version.revision,
                 lease: version.lease,
+                value_bytes: value.len(),
                 has_old_value: key.before.as_ref().is_some_and(|it| it.value == value),
             });
         }
@@ -200,7 +204,10 @@ impl Survey {
                 (Some(_), None) => Action::Create,
                 (Some(_), Some(_)) => Action::Update,
             };
-            let mut step = Step { action, key: name, before: key.before, expected };
+            let grows = key.before.as_ref().is_some_and(|before| {
+                key.present.is_none_or(|present| before.value.len() > present.value_bytes)
+            });
+            let mut step = Step { action, key: name, before: key.before, expected, grows };
             step.note_ended(ended, policy);
             Some(step)
         };
@@ -331,6 +338,20 @@ mod tests {
             let step = step(history, None, true, policy).expect("it differs");
             let before = step.before.expect("it is a put");
             assert_eq!((step.expected, before.value, before.lease), (revision, "a".into(), lease));
+        }
+    }
+
+    #[test]
+    fn only_a_new_key_or_a_longer_value_grows() {
+        for (history, grows) in [
+            ("5=a 15=", true),
+            ("5=aa 15=b", true),
+            ("5=a 15=b", false),
+            ("5=a 15=bb", false),
+            ("15=b", false),
+        ] {
+            let step = step(history, Some(20), true, Policy::default()).expect("it differs");
+            assert_eq!(step.grows, grows, "{history}");
         }
     }
 
