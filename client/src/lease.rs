@@ -49,10 +49,18 @@ impl Client {
     /// # Errors
     /// When no member answered in time, or the cluster has too many leases.
     pub async fn grant(&self, ttl: Duration) -> Result<Lease, Error> {
+        self.grant_with_id(0, ttl).await
+    }
+
+    /// Does the same for a lease with this id, or with a new one if that is 0.
+    ///
+    /// # Errors
+    /// Those of [`Client::grant`]. [`Error::Invalid`] when the lease exists, which a retry may have caused.
+    pub async fn grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, Error> {
         let ttl = ttl.as_secs_f64().ceil() as i64;
         self.call(Intent::Repeatable, |this| async move {
             let (request, sent_at) =
-                (this.request(pb::LeaseGrantRequest { ttl, id: 0 }), Instant::now());
+                (this.request(pb::LeaseGrantRequest { ttl, id }), Instant::now());
             let granted = connect(this).lease_grant(request).await?.into_inner();
             Ok(Lease::new(granted.id, granted.ttl, sent_at))
         })

@@ -46,6 +46,8 @@ use session::{Ending, PATIENCE, Session};
 /// A message from the task of a watch.
 enum Batch {
     Part(Part),
+    /// The keys have no further change up to this revision.
+    Progress(u64),
     Paused(Pause),
     /// The end of a [`History`].
     End,
@@ -69,6 +71,7 @@ pub struct Watch {
     /// The events that wait for the rest of their last revision.
     gathered: Vec<Event>,
     pause: Option<Pause>,
+    progress: Option<u64>,
 }
 
 /// The past changes of a range of keys, up to the revision at which the read began.
@@ -196,6 +199,14 @@ impl Watch {
         Ok(std::mem::take(&mut self.gathered))
     }
 
+    /// Returns a revision up to which the keys have had no change since the last returned events, if a member has
+    /// reported one. Members do that every few seconds while a call waits for events. Another watch can start
+    /// after it, also when the revisions of the last events are compacted.
+    #[must_use]
+    pub fn progress(&self) -> Option<u64> {
+        self.progress.filter(|_| self.gathered.is_empty())
+    }
+
     /// Returns `None` at the end of a [`History`].
     async fn receive(&mut self) -> Result<Option<Part>, WatchError> {
         loop {
@@ -207,7 +218,11 @@ impl Watch {
                 return Err(WatchError::Refused(Error::Invalid { message }));
             };
             match batch? {
-                Batch::Part(part) => return Ok(Some(part)),
+                Batch::Part(part) => {
+                    self.progress = None;
+                    return Ok(Some(part));
+                }
+                Batch::Progress(revision) => self.progress = Some(revision),
                 Batch::Paused(pause) => self.pause = Some(pause),
                 Batch::End => return Ok(None),
             }
@@ -322,7 +337,7 @@ impl Reader {
                 }
             }
         });
-        Watch { batches, gathered: Vec::new(), pause: None }
+        Watch { batches, gathered: Vec::new(), pause: None, progress: None }
     }
 
     async fn open(&self) -> Result<Session, Error> {
@@ -421,8 +436,13 @@ impl Reader {
                     message: response.cancel_reason,
                 }));
             }
+
+            let start = self.request.start_revision;
             if let Some(part) = self.advance(response, is_unfiltered)? {
                 let _ = sender.send(Ok(Batch::Part(part))).await;
+            } else if self.last.is_none() && self.request.start_revision > start {
+                let revision = self.request.start_revision.cast_unsigned() - 1;
+                let _ = sender.try_send(Ok(Batch::Progress(revision)));
             }
         }
         Ok(())

@@ -160,15 +160,28 @@ impl Mirror {
     /// # Errors
     /// Those of [`Pages::next`](crate::Pages::next), and when the cluster [has gone back](Error::is_gone_back).
     pub async fn list(&mut self) -> Result<(u64, Vec<KeyValue>), Error> {
-        let list = self.read().await?;
+        self.judged(RangeRequest::new(self.keys.clone())).await
+    }
+
+    /// Does the same, but leaves the values out. A copy that is too large for the memory can then be read in
+    /// [pages](Client::pages) at that revision.
+    ///
+    /// # Errors
+    /// Those of [`Mirror::list`].
+    pub async fn list_keys(&mut self) -> Result<(u64, Vec<KeyValue>), Error> {
+        self.judged(RangeRequest::new(self.keys.clone()).keys_only()).await
+    }
+
+    async fn judged(&mut self, request: RangeRequest) -> Result<(u64, Vec<KeyValue>), Error> {
+        let list = self.read(request).await?;
         match self.known.judge(&list, &self.client, &self.keys).await? {
             Some(gone_back) => Err(gone_back),
             None => Ok((list.revision, list.pairs)),
         }
     }
 
-    async fn read(&self) -> Result<List, Error> {
-        let mut pages = self.client.pages(RangeRequest::new(self.keys.clone()));
+    async fn read(&self, request: RangeRequest) -> Result<List, Error> {
+        let mut pages = self.client.pages(request);
         let mut pairs = Vec::new();
         while let Some(page) = pages.next().await? {
             pairs.extend(page);
@@ -177,7 +190,7 @@ impl Mirror {
     }
 
     async fn list_and_watch(&mut self) -> Result<MirrorUpdate, Error> {
-        let list = self.read().await?;
+        let list = self.read(RangeRequest::new(self.keys.clone())).await?;
         let new_verdict = match self.known.judge(&list, &self.client, &self.keys).await? {
             Some(gone_back) if !self.holds_back_deletes => return Err(gone_back),
             verdict => verdict,
