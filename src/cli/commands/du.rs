@@ -3,23 +3,28 @@
 use std::cmp::Reverse;
 
 use indicatif::{HumanBytes, ProgressBar};
-use mokv_client::{BrowseEntry, BrowseQuota, BrowseRequest, Client, Grouping};
+use mokv_client::{
+    BrowseEntry, BrowseQuota, BrowseRequest, Client, Error, Grouping, KeyValue, Keys, RangeRequest,
+};
 use serde_json::{Value, json};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, escape, json_value, print_rows};
-use crate::server::LEASE_BYTES;
+use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
 
 const HELP: &str = "\
 Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
-values need on each member, and SIZE their length. The history is the memory that a compaction frees. \
-A lease takes memory until it ends, also without keys. A quota limits the SIZE of its prefix.
+values need on each member, and SIZE their length. CHARGE is what a quota counts: SIZE, and 128 bytes for each key. \
+The history is the memory that a compaction frees. A lease takes memory until it ends, also without keys.
+
+On etcd, reads all keys and values with the prefix. MEMORY is then an estimate for mökv, and the history and \
+the leases are left out.
 
 Output:
-  table  MEMORY, SIZE, KEYS, NAME; then the other entries, the total, the history, and any leases and quotas (the default)
+  table  MEMORY, SIZE, KEYS, CHARGE, NAME; then the other entries, the total, the history, and any leases and quotas (the default)
   plain  a line an entry: MEMORY and SIZE in bytes, KEYS, NAME
-  json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"keys\", \"history_bytes\", \"leases\", \"lease_bytes\", \"quotas\"}";
+  json   {\"prefix\", \"entries\", \"memory_bytes\", \"size_bytes\", \"charge_bytes\", \"keys\", \"history_bytes\", \"leases\", \"lease_bytes\", \"quotas\"}";
 
 /// Shows what takes the memory.
 #[derive(Debug, clap::Args)]
@@ -49,6 +54,12 @@ struct Folder {
     history_bytes: u64,
 }
 
+/// What only mökv reports.
+struct Extras {
+    leases: u64,
+    quotas: Vec<BrowseQuota>,
+}
+
 pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
     args.client.or_of_etcd_if_no_default();
     let (args, limit) = (&args, if args.limit == 0 { usize::MAX } else { args.limit });
@@ -56,27 +67,36 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
         let mut request = BrowseRequest::default();
         (request.prefix, request.separator) =
             (args.prefix.clone().into(), args.separator.clone().into());
-        let quotas = quotas(&client, request.clone()).await?;
-        loop {
-            let folder = measure(&client, request.clone(), limit).await?;
+        let quotas = match quotas(&client, request.clone()).await {
+            Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => None,
+            quotas => Some(quotas?),
+        };
+
+        let folder = loop {
+            let folder = match quotas {
+                Some(_) => measure(&client, request.clone(), limit).await?,
+                None => measure_etcd(&client, &request, limit).await?,
+            };
             match &folder.entries[..] {
                 [only] if only.is_folder && folder.count == 1 => request.prefix = only.name.clone(),
-                _ => {
-                    return print(
-                        &request.prefix,
-                        &folder,
-                        &quotas,
-                        client.lease_count().await?,
-                        args.client.output.unwrap_or(Format::Table),
-                    );
-                }
+                _ => break folder,
             }
-        }
+        };
+        let extras = match quotas {
+            Some(quotas) => Some(Extras { leases: client.lease_count().await?, quotas }),
+            None => None,
+        };
+        print(
+            &request.prefix,
+            &folder,
+            extras.as_ref(),
+            args.client.output.unwrap_or(Format::Table),
+        )
     })
 }
 
 /// Returns the quotas that cover a key of the request, the fullest first.
-async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, CliError> {
+async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<BrowseQuota>, Error> {
     // A single key ends the call.
     request.set_grouping(Grouping::Keys);
     (request.with_quotas, request.limit) = (true, 1);
@@ -96,6 +116,8 @@ async fn measure(
     limit: usize,
 ) -> Result<Folder, CliError> {
     let (mut folder, spinner) = (Folder::default(), ProgressBar::new_spinner());
+    // A member returns as many entries as it allows.
+    request.limit = u32::MAX;
     loop {
         let page = client.browse(request.clone()).await?;
         page.entries.into_iter().for_each(|entry| folder.add(entry, limit));
@@ -107,6 +129,42 @@ async fn measure(
             return Ok(folder);
         }
     }
+}
+
+/// Does the same with the keys and values of etcd, which has no call for sizes.
+async fn measure_etcd(
+    client: &Client,
+    request: &BrowseRequest,
+    limit: usize,
+) -> Result<Folder, Error> {
+    let (mut folder, spinner) = (Folder::default(), ProgressBar::new_spinner());
+    let mut pages = client.pages(RangeRequest::new(Keys::prefix(&request.prefix)));
+    while let Some(page) = pages.next().await? {
+        page.iter().for_each(|pair| folder.add(entry_of(pair, request), limit));
+        spinner.set_message(format!("{} of {} keys", folder.total.keys, pages.total()));
+    }
+    spinner.finish_and_clear();
+    folder.keep_largest(limit);
+    Ok(folder)
+}
+
+/// Returns the part of one key in its entry.
+fn entry_of(
+    pair: &KeyValue,
+    BrowseRequest { prefix, separator, .. }: &BrowseRequest,
+) -> BrowseEntry {
+    let found = pair.key[prefix.len()..].windows(separator.len()).position(|it| it == separator);
+    let name_bytes = found.map_or(pair.key.len(), |at| prefix.len() + at + separator.len());
+    let size_bytes = pair.key.len() + pair.value.len();
+
+    let mut entry = BrowseEntry::default();
+    // The name is copied, or it would keep the buffer of its whole page in memory.
+    entry.name = pair.key[..name_bytes].to_vec().into();
+    entry.is_folder = found.is_some();
+    entry.keys = 1;
+    entry.size_bytes = size_bytes as u64;
+    entry.memory_bytes = key_memory_bytes(size_bytes) as u64;
+    entry
 }
 
 impl Folder {
@@ -134,60 +192,78 @@ fn add(sum: &mut BrowseEntry, entry: &BrowseEntry) {
     sum.memory_bytes += entry.memory_bytes;
 }
 
+/// Returns what a quota counts for the keys of an entry.
+fn charge_bytes(entry: &BrowseEntry) -> u64 {
+    entry.size_bytes + entry.keys * KEY_CHARGE_BYTES as u64
+}
+
 fn print(
     prefix: &[u8],
     folder: &Folder,
-    quotas: &[BrowseQuota],
-    leases: u64,
+    extras: Option<&Extras>,
     format: Format,
 ) -> Result<(), CliError> {
-    let Folder { entries, count, total, history_bytes } = folder;
-    let lease_bytes = leases * LEASE_BYTES as u64;
-    let size = |bytes: u64| {
-        if format == Format::Table { HumanBytes(bytes).to_string() } else { bytes.to_string() }
-    };
-    let row = |it: &BrowseEntry, name: &str| {
-        [size(it.memory_bytes), size(it.size_bytes), it.keys.to_string(), name.to_owned()]
-    };
-    let mut rows = Vec::from_iter(entries.iter().map(|it| row(it, &escape(&it.name))));
     if format == Format::Table {
-        let mut rest = total.clone();
-        for shown in entries {
-            rest.keys -= shown.keys;
-            rest.size_bytes -= shown.size_bytes;
-            rest.memory_bytes -= shown.memory_bytes;
-        }
-        rows.extend(
-            (rest.keys > 0).then(|| row(&rest, &format!("({} others)", count - entries.len()))),
-        );
-        rows.push(row(total, "(total)"));
-        rows.push([
-            size(*history_bytes),
-            String::new(),
-            String::new(),
-            "(history of all keys)".to_owned(),
-        ]);
-        if leases > 0 {
-            let name = format!("(leases of all keys: {leases})");
-            rows.push([size(lease_bytes), String::new(), String::new(), name]);
-        }
-        for quota in quotas {
-            let (prefix, limit) = (escape(&quota.prefix), size(quota.quota_bytes));
-            let name = format!("(quota of {prefix}: {}% of {limit})", percent(quota));
-            rows.push([String::new(), size(quota.size_bytes), String::new(), name]);
-        }
+        let header = ["MEMORY", "SIZE", "KEYS", "CHARGE", "NAME"];
+        return print_rows(format, &header, table(folder, extras), &());
     }
+
     let sizes = |it: &BrowseEntry, field: &str, name: &[u8]| {
         let (name, encoding) = json_value(name);
-        json!({field: name, "encoding": encoding, "memory_bytes": it.memory_bytes, "size_bytes": it.size_bytes, "keys": it.keys})
+        json!({
+            field: name, "encoding": encoding, "memory_bytes": it.memory_bytes, "size_bytes": it.size_bytes,
+            "charge_bytes": charge_bytes(it), "keys": it.keys,
+        })
     };
-    let mut json = sizes(total, "prefix", prefix);
-    json["entries"] = Value::from_iter(entries.iter().map(|it| sizes(it, "name", &it.name)));
-    json["history_bytes"] = (*history_bytes).into();
-    json["leases"] = leases.into();
-    json["lease_bytes"] = lease_bytes.into();
-    json["quotas"] = Value::from_iter(quotas.iter().map(json_quota));
-    print_rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], rows, &json)
+    let mut json = sizes(&folder.total, "prefix", prefix);
+    json["entries"] = Value::from_iter(folder.entries.iter().map(|it| sizes(it, "name", &it.name)));
+    if let Some(Extras { leases, quotas }) = extras {
+        json["history_bytes"] = folder.history_bytes.into();
+        json["leases"] = (*leases).into();
+        json["lease_bytes"] = (leases * LEASE_BYTES as u64).into();
+        json["quotas"] = Value::from_iter(quotas.iter().map(json_quota));
+    }
+
+    let line = |it: &BrowseEntry| {
+        let [memory, size, keys] =
+            [it.memory_bytes, it.size_bytes, it.keys].map(|it| it.to_string());
+        [memory, size, keys, escape(&it.name).into_owned()]
+    };
+    print_rows(format, &["MEMORY", "SIZE", "KEYS", "NAME"], folder.entries.iter().map(line), &json)
+}
+
+fn table(folder: &Folder, extras: Option<&Extras>) -> Vec<[String; 5]> {
+    let Folder { entries, count, total, history_bytes } = folder;
+    let (size, none) = (|bytes: u64| HumanBytes(bytes).to_string(), String::new);
+    let row = |it: &BrowseEntry, name: &str| {
+        let [memory, length, charge] = [it.memory_bytes, it.size_bytes, charge_bytes(it)].map(size);
+        [memory, length, it.keys.to_string(), charge, name.to_owned()]
+    };
+    let mut rows = Vec::from_iter(entries.iter().map(|it| row(it, &escape(&it.name))));
+
+    let mut rest = total.clone();
+    for shown in entries {
+        rest.keys -= shown.keys;
+        rest.size_bytes -= shown.size_bytes;
+        rest.memory_bytes -= shown.memory_bytes;
+    }
+    if rest.keys > 0 {
+        rows.push(row(&rest, &format!("({} others)", count - entries.len())));
+    }
+    rows.push(row(total, "(total)"));
+
+    let Some(Extras { leases, quotas }) = extras else { return rows };
+    rows.push([size(*history_bytes), none(), none(), none(), "(history of all keys)".to_owned()]);
+    if *leases > 0 {
+        let name = format!("(leases of all keys: {leases})");
+        rows.push([size(leases * LEASE_BYTES as u64), none(), none(), none(), name]);
+    }
+    for quota in quotas {
+        let (prefix, limit) = (escape(&quota.prefix), size(quota.quota_bytes));
+        let name = format!("(quota of {prefix}: {}% of {limit})", percent(quota));
+        rows.push([none(), none(), none(), size(quota.size_bytes), name]);
+    }
+    rows
 }
 
 fn json_quota(quota: &BrowseQuota) -> Value {
