@@ -1,7 +1,7 @@
 //! Fits many writes into transactions, for `mokv push`, `undo` and `import`.
 //!
 //! Servers do not state their limits, but refuse a transaction before any write. So a command tries the forms
-//! of a transaction in turn, and only then writes in batches.
+//! of a transaction in turn, and only then writes in batches, which `flight` sends.
 
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Compare, Error, Keys, TxnRequest};

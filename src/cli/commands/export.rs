@@ -24,7 +24,7 @@ use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{self, write_json};
 use format::{Expiry, Line};
 pub(crate) use import::{ImportArgs, import};
-pub(super) use leases::TimesLeft;
+pub(super) use leases::{TimesLeft, seconds_left};
 
 const EXPORT_HELP: &str = "\
 Writes the keys of one revision, a line each, whatever --output says:

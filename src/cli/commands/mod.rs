@@ -12,6 +12,7 @@ pub(super) mod edit;
 pub(super) mod etcd;
 pub(super) mod export;
 pub(super) mod files;
+mod flight;
 pub(super) mod history;
 pub(super) mod incr;
 mod kubernetes;

@@ -20,6 +20,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::commands::batch::MAX_STORED_BYTES;
+use crate::cli::commands::flight::Write;
 use crate::cli::commands::lease;
 use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
@@ -94,9 +95,12 @@ enum Within {
 #[derive(Default)]
 struct Tally(Option<(Bytes, u64)>);
 
-impl Entry {
-    /// Returns the size of the key and the value.
-    pub(super) fn bytes(&self) -> usize {
+impl Write for Entry {
+    fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
     }
 }

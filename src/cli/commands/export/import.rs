@@ -1,22 +1,27 @@
 //! Writes the keys of an export: `mokv import`.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek};
 use std::path::{Path, PathBuf};
+use std::{iter, thread};
 
 use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::{Client, Compare, Error, KeyValue, PutRequest, RangeRequest, TxnRequest};
 use rustix::fs::{FileType, fstat};
+use tokio::sync::{mpsc, watch};
 
 use super::format::{Entry, Pairs};
 use super::leases::Successors;
 use super::progress;
 use super::replaced::is_backup;
 use crate::cli::client::ClientArgs;
-use crate::cli::commands::batch::{BATCH_BYTES, BATCH_KEYS, is_too_large};
+use crate::cli::commands::batch::{BATCH_BYTES, is_too_large};
+use crate::cli::commands::flight::{Write, batches, write_batches};
 use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::about;
 use crate::cli::output::{Format, print_rows};
@@ -62,15 +67,25 @@ pub(crate) struct ImportArgs {
     client: ClientArgs,
 }
 
-/// The entries of one transaction, by their keys. A transaction may put a key only once.
-type Batch = BTreeMap<Bytes, Entry>;
+/// The batches that are read ahead of the writes.
+const READ_AHEAD: usize = 2;
 
-/// The state of an import between its batches.
+/// The entries of one transaction, by their keys. A transaction may put a key only once.
+type Batch<'a> = BTreeMap<&'a Bytes, &'a Entry>;
+
+/// The state that the batches of an import share.
 struct Import<'a> {
     args: &'a ImportArgs,
-    /// Counts the entries that are done.
     bar: ProgressBar,
     leases: Successors,
+    /// The sum of the batches that are done.
+    done: Cell<Counts>,
+    has_told_denial: Cell<bool>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    entries: u64,
     /// The entries that were skipped because their key has a value, and they may not overwrite it.
     skipped: u64,
     /// The entries with a lease that were skipped because the user cannot read whether their key has a value.
@@ -79,7 +94,23 @@ struct Import<'a> {
     expired: u64,
     /// The keys that have their value already, and a lease.
     kept_leases: u64,
-    has_told_denial: bool,
+}
+
+impl Counts {
+    fn plus(self, other: Counts) -> Counts {
+        Counts {
+            entries: self.entries + other.entries,
+            skipped: self.skipped + other.skipped,
+            unreadable: self.unreadable + other.unreadable,
+            expired: self.expired + other.expired,
+            kept_leases: self.kept_leases + other.kept_leases,
+        }
+    }
+
+    /// Returns the number of written and equal keys.
+    fn keys(self) -> u64 {
+        self.entries - self.skipped - self.unreadable - self.expired
+    }
 }
 
 /// Returns the error for a regular file with a line that cannot be read. The file may be of another kind altogether.
@@ -97,7 +128,7 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let path = if is_stdin { Path::new("stdin") } else { &args.file };
     let wrong = |problem: String| about(path, problem);
     let (mut count, mut largest) = (None, Entry::default());
-    let input: Box<dyn Read> = if is_stdin {
+    let input: Box<dyn Read + Send> = if is_stdin {
         check_stdin()?;
         Box::new(io::stdin())
     } else {
@@ -113,28 +144,43 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         Box::new(file)
     };
 
-    let mut import = Import {
-        args,
-        bar: progress(count),
-        leases: Successors::default(),
-        skipped: 0,
-        unreadable: 0,
-        expired: 0,
-        kept_leases: 0,
-        has_told_denial: false,
-    };
-    let mut pairs = Pairs::new(input);
+    let (leases, done, has_told_denial) = Default::default();
+    let import = Import { args, bar: progress(count), leases, done, has_told_denial };
+    let (dropping, dropped) = watch::channel(Vec::new());
     let stored = args.client.run(async |client| {
         check_size(&client, largest, args.if_absent).await?;
-        import.store(&client, pairs.by_ref().map(|entry| entry.map_err(wrong))).await
+        let batches = read_batches(input, dropping).map_err(wrong);
+        write_batches(batches, async |entries| Ok(import.store(&client, entries).await?)).await
     });
 
-    // Finishing would move the bar to its end, and `keys` reads its position.
-    import.bar.set_length(import.bar.position());
     import.bar.finish_and_clear();
-    pairs.dropped().for_each(|what| note!("dropped {what}"));
-    stored.inspect_err(|_| note!("the import stopped after {} keys", import.keys()))?;
+    dropped.borrow().iter().for_each(|what| note!("dropped {what}"));
+    stored.inspect_err(|_| note!("the import stopped after {} keys", import.done.get().keys()))?;
     import.print()
+}
+
+/// Reads the input on a thread, because a silent pipe must not keep the calls in flight from their answers.
+/// `dropped` gets what the input so far had beside its entries.
+fn read_batches(
+    input: impl Read + Send + 'static,
+    dropped: watch::Sender<Vec<String>>,
+) -> impl Stream<Item = Result<Vec<Entry>, String>> {
+    let (sender, mut receiver) = mpsc::channel(READ_AHEAD);
+    thread::spawn(move || {
+        let (pairs, problem) = (RefCell::new(Pairs::new(input)), Cell::new(None));
+        let next = || pairs.borrow_mut().next()?.map_err(|it| problem.set(Some(it))).ok();
+        let mut batches = batches(iter::from_fn(next).fuse());
+        loop {
+            let batch = batches.next();
+            dropped.send_replace(pairs.borrow().dropped().collect());
+
+            let Some(batch) = problem.take().map(Err).or(batch.map(Ok)) else { return };
+            if sender.blocking_send(batch).is_err() {
+                return;
+            }
+        }
+    });
+    stream::poll_fn(move |cx| receiver.poll_recv(cx))
 }
 
 /// Refuses `/dev/null`, which is the stdin of cron jobs and of `docker exec` without `-i`. An empty pipe
@@ -152,44 +198,25 @@ fn check_stdin() -> Result<(), CliError> {
 }
 
 impl Import<'_> {
-    /// Writes the entries in batches, one after the other, so that the last value of a key wins.
-    async fn store(
-        &mut self,
-        client: &Client,
-        entries: impl Iterator<Item = Result<Entry, CliError>>,
-    ) -> Result<(), CliError> {
-        let mut entries = entries.peekable();
-        while entries.peek().is_some() {
-            let (mut batch, mut count, mut bytes) = (Batch::new(), 0, 0);
-            while count < BATCH_KEYS
-                && let Some(entry) = entries.next_if(|it| {
-                    count == 0 || bytes + it.as_ref().map_or(0, Entry::bytes) <= BATCH_BYTES
-                })
-            {
-                let entry = entry?;
-                count += 1;
-                bytes += entry.bytes();
-                if overwrites(&entry, self.args.if_absent) || !batch.contains_key(&entry.key) {
-                    batch.insert(entry.key.clone(), entry);
-                } else {
-                    self.skipped += 1;
-                }
+    /// Writes some entries in one transaction, and counts them if that succeeds.
+    async fn store(&self, client: &Client, entries: &[Entry]) -> Result<(), Error> {
+        let mut counts = Counts { entries: entries.len() as u64, ..Counts::default() };
+        let mut batch = Batch::new();
+        for entry in entries {
+            if overwrites(entry, self.args.if_absent) || !batch.contains_key(&entry.key) {
+                batch.insert(&entry.key, entry);
+            } else {
+                counts.skipped += 1;
             }
-
-            self.store_batch(client, batch).await?;
-            self.bar.inc(count as u64);
         }
-        Ok(())
-    }
 
-    async fn store_batch(&mut self, client: &Client, mut batch: Batch) -> Result<(), Error> {
         // Without leases, the compares of `--if-absent` decide alone.
         let mut present = Vec::new();
         if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
             match read_present(client, &batch).await? {
                 Some(pairs) => present = pairs,
                 None if self.args.if_absent => {}
-                None => self.drop_unreadable(client, &mut batch).await?,
+                None => counts.unreadable = self.drop_unreadable(client, &mut batch).await?,
             }
         }
 
@@ -198,15 +225,17 @@ impl Import<'_> {
         for pair in &present {
             let Some(entry) = batch.get(&pair.key) else { continue };
             if entry.value == pair.value && !self.args.if_absent {
-                self.kept_leases += u64::from(pair.lease != 0);
+                counts.kept_leases += u64::from(pair.lease != 0);
             } else if !overwrites(entry, self.args.if_absent) {
-                self.skipped += 1;
+                counts.skipped += 1;
             } else {
                 continue;
             }
             batch.remove(&pair.key);
         }
-        self.write(client, &mut batch).await?;
+        self.write(client, &mut batch, &mut counts).await?;
+        self.done.update(|done| done.plus(counts));
+        self.bar.inc(counts.entries);
 
         for pair in present.iter().filter(|pair| pair.lease != 0 && batch.contains_key(&pair.key)) {
             self.warn(&format!("{} has lost its lease, and no longer expires", shown(&pair.key)));
@@ -214,32 +243,35 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Removes the entries with a lease whose keys the user may not read. Their compares would fail the whole batch.
-    async fn drop_unreadable(&mut self, client: &Client, batch: &mut Batch) -> Result<(), Error> {
-        if !std::mem::replace(&mut self.has_told_denial, true) {
+    /// Removes the entries with a lease whose keys the user may not read, and returns their number. Their compares
+    /// would fail the whole batch.
+    async fn drop_unreadable(&self, client: &Client, batch: &mut Batch<'_>) -> Result<u64, Error> {
+        if !self.has_told_denial.replace(true) {
             self.warn("this user may not read all these keys, so equal ones are written too, and lose any lease");
         }
 
-        let leased = batch.values().filter(|entry| entry.expiry.is_some());
-        for key in Vec::from_iter(leased.map(|entry| entry.key.clone())) {
-            match client.range(RangeRequest::new(&key).count_only()).await {
-                Err(error) if error.is_permission_denied() => {
-                    batch.remove(&key);
-                    self.unreadable += 1;
-                }
+        let count = batch.len();
+        for entry in Vec::from_iter(batch.values().copied().filter(|it| it.expiry.is_some())) {
+            match client.range(RangeRequest::new(&entry.key).count_only()).await {
+                Err(error) if error.is_permission_denied() => _ = batch.remove(&entry.key),
                 read => drop(read?),
             }
         }
-        Ok(())
+        Ok((count - batch.len()) as u64)
     }
 
     /// Writes a batch, and removes from it the entries whose lease has ended.
-    async fn write(&mut self, client: &Client, batch: &mut Batch) -> Result<(), Error> {
+    async fn write(
+        &self,
+        client: &Client,
+        batch: &mut Batch<'_>,
+        counts: &mut Counts,
+    ) -> Result<(), Error> {
         loop {
-            self.leases.grant(client, batch.values()).await?;
+            self.leases.grant(client, batch.values().copied()).await?;
             let count = batch.len();
             batch.retain(|_, entry| self.leases.of(entry).is_some());
-            self.expired += (count - batch.len()) as u64;
+            counts.expired += (count - batch.len()) as u64;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -250,12 +282,12 @@ impl Import<'_> {
             match client.txn(TxnRequest { success: puts.collect(), ..TxnRequest::new() }).await {
                 // The lease of an earlier batch may have expired since.
                 Err(error) if error.is_not_found() => {
-                    if !self.leases.find_ended(client, batch.values()).await? {
+                    if !self.leases.find_ended(client, batch.values().copied()).await? {
                         return Err(error);
                     }
                 }
                 response => {
-                    self.skipped += response?.inner().filter(|it| !it.succeeded).count() as u64;
+                    counts.skipped += response?.inner().filter(|it| !it.succeeded).count() as u64;
                     return Ok(());
                 }
             }
@@ -266,40 +298,35 @@ impl Import<'_> {
         self.bar.suspend(|| warning!("{warning}"));
     }
 
-    /// Returns the number of written and equal keys.
-    fn keys(&self) -> u64 {
-        // After a failure, the skipped entries include a batch that the bar lacks.
-        self.bar.position().saturating_sub(self.skipped + self.unreadable + self.expired)
-    }
-
     fn print(&self) -> Result<(), CliError> {
-        if self.kept_leases > 0 {
-            note!("{} keys had their value already, and still expire", self.kept_leases);
+        let done @ Counts { skipped, unreadable, expired, kept_leases, .. } = self.done.get();
+        if kept_leases > 0 {
+            note!("{kept_leases} keys had their value already, and still expire");
         }
-        if self.expired > 0 {
-            note!("skipped {} keys whose lease has ended", self.expired);
+        if expired > 0 {
+            note!("skipped {expired} keys whose lease has ended");
         }
-        if self.unreadable > 0 {
-            let count = self.unreadable;
-            note!("skipped {count} keys with a lease, which this user may not read");
+        if unreadable > 0 {
+            note!("skipped {unreadable} keys with a lease, which this user may not read");
         }
 
-        let mut json = serde_json::json!({"keys": self.keys()});
+        let mut json = serde_json::json!({"keys": done.keys()});
         if self.args.if_absent {
-            note!("skipped {} keys that have a value", self.skipped);
-            json["skipped"] = self.skipped.into();
-        } else if self.skipped > 0 {
-            let reason = "a line with a lease overwrites nothing";
-            note!("skipped {} keys that have a value; {reason}", self.skipped);
+            note!("skipped {skipped} keys that have a value");
+            json["skipped"] = skipped.into();
+        } else if skipped > 0 {
+            note!(
+                "skipped {skipped} keys that have a value; a line with a lease overwrites nothing"
+            );
         }
 
         let format = self.args.client.output.unwrap_or(Format::Plain);
-        print_rows(format, &["KEYS"], [[self.keys().to_string()]], &json)
+        print_rows(format, &["KEYS"], [[done.keys().to_string()]], &json)
     }
 }
 
 /// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
-async fn read_present(client: &Client, batch: &Batch) -> Result<Option<Vec<KeyValue>>, Error> {
+async fn read_present(client: &Client, batch: &Batch<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
     let reads = || batch.keys().map(RangeRequest::new);
     let one_by_one = async {
         let mut present = Vec::new();

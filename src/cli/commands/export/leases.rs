@@ -4,24 +4,31 @@
 //!   lease 7 with 20 s left ── TimesLeft ──> "lease":"7","ttl":20 ── Successors ──> a new lease of 20 s
 //! ```
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use mokv_client::{Client, Error, KeyValue};
-use tokio::task::JoinSet;
+use tokio::sync::OnceCell;
 
 use super::format::{Entry, Expiry};
-
-/// The most calls for leases in flight. Each key may have a lease of its own.
-const MAX_CALLS: usize = 64;
+use crate::cli::commands::flight::Calls;
 
 /// The seconds that leases had left when an export first met them, by their ids.
 #[derive(Default)]
-pub(in crate::cli::commands) struct TimesLeft(BTreeMap<i64, u64>);
+pub(in crate::cli::commands) struct TimesLeft {
+    seconds: BTreeMap<i64, u64>,
+    calls: Calls,
+}
 
 /// The leases that an import has granted, by the exported ids. One that has ended is `None`.
 #[derive(Default)]
-pub(super) struct Successors(BTreeMap<i64, Option<i64>>);
+pub(super) struct Successors {
+    /// Batches in flight that share an exported lease wait for one grant.
+    granted: RefCell<BTreeMap<i64, Rc<OnceCell<Option<i64>>>>>,
+    calls: Calls,
+}
 
 impl TimesLeft {
     /// Asks for the leases of these keys that are not yet known.
@@ -31,83 +38,75 @@ impl TimesLeft {
         pairs: &[KeyValue],
     ) -> Result<(), Error> {
         let ids = pairs.iter().map(|pair| pair.lease);
-        let unknown = BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.0.contains_key(id)));
-        let calls = unknown.into_iter().map(|id| (id, seconds_left(client.clone(), id)));
-        self.0.extend(concurrently(calls).await?);
+        let unknown =
+            BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.seconds.contains_key(id)));
+        let ask = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
+        let answers = self.calls.each(unknown, ask).await?;
+        self.seconds.extend(answers);
         Ok(())
     }
 
     pub(in crate::cli::commands) fn of(&self, pair: &KeyValue) -> Option<Expiry> {
-        Some(Expiry { lease: pair.lease, seconds: *self.0.get(&pair.lease)? })
+        Some(Expiry { lease: pair.lease, seconds: *self.seconds.get(&pair.lease)? })
     }
 }
 
 impl Successors {
     /// Grants a lease for each exported one that these entries are the first to need.
     pub(super) async fn grant(
-        &mut self,
+        &self,
         client: &Client,
         entries: impl Iterator<Item = &Entry>,
     ) -> Result<(), Error> {
-        let new =
-            entries.filter_map(|entry| entry.expiry).filter(|it| !self.0.contains_key(&it.lease));
-        let new = BTreeMap::from_iter(new.map(|expiry| (expiry.lease, expiry.seconds)));
+        let expiries = entries.filter_map(|entry| entry.expiry);
+        let mut needed = BTreeMap::from_iter(expiries.map(|it| (it.lease, it.seconds)));
+        needed.retain(|exported, _| {
+            !self.granted.borrow().get(exported).is_some_and(|it| it.initialized())
+        });
 
-        let grant = |client: Client, seconds| async move {
-            match seconds {
-                0 => Ok(None),
-                _ => Ok(Some(client.grant(Duration::from_secs(seconds)).await?.id)),
-            }
+        let grant = async |seconds| match seconds {
+            0 => Ok(None),
+            _ => client.grant(Duration::from_secs(seconds)).await.map(|lease| Some(lease.id)),
         };
-        let calls = new.into_iter().map(|(id, seconds)| (id, grant(client.clone(), seconds)));
-        self.0.extend(concurrently(calls).await?);
-        Ok(())
+        let grant_once = async |(exported, seconds)| {
+            let successor = Rc::clone(self.granted.borrow_mut().entry(exported).or_default());
+            successor.get_or_try_init(|| grant(seconds)).await.map(drop)
+        };
+        self.calls.each(needed, grant_once).await.map(drop)
     }
 
     /// Returns the lease for the put of an entry, which is 0 for a permanent key, or `None` if it has ended.
     pub(super) fn of(&self, entry: &Entry) -> Option<i64> {
-        entry.expiry.map_or(Some(0), |expiry| self.0[&expiry.lease])
+        let Some(expiry) = entry.expiry else { return Some(0) };
+        *self.granted.borrow()[&expiry.lease].get().expect("the lease was granted")
     }
 
     /// Notes which leases of these entries have ended since their grant. Returns whether any has.
     pub(super) async fn find_ended(
-        &mut self,
+        &self,
         client: &Client,
-        entries: impl Iterator<Item = &Entry>,
+        mut entries: impl Iterator<Item = &Entry> + Clone,
     ) -> Result<bool, Error> {
-        let granted = entries.filter_map(|entry| Some((entry.expiry?.lease, self.of(entry)?)));
-        let granted = BTreeMap::from_iter(granted).into_iter();
-        let calls = granted.map(|(exported, id)| (exported, seconds_left(client.clone(), id)));
+        let granted = entries.clone().filter_map(|it| Some((it.expiry?.lease, self.of(it)?)));
+        let check = async |(exported, id)| {
+            if seconds_left(client, id).await? == 0 {
+                self.granted.borrow_mut().insert(exported, Rc::new(OnceCell::from(None)));
+            }
+            Ok::<_, Error>(())
+        };
+        self.calls.each(BTreeMap::from_iter(granted), check).await?;
 
-        let mut ended = concurrently(calls).await?;
-        ended.retain(|(_, seconds)| *seconds == 0);
-        self.0.extend(ended.iter().map(|(exported, _)| (*exported, None)));
-        Ok(!ended.is_empty())
+        // Another batch may have found it first.
+        Ok(entries.any(|entry| self.of(entry).is_none()))
     }
 }
 
 /// Returns 0 only for a lease that has ended. Servers round down.
-async fn seconds_left(client: Client, id: i64) -> Result<u64, Error> {
+pub(in crate::cli::commands) async fn seconds_left(client: &Client, id: i64) -> Result<u64, Error> {
     match client.time_to_live(id, false).await {
         // A new leader extends each lease beyond its time to live.
         Ok(lease) => Ok(lease.ttl.min(lease.granted_ttl).max(1).cast_unsigned()),
         Err(error) if error.is_not_found() => Ok(0),
         Err(error) => Err(error),
-    }
-}
-
-/// Makes a call for each lease. Returns the results in any order.
-async fn concurrently<T: Send + 'static>(
-    mut calls: impl Iterator<Item = (i64, impl Future<Output = Result<T, Error>> + Send + 'static)>,
-) -> Result<Vec<(i64, T)>, Error> {
-    let (mut running, mut results) = (JoinSet::new(), Vec::new());
-    loop {
-        for (id, call) in calls.by_ref().take(MAX_CALLS - running.len()) {
-            running.spawn(async move { call.await.map(|result| (id, result)) });
-        }
-        match running.join_next().await {
-            Some(result) => results.push(result.expect("a call does not panic")?),
-            None => return Ok(results),
-        }
     }
 }

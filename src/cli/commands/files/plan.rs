@@ -8,6 +8,7 @@ use mokv_client::{Compare, DeleteRangeRequest, KeyValue, PutRequest};
 
 use super::paths::{Files, Prefix, check_path, folders, is_folder, names};
 use super::source::Source;
+use crate::cli::commands::flight::Write;
 
 pub(super) const DELETE: &str = "delete";
 
@@ -29,6 +30,8 @@ pub(super) struct Change {
     pub(super) value: Option<Bytes>,
     /// The key's revision before the change, or 0 if it is missing.
     revision: u64,
+    /// The change creates the key, or makes its value longer.
+    pub(super) grows: bool,
 }
 
 /// The key of a file that has a lease.
@@ -63,7 +66,13 @@ impl Plan {
                 Some(pair) if pair.value == content => plan.equal.push(key),
                 pair => {
                     let revision = pair.map_or(0, KeyValue::revision);
-                    plan.changes.push(Change { key, value: Some(content.clone()), revision });
+                    let grows = pair.is_none_or(|pair| content.len() > pair.value.len());
+                    plan.changes.push(Change {
+                        key,
+                        value: Some(content.clone()),
+                        revision,
+                        grows,
+                    });
                 }
             }
         }
@@ -72,7 +81,12 @@ impl Plan {
         for (path, pair) in stored {
             let key = pair.key.clone();
             if prunes && !names(&path).any(|name| name.starts_with(b".")) {
-                plan.changes.push(Change { key, value: None, revision: pair.revision() });
+                plan.changes.push(Change {
+                    key,
+                    value: None,
+                    revision: pair.revision(),
+                    grows: false,
+                });
             } else if is_folder(files, &path)
                 || folders(&path).any(|folder| files.contains_key(folder))
             {
@@ -120,10 +134,6 @@ impl Change {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
-    }
-
     pub(super) fn guard(&self) -> Compare {
         Compare::revision(&self.key).equals(self.revision)
     }
@@ -133,6 +143,16 @@ impl Change {
             Some(value) => PutRequest::new(&self.key, value.clone()).into(),
             None => DeleteRangeRequest::new(&self.key).into(),
         }
+    }
+}
+
+impl Write for Change {
+    fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 

@@ -14,6 +14,7 @@
 //! directories. Its transaction therefore also compares the rest of the prefix, as far as the servers' limits
 //! allow. The check of the result covers what they do not, so two pushes always end as if they had run in turn.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -32,6 +33,7 @@ use crate::cli::client::ClientArgs;
 use crate::cli::commands::batch::{
     BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
 };
+use crate::cli::commands::flight::{Failure, Write, write_all};
 use crate::cli::commands::undo;
 use crate::cli::exit::{CliError, advise, failed, note, warning};
 use crate::cli::file::{about, absolute};
@@ -74,7 +76,7 @@ pub(crate) struct PushArgs {
     /// Print the changes, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// Use several transactions if one is too small, and delete last; readers may see a part
+    /// Use several transactions if one is too small, and delete last unless a quota is full; readers may see a part
     #[arg(long)]
     split: bool,
     #[command(flatten)]
@@ -95,13 +97,15 @@ struct Push<'a> {
     source: Source,
     client: Client,
     /// The kinds of the applied changes, by key.
-    done: BTreeMap<Bytes, &'static str>,
+    done: RefCell<BTreeMap<Bytes, &'static str>>,
     /// The changes whose outcome is unknown.
-    in_doubt: Vec<Change>,
+    in_doubt: RefCell<Vec<Change>>,
     /// The revision of the read before the first write with an unknown outcome.
     doubt_base: Option<u64>,
     /// The revisions that contain all applied changes.
-    written: Option<Mistake>,
+    written: Cell<Option<Mistake>>,
+    /// A quota has refused a write, so the changes that make room go first.
+    is_full: bool,
 }
 
 pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
@@ -113,14 +117,16 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
     }
 
     args.client.run(|client| async move {
+        let (done, in_doubt, written) = Default::default();
         let mut push = Push {
             args,
             source,
             client,
-            done: BTreeMap::new(),
-            in_doubt: Vec::new(),
+            done,
+            in_doubt,
             doubt_base: None,
-            written: None,
+            written,
+            is_full: false,
         };
         let Err(error) = push.converge().await else {
             let printed = push.print();
@@ -128,13 +134,13 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             return printed;
         };
 
-        if !push.done.is_empty() {
+        if !push.done.borrow().is_empty() {
             // A closed pipe must not hide the failure.
             let _unread = push.print();
             push.tell_undo();
-            note!("the push stopped after {} changes; repeat it", push.done.len());
+            note!("the push stopped after {} changes; repeat it", push.done.borrow().len());
         }
-        if push.in_doubt.is_empty() {
+        if push.in_doubt.borrow().is_empty() {
             return Err(error);
         }
         note!("while checking an unanswered write: {error}");
@@ -175,7 +181,8 @@ impl Push<'_> {
 
             // An unanswered change that is no longer needed was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
-            let applied = self.in_doubt.extract_if(.., |change| !needed.contains(&change.key));
+            let applied =
+                self.in_doubt.get_mut().extract_if(.., |change| !needed.contains(&change.key));
             let applied = Vec::from_iter(applied);
             if let Some(base) = self.doubt_base.filter(|_| !applied.is_empty()) {
                 self.record(&applied);
@@ -194,16 +201,21 @@ impl Push<'_> {
             } else {
                 self.guards_of_prefix(&plan, revision)
             };
-            let is_done = match self.write(changes, &guards).await? {
-                Sent::Accepted => self.has_left_no_difference(revision).await?,
-                Sent::Outdated => false,
-                Sent::TooLarge => self.split(changes).await?,
+            let is_done = match self.write(changes, &guards).await {
+                Ok(Sent::Accepted) => self.has_left_no_difference(revision).await?,
+                Ok(Sent::Outdated) => false,
+                Ok(Sent::TooLarge) => self.split(changes).await?,
+                Err(error) if self.args.split && error.is_prefix_quota_exceeded() => {
+                    self.is_full = true;
+                    self.split(changes).await?
+                }
+                Err(error) => return Err(error.into()),
             };
             if is_done {
                 return Ok(());
             }
 
-            if self.in_doubt.is_empty() {
+            if self.in_doubt.borrow().is_empty() {
                 refused = plan.changes;
             } else {
                 self.doubt_base.get_or_insert(revision);
@@ -239,7 +251,7 @@ impl Push<'_> {
     /// Returns whether the keys were equal to the files just after the transaction, whose plan is of revision
     /// `read`. It ignores later writes, or two pushes could overwrite each other for ever.
     async fn has_left_no_difference(&self, read: u64) -> Result<bool, CliError> {
-        let written = self.written.and_then(|written| written.until);
+        let written = self.written.get().and_then(|written| written.until);
         let Some(written) = written.filter(|written| *written > read + 1) else { return Ok(true) };
 
         match self.args.prefix.read_at(&self.client, written).await {
@@ -252,7 +264,8 @@ impl Push<'_> {
     /// Refuses a prune that is too large. The deletes of earlier attempts count too.
     fn check_deletes(&self, plan: &Plan) -> Result<(), CliError> {
         let planned = plan.changes.iter().filter(|change| change.value.is_none());
-        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(self.deleted()));
+        let deleted = self.deleted();
+        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(&deleted));
         let reason = match plan.excess(&keys, &self.source, &self.args.prefix, self.args.max_delete)
         {
             None => return Ok(()),
@@ -264,7 +277,7 @@ impl Push<'_> {
         };
 
         let first = shown(keys.first().expect("an excess has keys"));
-        let effect = if self.done.is_empty() { ", so nothing was written" } else { "" };
+        let effect = if self.done.borrow().is_empty() { ", so nothing was written" } else { "" };
         let (count, push) = (keys.len(), self.args.command(Some(keys.len())));
         let advice =
             format!("check the directory and the prefix, and if they are right, run `{push}`");
@@ -272,18 +285,26 @@ impl Push<'_> {
             .advising(advice))
     }
 
-    fn deleted(&self) -> impl Iterator<Item = &Bytes> {
-        self.done.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key)
+    fn deleted(&self) -> Vec<Bytes> {
+        let done = self.done.borrow();
+        done.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key.clone()).collect()
     }
 
-    fn record(&mut self, changes: &[Change]) {
-        self.done.extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
+    fn record(&self, changes: &[Change]) {
+        self.done
+            .borrow_mut()
+            .extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
     }
 
     /// Notes that the push has written after revision `base`, and up to `until`.
-    fn record_revisions(&mut self, base: u64, until: u64) {
-        let base = self.written.map_or(base, |written| written.base.min(base));
-        self.written = Some(Mistake { base, until: Some(until), timeline: None });
+    fn record_revisions(&self, base: u64, until: u64) {
+        let new = Mistake { base, until: Some(until), timeline: None };
+        let old = self.written.get().unwrap_or(new);
+        self.written.set(Some(Mistake {
+            base: old.base.min(base),
+            until: old.until.max(new.until),
+            ..new
+        }));
     }
 
     /// Writes changes that are too large for one transaction, if that is allowed. Returns false if the push
@@ -291,8 +312,11 @@ impl Push<'_> {
     async fn split(&mut self, changes: &[Change]) -> Result<bool, CliError> {
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
-        if self.send(std::slice::from_ref(largest), &[], true).await? == Sent::TooLarge {
-            return Err(self.too_large(largest));
+        match self.send(std::slice::from_ref(largest), &[], true).await {
+            Ok(Sent::TooLarge) => return Err(self.too_large(largest)),
+            // Earlier releases apply quotas also to a branch that does not run.
+            Err(error) if error.is_prefix_quota_exceeded() => {}
+            probed => _ = probed?,
         }
         if !self.args.split {
             let size = format!("{} changes of {} bytes", changes.len(), total_bytes(changes));
@@ -303,27 +327,43 @@ impl Push<'_> {
             return Err(about(&self.args.dir, problem).advising(advice));
         }
 
-        let mut rest = changes;
-        let mut most = BATCH_KEYS;
-        while !rest.is_empty() {
-            let mut count = most.min(rest.len());
-            while count > 1 && total_bytes(&rest[..count]) > BATCH_BYTES {
-                count /= 2;
-            }
-
-            match self.write(&rest[..count], &[]).await? {
-                Sent::Accepted => rest = &rest[count..],
-                Sent::Outdated => return Ok(false),
-                Sent::TooLarge if count == 1 => return Err(self.too_large(&rest[0])),
-                // The servers have lower limits than the defaults.
-                Sent::TooLarge => most = count / 2,
+        // A file that has moved must be readable at one of its keys, so the deletes wait for the puts.
+        let is_early = |it: &Change| if self.is_full { !it.grows } else { it.value.is_some() };
+        let (early, late): (Vec<_>, Vec<_>) = changes.iter().cloned().partition(is_early);
+        for changes in [early, late] {
+            match self.write_in_batches(changes).await {
+                Ok(Sent::Accepted) => {}
+                Ok(_) => return Ok(false),
+                Err(CliError::Client(error))
+                    if error.is_prefix_quota_exceeded() && !self.is_full =>
+                {
+                    self.is_full = true;
+                    return Ok(false);
+                }
+                Err(error) => return Err(error),
             }
         }
         Ok(true)
     }
 
+    /// Makes the changes in several transactions, until one is outdated. Returns once all are answered.
+    async fn write_in_batches(&self, changes: Vec<Change>) -> Result<Sent, CliError> {
+        let is_outdated = Cell::new(false);
+        let changes = changes.into_iter().take_while(|_| !is_outdated.get());
+        write_all(changes, async |batch| {
+            match self.write(batch, &[]).await? {
+                Sent::Accepted => {}
+                Sent::Outdated => is_outdated.set(true),
+                Sent::TooLarge => return Err(Failure::TooLarge(self.too_large(&batch[0]))),
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(if is_outdated.get() { Sent::Outdated } else { Sent::Accepted })
+    }
+
     /// Makes the changes at one revision, and records them. A dry run only asks whether large ones would fit.
-    async fn write(&mut self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
+    async fn write(&self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
         let is_dry = self.args.dry_run;
         let is_small = changes.len() <= BATCH_KEYS && total_bytes(changes) <= BATCH_BYTES;
         let result = if is_dry && is_small {
@@ -338,7 +378,7 @@ impl Push<'_> {
                 result
             }
             Err(Error::OutcomeUnknown { .. }) => {
-                self.in_doubt.extend_from_slice(changes);
+                self.in_doubt.borrow_mut().extend_from_slice(changes);
                 Ok(Sent::Outdated)
             }
             _ => result,
@@ -348,7 +388,7 @@ impl Push<'_> {
     /// Sends the first form of the transaction that the servers take: with `guards` if there are any, and else
     /// with those of the changes. A probe has a compare that always fails.
     async fn send(
-        &mut self,
+        &self,
         changes: &[Change],
         guards: &[Compare],
         is_probe: bool,
@@ -395,9 +435,9 @@ impl Push<'_> {
     }
 
     fn print(&self) -> Result<(), CliError> {
-        let rows =
-            self.done.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
-        let changes = self.done.iter().map(|(key, kind)| {
+        let done = self.done.borrow();
+        let rows = done.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
+        let changes = done.iter().map(|(key, kind)| {
             let (key, encoding) = json_value(key);
             json!({"change": kind, "key": key, "key_encoding": encoding})
         });
@@ -406,7 +446,7 @@ impl Push<'_> {
         let format = self.args.client.output.unwrap_or(Format::Plain);
         print_rows(format, &["CHANGE", "KEY"], rows, &json)?;
 
-        if self.done.is_empty() {
+        if self.done.borrow().is_empty() {
             note!("nothing to change");
         } else if self.args.dry_run {
             note!("this was a dry run; nothing was written");
@@ -416,7 +456,7 @@ impl Push<'_> {
 
     /// Prints the command that reverts a prune. It goes to stderr, because programs read the changes on stdout.
     fn tell_undo(&self) {
-        let Some(written) = self.written.filter(|_| self.deleted().next().is_some()) else {
+        let Some(written) = self.written.get().filter(|_| !self.deleted().is_empty()) else {
             return;
         };
 

@@ -18,6 +18,7 @@ use mokv_client::{Client, Event, KeyValue, Keys, Past, WatchCreateRequest};
 use serde_json::json;
 use tracing::Level;
 
+use super::flight::Calls;
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Mistake, Step};
 use crate::cli::exit::{CliError, advise, failed, note};
@@ -47,7 +48,8 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     if let Some(revision) = args.revision.filter(|_| survey.is_empty()) {
         return Err(no_change_in(revision, args));
     }
-    let (mistake, ended) = (survey.mistake, writes::ended(client, survey.leases()).await?);
+    let mistake = survey.mistake;
+    let ended = writes::ended(client, &Calls::default(), survey.leases()).await?;
     let mut steps = survey.plan(&ended, args.policy());
 
     // Without an end of the mistake, the job is to bring back old keys. A newer key is no obstacle to that.
@@ -80,15 +82,15 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         confirm(&format!("Write these {} changes?", steps.len())).await?;
     }
 
-    let mut done = Done::default();
-    let result = writes::write(client, &mut steps, &mut done, args.policy()).await;
+    let done = Done::default();
+    let result = writes::write(client, &mut steps, &done, args.policy()).await;
 
     // Any step that is no write now has changed since the plan.
     steps.retain(|step| !step.action.is_write());
     let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
     let revisions =
-        done.revisions.map(|(first, last)| format!(" in the revisions {first} to {last}"));
-    note!("put back {} keys{}", done.written, revisions.unwrap_or_default());
+        done.revisions.get().map(|(first, last)| format!(" in the revisions {first} to {last}"));
+    note!("put back {} keys{}", done.written.get(), revisions.unwrap_or_default());
     if !steps.is_empty() {
         note!("skipped {} more that changed meanwhile", steps.len());
     }

@@ -3,6 +3,8 @@
 //! etcd sends each revision as one message, which needs memory beside the old values: about 70 MB
 //! for a delete of 600,000 small keys.
 
+use std::collections::BTreeSet;
+
 use mokv_client::{Client, Event, KeyValue, Keys, Past, RangeRequest, WatchCreateRequest};
 
 use super::args::UndoArgs;
@@ -71,15 +73,21 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
             mistake.base
         )
     };
+    // The keys that the present revision has created. It may also delete them, and that event replaces nothing.
+    let (mut revision, mut created) = (0, BTreeSet::new());
     let mut add = |Event { kv, prev_kv, .. }| {
         let change = kv.unwrap_or_default();
+        if std::mem::replace(&mut revision, change.revision()) != revision {
+            created.clear();
+        }
+
         survey.add_change(change_of(&change))?;
         match prev_kv {
             Some(previous) if previous.revision() <= mistake.base => {
                 survey.add_before(change_of(&previous))?
             }
-            // Only a creation replaces nothing.
-            None if change.version != 1 => return Err(gone(Some(change.revision()))),
+            None if change.version == 1 => _ = created.insert(change.key.clone()),
+            None if !created.contains(&change.key) => return Err(gone(Some(change.revision()))),
             _ => {}
         }
         bar.inc(1);

@@ -2,9 +2,13 @@
 //!
 //! A push is one revision, so that no program gets half of its settings. Its undo must be one too. A transaction
 //! of that size has no room for a compare of each key, so one compare of their range guards them all.
+//!
+//! After a quota has refused a write, the steps that make room go first. The undo then reaches any state that fits.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{
     Client, Compare, DeleteRangeRequest, Error, Keys, PutRequest, RangeRequest, TxnRequest,
@@ -12,9 +16,10 @@ use mokv_client::{
 
 use crate::backup::undo::{Action, Policy, Step};
 use crate::cli::commands::batch::{
-    BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
+    MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
 };
-use crate::cli::commands::export::progress;
+use crate::cli::commands::export::{progress, seconds_left};
+use crate::cli::commands::flight::{Calls, Failure, Write, write_all};
 use crate::cli::exit::{CliError, failed};
 use crate::server::MAX_TXN_BYTES;
 
@@ -24,12 +29,35 @@ const MAX_ATTEMPTS: usize = 5;
 /// The progress of the writes.
 #[derive(Default)]
 pub(super) struct Done {
-    steps: usize,
-    pub(super) written: usize,
-    /// The most steps of a transaction, once the servers have refused a larger one.
-    most_steps: Option<usize>,
+    pub(super) written: Cell<usize>,
     /// The first and the last revision of the writes.
-    pub(super) revisions: Option<(u64, u64)>,
+    pub(super) revisions: Cell<Option<(u64, u64)>>,
+}
+
+impl Done {
+    fn add(&self, keys: usize, revision: u64) {
+        if keys > 0 {
+            let (first, last) = self.revisions.get().unwrap_or((revision, revision));
+            self.revisions.set(Some((first.min(revision), last.max(revision))));
+            self.written.update(|written| written + keys);
+        }
+    }
+}
+
+/// A step, and whether a batch has written or skipped it.
+struct Pending<'a> {
+    step: &'a mut Step,
+    is_done: bool,
+}
+
+impl Write for &mut Pending<'_> {
+    fn key(&self) -> &Bytes {
+        &self.step.key
+    }
+
+    fn bytes(&self) -> usize {
+        self.step.bytes()
+    }
 }
 
 /// Makes the writes of a plan, which is in the order of its keys. A step whose key or lease has changed
@@ -37,22 +65,40 @@ pub(super) struct Done {
 pub(super) async fn write(
     client: &Client,
     steps: &mut [Step],
-    done: &mut Done,
+    done: &Done,
     policy: Policy,
 ) -> Result<(), CliError> {
-    if let Some(revision) = write_at_once(client, steps).await? {
-        done.written = steps.iter().filter(|step| step.action.is_write()).count();
-        done.revisions = (done.written > 0).then_some((revision, revision));
-        return Ok(());
-    }
+    let is_refused = match write_at_once(client, steps).await {
+        Ok(Some(revision)) => {
+            done.add(steps.iter().filter(|step| step.action.is_write()).count(), revision);
+            return Ok(());
+        }
+        Ok(None) => false,
+        Err(error) if error.is_prefix_quota_exceeded() => true,
+        Err(error) => return Err(error.into()),
+    };
 
-    let (bar, mut result) = (progress(Some(steps.len() as u64)), Ok(()));
-    while done.steps < steps.len() && result.is_ok() {
-        result = write_batch(client, steps, done, policy).await;
-        bar.set_position(done.steps as u64);
+    let (bar, calls) = (progress(Some(steps.len() as u64)), Calls::default());
+    let mut pending = Vec::from_iter(steps.iter_mut().map(|step| Pending { step, is_done: false }));
+    let mut write_those = async |is_wanted: fn(&Step) -> bool| {
+        let wanted = pending.iter_mut().filter(|it| !it.is_done && is_wanted(it.step));
+        write_all(wanted, async |batch| {
+            write_batch(client, &calls, batch, done, policy).await?;
+            batch.iter_mut().for_each(|it| it.is_done = true);
+            bar.inc(batch.len() as u64);
+            Ok(())
+        })
+        .await
+    };
+
+    if !is_refused {
+        match write_those(|_| true).await {
+            Err(CliError::Client(error)) if error.is_prefix_quota_exceeded() => {}
+            written => return written,
+        }
     }
-    bar.finish_and_clear();
-    result
+    write_those(|step| !step.grows).await?;
+    write_those(|step| step.grows).await
 }
 
 /// Makes all writes in one transaction, and returns its revision. Returns `None` if nothing was written,
@@ -131,53 +177,39 @@ async fn skip_changed(
     Ok(Some(pages.revision()))
 }
 
-/// Writes the next steps in one transaction. A step whose key or lease has changed becomes a skip.
+/// Writes some steps in one transaction. A step whose key or lease has changed becomes a skip.
 async fn write_batch(
     client: &Client,
-    steps: &mut [Step],
-    done: &mut Done,
+    calls: &Calls,
+    batch: &mut [&mut Pending<'_>],
+    done: &Done,
     policy: Policy,
-) -> Result<(), CliError> {
-    let (mut count, mut bytes) = (0, 0);
-    for step in steps[done.steps..].iter().take(done.most_steps.unwrap_or(BATCH_KEYS)) {
-        bytes += step.bytes();
-        // A large value may fit only into a transaction of its own.
-        if count > 0 && bytes > BATCH_BYTES {
-            break;
+) -> Result<(), Failure> {
+    let mut steps = Vec::from_iter(batch.iter_mut().map(|it| &mut *it.step));
+    let response = loop {
+        steps.retain(|step| step.action.is_write());
+        let guarded =
+            steps.iter().map(|step| TxnRequest::new().when(guard(step)).then(operation(step)));
+        match client.txn(guarded.fold(TxnRequest::new(), TxnRequest::then)).await {
+            Err(error) if error.is_not_found() => {}
+            response => break response?,
         }
-        count += 1;
-    }
-    let batch = steps[done.steps..][..count].iter_mut();
-    let mut batch: Vec<_> = batch.filter(|step| step.action.is_write()).collect();
-    let request = batch
-        .iter()
-        .map(|step| TxnRequest::new().when(guard(step)).then(operation(step)))
-        .fold(TxnRequest::new(), TxnRequest::then);
-    let response = match client.txn(request).await {
-        Err(error) if error.is_not_found() => {
-            let ended =
-                ended(client, batch.iter().filter_map(|step| step.lease()).collect()).await?;
-            batch.iter_mut().for_each(|step| step.note_ended(&ended, policy));
-            let problem = || failed!("a lease was revoked and granted again");
-            return if ended.is_empty() { Err(problem()) } else { Ok(()) };
+
+        let ended =
+            ended(client, calls, steps.iter().filter_map(|it| it.lease()).collect()).await?;
+        if ended.is_empty() {
+            return Err(failed!("a lease was revoked and granted again").into());
         }
-        // The servers have lower limits than the defaults.
-        Err(error) if count > 1 && exceeds_limits(&error) => {
-            done.most_steps = Some(count / 2);
-            return Ok(());
-        }
-        response => response?,
+        steps.iter_mut().for_each(|step| step.note_ended(&ended, policy));
     };
-    for (step, inner) in batch.into_iter().zip(response.inner()) {
+
+    for (step, inner) in steps.into_iter().zip(response.inner()) {
         if inner.succeeded {
-            let last = response.revision();
-            done.revisions = Some((done.revisions.map_or(last, |(first, _)| first), last));
-            done.written += 1;
+            done.add(1, response.revision());
         } else {
             step.action = Action::SkipWritten;
         }
     }
-    done.steps += count;
     Ok(())
 }
 
@@ -196,15 +228,9 @@ fn operation(step: &Step) -> RequestOp {
 /// Returns those of the leases that have ended.
 pub(super) async fn ended(
     client: &Client,
+    calls: &Calls,
     leases: BTreeSet<i64>,
-) -> Result<BTreeSet<i64>, CliError> {
-    let (mut ended, bar) = (BTreeSet::new(), progress(Some(leases.len() as u64)));
-    for id in bar.wrap_iter(leases.into_iter()) {
-        match client.time_to_live(id, false).await {
-            Err(error) if error.is_not_found() => _ = ended.insert(id),
-            found => _ = found?,
-        }
-    }
-    bar.finish_and_clear();
-    Ok(ended)
+) -> Result<BTreeSet<i64>, Error> {
+    let ask = async |id| seconds_left(client, id).await.map(|seconds| (seconds == 0).then_some(id));
+    Ok(calls.each(leases, ask).await?.into_iter().flatten().collect())
 }

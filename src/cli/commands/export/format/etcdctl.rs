@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 
 use super::scanner::Scanner;
 use super::{Encoding, Entry, MAX_LINE_BYTES, Tally, checked, decode};
+use crate::cli::commands::flight::Write;
 use crate::cli::quoting::quote;
 
 /// The fields of a response, with their quotes. A tool may have sorted them, or left some out.
