@@ -19,6 +19,7 @@ use super::place::Mistake;
 use super::plan::{self, Present};
 use super::policy::{self, Policy};
 use crate::cli::client::ClientArgs;
+use crate::cli::commands::flight::Calls;
 use crate::cli::commands::quota;
 use crate::cli::exit::{CliError, tell, warning};
 use crate::cli::file::directory_of;
@@ -135,7 +136,7 @@ async fn execute_all(
         .rposition(|change| matches!(change, Change::Permit { .. } | Change::Revoke { .. }));
     let mut printed = Ok(());
     let mut make = async |change: Change, logins: &mut Logins<'_>| {
-        let made = async { execute(change.clone(), logins.administrator().await?, present).await };
+        let made = logins.attempt(async |client| execute(change.clone(), client, present).await);
         made.await.inspect_err(|_| {
             tell(&format!(
                 "mokv: stopped at `{change}`; earlier changes stay, and the command can be repeated"
@@ -229,15 +230,12 @@ async fn read_roles(
     client: &Client,
     policy: &Policy,
 ) -> Result<BTreeMap<String, Vec<Permission>>, Error> {
-    let mut roles = BTreeMap::new();
-    for name in change::roles(client).await? {
-        let permissions = match policy.roles.contains_key(&name) {
-            true => change::permissions_of(client, &name).await?,
-            false => Vec::new(),
-        };
-        roles.insert(name, permissions);
-    }
-    Ok(roles)
+    let read = async |name: String| match policy.roles.contains_key(&name) {
+        true => change::permissions_of(client, &name).await.map(|it| (name, it)),
+        false => Ok((name, Vec::new())),
+    };
+    let roles = Calls::default().each(change::roles(client).await?, read).await?;
+    Ok(roles.into_iter().collect())
 }
 
 /// The ways to log in. A run can change the password or the roles of the one in use.
@@ -247,6 +245,21 @@ struct Logins<'a> {
 }
 
 impl Logins<'_> {
+    /// Makes a call as the last administrator, and as another one if the run has locked that one out.
+    async fn attempt(
+        &mut self,
+        call: impl AsyncFn(&Client) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        match call(&self.current).await {
+            Err(CliError::Client(error))
+                if is_refusal(&error) && refusal_of(&self.current).await?.is_some() =>
+            {
+                call(self.administrator().await?).await
+            }
+            result => result,
+        }
+    }
+
     /// Returns a client that has the role root now: the last one, or else one of the policy.
     async fn administrator(&mut self) -> Result<&Client, CliError> {
         let Some(refusal) = refusal_of(&self.current).await? else { return Ok(&self.current) };
@@ -280,9 +293,15 @@ impl Logins<'_> {
 async fn refusal_of(client: &Client) -> Result<Option<Error>, Error> {
     match change::roles(client).await {
         Ok(_) => Ok(None),
-        Err(error) if error.is_unauthenticated() || error.is_permission_denied() => Ok(Some(error)),
-        // etcd answers so if the common name of a certificate is no user.
-        Err(error @ Error::Invalid { .. }) => Ok(Some(error)),
+        Err(error) if is_refusal(&error) => Ok(Some(error)),
         Err(error) => Err(error),
     }
+}
+
+/// Returns whether an error may mean that the caller is no administrator. etcd answers with an invalid request if
+/// the common name of a certificate is no user.
+fn is_refusal(error: &Error) -> bool {
+    error.is_unauthenticated()
+        || error.is_permission_denied()
+        || matches!(error, Error::Invalid { .. })
 }
