@@ -156,13 +156,13 @@ async fn of_cluster(
     let mut pages =
         client.pages(RangeRequest::new(Keys::prefix(&args.prefix)).at_revision(revision));
     let mut times = TimesLeft::default();
-    while let Some(page) = pages.next().await? {
+    while let Some(page) = if args.skip_leased {
+        pages.next().await?
+    } else {
+        times.next_page(client, &mut pages).await?
+    } {
         bar.set_length(pages.total());
         bar.inc(page.len() as u64);
-
-        if !args.skip_leased {
-            times.ask(client, &page).await?;
-        }
         page.iter().try_for_each(|pair| each(pair, times.of(pair)))?;
     }
     bar.finish_and_clear();

@@ -69,12 +69,10 @@ pub(super) async fn print(
 
     let (mut printer, mut rows, mut count) = (Printer::stdout(), Vec::new(), 0);
     let (mut pages, mut times) = (client.pages(request), TimesLeft::default());
-    while let Some(page) = pages.next().await? {
+    while let Some(page) =
+        if has_times { times.next_page(client, &mut pages).await? } else { pages.next().await? }
+    {
         count += page.len();
-        if has_times {
-            times.ask(client, &page).await?;
-        }
-
         for pair in &page {
             match format {
                 Format::Plain if keys_only => printer.line(format_args!("{}", escape(&pair.key))),

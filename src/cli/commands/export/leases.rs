@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use mokv_client::{Client, Error, KeyValue};
+use mokv_client::{Client, Error, KeyValue, Pages};
 use tokio::sync::OnceCell;
 
 use super::format::{Entry, Expiry};
@@ -19,6 +19,8 @@ use crate::cli::commands::flight::Calls;
 #[derive(Default)]
 pub(in crate::cli::commands) struct TimesLeft {
     seconds: BTreeMap<i64, u64>,
+    /// The page that was read during the last questions.
+    ahead: Option<Result<Option<Vec<KeyValue>>, Error>>,
     calls: Calls,
 }
 
@@ -31,19 +33,27 @@ pub(super) struct Successors {
 }
 
 impl TimesLeft {
-    /// Asks for the leases of these keys that are not yet known.
-    pub(in crate::cli::commands) async fn ask(
+    /// Returns the next page, once the leases of its keys are known. Reads the page after it meanwhile.
+    pub(in crate::cli::commands) async fn next_page(
         &mut self,
         client: &Client,
-        pairs: &[KeyValue],
-    ) -> Result<(), Error> {
-        let ids = pairs.iter().map(|pair| pair.lease);
+        pages: &mut Pages,
+    ) -> Result<Option<Vec<KeyValue>>, Error> {
+        let page = match self.ahead.take() {
+            Some(read) => read?,
+            None => pages.next().await?,
+        };
+
+        let ids = page.iter().flatten().map(|pair| pair.lease);
         let unknown =
             BTreeSet::from_iter(ids.filter(|id| *id != 0 && !self.seconds.contains_key(id)));
-        let ask = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
-        let answers = self.calls.each(unknown, ask).await?;
-        self.seconds.extend(answers);
-        Ok(())
+        if !unknown.is_empty() {
+            let ask = async |id| seconds_left(client, id).await.map(|seconds| (id, seconds));
+            let (answers, ahead) = tokio::join!(self.calls.each(unknown, ask), pages.next());
+            self.seconds.extend(answers?);
+            self.ahead = Some(ahead);
+        }
+        Ok(page)
     }
 
     pub(in crate::cli::commands) fn of(&self, pair: &KeyValue) -> Option<Expiry> {
