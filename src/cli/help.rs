@@ -16,11 +16,10 @@ const MORE: &str = "\
 `mokv --help` has its options, and the exit codes.";
 
 /// The headings of the help, each with its commands.
-const GROUPS: [(&str, &str); 9] = [
-    ("Key", "get set delete list edit incr ttl watch history txn"),
-    ("File", "push pull"),
+const GROUPS: [(&str, &str); 8] = [
+    ("Key", "get set delete list edit incr ttl watch history txn push pull"),
     ("Coordination", "lease lock elect"),
-    ("Backup", "undo export import snapshot archive"),
+    ("Backup", "undo export import mirror snapshot archive"),
     ("Server", "dev serve etcd doctor config seccomp-profile"),
     ("Security", "tls user role auth quota"),
     ("Diagnostic", "status servers top du check bench"),
@@ -52,7 +51,7 @@ const ETCDCTL: &[(&str, &str, &str)] = &[
     ("compact compaction", "", "the leader compacts by itself; `etcdctl compaction` also works with mökv"),
     ("defrag", "", "members defragment by themselves"),
     ("downgrade", "", "docs/upgrade.md has the steps"),
-    ("make-mirror", "", "`mokv export` and `mokv import` copy keys; `etcdctl make-mirror` also works with mökv"),
+    ("make-mirror", "", "use `mokv mirror PREFIX --from SOURCE`, which also carries leases"),
     ("--keys-only", "get", "use `mokv list PREFIX --keys-only`"),
     ("--limit", "get", "use `mokv list PREFIX --limit N`"),
     ("--count-only", "get list ls", "use `mokv list PREFIX --keys-only | wc -l`"),

@@ -17,6 +17,7 @@
 //!   mokv top|du             finds the load and the memory   top.rs, du.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv archive            keeps and reads an archive      archive.rs
+//!   mokv mirror             moves an application here       mirror/
 //!   mokv migrate            checks and freezes etcd         migrate/
 //!   mokv recover            replaces a lost majority        recover.rs
 //!   mokv resume             undoes the stop by a force      resume.rs
@@ -70,7 +71,7 @@ pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_fl
 use crate::server::journal;
 use commands::{
     access, bench, check, dev, doctor, du, edit, etcd, export, files, history, incr, kv, lease,
-    list, lock, members, migrate, pre_stop, quota, recover, resume, seccomp, serve, snapshot,
+    list, lock, members, migrate, mirror, pre_stop, quota, recover, resume, seccomp, serve, snapshot,
     status, tls, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
@@ -157,6 +158,8 @@ enum Command {
     Export(export::ExportArgs),
     /// Set the keys and values of an export
     Import(export::ImportArgs),
+    /// Copy a prefix from etcd or another cluster, and follow it
+    Mirror(mirror::MirrorArgs),
     /// Put keys back to what they were before a mistake
     Undo(undo::UndoArgs),
     /// Save the store to a file, or restore it in a new cluster
@@ -324,6 +327,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Ttl(args)) => lease::ttl_of_key(args),
         Some(Command::Export(args)) => export::export(&args),
         Some(Command::Import(args)) => export::import(&args),
+        Some(Command::Mirror(args)) => mirror::run(&args),
         Some(Command::Undo(args)) => undo::run(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
         Some(Command::Watch(args)) => watch::run(args),

@@ -3,6 +3,7 @@
 mod etcd;
 mod files;
 mod http;
+mod source;
 mod user;
 
 use std::ffi::OsString;
@@ -26,6 +27,7 @@ use crate::cli::output::{Format, escape};
 use crate::cli::quoting::{Advice, quote, shown};
 use crate::server::LOST_MAJORITY_REMEDY;
 pub(crate) use files::TlsFiles;
+pub(crate) use source::SourceClusterArgs;
 use user::UserArgs;
 
 /// The heading of these flags in the help.
@@ -88,6 +90,11 @@ impl Connector {
         self.client_at(vec![endpoint.to_owned()], options)
     }
 
+    /// Returns a client that has connections of its own. Needs a runtime.
+    pub(crate) fn client(&self) -> Result<Client, CliError> {
+        self.client_at(self.endpoints.clone(), self.options.clone())
+    }
+
     fn client_at(&self, endpoints: Vec<String>, options: Options) -> Result<Client, CliError> {
         client(endpoints, options, self.tls.clone(), self.credentials.clone())
     }
@@ -97,8 +104,7 @@ impl Connector {
         self,
         work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
-        let Connector { endpoints, options, tls, credentials } = self;
-        on_this_thread(async { work(client(endpoints, options, tls, credentials)?).await })
+        on_this_thread(async { work(self.client()?).await })
     }
 }
 

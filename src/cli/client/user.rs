@@ -156,7 +156,7 @@ fn is_variable(name: &str, value: &OsStr) -> bool {
     std::env::var_os(name).is_some_and(|it| it == value)
 }
 
-fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
+pub(super) fn from_file(name: &str, path: &Path) -> Result<Credentials, CliError> {
     let password = Renewable::load(&[path], crate::text::read, |files| {
         let (path, text) = &files[0];
         line_of(text).map_err(|problem| usage!("{}: {problem}", shown(path)))

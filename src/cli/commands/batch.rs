@@ -1,9 +1,9 @@
-//! Fits many writes into transactions, for `mokv push`, `undo` and `import`.
+//! Fits many writes into transactions, for `mokv push`, `undo`, `import` and `mirror`.
 //!
 //! Servers do not state their limits, but refuse a transaction before any write. So a command tries the forms
 //! of a transaction in turn, and only then writes in batches, which `flight` sends.
 
-use mokv_client::etcdserverpb::RequestOp;
+use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{Compare, Error, Keys, TxnRequest};
 
 /// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
@@ -15,6 +15,10 @@ pub(super) const BATCH_BYTES: usize = 192 << 10;
 /// The compares of a nested transaction, and the writes of each inner one. By default, etcd allows 128 for
 /// their sum, and mökv 1,024 operations in all.
 const NESTED_WIDTH: usize = 64;
+/// The compares or the writes of each transaction in a [`chained`] one.
+const CHAIN_WIDTH: usize = 128;
+/// The most keys of a [`chained`] transaction within mökv's 1,024 operations.
+pub(super) const MAX_CHAINED_KEYS: usize = 500;
 /// The most keys in the range of [`unwritten_since`]. A server visits them all while other writes wait, and
 /// mökv refuses about 65,000.
 pub(super) const MAX_GUARDED_KEYS: usize = 50_000;
@@ -42,6 +46,23 @@ pub(super) fn nested(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
     let inner = writes.chunks(NESTED_WIDTH).map(|writes| flat(&[], writes).into());
     let compare = guards.iter().take(NESTED_WIDTH).cloned().collect();
     TxnRequest { compare, success: inner.collect(), failure: Vec::new() }
+}
+
+/// Returns a transaction that makes all writes if all guards hold, and else none. Each part of the guards encloses
+/// the next, and the innermost has the writes. etcd accepts it only with as many keys as a flat one.
+pub(super) fn chained(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
+    if guards.len().max(writes.len()) <= CHAIN_WIDTH {
+        return flat(guards, writes);
+    }
+
+    let success = writes.chunks(CHAIN_WIDTH).map(|writes| flat(&[], writes).into()).collect();
+    let enclose = |inner: TxnRequest, guards: &[Compare]| flat(guards, &[]).then(inner);
+    guards.chunks(CHAIN_WIDTH).fold(TxnRequest { success, ..TxnRequest::new() }, enclose)
+}
+
+/// Returns whether a [`chained`] transaction has made its writes.
+pub(super) fn has_passed_chain(response: &TxnResponse) -> bool {
+    response.succeeded && response.inner().all(has_passed_chain)
 }
 
 /// Returns whether a server has refused a transaction for its size, its number of operations, or the keys

@@ -22,6 +22,7 @@ pub(super) mod list;
 pub(super) mod lock;
 pub(super) mod members;
 pub(super) mod migrate;
+pub(super) mod mirror;
 mod past;
 pub(super) mod pre_stop;
 pub(super) mod quota;

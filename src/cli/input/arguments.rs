@@ -11,7 +11,7 @@ use super::marks;
 use crate::cli::quoting::shown;
 
 /// The flags with a password. It may have any character, and no message shows it.
-const SECRET_FLAGS: [&str; 3] = ["--password", "--new-user-password", "--user"];
+const SECRET_FLAGS: [&str; 4] = ["--password", "--new-user-password", "--user", "--from-user"];
 /// The text that replaces an argument in a message, if that may have a password.
 const HIDDEN: &str = "(hidden, as it may have a password)";
 

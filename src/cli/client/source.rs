@@ -1,0 +1,84 @@
+//! The options of a second cluster, from which a command reads. They have no variables, and share nothing
+//! with those of the first: its password must not reach another cluster.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser;
+use mokv_client::{Credentials, Options};
+
+use super::{Connector, TlsFiles, user, without_password};
+use crate::cli::exit::{CliError, usage};
+use crate::cli::input::password::{self, Secret};
+use crate::cli::input::values;
+use crate::cli::quoting::{quote, shown};
+
+// The address of that cluster, and the caller's identity there.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SourceClusterArgs {
+    /// Members of the source, comma separated
+    #[arg(long, value_name = "HOST:PORT", required = true, value_parser = without_password)]
+    from: Vec<String>,
+    /// Use TLS to the source, and trust this CA
+    #[arg(long, value_name = "FILE")]
+    from_cacert: Option<PathBuf>,
+    /// This client's certificate for the source
+    #[arg(long, value_name = "FILE", requires_all = ["from_cacert", "from_key"])]
+    from_cert: Option<PathBuf>,
+    /// The private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+    /// Expect this name in the source's certificates instead of the host
+    #[arg(long, value_name = "NAME", requires = "from_cacert")]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    from_tls_server_name: Option<String>,
+    /// Read the source as this user; asks at the terminal if no password is given
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    from_user: Option<Secret>,
+    /// A file with that user's password on one line
+    #[arg(long, value_name = "FILE", requires = "from_user")]
+    from_password_file: Option<PathBuf>,
+}
+
+impl SourceClusterArgs {
+    pub(crate) fn connector(&self, timeout: Duration) -> Result<Connector, CliError> {
+        let endpoints = values::list(&self.from.join(","));
+        if endpoints.is_empty() {
+            return Err(usage!("--from is empty; give HOST:PORT"));
+        }
+        if self.from_cacert.is_none() && endpoints.iter().any(|it| it.starts_with("https://")) {
+            return Err(usage!("--from has an https:// URL; give its CA in --from-cacert"));
+        }
+
+        let pair = self.from_cert.as_deref().zip(self.from_key.as_deref()).map(<[_; 2]>::from);
+        let load = |cacert| TlsFiles::load(cacert, pair, self.from_tls_server_name.clone());
+        Ok(Connector {
+            options: Options { timeout, ..Options::default() },
+            tls: self.from_cacert.as_deref().map(load).transpose()?,
+            credentials: self.credentials(&endpoints.join(","))?,
+            endpoints,
+        })
+    }
+
+    fn credentials(&self, endpoints: &str) -> Result<Option<Credentials>, CliError> {
+        let Some(Secret(user)) = &self.from_user else { return Ok(None) };
+        if user.is_empty() || user.starts_with(':') {
+            return Err(usage!("the name in --from-user is empty; write NAME or NAME:PASSWORD"));
+        }
+        if let Some(path) = &self.from_password_file {
+            return user::from_file(user, path).map(Some);
+        }
+        if let Some((name, password)) = user.split_once(':') {
+            return Ok(Some(Credentials::new(name, password)));
+        }
+
+        let prompt = format!("Password of {} at {}: ", shown(user), shown(endpoints));
+        match password::ask(&prompt).map_err(CliError::Usage)? {
+            Some(password) => Ok(Some(Credentials::new(user, password))),
+            None => Err(usage!(
+                "the user {} needs a password, and there is no terminal to ask at; give --from-password-file",
+                quote(user)
+            )),
+        }
+    }
+}

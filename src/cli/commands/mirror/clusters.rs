@@ -1,0 +1,254 @@
+//! Makes the calls of a mirror to its two clusters, and renames the keys between them.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use mokv_client::etcdserverpb::{RangeResponse, TxnResponse};
+use mokv_client::{
+    Client, Error, Event, KeyValue, Keys, RangeRequest, TxnRequest, WatchCreateRequest, WatchError,
+};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use super::ledger::Change;
+use super::sides::{Fault, Feed, Listing, Sides, Update};
+use crate::cli::exit::{note, warning};
+
+/// The time without events after which a watch passes on its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct Clusters {
+    pub(super) source: Cluster,
+    pub(super) target: Cluster,
+    pub(super) began: Instant,
+}
+
+#[derive(Clone)]
+pub(super) struct Cluster {
+    pub(super) client: Client,
+    pub(super) prefix: Bytes,
+}
+
+/// The prefixes of the source and of the target.
+#[derive(Clone)]
+struct Renaming(Bytes, Bytes);
+
+impl Renaming {
+    fn key(&self, key: Bytes) -> Bytes {
+        let Renaming(from, to) = self;
+        if from == to { key } else { [to, &key[from.len()..]].concat().into() }
+    }
+
+    fn put(&self, KeyValue { key, value, lease, .. }: KeyValue) -> Change {
+        Change { key: self.key(key), value: Some(value), lease }
+    }
+
+    fn update(&self, events: Vec<Event>) -> Update {
+        let revision = events.last().map_or(0, Event::revision);
+        let change = |event: Event| {
+            let (revision, is_delete) = (event.revision(), event.is_delete());
+            let put = self.put(event.kv.unwrap_or_default());
+            (revision, if is_delete { Change { value: None, lease: 0, ..put } } else { put })
+        };
+        Update { changes: events.into_iter().map(change).collect(), revision }
+    }
+}
+
+impl Cluster {
+    fn keys(&self) -> Keys {
+        Keys::prefix(&self.prefix)
+    }
+
+    /// Makes the cheapest read that the user may make: of one key, at a revision or, with 0, at the present.
+    pub(super) async fn probe(&self, revision: u64) -> Result<RangeResponse, Error> {
+        let first = RangeRequest::new(self.keys()).key;
+        self.client.range(RangeRequest::new(first).at_revision(revision).count_only()).await
+    }
+
+    /// Returns whether a read at `revision` has failed because the cluster does not have that revision any more.
+    async fn has_lost(&self, revision: u64, error: &Error) -> bool {
+        let is_ahead = async || self.probe(0).await.is_ok_and(|now| now.revision() < revision);
+        error.is_compacted() || matches!(error, Error::Invalid { .. }) && is_ahead().await
+    }
+
+    /// Reads all keys at a revision, or with 0 at the present. A task reads ahead while the caller writes.
+    fn pages(&self, revision: u64, side: fn(Error) -> Fault) -> Feed<Vec<KeyValue>> {
+        let (cluster, (sender, mut receiver)) = (self.clone(), mpsc::channel(1));
+        let mut pages = self.client.pages(RangeRequest::new(self.keys()).at_revision(revision));
+        tokio::spawn(async move {
+            // The permit comes first, so only one page waits.
+            while let Ok(permit) = sender.reserve().await {
+                match pages.next().await {
+                    Ok(None) => return,
+                    Ok(Some(page)) => permit.send(Ok(page)),
+                    Err(error) if cluster.has_lost(pages.revision(), &error).await => {
+                        permit.send(Err(Fault::Lost));
+                    }
+                    Err(error) => permit.send(Err(side(error))),
+                }
+            }
+        });
+        stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local()
+    }
+}
+
+impl Clusters {
+    fn renaming(&self) -> Renaming {
+        Renaming(self.source.prefix.clone(), self.target.prefix.clone())
+    }
+
+    fn changes_after(&self, revision: u64) -> WatchCreateRequest {
+        WatchCreateRequest::new(self.source.keys()).start_revision(revision + 1)
+    }
+
+    /// Passes on the result of a read of the source at `revision`.
+    async fn of_revision<T>(&self, revision: u64, read: Result<T, Error>) -> Result<T, Fault> {
+        match read {
+            Err(error) if self.source.has_lost(revision, &error).await => Err(Fault::Lost),
+            read => read.map_err(Fault::Source),
+        }
+    }
+
+    /// Fails unless the source still has `revision`. A watch may start at the compacted revision, and silently
+    /// lack its deletes.
+    async fn check_has(&self, revision: u64) -> Result<(), Fault> {
+        self.of_revision(revision, self.source.probe(revision).await).await.map(drop)
+    }
+}
+
+impl From<WatchError> for Fault {
+    fn from(error: WatchError) -> Fault {
+        match error {
+            WatchError::Interrupted(error) | WatchError::Refused(error) => Fault::Source(error),
+            _ => Fault::Lost,
+        }
+    }
+}
+
+impl Sides for Clusters {
+    async fn list_source(&self, revision: u64, known: Vec<Bytes>) -> Result<Listing, Fault> {
+        let Cluster { client, prefix } = &self.source;
+        let (revision, keys) = if known.is_empty() {
+            let count = RangeRequest::new(self.source.keys()).count_only();
+            let counted = client.range(count).await.map_err(Fault::Source)?;
+            (counted.revision(), counted.count.cast_unsigned())
+        } else {
+            // Keys with a lease count too: a registry has no others, and its subscribers depend on them.
+            let back = Renaming(self.target.prefix.clone(), prefix.clone());
+            let known = known.into_iter().map(|key| back.key(key));
+            let listed = client.mirror(self.source.keys()).after(revision, known).list_keys().await;
+            let (revision, keys) = self.of_revision(revision, listed).await?;
+            (revision, keys.len() as u64)
+        };
+
+        let renaming = self.renaming();
+        let pages = self.source.pages(revision, Fault::Source);
+        let pages =
+            pages.map(move |page| Ok(page?.into_iter().map(|it| renaming.put(it)).collect()));
+        Ok(Listing { revision, keys, pages: pages.boxed_local() })
+    }
+
+    async fn history(&self, revision: u64) -> Result<Feed<Update>, Fault> {
+        if self.source.probe(0).await.map_err(Fault::Source)?.revision() == revision {
+            return Ok(stream::empty().boxed_local());
+        }
+        let history = match self.source.client.history(self.changes_after(revision)).await {
+            Err(error) if error.is_permission_denied() => return Err(Fault::NoHistory),
+            history => history.map_err(Fault::Source)?,
+        };
+        self.check_has(revision).await?;
+
+        let updates = stream::unfold(Some((history, self.renaming())), async |state| {
+            let (mut history, renaming) = state?;
+            let update = match history.next().await {
+                Ok(Some(events)) => Ok(renaming.update(events)),
+                Ok(None) => {
+                    return Some((
+                        Ok(Update { changes: Vec::new(), revision: history.revision() }),
+                        None,
+                    ));
+                }
+                Err(error) => Err(error.into()),
+            };
+            Some((update, Some((history, renaming))))
+        });
+        Ok(updates.boxed_local())
+    }
+
+    async fn watch(&self, revision: u64) -> Result<Feed<Update>, Fault> {
+        let watch = self.source.client.watch(self.changes_after(revision)).await;
+        let watch = watch.map_err(Fault::Source)?;
+        self.check_has(revision).await?;
+
+        let updates = stream::unfold((watch, self.renaming()), async |(mut watch, renaming)| {
+            let update = loop {
+                match (timeout(PROGRESS_INTERVAL, watch.next()).await, watch.progress()) {
+                    (Ok(events), _) => {
+                        break events.map(|it| renaming.update(it)).map_err(Fault::from);
+                    }
+                    (Err(_), Some(revision)) => break Ok(Update { changes: Vec::new(), revision }),
+                    (Err(_), None) => {}
+                }
+            };
+            Some((update, (watch, renaming)))
+        });
+        Ok(updates.boxed_local())
+    }
+
+    async fn source_ttl(&self, id: i64) -> Result<Option<Duration>, Fault> {
+        match self.source.client.time_to_live(id, false).await {
+            Ok(lease) => Ok(Some(Duration::from_secs(lease.granted_ttl.max(1).cast_unsigned()))),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(Fault::Source(error)),
+        }
+    }
+
+    fn list_target(&self) -> Feed<Vec<KeyValue>> {
+        self.target.pages(0, Fault::Target)
+    }
+
+    async fn get(&self, request: RangeRequest) -> Result<Option<KeyValue>, Fault> {
+        Ok(self.target.client.range(request).await.map_err(Fault::Target)?.kvs.pop())
+    }
+
+    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Fault> {
+        self.target.client.txn(request).await.map_err(Fault::Target)
+    }
+
+    async fn grant(&self, id: i64, ttl: Duration) -> Result<Duration, Fault> {
+        let grant = async || self.target.client.grant_with_id(id, ttl).await.map(|it| it.ttl);
+        match grant().await {
+            // The lease exists, unless it has just expired or the request is wrong.
+            Err(Error::Invalid { .. }) => match self.renew(id).await? {
+                Some(ttl) => Ok(ttl),
+                None => grant().await.map_err(Fault::Target),
+            },
+            granted => granted.map_err(Fault::Target),
+        }
+    }
+
+    async fn renew(&self, id: i64) -> Result<Option<Duration>, Fault> {
+        match self.target.client.renew(id).await {
+            Ok(lease) => Ok(Some(lease.ttl)),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(Fault::Target(error)),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.began.elapsed().as_millis() as u64
+    }
+
+    async fn sleep(&self, time: Duration) {
+        sleep(time).await;
+    }
+
+    fn note(&self, text: &str) {
+        note!("{text}");
+    }
+
+    fn warn(&self, text: &str) {
+        warning!("{text}");
+    }
+}

@@ -1,0 +1,131 @@
+//! Copies a prefix from another cluster, and follows it until it is stopped: `mokv mirror`.
+//!
+//! ```text
+//!   source ── lists and watches ──> follower ──> backlog ──> writer ── transactions that compare ──> target
+//!                                                              │
+//!                                                       ledger and leases
+//! ```
+//!
+//! `ledger`, `leases` and `backlog` decide, and do no I/O. `survey`, `follower` and `writer` call the clusters only
+//! through `sides`, so the seeded tests run them on a model. The mirror never writes to the source, and keeps no
+//! state outside its process.
+
+mod backlog;
+mod clusters;
+mod follower;
+mod leases;
+mod ledger;
+mod report;
+mod sides;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::time::Instant;
+
+use clap::builder::NonEmptyStringValueParser;
+use mokv_client::{Client, Error};
+use rustix::process::Signal;
+
+use crate::cli::client::{ClientArgs, SourceClusterArgs};
+use crate::cli::exit::{CliError, failed, note, usage};
+use crate::cli::process::signals::Signals;
+use clusters::{Cluster, Clusters};
+use follower::Follower;
+use report::Report;
+use sides::Fault;
+use survey::{Choices, survey};
+
+const HELP: &str = "\
+Copies the keys from etcd or mökv into the cluster of --endpoints, says when it has caught up, and follows them. \
+At SIGINT or SIGTERM it writes all changes up to that moment, and exits. docs/migrate.md has the steps of a move.
+
+  mokv mirror shop/ --from etcd-1:2379 --endpoints mokv-1:8400
+
+A key with a lease gets a lease with the same id, which the mirror renews until the source deletes the key. \
+Keys get new revisions. Once it has caught up, a transaction of the source stays whole, up to 500 keys and 1 MiB.
+
+The mirror overwrites and deletes only what it has written itself. It names a key that another client has changed \
+in the target, and leaves it alone; if a put was left out for that, it exits with 1. If the target has further or \
+differing keys at the start, it names them, and needs --further or --differing.
+
+It outlasts outages and compactions. A full quota, a missing permission or a source that has come back empty ends it. \
+It never writes to the source, and no variable or option of the target reaches it. All output goes to stderr.";
+
+/// Copies and follows the keys of another cluster.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct MirrorArgs {
+    /// The start of the keys in the source
+    #[arg(required_unless_present = "all", value_parser = NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
+    /// All keys of the source
+    #[arg(long, conflicts_with = "prefix")]
+    all: bool,
+    /// Replace PREFIX by this text in the target
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    to_prefix: Option<String>,
+    #[command(flatten)]
+    choices: Choices,
+    #[command(flatten)]
+    source: SourceClusterArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
+    let source = args.source.connector(args.client.timeout)?;
+    args.client.run(async |target| {
+        let clusters = connect(args, source.client()?, target).await?;
+        let follower = Follower::new(&clusters);
+        follower.revision.set(survey(&follower.writer, args.choices).await?);
+
+        let (report, mut signals) = (Report::new(&follower), Signals::new(&[Signal::INT, Signal::TERM])?);
+        let stop = async {
+            signals.next().await;
+            follower.writer.is_stopping.set(true);
+            note!("writing the changes up to now; another signal ends the mirror at once");
+            signals.next().await;
+        };
+        let result = tokio::select! {
+            result = follower.run() => result.map_err(CliError::from),
+            () = stop => Err(failed!("interrupted again, so the target may lack changes")),
+            never = report.show() => never,
+            never = report.probe() => never,
+        };
+
+        report.name_conflicts();
+        result.inspect_err(|_| note!("the mirror has failed; its keys stay, but those with a lease will expire"))?;
+        let (keys, revision) = (follower.writer.ledger.borrow().key_count(), follower.revision.get());
+        note!("stopped: {keys} keys at revision {revision} of the source");
+        match report.puts_left_out.get() {
+            0 => Ok(()),
+            count => Err(failed!(
+                "the puts of {count} keys were left out, because other clients had changed those keys in the \
+                 target; compare them with the source"
+            )),
+        }
+    })
+}
+
+/// Calls both clusters once, so that a wrong address or user ends the command instead of looking like an outage.
+async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<Clusters, CliError> {
+    let prefix = args.prefix.clone().unwrap_or_default();
+    let target = Cluster {
+        client: target,
+        prefix: args.to_prefix.as_ref().unwrap_or(&prefix).clone().into(),
+    };
+    let source = Cluster { client: source, prefix: prefix.into() };
+
+    let id = async |cluster: &Cluster| {
+        Ok::<_, Error>(cluster.probe(0).await?.header.unwrap_or_default().cluster_id)
+    };
+    let (source_id, target_id) = tokio::join!(id(&source), id(&target));
+    if source_id.map_err(Fault::Source)? == target_id? {
+        return Err(usage!(
+            "--from and --endpoints lead to the same cluster; give the target in --endpoints"
+        ));
+    }
+    Ok(Clusters { source, target, began: Instant::now() })
+}
