@@ -38,6 +38,8 @@
 //! | `backup_files` | no save or export destroys a better file; `--keep`; packed backups      |
 //! | `import_formats`| `mokv import` reads etcdctl and Consul, and its advice works           |
 //! | `undo`         | a mistake is undone from the history, a backup or an archive            |
+//! | `bulk`         | batches in flight keep the order of a key; undo and push in full quotas |
+//! | `mirror`       | `mokv mirror` follows through faults, and spares other clients' writes  |
 //! | `archive`      | any moment of an archive is restored, also after faults and damage      |
 //! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
 //! | `releases`     | the data and the interfaces of each release keep working                |
@@ -73,6 +75,7 @@ mod backup;
 mod backup_files;
 mod bad_input;
 mod bad_start;
+mod bulk;
 mod cached_gets;
 mod certificates;
 mod chaos;
@@ -111,6 +114,7 @@ mod machine;
 mod membership;
 mod memory;
 mod migrate;
+mod mirror;
 mod namespaces;
 mod neighbours;
 mod networks;

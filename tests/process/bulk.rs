@@ -1,0 +1,116 @@
+//! Tests the commands that keep many batches in flight, also in a prefix whose quota is full.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::Range;
+
+use mokv_client::{Client, Keys, RangeRequest};
+use mokv_test_support::cli::{self, FAILED, Ran, command};
+use mokv_test_support::cluster::Cluster;
+use serde_json::{Value, json};
+
+/// Starts a member whose keys below `app/` have a quota of 400 kB.
+pub(crate) async fn start_with_quota() -> Cluster {
+    let mut cluster = Cluster::empty();
+    cluster.settings = "prefix-quotas: [app/=400kB]\n".into();
+    cluster.grow(1).await
+}
+
+async fn run(cluster: &Cluster, line: &str, input: &str) -> Ran {
+    let mut command = command(&format!("{line} --timeout=60s"));
+    command.current_dir(cluster.directory()).env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr);
+    cli::run(&mut command, input.as_bytes()).await
+}
+
+/// Returns the lines of an import for keys with values of `bytes`.
+fn lines(prefix: &str, numbers: Range<usize>, bytes: usize) -> String {
+    let line = |number| {
+        format!("{}\n", json!({"key": format!("{prefix}{number}"), "value": "v".repeat(bytes)}))
+    };
+    numbers.map(line).collect()
+}
+
+async fn count(client: &Client, prefix: &str) -> (i64, u64) {
+    let counted = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await.unwrap();
+    (counted.count, counted.revision())
+}
+
+#[tokio::test]
+async fn the_last_line_of_a_key_wins_and_each_exported_lease_is_granted_once() {
+    let cluster = Cluster::start(1).await;
+    let line = |number: usize| match number % 50 {
+        0 => json!({"key": "repeated", "value": number.to_string()}),
+        _ => {
+            json!({"key": format!("k{number}"), "value": "", "lease": format!("{}", 1 + number % 3), "ttl": 600})
+        }
+    };
+    let leased = (0..1000).filter(|it| it % 50 != 0);
+    let input = String::from_iter(
+        leased.chain((0..1000).map(|it| 50 * it)).map(|it| format!("{}\n", line(it))),
+    );
+
+    assert_eq!(run(&cluster, "import", &input).await.ok(), "1980\n");
+    let client = cluster.client();
+    assert_eq!(client.get("repeated").await.unwrap().value, "49950");
+    assert_eq!(client.leases().await.unwrap().len(), 3);
+}
+
+#[tokio::test]
+async fn an_undo_leads_a_full_prefix_back_to_a_state_that_fits() {
+    let cluster = start_with_quota().await;
+    let client = cluster.client();
+
+    // The first undo fits into one transaction, and the second needs batches.
+    for (junk_keys, junk_bytes) in [(40, 5000), (1200, 50)] {
+        run(&cluster, "import", &lines("app/a/", 0..20, 15_000)).await.ok();
+        let (_, good) = count(&client, "app/").await;
+        run(&cluster, "delete --prefix app/a/", "").await.ok();
+        run(&cluster, "import", &lines("app/junk/", 0..junk_keys, junk_bytes)).await.ok();
+        client.set("app/large", vec![0; 150_000]).await.unwrap();
+
+        run(&cluster, &format!("undo --prefix app/ --to {good} --overwrite --yes"), "").await.ok();
+        assert_eq!((count(&client, "app/").await.0, count(&client, "app/a/").await.0), (20, 20));
+    }
+}
+
+#[tokio::test]
+async fn a_split_push_deletes_last_unless_a_quota_has_refused_it() {
+    let cluster = start_with_quota().await;
+    let client = cluster.client();
+    let push = async |name: &str, files: usize, bytes: usize, flags: &str| {
+        let dir = cluster.directory().join(name);
+        fs::create_dir_all(&dir).unwrap();
+        (0..files)
+            .for_each(|it| fs::write(dir.join(format!("{name}{it}")), "v".repeat(bytes)).unwrap());
+        run(&cluster, &format!("push {name} app --prune --max-delete=9999{flags}"), "").await
+    };
+
+    push("a", 1100, 1, " --split").await.ok();
+    push("b", 1100, 1, " --split").await.ok();
+    let written =
+        client.get_prefix("app/").await.unwrap().iter().map(|it| it.revision()).max().unwrap();
+    let old = RangeRequest::new(Keys::prefix("app/a")).at_revision(written).count_only();
+    assert_eq!(client.range(old).await.unwrap().count, 1100);
+
+    // Each state fits, but no two fit together.
+    for (name, files, bytes) in [("c", 1100, 210), ("d", 30, 10_000), ("e", 30, 10_000)] {
+        push(name, files, bytes, " --split").await.ok();
+        assert_eq!(count(&client, "app/").await.0, files as i64);
+    }
+    push("f", 50, 10_000, "").await.says(FAILED, "quota");
+    assert_eq!(count(&client, "app/e").await.0, 30);
+}
+
+#[tokio::test]
+async fn du_shows_what_a_quota_would_charge_for_a_large_folder() {
+    let cluster = Cluster::start(1).await;
+    run(&cluster, "import", &lines("k", 1000..1500, 5)).await.ok();
+
+    let du: Value =
+        serde_json::from_str(&run(&cluster, "du --limit 0 -o json", "").await.ok()).unwrap();
+    assert_eq!((&du["size_bytes"], &du["charge_bytes"]), (&json!(5000), &json!(69_000)));
+    let entries = du["entries"].as_array().unwrap();
+    let charges = BTreeSet::from_iter(entries.iter().map(|it| it["charge_bytes"].as_u64()));
+    assert_eq!((entries.len(), charges), (500, [Some(138)].into()));
+    assert_eq!(run(&cluster, "du --limit 1 -o plain", "").await.ok().split('\t').count(), 4);
+}
