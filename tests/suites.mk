@@ -52,7 +52,7 @@ clear-skipped:
 # The suites of `make interop-full`, and the settings of the long runs.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite large-puts
+	migrate move undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
@@ -250,6 +250,7 @@ envtest: server ## Start controller-runtime's envtest with mökv as its etcd; bu
 
 control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
 migrate: ## Migrate clusters of etcd 3.4 to 3.7 in place, with TLS and users, and roll back in each way
+move: ## Move a registry and a program with transactions from etcd 3.4 to 3.7, with `mokv mirror`
 import-kubernetes: ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
 undo-kubernetes: ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
 import-keys: ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
@@ -263,7 +264,7 @@ recipes: ## Run the programs of docs/recipes.md and docs/patterns.md through cra
 examples: ## Run the programs in examples/ by the commands of the README
 tutorial: ## Run the commands of docs/tutorial.md, and compare their output
 production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
-control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
+control-plane-slice migrate move import-kubernetes undo-kubernetes import-keys \
 	import-histories mixin-alerts patroni traefik large-puts curl recipes examples tutorial production: server
 	$(call step,$@)
 	tests/interop/programs/run $(TOOLS) $(SERVER) $@

@@ -1,0 +1,216 @@
+"""Moves a service registry and a program with transactions from each given etcd, by the guide "Move an application"."""
+
+import base64
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import manual
+from cluster import Cluster
+from sandbox import WAIT_LIMIT_S, Failed, Sandbox, sandbox
+
+TTL_S = 8
+RENEWAL_PAUSE_S = 0.5
+# The longest time from the last write at the source to the mirror's exit. A busy machine gets several moves.
+MAX_PAUSE_S = 1
+MOVES = 5
+ACCOUNTS = ["shop/accounts/a", "shop/accounts/b"]
+TOTAL = 1000
+DU, MIRROR, DIFF = manual.scripts("migrate.md", "Move an application")
+
+
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def put(key: str, value: object, lease: str = "0") -> dict[str, str]:
+    return {"key": encoded(key), "value": encoded(str(value)), "lease": lease}
+
+
+def check(holds: object, problem: str) -> None:
+    if not holds:
+        raise Failed(problem)
+
+
+class Side(Cluster):
+    """One member, called through its JSON gateway."""
+
+    def call(self, path: str, **fields: object) -> Any:
+        return json.loads(self.fetch(self.members[0], f"/v3/{path}", json.dumps(fields).encode()))
+
+    def _is_ready(self, name: str) -> object:
+        return self.call("kv/range", key=encoded(name))
+
+    def keys(self, prefix: str = "shop/") -> dict[str, dict[str, str]]:
+        pairs = self.call("kv/range", key=encoded(prefix), range_end=encoded(prefix[:-1] + "0")).get("kvs", [])
+        return {base64.b64decode(pair["key"]).decode(): pair for pair in pairs}
+
+    def balances(self) -> list[int]:
+        return [int(base64.b64decode(pair["value"])) for pair in self.keys("shop/accounts/").values()]
+
+
+class Move:
+    def __init__(self, box: Sandbox, etcd: str) -> None:
+        self.box = box
+        self.old = Side(box, ["etcd"], [etcd]).launch()
+        self.new = Side(box, ["mokv"]).launch()
+        # The cluster and the lease of each service that is alive.
+        self.alive: dict[str, tuple[Side, str]] = {}
+        (box.directory / "bin").mkdir()
+        (box.directory / "bin/mokv").symlink_to(os.environ["MOKV"])
+        self.variables = {"OLD": self.old.addresses[0], "MOKV_ENDPOINTS": self.new.addresses[0]}
+        self.path = f"{box.directory}/bin:{os.environ['PATH']}"
+
+    def run(self, command: Sequence[str], text: str = "") -> str:
+        variables = self.variables | {"PATH": self.path}
+        ran = subprocess.run(command, env=variables, input=text, capture_output=True, text=True, check=False)
+        check(ran.returncode == 0, f"{command[-1]} has failed: {ran.stdout}{ran.stderr}")
+        return ran.stdout
+
+    @contextmanager
+    def mirroring(self, flags: str = "") -> Iterator[None]:
+        """Runs the mirror during a block, and requires that a signal ends it with 0."""
+        self.box.log("mirror").unlink(missing_ok=True)
+        command = [*MIRROR[:-1], f"PATH={self.path} exec {MIRROR[-1].strip()} {flags}"]
+        self.box.start("mirror", command, **self.variables)
+        self.box.until("the mirror has caught up", lambda: "caught up" in self.box.log("mirror").read_text())
+        yield
+
+        mirror = self.box.processes["mirror"]
+        self.box.terminate("mirror")
+        check(mirror.returncode == 0, f"the mirror has failed:\n{self.box.tail('mirror')}")
+
+    def register(self, name: str, side: Side) -> None:
+        lease = side.call("lease/grant", TTL=TTL_S)["ID"]
+        side.call("kv/put", **put(f"shop/services/{name}", name, lease))
+        self.alive[name] = side, lease
+
+    def renew(self, is_over: threading.Event) -> None:
+        while not is_over.wait(RENEWAL_PAUSE_S):
+            for side, lease in list(self.alive.values()):
+                side.call("lease/keepalive", ID=lease)
+
+    def services(self) -> dict[str, str]:
+        """Returns what a moved subscriber sees. A service that was ever missing has a new revision."""
+        keys = self.new.keys("shop/services/")
+        return {key.rpartition("/")[2]: pair["create_revision"] for key, pair in keys.items()}
+
+    def await_lag(self) -> None:
+        """Waits until the new cluster has all that the old one has written so far."""
+        mark = put("shop/mark", time.monotonic_ns())
+        self.old.call("kv/put", **mark)
+        self.box.until("the mark arrives", lambda: self.new.keys().get("shop/mark", {}).get("value") == mark["value"])
+
+    def move_registry(self) -> None:
+        for name in "early", "late", "dies", "dies-last":
+            self.register(name, self.old)
+        check("(total)" in self.run(DU), "du shows no total")
+        du = json.loads(self.run(["mokv", "du", "shop/", "-o", "json", "--endpoints", self.old.addresses[0]]))
+        check((du["prefix"], du["keys"], du["charge_bytes"]) == ("shop/services/", 4, 612), f"du shows {du}")
+
+        with self.mirroring():
+            self.run(DIFF)
+            first = self.services()
+            check(first.keys() == self.alive.keys(), f"the subscribers see {first}")
+
+            # This takes a whole time to live, which the other services outlast only by the mirror's renewals.
+            del self.alive["dies"]
+            self.box.until("the dead service expires", lambda: "shop/services/dies" not in self.old.keys())
+            self.await_lag()
+            check("dies" not in self.services(), "a dead service has outlasted its TTL and the lag")
+
+            # One old instance deregisters while the mirror runs, and the other afterwards.
+            _, old_lease = self.alive["early"]
+            self.register("early", self.new)
+            self.old.call("lease/revoke", ID=old_lease)
+            self.await_lag()
+            self.register("late", self.new)
+            _, last_lease = self.alive.pop("dies-last")
+
+        left_s = int(self.new.call("lease/timetolive", ID=last_lease).get("TTL", 0))
+        check(left_s <= TTL_S, f"a dead service stays for {left_s} s after the mirror's end")
+        self.box.until("the last dead service expires", lambda: "dies-last" not in self.services())
+        check(self.services() == {name: first[name] for name in self.alive}, "the subscribers have missed a service")
+
+    def transfer(self, amount: int) -> None:
+        puts = [put(key, balance) for key, balance in zip(ACCOUNTS, [amount, TOTAL - amount], strict=True)]
+        self.old.call("kv/txn", success=[{"request_put": it} for it in puts])
+
+    def move_transactions(self) -> None:
+        pauses = []
+        for _ in range(MOVES):
+            self.transfer(0)
+            with self.mirroring("--further delete --differing overwrite"):
+                for amount in range(1, 101):
+                    self.transfer(amount)
+                    check(sum(self.new.balances()) == TOTAL, "a reader has seen half of a transaction")
+                self.transfer(777)
+                last_write = time.monotonic()
+            pauses.append(time.monotonic() - last_write)
+
+            check(self.new.balances() == [777, TOTAL - 777], "the last transaction is missing")
+            if pauses[-1] < MAX_PAUSE_S:
+                print(f"  from the last write to the mirror's exit: {pauses[-1]:.2f} s")
+                return
+        raise Failed(f"the mirror's exit has taken {pauses} s")
+
+    def put_and_delete(self) -> None:
+        """Mirrors and undoes a revision that has two events each for a new and for an old key."""
+        keys = ["shop/twice/new", "shop/twice/old"]
+        writes = [{"request_put": put(key, "short-lived")} for key in keys]
+        writes += [{"request_delete_range": {"key": encoded(key)}} for key in keys]
+        self.old.call("kv/put", **put(keys[1], "kept"))
+
+        with self.mirroring("--further delete --differing overwrite"):
+            response = self.old.call("kv/txn", success=[{"request_txn": {"success": [it]}} for it in writes])
+            self.await_lag()
+            check(not self.new.keys("shop/twice/"), "a deleted key has stayed")
+            undo = ["mokv", "undo", "--yes", "--endpoints", self.old.addresses[0]]
+            self.run([*undo, "--revision", response["header"]["revision"]])
+
+        found = {key: pair["value"] for key, pair in self.new.keys("shop/twice/").items()}
+        check(found == {keys[1]: encoded("kept")}, f"the undo has left {found}")
+
+    def move_as_reader(self) -> None:
+        """Uses a user who may only read the prefix. etcd before 3.4.31 gives that user no history."""
+        password = self.box.write("password", "secret")
+        policy = self.box.write(
+            "users.yaml",
+            "enabled: true\nroles: {reader: [{access: read, prefix: shop/}]}\n"
+            "users: {root: {password-file: password}, ann: {password-file: password, roles: [reader]}}\n",
+        )
+        old = ["--endpoints", self.old.addresses[0], "--timeout=1m"]
+        self.run(["mokv", "auth", "apply", policy, *old])
+
+        with self.mirroring(f"--from-user ann --from-password-file {password} --timeout=1m"):
+            self.run(["mokv", "import", "--user=root:secret", *old], '{"key": "shop/last", "value": "v"}')
+        check("shop/last" in self.new.keys(), "the last write is missing")
+
+
+def main() -> None:
+    for etcd in sys.argv[1:]:
+        print(subprocess.check_output([etcd, "--version"], text=True).splitlines()[0])
+        with sandbox(Path(__file__).stem) as box:
+            move, is_over = Move(box, etcd), threading.Event()
+            renewals = threading.Thread(target=move.renew, args=[is_over])
+            renewals.start()
+            try:
+                move.move_registry()
+            finally:
+                is_over.set()
+                renewals.join(WAIT_LIMIT_S)
+
+            move.move_transactions()
+            move.put_and_delete()
+            move.move_as_reader()
+
+
+if __name__ == "__main__":
+    main()
