@@ -82,7 +82,8 @@ release-check: ## Run `make dist`, and the long suites on its binary; resumes; C
 
 bench: release-server ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(if $(filter slow-% cloud% overload%,$(PARTS)),$(with_tools) install_programs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs ss:iproute2)
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate% mirror%,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
+		$(if $(filter mirror%,$(PARTS)),install_etcd_tool etcdctl;) $(if $(filter commands trips-dev,$(PARTS)),install_programs strace:strace;) \
 		$(if $(filter ghz%,$(PARTS)),install_ghz;) $(if $(filter workloads%,$(PARTS)),install_go;) \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 

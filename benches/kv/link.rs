@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -32,7 +33,7 @@ impl Link {
     pub(crate) fn open(target: String) -> Result<Link> {
         let speeds = Arc::new(Mutex::new(BTreeMap::new()));
         let shared = speeds.clone();
-        let addr = listen(target, move |socket| {
+        let addr = listen(target, Trips::default(), move |socket| {
             let caller = calling_process(socket)?;
             let shared = shared.clone();
             Some(move || {
@@ -51,13 +52,35 @@ impl Link {
 
 /// Returns an address that leads to `target`, with a round trip of [`FAR`] for all callers.
 pub(crate) fn distant(target: String) -> Result<String> {
-    listen(target, |_| Some(|| Speed { round_trip: FAR, ..Speed::default() }))
+    counted(target, Trips::default())
+}
+
+/// Does the same, and counts the round trips in `trips`.
+pub(crate) fn counted(target: String, trips: Trips) -> Result<String> {
+    listen(target, trips, |_| Some(|| Speed { round_trip: FAR, ..Speed::default() }))
+}
+
+/// The longest chain of crossings that has reached the callers, and the server. Bytes continue the chain that
+/// had reached their sender, so concurrent calls count once.
+#[derive(Clone, Default)]
+pub(crate) struct Trips([Arc<AtomicU64>; 2]);
+
+impl Trips {
+    /// Returns the round trips in sequence so far.
+    pub(crate) fn count(&self) -> u64 {
+        self.0[0].load(SeqCst) / 2
+    }
+
+    fn reversed(&self) -> Trips {
+        Trips([self.0[1].clone(), self.0[0].clone()])
+    }
 }
 
 /// Returns an address that leads to `target`. For each connection, `admit` returns a function for
 /// its current speed, or `None` to close it.
 fn listen<R>(
     target: String,
+    trips: Trips,
     admit: impl Fn(&TcpStream) -> Option<R> + Send + 'static,
 ) -> Result<String>
 where
@@ -70,15 +93,20 @@ where
             let near = listener.accept()?.0;
             let Ok(far) = TcpStream::connect(&target) else { continue };
             let Some(speed) = admit(&near) else { continue };
-            forward(near.try_clone()?, far.try_clone()?, speed.clone());
-            forward(far, near, speed);
+            forward(near.try_clone()?, far.try_clone()?, trips.clone(), speed.clone());
+            forward(far, near, trips.reversed(), speed);
         }
     });
     Ok(addr)
 }
 
 /// Copies one direction of a connection, half a round trip late.
-fn forward(mut from: TcpStream, mut to: TcpStream, speed: impl Fn() -> Speed + Send + 'static) {
+fn forward(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    Trips([at_sender, at_receiver]): Trips,
+    speed: impl Fn() -> Speed + Send + 'static,
+) {
     let (sender, line) = mpsc::sync_channel(1 << 14);
     thread::spawn(move || {
         let mut buffer = vec![0; 1 << 16];
@@ -86,7 +114,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, speed: impl Fn() -> Speed + S
             let Speed { round_trip, per_byte } = speed();
             thread::sleep(per_byte * len as u32);
             let due = Instant::now() + round_trip / 2;
-            if sender.send((due, buffer[..len].to_vec())).is_err() {
+            if sender.send((due, at_sender.load(SeqCst) + 1, buffer[..len].to_vec())).is_err() {
                 break;
             }
         }
@@ -94,8 +122,9 @@ fn forward(mut from: TcpStream, mut to: TcpStream, speed: impl Fn() -> Speed + S
 
     thread::spawn(move || {
         to.set_nodelay(true)?;
-        for (due, bytes) in line {
+        for (due, crossings, bytes) in line {
             thread::sleep(due.saturating_duration_since(Instant::now()));
+            at_receiver.fetch_max(crossings, SeqCst);
             to.write_all(&bytes)?;
         }
         to.shutdown(Shutdown::Both)

@@ -2,6 +2,7 @@
 
 mod archive;
 mod cloud;
+mod commands;
 mod cores;
 mod event;
 mod flags;
@@ -11,6 +12,7 @@ mod kubernetes;
 mod large;
 mod migrate;
 mod million;
+mod mirror;
 mod neighbours;
 mod observed;
 mod overload;
@@ -78,6 +80,8 @@ const PARTS: &[Part] = &[
     overload::PART,
     neighbours::PART,
     migrate::PART,
+    commands::PART,
+    mirror::PART,
 ];
 
 /// The parts that run only if they are named.
@@ -96,6 +100,8 @@ const OPTIONAL: &[&str] = &[
     "overload",
     "neighbours",
     "migrate",
+    "commands",
+    "mirror",
 ];
 
 /// The settings and the results of a run.

@@ -4,7 +4,9 @@
 //! and renews a lease on three connections, about a hundred times a second each.
 
 use std::cell::Cell;
+use std::io::Write;
 use std::net::Ipv4Addr;
+use std::process::{Command, Stdio};
 use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,7 +15,7 @@ use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest,
 };
-use mokv_test_support::grpc;
+use mokv_test_support::{binary, grpc};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -27,7 +29,7 @@ use crate::{Result, http2, store};
 pub(super) const PART: Part =
     Part { name: "neighbours", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-const ROWS: [Row; 7] = [
+const ROWS: [Row; 8] = [
     Row::new("beside-gets", RANGE, 24, 200, || keys::range(7).encode_to_vec()),
     Row::new("beside-puts", PUT, 24, 200, || keys::put(7).encode_to_vec()),
     Row::new("beside-connections", PUT, 2000, 1, || keys::put(7).encode_to_vec()),
@@ -35,6 +37,7 @@ const ROWS: [Row; 7] = [
     Row::new("beside-compares", TXN, 4, 16, compare),
     Row::new("beside-transactions", TXN, 4, 64, transaction),
     Row::new("beside-large-puts", PUT, 4, 16, || put(7, 256 << 10).encode_to_vec()),
+    Row { name: "beside-import", neighbour: Neighbour::Import },
 ];
 const FIGURES: [&str; 5] =
     ["get_p99_ms", "put_p50_ms", "put_p99_ms", "renewal_p99_ms", "per_second"];
@@ -52,11 +55,24 @@ const DEADLINE: Duration = Duration::from_mins(1);
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 const QUIET_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 const LEASE: i64 = 7;
+/// The keys of a transaction of `mokv import`.
+const IMPORT_BATCH: usize = 127;
 
-/// The load of the neighbour.
 #[derive(Clone, Copy)]
 struct Row {
     name: &'static str,
+    neighbour: Neighbour,
+}
+
+#[derive(Clone, Copy)]
+enum Neighbour {
+    Loop(ClosedLoop),
+    /// `mokv import`, with new values for all keys again and again.
+    Import,
+}
+
+#[derive(Clone, Copy)]
+struct ClosedLoop {
     path: &'static str,
     connections: usize,
     /// The calls in flight on each connection.
@@ -72,7 +88,7 @@ impl Row {
         calls: usize,
         request: fn() -> Vec<u8>,
     ) -> Row {
-        Row { name, path, connections, calls, request }
+        Row { name, neighbour: Neighbour::Loop(ClosedLoop { path, connections, calls, request }) }
     }
 }
 
@@ -124,7 +140,11 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
     let neighbour = thread::spawn(move || {
         // Where the clients share a core, the quiet one must not wait for this thread.
         rustix::process::nice(19).map_err(|error| error.to_string())?;
-        load::block_on(planned, saturate(member, row, begin, end)).map_err(|it| it.to_string())
+        let answered = match row.neighbour {
+            Neighbour::Loop(calls) => load::block_on(planned, saturate(member, calls, begin, end)),
+            Neighbour::Import => import(&member, begin, end),
+        };
+        answered.map_err(|it| it.to_string())
     });
 
     let quiet = |path, request| quiet_calls(&addr, path, request, begin, end);
@@ -148,7 +168,7 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
 }
 
 /// Runs the neighbour's load until `end`. Returns the number of calls that were answered since `begin`.
-async fn saturate(addr: String, row: Row, begin: Instant, end: Instant) -> Result<u32> {
+async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -> Result<u32> {
     let (request, answered) = ((row.request)(), Rc::new(Cell::new(0)));
     let counter = Rc::clone(&answered);
     let goes_on = move || {
@@ -181,6 +201,26 @@ async fn saturate(addr: String, row: Row, begin: Instant, end: Instant) -> Resul
     });
     load::join(connections).await?;
     Ok(answered.get())
+}
+
+/// Feeds an import until `end`. Returns the number of batches that it has read since `begin`.
+fn import(addr: &str, begin: Instant, end: Instant) -> Result<u32> {
+    let mut command = Command::new(binary::mokv());
+    command.args(["import", "--timeout=1m", "--endpoints", addr]);
+    let mut import = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut input = import.stdin.take().ok_or("the import has no input")?;
+
+    let (mut lines, mut batches) = (0, 0);
+    while Instant::now() < end {
+        let line =
+            |at| format!("{{\"key\":\"{}\",\"value\":\"{at:0200}\"}}\n", keys::name(at % KEYS));
+        input.write_all(String::from_iter((lines..lines + IMPORT_BATCH).map(line)).as_bytes())?;
+        lines += IMPORT_BATCH;
+        batches += u32::from(Instant::now() >= begin);
+    }
+
+    drop(input);
+    if import.wait()?.success() { Ok(batches) } else { Err("the import has failed".into()) }
 }
 
 /// Makes one call at a time from `begin` to `end`, with random pauses. Returns their latencies.

@@ -1,0 +1,185 @@
+//! Counts the round trips that the bulk commands make in sequence, over a link to a single member.
+
+use std::fs;
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use mokv::proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, PutRequest,
+};
+use prost::Message;
+use serde_json::json;
+
+use super::{Bench, ETCD, Part, sole};
+use crate::link::{self, Trips};
+use crate::report::cell;
+use crate::{Result, http2, keys, load, store};
+
+pub(super) const PART: Part =
+    Part { name: "commands", rows: || ROWS.map(|(name, _)| name.into()).into(), run };
+
+/// Prepares the member and the files of a row, and returns the arguments of its command.
+type Prepare = fn(&Scene<'_>) -> Result<String>;
+
+/// The last row turns access control on.
+const ROWS: [(&str, Prepare); 9] = [
+    (DISK_ROW, |_| Ok("dev -- true".into())),
+    ("trips-import", |scene| scene.import(false)),
+    ("trips-undo", |scene| scene.undo(false)),
+    ("trips-push", push),
+    ("trips-du", |scene| scene.fill(false).map(|()| "du --separator=:".into())),
+    ("trips-export-leases", |scene| scene.fill(true).map(|()| "export".into())),
+    ("trips-import-leases", |scene| scene.import(true)),
+    ("trips-undo-leases", |scene| scene.undo(true)),
+    ("trips-auth-apply", apply),
+];
+/// The row that counts the large writes to the disk instead.
+const DISK_ROW: &str = "trips-dev";
+const LARGE_WRITE_BYTES: usize = 64 << 10;
+
+const DEFAULT_KEYS: usize = 30_000;
+/// The rows with leases have this many times fewer keys, each with a lease of its own.
+const KEYS_PER_LEASE: usize = 30;
+const USERS: usize = 20;
+
+struct Scene<'a> {
+    addr: &'a str,
+    dir: &'a Path,
+    keys: usize,
+}
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let keys = bench.options.keys.map_or(DEFAULT_KEYS, NonZeroUsize::get);
+    let rows = Vec::from_iter(ROWS.into_iter().filter(|(row, _)| names.iter().any(|it| it == row)));
+    let mut programs = bench.measured();
+    programs.retain(|name| *name != ETCD);
+
+    for name in bench.turns(&programs) {
+        let (_server, addr) =
+            sole::start(bench, name, &["--shards=1"], &bench.data.join("member"))?;
+        let scene = Scene { addr: &addr, dir: &bench.data.join("files"), keys };
+        scene.grant()?;
+
+        for (row, prepare) in &rows {
+            store::empty_directory(scene.dir)?;
+            scene.clear()?;
+            let mut command = Command::new(bench.program(name));
+            command.args(prepare(&scene)?.split(' ')).current_dir(scene.dir);
+
+            let count = if *row == DISK_ROW {
+                disk_writes(&command, scene.dir)?
+            } else {
+                trips(command, &addr)?
+            };
+            bench.report.record(row, name, &[("trips", count as f64)]);
+        }
+    }
+
+    let lines = Vec::from_iter(
+        rows.iter().map(|(row, _)| vec![(*row).to_owned(), cell(bench.medians(row, "trips"))]),
+    );
+    let (leases, legend) = (keys / KEYS_PER_LEASE, programs.join(" / "));
+    let title = format!("Round trips in sequence, with {keys} keys or {leases} leases, {legend}:");
+    bench.report.table(&title, "row | round trips", &lines);
+    Ok(())
+}
+
+fn trips(mut command: Command, addr: &str) -> Result<u64> {
+    let trips = Trips::default();
+    let endpoint = link::counted(addr.to_owned(), trips.clone())?;
+    succeed(command.args(["--timeout=2m", "--endpoints", &endpoint]))?;
+    Ok(trips.count())
+}
+
+/// Counts the large writes of a command and its children, which make them one at a time.
+fn disk_writes(command: &Command, dir: &Path) -> Result<u64> {
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "--seccomp-bpf", "-o", "writes", "-e", "trace=write,pwrite64,pwritev"]);
+    strace.arg(command.get_program()).args(command.get_args());
+    succeed(strace.env("MOKV_IO", "epoll").current_dir(dir))?;
+
+    let calls = fs::read_to_string(dir.join("writes"))?;
+    let sizes = calls.lines().filter_map(|line| line.rsplit_once("= ")?.1.parse::<usize>().ok());
+    Ok(sizes.filter(|bytes| *bytes >= LARGE_WRITE_BYTES).count() as u64)
+}
+
+fn succeed(command: &mut Command) -> Result<()> {
+    let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
+    if !output.status.success() {
+        return Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(())
+}
+
+impl Scene<'_> {
+    fn count(&self, has_leases: bool) -> usize {
+        if has_leases { self.keys / KEYS_PER_LEASE } else { self.keys }
+    }
+
+    fn grant(&self) -> Result<()> {
+        let grant = |id| LeaseGrantRequest { id: id as i64, ttl: 3_600 }.encode_to_vec();
+        let mut grants = (1..=self.count(true)).map(grant);
+        let granted =
+            http2::call(self.addr, "/etcdserverpb.Lease/LeaseGrant", 64, |_, _| grants.next());
+        load::block_on(Duration::ZERO, granted).map(drop)
+    }
+
+    fn fill(&self, has_leases: bool) -> Result<()> {
+        let put = |key| PutRequest {
+            lease: if has_leases { 1 + key as i64 } else { 0 },
+            ..keys::put(key)
+        };
+        keys::put_all(self.addr, (0..self.count(has_leases)).map(put))
+    }
+
+    /// Deletes all keys, and returns that revision.
+    fn clear(&self) -> Result<i64> {
+        let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+        let answer = store::call(self.addr, "/etcdserverpb.KV/DeleteRange", &all.encode_to_vec())?;
+        Ok(store::decode::<DeleteRangeResponse>(&answer)?.header.unwrap_or_default().revision)
+    }
+
+    fn import(&self, has_leases: bool) -> Result<String> {
+        let line = |key| {
+            let mut line =
+                json!({"key": keys::name(key), "value": String::from_utf8_lossy(&keys::VALUE)});
+            if has_leases {
+                line["lease"] = format!("{:x}", 1 + key).into();
+                line["ttl"] = 3_600.into();
+            }
+            format!("{line}\n")
+        };
+        fs::write(self.dir.join("keys"), String::from_iter((0..self.count(has_leases)).map(line)))?;
+        Ok("import keys".into())
+    }
+
+    fn undo(&self, has_leases: bool) -> Result<String> {
+        self.fill(has_leases)?;
+        Ok(format!("undo --yes --revision={}", self.clear()?))
+    }
+}
+
+fn push(scene: &Scene<'_>) -> Result<String> {
+    (0..scene.keys).try_for_each(|key| fs::write(scene.dir.join(keys::name(key)), keys::VALUE))?;
+    Ok("push . new/ --split".into())
+}
+
+fn apply(scene: &Scene<'_>) -> Result<String> {
+    let role = |n| {
+        format!(
+            "  r{n}: [{{access: readwrite, prefix: t{n}/}}, {{access: read, prefix: shared/}}]\n"
+        )
+    };
+    let user = |n| format!("  u{n}: {{password-file: password, roles: [r{n}]}}\n");
+    let (roles, users) =
+        (String::from_iter((0..USERS).map(role)), String::from_iter((0..USERS).map(user)));
+    let policy = format!(
+        "enabled: true\nroles:\n{roles}users:\n  root: {{password-file: password}}\n{users}"
+    );
+
+    fs::write(scene.dir.join("password"), "secret")?;
+    fs::write(scene.dir.join("users.yaml"), policy)?;
+    Ok("auth apply users.yaml".into())
+}

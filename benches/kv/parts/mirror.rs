@@ -1,0 +1,189 @@
+//! Measures `mokv mirror` beside `etcdctl make-mirror`, from one member of etcd to one of mökv.
+
+use std::num::NonZeroUsize;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use bytes::Bytes;
+use mokv_client::{Client, Keys, Options, PutRequest, RangeRequest, TxnRequest};
+use mokv_test_support::process::Process;
+use tokio::task::JoinSet;
+use tokio::time::{interval, sleep};
+
+use super::{BASELINE, Bench, ETCD, MOKV, Part, sole};
+use crate::report::cell;
+use crate::store::{self, POLL_INTERVAL};
+use crate::{Result, keys, link, load};
+
+pub(super) const PART: Part =
+    Part { name: "mirror", rows: || ROWS.map(|row| row.name.into()).into(), run };
+
+/// Rows with the same values share their source.
+const ROWS: [Row; 3] = [
+    Row { name: "mirror-near", is_far: false, value_bytes: keys::VALUE.len(), key_divisor: 1 },
+    Row { name: "mirror-far", is_far: true, value_bytes: keys::VALUE.len(), key_divisor: 1 },
+    Row { name: "mirror-large-values", is_far: false, value_bytes: 16 << 10, key_divisor: 50 },
+];
+const FIGURES: [&str; 4] = ["keys_per_second", "peak_mib", "writes_per_second", "lag_ms"];
+
+const DEFAULT_KEYS: usize = 1_000_000;
+/// The large values that are created together.
+const LARGE_BATCH: usize = 32;
+/// All keys begin with this.
+const PREFIX: &str = "0";
+/// The writes to the source while the mirror follows: 3,000 a second.
+const WRITES: (usize, Duration) = (30, Duration::from_millis(10));
+/// The length of those writes, and of etcdctl's copy, as a multiple of `--seconds`.
+const LENGTH: u32 = 5;
+/// The longest wait for a copy, or for the last write.
+const LIMIT: Duration = Duration::from_mins(10);
+
+#[derive(Clone, Copy)]
+struct Row {
+    name: &'static str,
+    /// The target has a round trip of [`link::FAR`].
+    is_far: bool,
+    value_bytes: usize,
+    /// The row has this many times fewer keys than `--keys`.
+    key_divisor: usize,
+}
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let rows = Vec::from_iter(ROWS.into_iter().filter(|row| names.iter().any(|it| it == row.name)));
+    let mut tools = bench.measured();
+    tools.retain(|name| *name != BASELINE);
+
+    let mut lines = Vec::new();
+    for rows in rows.chunk_by(|a, b| a.value_bytes == b.value_bytes) {
+        let keys = bench
+            .options
+            .keys
+            .map_or(DEFAULT_KEYS, NonZeroUsize::get)
+            .div_ceil(rows[0].key_divisor);
+        let (_source, addr) = sole::start(bench, ETCD, &[], &bench.data.join("source"))?;
+        fill(&addr, keys, rows[0].value_bytes)?;
+
+        for row in rows {
+            for tool in bench.turns(&tools) {
+                let figures = measure(bench, tool, *row, &addr, keys)?;
+                bench.report.record(
+                    row.name,
+                    tool,
+                    &Vec::from_iter(FIGURES.into_iter().zip(figures)),
+                );
+            }
+            let cells = FIGURES.map(|figure| cell(bench.medians(row.name, figure)));
+            lines.push([row.name.to_owned(), keys.to_string()].into_iter().chain(cells).collect());
+        }
+    }
+
+    let header = "row | keys | copied keys/s | peak memory, MiB | writes/s at the source | lag after them, ms";
+    bench.report.table("A mirror from etcd, mökv / etcdctl:", header, &lines);
+    Ok(())
+}
+
+fn fill(addr: &str, count: usize, value_bytes: usize) -> Result<()> {
+    if value_bytes == keys::VALUE.len() {
+        return keys::create(addr, 0..count);
+    }
+
+    // The cheap load generator has no flow control.
+    load::block_on(LIMIT, async {
+        let client = connect(addr)?;
+        let value = Bytes::from(vec![b'v'; value_bytes]);
+        for first in (0..count).step_by(LARGE_BATCH) {
+            let puts = (first..count.min(first + LARGE_BATCH))
+                .map(|key| PutRequest::new(keys::name(key), value.clone()));
+            client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+        }
+        Ok(())
+    })
+}
+
+fn connect(addr: &str) -> Result<Client> {
+    let options = Options {
+        timeout: Duration::from_mins(1),
+        try_timeout: Duration::from_mins(1),
+        ..Options::default()
+    };
+    Ok(Client::new([addr], options)?)
+}
+
+/// Returns the [`FIGURES`] of one tool, with a new target.
+fn measure(bench: &Bench<'_>, tool: &str, row: Row, source: &str, keys: usize) -> Result<[f64; 4]> {
+    let (_target, target) = sole::start(bench, MOKV, &["--shards=1"], &bench.data.join("target"))?;
+    let endpoint = if row.is_far { link::distant(target.clone())? } else { target.clone() };
+    let mut command = Command::new(match tool {
+        ETCD => env::var_os("ETCDCTL").unwrap_or_else(|| "etcdctl".into()),
+        _ => bench.program(MOKV),
+    });
+    match tool {
+        ETCD => command.args(["make-mirror", "--prefix", PREFIX, "--endpoints", source, &endpoint]),
+        _ => command.args(["mirror", PREFIX, "--from", source, "--endpoints", &endpoint]),
+    };
+
+    let length = bench.duration * LENGTH;
+    let mut mirror = Process::spawn(&mut command, &bench.data.join("mirror.log"))?;
+    // etcdctl would need hours for a million keys at a distance.
+    let rate = copy_rate(&mut mirror, &target, keys, if tool == ETCD { length } else { LIMIT })?;
+    let peak_mib = store::memory_of(mirror.id(), "VmHWM")? as f64 / f64::from(1 << 20);
+    if tool == ETCD || row.key_divisor > 1 {
+        return Ok([rate, peak_mib, f64::NAN, f64::NAN]);
+    }
+
+    let (writes, lag) = load::block_on(LIMIT, follow(source, &target, keys, length))?;
+    Ok([rate, peak_mib, writes, lag.as_secs_f64() * 1000.0])
+}
+
+/// Returns the keys per second that reach the target, until it has all, or for `limit` after the first.
+fn copy_rate(mirror: &mut Process, target: &str, keys: usize, limit: Duration) -> Result<f64> {
+    let (began, mut first) = (Instant::now(), None);
+    loop {
+        thread::sleep(POLL_INTERVAL);
+        let count = load::block_on(Duration::ZERO, async {
+            Ok(connect(target)?.range(RangeRequest::new(Keys::all()).count_only()).await?.count)
+        })?;
+
+        if count > 0 && first.get_or_insert_with(Instant::now).elapsed() >= limit
+            || count == keys as i64
+        {
+            return Ok(count as f64 / began.elapsed().as_secs_f64());
+        }
+        if mirror.exit_status().is_some() || began.elapsed() > LIMIT {
+            return Err(format!("the copy has ended at {count} keys: {}", mirror.output()).into());
+        }
+    }
+}
+
+/// Overwrites keys of the source. Returns their rate, and the time until the target has the last write.
+async fn follow(
+    source: &str,
+    target: &str,
+    keys: usize,
+    length: Duration,
+) -> Result<(f64, Duration)> {
+    let (source, target) = (connect(source)?, connect(target)?);
+    let (mut prng, mut ticks, mut puts) = (load::fresh_prng(), interval(WRITES.1), JoinSet::new());
+    let began = Instant::now();
+    for _ in 0..length.div_duration_f64(WRITES.1) as usize {
+        ticks.tick().await;
+        for _ in 0..WRITES.0 {
+            let (source, key) = (source.clone(), keys::name(prng.below(keys as u64) as usize));
+            puts.spawn(
+                async move { source.send_put(PutRequest::new(key, &keys::VALUE[..])).await },
+            );
+        }
+    }
+    let count =
+        puts.join_all().await.into_iter().collect::<std::result::Result<Vec<_>, _>>()?.len();
+    let rate = count as f64 / began.elapsed().as_secs_f64();
+
+    let (key, mark) = (keys::name(0), format!("{:064}", prng.next_u64()));
+    source.send_put(PutRequest::new(&key, mark.clone())).await?;
+    let written = Instant::now();
+    while target.get(&key).await?.value != mark {
+        sleep(Duration::from_millis(1)).await;
+    }
+    Ok((rate, written.elapsed()))
+}
