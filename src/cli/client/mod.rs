@@ -1,5 +1,6 @@
-//! The options that all commands of a client share, and their runtime.
+//! The options that all commands of a client share.
 
+mod connector;
 mod etcd;
 mod files;
 mod http;
@@ -9,16 +10,15 @@ mod user;
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_client::{Client, Credentials, Options, Status};
+use mokv_client::{Client, Options, Status};
 use tokio::time::timeout;
 use tracing::Level;
 
 use crate::cli::config;
-use crate::cli::exit::{CliError, Exit, failed, note, tell_at, usage};
+use crate::cli::exit::{CliError, Exit, note, tell_at, usage};
 use crate::cli::input::environment::{
     self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Value,
 };
@@ -26,6 +26,8 @@ use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
 use crate::cli::quoting::{Advice, quote, shown};
 use crate::server::LOST_MAJORITY_REMEDY;
+pub(crate) use connector::{Connector, client, event_loop};
+use connector::{on_this_thread, without_password};
 pub(crate) use files::TlsFiles;
 pub(crate) use source::SourceClusterArgs;
 use user::UserArgs;
@@ -69,43 +71,6 @@ pub(crate) struct ClientArgs {
     /// plain, table or json; each is described below
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     pub(crate) output: Option<Format>,
-}
-
-/// The settings of a client.
-#[derive(Clone)]
-pub(crate) struct Connector {
-    endpoints: Vec<String>,
-    options: Options,
-    tls: Option<Arc<TlsFiles>>,
-    credentials: Option<Credentials>,
-}
-
-impl Connector {
-    /// Returns a client that calls one member. With no other to try, each step may take the whole timeout.
-    pub(crate) fn only_at(&self, endpoint: &str) -> Result<Client, CliError> {
-        let mut options = Options { discover: false, ..self.options.clone() };
-        options.try_timeout = options.timeout;
-        options.connect_timeout = options.timeout;
-        options.keepalive_timeout = options.timeout;
-        self.client_at(vec![endpoint.to_owned()], options)
-    }
-
-    /// Returns a client that has connections of its own. Needs a runtime.
-    pub(crate) fn client(&self) -> Result<Client, CliError> {
-        self.client_at(self.endpoints.clone(), self.options.clone())
-    }
-
-    fn client_at(&self, endpoints: Vec<String>, options: Options) -> Result<Client, CliError> {
-        client(endpoints, options, self.tls.clone(), self.credentials.clone())
-    }
-
-    /// Runs `work` on this thread, with a client that has connections of its own.
-    pub(crate) fn run<T>(
-        self,
-        work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
-    ) -> Result<T, CliError> {
-        on_this_thread(async { work(self.client()?).await })
-    }
 }
 
 impl ClientArgs {
@@ -383,14 +348,6 @@ impl ClientArgs {
     }
 }
 
-/// Refuses endpoints that have a user, and perhaps a password. Messages and printed commands show endpoints.
-fn without_password(endpoints: &str) -> Result<String, &'static str> {
-    if endpoints.contains('@') {
-        return Err("an endpoint has an @; write HOST:PORT, and give the user with --user");
-    }
-    Ok(endpoints.to_owned())
-}
-
 /// Returns whether another process can read a file too. This one has emptied a pipe, and its descriptors are its own.
 fn is_lasting(path: &Path) -> bool {
     path.is_file() && !["/dev/stdin", "/dev/fd", "/proc"].iter().any(|own| path.starts_with(own))
@@ -426,42 +383,10 @@ pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a Status>) 
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
 }
 
-/// Returns a client that follows the changes of its files.
-pub(crate) fn client(
-    endpoints: Vec<String>,
-    options: Options,
-    tls: Option<Arc<TlsFiles>>,
-    credentials: Option<Credentials>,
-) -> Result<Client, CliError> {
-    let client = match tls {
-        Some(tls) => Client::with_tls_source(endpoints, options, move || tls.current()),
-        None => Client::new(endpoints, options),
-    };
-    let client = client.map_err(|it| CliError::Usage(it.to_string()))?;
-    Ok(match credentials {
-        Some(credentials) => client.with_credentials(credentials),
-        None => client,
-    })
-}
-
 /// Fails if the cluster refuses the credentials. For commands whose calls need no user.
 pub(crate) async fn check_credentials(client: &Client) -> Result<(), CliError> {
     match client.log_in().await {
         Err(error) if error.is_unauthenticated() => Err(error.into()),
         Ok(()) | Err(_) => Ok(()),
     }
-}
-
-/// Returns a runtime whose tasks all run on this thread.
-pub(crate) fn event_loop() -> Result<tokio::runtime::Runtime, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| failed!("cannot start an event loop: {error}"))
-}
-
-fn on_this_thread<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-    let runtime = event_loop()?;
-    let result = runtime.block_on(work);
-    // A DNS lookup of another member may still block a thread.
-    runtime.shutdown_background();
-    result
 }

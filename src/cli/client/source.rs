@@ -7,7 +7,9 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use mokv_client::{Credentials, Options};
 
-use super::{Connector, TlsFiles, user, without_password};
+use super::connector::{Connector, without_password};
+use super::files::TlsFiles;
+use super::user;
 use crate::cli::exit::{CliError, usage};
 use crate::cli::input::password::{self, Secret};
 use crate::cli::input::values;

@@ -1,0 +1,91 @@
+//! Makes the clients of a command, and the runtime on which they run.
+
+use std::sync::Arc;
+
+use mokv_client::{Client, Credentials, Options};
+
+use super::files::TlsFiles;
+use crate::cli::exit::{CliError, failed};
+
+/// The settings of a client.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    pub(super) endpoints: Vec<String>,
+    pub(super) options: Options,
+    pub(super) tls: Option<Arc<TlsFiles>>,
+    pub(super) credentials: Option<Credentials>,
+}
+
+impl Connector {
+    /// Returns a client that calls one member. With no other to try, each step may take the whole timeout.
+    pub(crate) fn only_at(&self, endpoint: &str) -> Result<Client, CliError> {
+        let mut options = Options { discover: false, ..self.options.clone() };
+        options.try_timeout = options.timeout;
+        options.connect_timeout = options.timeout;
+        options.keepalive_timeout = options.timeout;
+        self.client_at(vec![endpoint.to_owned()], options)
+    }
+
+    /// Returns a client that has connections of its own. Needs a runtime.
+    pub(crate) fn client(&self) -> Result<Client, CliError> {
+        self.client_at(self.endpoints.clone(), self.options.clone())
+    }
+
+    pub(super) fn client_at(
+        &self,
+        endpoints: Vec<String>,
+        options: Options,
+    ) -> Result<Client, CliError> {
+        client(endpoints, options, self.tls.clone(), self.credentials.clone())
+    }
+
+    /// Runs `work` on this thread, with a client that has connections of its own.
+    pub(crate) fn run<T>(
+        self,
+        work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        on_this_thread(async { work(self.client()?).await })
+    }
+}
+
+/// Refuses endpoints that have a user, and perhaps a password. Messages and printed commands show endpoints.
+pub(super) fn without_password(endpoints: &str) -> Result<String, &'static str> {
+    if endpoints.contains('@') {
+        return Err("an endpoint has an @; write HOST:PORT, and give the user with --user");
+    }
+    Ok(endpoints.to_owned())
+}
+
+/// Returns a client that follows the changes of its files.
+pub(crate) fn client(
+    endpoints: Vec<String>,
+    options: Options,
+    tls: Option<Arc<TlsFiles>>,
+    credentials: Option<Credentials>,
+) -> Result<Client, CliError> {
+    let client = match tls {
+        Some(tls) => Client::with_tls_source(endpoints, options, move || tls.current()),
+        None => Client::new(endpoints, options),
+    };
+    let client = client.map_err(|it| CliError::Usage(it.to_string()))?;
+    Ok(match credentials {
+        Some(credentials) => client.with_credentials(credentials),
+        None => client,
+    })
+}
+
+/// Returns a runtime whose tasks all run on this thread.
+pub(crate) fn event_loop() -> Result<tokio::runtime::Runtime, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| failed!("cannot start an event loop: {error}"))
+}
+
+pub(super) fn on_this_thread<T>(
+    work: impl Future<Output = Result<T, CliError>>,
+) -> Result<T, CliError> {
+    let runtime = event_loop()?;
+    let result = runtime.block_on(work);
+    // A DNS lookup of another member may still block a thread.
+    runtime.shutdown_background();
+    result
+}
