@@ -48,12 +48,12 @@ class Side(Cluster):
     def _is_ready(self, name: str) -> object:
         return self.call("kv/range", key=encoded(name))
 
-    def keys(self, prefix: str = "shop/") -> dict[str, dict[str, str]]:
+    def pairs(self, prefix: str = "shop/") -> dict[str, dict[str, str]]:
         pairs = self.call("kv/range", key=encoded(prefix), range_end=encoded(prefix[:-1] + "0")).get("kvs", [])
         return {base64.b64decode(pair["key"]).decode(): pair for pair in pairs}
 
     def balances(self) -> list[int]:
-        return [int(base64.b64decode(pair["value"])) for pair in self.keys("shop/accounts/").values()]
+        return [int(base64.b64decode(pair["value"])) for pair in self.pairs("shop/accounts/").values()]
 
 
 class Move:
@@ -99,14 +99,14 @@ class Move:
 
     def services(self) -> dict[str, str]:
         """Returns what a moved subscriber sees. A service that was ever missing has a new revision."""
-        keys = self.new.keys("shop/services/")
+        keys = self.new.pairs("shop/services/")
         return {key.rpartition("/")[2]: pair["create_revision"] for key, pair in keys.items()}
 
     def await_lag(self) -> None:
         """Waits until the new cluster has all that the old one has written so far."""
         mark = put("shop/mark", time.monotonic_ns())
         self.old.call("kv/put", **mark)
-        self.box.until("the mark arrives", lambda: self.new.keys().get("shop/mark", {}).get("value") == mark["value"])
+        self.box.until("the mark arrives", lambda: self.new.pairs().get("shop/mark", {}).get("value") == mark["value"])
 
     def move_registry(self) -> None:
         for name in "early", "late", "dies", "dies-last":
@@ -122,7 +122,7 @@ class Move:
 
             # This takes a whole time to live, which the other services outlast only by the mirror's renewals.
             del self.alive["dies"]
-            self.box.until("the dead service expires", lambda: "shop/services/dies" not in self.old.keys())
+            self.box.until("the dead service expires", lambda: "shop/services/dies" not in self.old.pairs())
             self.await_lag()
             check("dies" not in self.services(), "a dead service has outlasted its TTL and the lag")
 
@@ -171,11 +171,11 @@ class Move:
         with self.mirroring("--further delete --differing overwrite"):
             response = self.old.call("kv/txn", success=[{"request_txn": {"success": [it]}} for it in writes])
             self.await_lag()
-            check(not self.new.keys("shop/twice/"), "a deleted key has stayed")
+            check(not self.new.pairs("shop/twice/"), "a deleted key has stayed")
             undo = ["mokv", "undo", "--yes", "--endpoints", self.old.addresses[0]]
             self.run([*undo, "--revision", response["header"]["revision"]])
 
-        found = {key: pair["value"] for key, pair in self.new.keys("shop/twice/").items()}
+        found = {key: pair["value"] for key, pair in self.new.pairs("shop/twice/").items()}
         check(found == {keys[1]: encoded("kept")}, f"the undo has left {found}")
 
     def move_as_reader(self) -> None:
@@ -191,7 +191,7 @@ class Move:
 
         with self.mirroring(f"--from-user ann --from-password-file {password} --timeout=1m"):
             self.run(["mokv", "import", "--user=root:secret", *old], '{"key": "shop/last", "value": "v"}')
-        check("shop/last" in self.new.keys(), "the last write is missing")
+        check("shop/last" in self.new.pairs(), "the last write is missing")
 
 
 def main() -> None:
