@@ -183,7 +183,7 @@ fn check(seed: u64, World { source, target, .. }: &World, conflicts: Vec<Conflic
             "seed {seed}: a put of {key:?} was left out in silence"
         );
     }
-    for (Conflict::PutLeftOut(key) | Conflict::DeleteLeftOut(key)) in conflicts {
+    for Conflict::PutLeftOut(key) | Conflict::DeleteLeftOut(key) in conflicts {
         assert!(
             target.taken.contains_key(&key),
             "seed {seed}: no other client has changed {key:?}"
