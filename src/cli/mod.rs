@@ -71,8 +71,8 @@ pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_fl
 use crate::server::journal;
 use commands::{
     access, bench, check, dev, doctor, du, edit, etcd, export, files, history, incr, kv, lease,
-    list, lock, members, migrate, mirror, pre_stop, quota, recover, resume, seccomp, serve, snapshot,
-    status, tls, top, txn, undo, upgrade, watch,
+    list, lock, members, migrate, mirror, pre_stop, quota, recover, resume, seccomp, serve,
+    snapshot, status, tls, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 /// Starts a member whose keys below `app/` have a quota of 400 kB.
 pub(crate) async fn start_with_quota() -> Cluster {
-    let mut cluster = Cluster::empty();
-    cluster.settings = "prefix-quotas: [app/=400kB]\n".into();
-    cluster.grow(1).await
+    let cluster = Cluster::start(1).await;
+    run(&cluster, "quota set app/ 400kB", "").await.ok();
+    cluster
 }
 
 async fn run(cluster: &Cluster, line: &str, input: &str) -> Ran {

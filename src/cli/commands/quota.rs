@@ -5,7 +5,7 @@ use mokv_client::{BrowseQuota, Client, Error};
 use serde_json::{Value, json};
 
 use crate::cli::client::ClientArgs;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, warning};
 use crate::cli::input::values;
 use crate::cli::output::{Format, Printer, escape, json_value, print};
 use crate::cli::quoting::quote;
@@ -85,11 +85,11 @@ pub(crate) fn run(command: &QuotaCommand) -> Result<(), CliError> {
 pub(super) async fn set(client: &Client, prefix: &str, quota_bytes: u64) -> Result<(), CliError> {
     let used_bytes = client.set_quota(prefix, quota_bytes).await.map_err(explain)?;
     if used_bytes > quota_bytes {
-        tell(&format!(
-            "mokv: warning: the keys with the prefix {} take {used_bytes} bytes, which is over the quota of \
+        warning!(
+            "the keys with the prefix {} take {used_bytes} bytes, which is over the quota of \
              {quota_bytes}; they stay, and writes that add to them are refused",
             quote(prefix)
-        ));
+        );
     }
     Ok(())
 }
