@@ -14,6 +14,7 @@
 //! directories. Its transaction therefore also compares the rest of the prefix, as far as the servers' limits
 //! allow. The check of the result covers what they do not, so two pushes always end as if they had run in turn.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -22,6 +23,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use mokv_client::{Client, Compare, Error, KeyValue, Keys};
 use serde_json::json;
+use tracing::Level;
 
 use super::paths::{MAX_ATTEMPTS, Prefix};
 use super::plan::{Change, DELETE, Excess, Leased, Plan};
@@ -31,10 +33,11 @@ use crate::cli::client::ClientArgs;
 use crate::cli::commands::batch::{
     BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
 };
+use crate::cli::commands::flight::{Failure, Write, write_all};
 use crate::cli::commands::undo;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, advise, failed, note, warning};
 use crate::cli::file::{about, absolute};
-use crate::cli::output::{Format, Printer, escape, json_value};
+use crate::cli::output::{Format, escape, json_value, print_rows};
 use crate::cli::quoting::{Advice, shown};
 use crate::server::MAX_TXN_BYTES;
 
@@ -73,7 +76,7 @@ pub(crate) struct PushArgs {
     /// Print the changes, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// Use several transactions if one is too small, and delete last; readers may see a part
+    /// Use several transactions if one is too small, and delete last unless a quota is full; readers may see a part
     #[arg(long)]
     split: bool,
     #[command(flatten)]
@@ -94,34 +97,36 @@ struct Push<'a> {
     source: Source,
     client: Client,
     /// The kinds of the applied changes, by key.
-    done: BTreeMap<Bytes, &'static str>,
+    done: RefCell<BTreeMap<Bytes, &'static str>>,
     /// The changes whose outcome is unknown.
-    in_doubt: Vec<Change>,
+    in_doubt: RefCell<Vec<Change>>,
     /// The revision of the read before the first write with an unknown outcome.
     doubt_base: Option<u64>,
     /// The revisions that contain all applied changes.
-    written: Option<Mistake>,
+    written: Cell<Option<Mistake>>,
+    /// A quota has refused a write, so the changes that make room go first.
+    is_full: bool,
 }
 
 pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
     let source = source::read(&args.dir, &args.prefix)?;
     if source.files.is_empty() && args.prune {
         let delete = args.client.advice("delete").flag("prefix").operand(&args.prefix.0);
-        let problem = format!(
-            "it has no files, so --prune would delete every key; to do that, run `{delete}`"
-        );
-        return Err(about(&args.dir, problem));
+        let error = about(&args.dir, "it has no files, so --prune would delete every key");
+        return Err(error.advising(format!("to do that, run `{delete}`")));
     }
 
     args.client.run(|client| async move {
+        let (done, in_doubt, written) = Default::default();
         let mut push = Push {
             args,
             source,
             client,
-            done: BTreeMap::new(),
-            in_doubt: Vec::new(),
+            done,
+            in_doubt,
             doubt_base: None,
-            written: None,
+            written,
+            is_full: false,
         };
         let Err(error) = push.converge().await else {
             let printed = push.print();
@@ -129,16 +134,16 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             return printed;
         };
 
-        if !push.done.is_empty() {
+        if !push.done.borrow().is_empty() {
             // A closed pipe must not hide the failure.
             let _unread = push.print();
             push.tell_undo();
-            tell(&format!("mokv: the push stopped after {} changes; repeat it", push.done.len()));
+            note!("the push stopped after {} changes; repeat it", push.done.borrow().len());
         }
-        if push.in_doubt.is_empty() {
+        if push.in_doubt.borrow().is_empty() {
             return Err(error);
         }
-        tell(&format!("mokv: while checking an unanswered write: {error}"));
+        note!("while checking an unanswered write: {error}");
         Err(Error::OutcomeUnknown { message: "repeat the push".to_owned() }.into())
     })
 }
@@ -151,11 +156,10 @@ impl PushArgs {
     /// Returns this push as a command, with a value for `--max-delete`.
     fn command(&self, max_delete: Option<usize>) -> Advice {
         let dir = absolute(&self.dir);
-        let mut push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
-        push = push.flag_if(self.prune, "prune");
-        if let Some(count) = max_delete {
-            push = push.number("max-delete", count as u64);
-        }
+        let push = self.client.advice("push").operand(dir).operand(&self.prefix.0);
+        let push = push
+            .flag_if(self.prune, "prune")
+            .number_if("max-delete", max_delete.map(|it| it as u64));
         push.flag_if(self.dry_run, "dry-run").flag_if(self.split, "split")
     }
 }
@@ -168,12 +172,17 @@ impl Push<'_> {
             let plan = self.plan(&stored)?;
             let changes = &plan.changes;
             if attempt == 0 {
-                plan.clashes.iter().for_each(warn_of_clash);
+                for key in plan.clashes.iter().map(shown) {
+                    warning!(
+                        "with the old key {key}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key"
+                    );
+                }
             }
 
             // An unanswered change that is no longer needed was applied.
             let needed = BTreeSet::from_iter(changes.iter().map(|change| &change.key));
-            let applied = self.in_doubt.extract_if(.., |change| !needed.contains(&change.key));
+            let applied =
+                self.in_doubt.get_mut().extract_if(.., |change| !needed.contains(&change.key));
             let applied = Vec::from_iter(applied);
             if let Some(base) = self.doubt_base.filter(|_| !applied.is_empty()) {
                 self.record(&applied);
@@ -192,24 +201,29 @@ impl Push<'_> {
             } else {
                 self.guards_of_prefix(&plan, revision)
             };
-            let is_done = match self.write(changes, &guards).await? {
-                Sent::Accepted => self.has_left_no_difference(revision).await?,
-                Sent::Outdated => false,
-                Sent::TooLarge => self.split(changes).await?,
+            let is_done = match self.write(changes, &guards).await {
+                Ok(Sent::Accepted) => self.has_left_no_difference(revision).await?,
+                Ok(Sent::Outdated) => false,
+                Ok(Sent::TooLarge) => self.split(changes).await?,
+                Err(error) if self.args.split && error.is_prefix_quota_exceeded() => {
+                    self.is_full = true;
+                    self.split(changes).await?
+                }
+                Err(error) => return Err(error.into()),
             };
             if is_done {
                 return Ok(());
             }
 
-            if self.in_doubt.is_empty() {
+            if self.in_doubt.borrow().is_empty() {
                 refused = plan.changes;
             } else {
                 self.doubt_base.get_or_insert(revision);
             }
         }
-        Err(CliError::Failed(format!(
+        Err(failed!(
             "other clients changed the same keys during {MAX_ATTEMPTS} attempts; repeat the push"
-        )))
+        ))
     }
 
     fn plan(&self, stored: &[KeyValue]) -> Result<Plan, CliError> {
@@ -237,7 +251,7 @@ impl Push<'_> {
     /// Returns whether the keys were equal to the files just after the transaction, whose plan is of revision
     /// `read`. It ignores later writes, or two pushes could overwrite each other for ever.
     async fn has_left_no_difference(&self, read: u64) -> Result<bool, CliError> {
-        let written = self.written.and_then(|written| written.until);
+        let written = self.written.get().and_then(|written| written.until);
         let Some(written) = written.filter(|written| *written > read + 1) else { return Ok(true) };
 
         match self.args.prefix.read_at(&self.client, written).await {
@@ -250,7 +264,8 @@ impl Push<'_> {
     /// Refuses a prune that is too large. The deletes of earlier attempts count too.
     fn check_deletes(&self, plan: &Plan) -> Result<(), CliError> {
         let planned = plan.changes.iter().filter(|change| change.value.is_none());
-        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(self.deleted()));
+        let deleted = self.deleted();
+        let keys = BTreeSet::from_iter(planned.map(|change| &change.key).chain(&deleted));
         let reason = match plan.excess(&keys, &self.source, &self.args.prefix, self.args.max_delete)
         {
             None => return Ok(()),
@@ -262,27 +277,34 @@ impl Push<'_> {
         };
 
         let first = shown(keys.first().expect("an excess has keys"));
-        let effect = if self.done.is_empty() { ", so nothing was written" } else { "" };
-        Err(CliError::Failed(format!(
-            "--prune would delete {} keys, such as {first}, and {reason}{effect}; \
-             check the directory and the prefix, and if they are right, run `{}`",
-            keys.len(),
-            self.args.command(Some(keys.len()))
-        )))
+        let effect = if self.done.borrow().is_empty() { ", so nothing was written" } else { "" };
+        let (count, push) = (keys.len(), self.args.command(Some(keys.len())));
+        let advice =
+            format!("check the directory and the prefix, and if they are right, run `{push}`");
+        Err(failed!("--prune would delete {count} keys, such as {first}, and {reason}{effect}")
+            .advising(advice))
     }
 
-    fn deleted(&self) -> impl Iterator<Item = &Bytes> {
-        self.done.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key)
+    fn deleted(&self) -> Vec<Bytes> {
+        let done = self.done.borrow();
+        done.iter().filter(|(_, kind)| **kind == DELETE).map(|(key, _)| key.clone()).collect()
     }
 
-    fn record(&mut self, changes: &[Change]) {
-        self.done.extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
+    fn record(&self, changes: &[Change]) {
+        self.done
+            .borrow_mut()
+            .extend(changes.iter().map(|change| (change.key.clone(), change.kind())));
     }
 
     /// Notes that the push has written after revision `base`, and up to `until`.
-    fn record_revisions(&mut self, base: u64, until: u64) {
-        let base = self.written.map_or(base, |written| written.base.min(base));
-        self.written = Some(Mistake { base, until: Some(until), timeline: None });
+    fn record_revisions(&self, base: u64, until: u64) {
+        let new = Mistake { base, until: Some(until), timeline: None };
+        let old = self.written.get().unwrap_or(new);
+        self.written.set(Some(Mistake {
+            base: old.base.min(base),
+            until: old.until.max(new.until),
+            ..new
+        }));
     }
 
     /// Writes changes that are too large for one transaction, if that is allowed. Returns false if the push
@@ -290,39 +312,58 @@ impl Push<'_> {
     async fn split(&mut self, changes: &[Change]) -> Result<bool, CliError> {
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
-        if self.send(std::slice::from_ref(largest), &[], true).await? == Sent::TooLarge {
-            return Err(self.too_large(largest));
+        match self.send(std::slice::from_ref(largest), &[], true).await {
+            Ok(Sent::TooLarge) => return Err(self.too_large(largest)),
+            // Earlier releases apply quotas also to a branch that does not run.
+            Err(error) if error.is_prefix_quota_exceeded() => {}
+            probed => _ = probed?,
         }
         if !self.args.split {
             let size = format!("{} changes of {} bytes", changes.len(), total_bytes(changes));
             let split = self.args.command(self.args.max_delete).flag("split");
-            let problem = format!(
-                "{size} are too large for one transaction, so nothing was written; give --split if readers may see a part of them: `{split}`"
-            );
-            return Err(about(&self.args.dir, problem));
+            let problem =
+                format!("{size} are too large for one transaction, so nothing was written");
+            let advice = format!("give --split if readers may see a part of them: `{split}`");
+            return Err(about(&self.args.dir, problem).advising(advice));
         }
 
-        let mut rest = changes;
-        let mut most = BATCH_KEYS;
-        while !rest.is_empty() {
-            let mut count = most.min(rest.len());
-            while count > 1 && total_bytes(&rest[..count]) > BATCH_BYTES {
-                count /= 2;
-            }
-
-            match self.write(&rest[..count], &[]).await? {
-                Sent::Accepted => rest = &rest[count..],
-                Sent::Outdated => return Ok(false),
-                Sent::TooLarge if count == 1 => return Err(self.too_large(&rest[0])),
-                // The servers have lower limits than the defaults.
-                Sent::TooLarge => most = count / 2,
+        // A file that has moved must be readable at one of its keys, so the deletes wait for the puts.
+        let is_early = |it: &Change| if self.is_full { !it.grows } else { it.value.is_some() };
+        let (early, late): (Vec<_>, Vec<_>) = changes.iter().cloned().partition(is_early);
+        for changes in [early, late] {
+            match self.write_in_batches(changes).await {
+                Ok(Sent::Accepted) => {}
+                Ok(_) => return Ok(false),
+                Err(CliError::Client(error))
+                    if error.is_prefix_quota_exceeded() && !self.is_full =>
+                {
+                    self.is_full = true;
+                    return Ok(false);
+                }
+                Err(error) => return Err(error),
             }
         }
         Ok(true)
     }
 
+    /// Makes the changes in several transactions, until one is outdated. Returns once all are answered.
+    async fn write_in_batches(&self, changes: Vec<Change>) -> Result<Sent, CliError> {
+        let is_outdated = Cell::new(false);
+        let changes = changes.into_iter().take_while(|_| !is_outdated.get());
+        write_all(changes, async |batch| {
+            match self.write(batch, &[]).await? {
+                Sent::Accepted => {}
+                Sent::Outdated => is_outdated.set(true),
+                Sent::TooLarge => return Err(Failure::TooLarge(self.too_large(&batch[0]))),
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(if is_outdated.get() { Sent::Outdated } else { Sent::Accepted })
+    }
+
     /// Makes the changes at one revision, and records them. A dry run only asks whether large ones would fit.
-    async fn write(&mut self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
+    async fn write(&self, changes: &[Change], guards: &[Compare]) -> Result<Sent, Error> {
         let is_dry = self.args.dry_run;
         let is_small = changes.len() <= BATCH_KEYS && total_bytes(changes) <= BATCH_BYTES;
         let result = if is_dry && is_small {
@@ -337,7 +378,7 @@ impl Push<'_> {
                 result
             }
             Err(Error::OutcomeUnknown { .. }) => {
-                self.in_doubt.extend_from_slice(changes);
+                self.in_doubt.borrow_mut().extend_from_slice(changes);
                 Ok(Sent::Outdated)
             }
             _ => result,
@@ -347,7 +388,7 @@ impl Push<'_> {
     /// Sends the first form of the transaction that the servers take: with `guards` if there are any, and else
     /// with those of the changes. A probe has a compare that always fails.
     async fn send(
-        &mut self,
+        &self,
         changes: &[Change],
         guards: &[Compare],
         is_probe: bool,
@@ -394,34 +435,28 @@ impl Push<'_> {
     }
 
     fn print(&self) -> Result<(), CliError> {
-        let rows =
-            self.done.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
-        let changes = self.done.iter().map(|(key, kind)| {
+        let done = self.done.borrow();
+        let rows = done.iter().map(|(key, kind)| [(*kind).to_owned(), escape(key).into_owned()]);
+        let changes = done.iter().map(|(key, kind)| {
             let (key, encoding) = json_value(key);
             json!({"change": kind, "key": key, "key_encoding": encoding})
         });
         let json = json!({"changes": Vec::from_iter(changes), "dry_run": self.args.dry_run});
 
-        let mut printer = Printer::stdout();
-        printer.rows(
-            self.args.client.output.unwrap_or(Format::Plain),
-            &["CHANGE", "KEY"],
-            rows,
-            &json,
-        )?;
-        printer.finish()?;
+        let format = self.args.client.output.unwrap_or(Format::Plain);
+        print_rows(format, &["CHANGE", "KEY"], rows, &json)?;
 
-        if self.done.is_empty() {
-            tell("mokv: nothing to change");
+        if self.done.borrow().is_empty() {
+            note!("nothing to change");
         } else if self.args.dry_run {
-            tell("mokv: this was a dry run; nothing was written");
+            note!("this was a dry run; nothing was written");
         }
         Ok(())
     }
 
     /// Prints the command that reverts a prune. It goes to stderr, because programs read the changes on stdout.
     fn tell_undo(&self) {
-        let Some(written) = self.written.filter(|_| self.deleted().next().is_some()) else {
+        let Some(written) = self.written.get().filter(|_| !self.deleted().is_empty()) else {
             return;
         };
 
@@ -430,19 +465,16 @@ impl Push<'_> {
         } else {
             ", and any other write below the prefix during it"
         };
-        let command =
-            undo::command(written, &self.args.client).option("prefix", &self.args.prefix.0);
-        tell(&format!("mokv: to revert this push{others}, run: {command}"));
+        let undo = undo::naming(self.args.client.advice("undo"), written);
+        let undo = undo.option("prefix", &self.args.prefix.0);
+        advise(
+            Level::INFO,
+            &format!("mokv: to revert this push{others}, run: "),
+            &undo.to_string(),
+        );
     }
 }
 
 fn total_bytes(changes: &[Change]) -> usize {
     changes.iter().map(Change::bytes).sum()
-}
-
-fn warn_of_clash(key: &Bytes) {
-    tell(&format!(
-        "mokv: warning: with the old key {}, one name is both a file and a folder, and `mokv pull` skips that file; delete the key",
-        shown(key)
-    ));
 }
