@@ -34,7 +34,7 @@ fn versions(disk: &CrashDisk) -> Vec<u32> {
 #[test]
 fn no_crash_leaves_a_finished_upgrade_in_a_log_that_earlier_releases_open() {
     for (done, seed) in (0..=2).flat_map(|done| (0..20).map(move |seed| (done, seed))) {
-        let (mut disk, ops) = upgrading(Format(3), Format::LATEST);
+        let (mut disk, ops) = upgrading(Format::AUTOMATIC, Format::LATEST);
         assert_eq!((versions(&disk), ops.len()), (vec![WAL_VERSION - 1], 2));
         ops[..done].iter().for_each(|op| disk.execute(op));
         let mut prng = Prng::new(seed);
@@ -65,7 +65,7 @@ fn released_formats_keep_their_versions() {
 
 #[test]
 fn later_segments_keep_the_version_after_a_restart() {
-    let (mut disk, ops) = upgrading(Format(3), Format::LATEST);
+    let (mut disk, ops) = upgrading(Format::AUTOMATIC, Format::LATEST);
     ops.iter().for_each(|op| disk.execute(op));
     let mut found = Storage::open(&disk, SEGMENT_BYTES).expect("no damage").expect("a server");
     let value = vec![0; SEGMENT_BYTES as usize / 2].into();
