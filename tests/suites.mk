@@ -52,7 +52,7 @@ clear-skipped:
 # The suites of `make interop-full`, and the settings of the long runs.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate move undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite large-puts
+	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies console archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
@@ -268,6 +268,10 @@ control-plane-slice migrate move import-kubernetes undo-kubernetes import-keys \
 	import-histories mixin-alerts patroni traefik large-puts curl recipes examples tutorial production: server
 	$(call step,$@)
 	tests/interop/programs/run $(TOOLS) $(SERVER) $@
+
+events: server ## Keep real programs running through crashes, an upgrade, a migration and a restore, beside etcd; ONLY selects
+	$(call step,$@)
+	$(if $(RELEASED_BINARY),,tests/interop/upgrade $(TOOLS)) tests/interop/events/run $(TOOLS) $(SERVER) $(ONLY)
 
 proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
 	$(call step,$@)
