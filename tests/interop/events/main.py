@@ -14,8 +14,8 @@ from events import EVENTS, Event
 from programs import PROGRAMS, TESTS, Program
 from sandbox import Failed, Sandbox, sandbox
 
-# The programs and their checks mostly wait.
-CLUSTERS = int(os.environ.get("CLUSTERS", "6"))
+# The programs and their checks mostly wait. But on a starved machine, clients miss their own deadlines.
+CLUSTERS = int(os.environ.get("CLUSTERS", "4"))
 PROBLEM_COLUMNS = 160
 
 
