@@ -28,9 +28,9 @@ fn the_page_of_settings_is_current() {
     let mut text =
         "\n| setting | value | variable | default | meaning |\n|---|---|---|---|---|\n".to_owned();
     for it in SETTINGS {
-        let (variable, default, help) = (it.variable(), cell(&it.default_text()), cell(it.help));
-        text +=
-            &format!("| `{}` | {} | `{variable}` | {default} | {help} |\n", it.name, it.value_name);
+        let (name, value, variable) = (it.name, cell(it.value_name), it.variable());
+        let (default, help) = (cell(&it.default_text()), cell(it.help));
+        text += &format!("| `{name}` | {value} | `{variable}` | {default} | {help} |\n");
     }
     compare("configuration.md", &text);
 }
