@@ -262,7 +262,8 @@ tls:
   # An existing secret with gossip.key; empty makes one. Set it where Helm cannot read the Kubernetes cluster,
   # such as in Argo CD: otherwise each sync would make another key.
   gossipKeySecret: ""
-  # Whether clients need a certificate of the same CA.
+  # Whether clients need a certificate of the same CA, whose common name is then their user. With optional,
+  # clients without one are served too.
   clientCertAuth: false
   # The common names of clients that may change the members or the leader. Members always may.
   adminNames: []
@@ -282,10 +283,13 @@ auth:
   passwordKey: password
   # The user with that password. The hook and backups need the role root.
   user: root
-  # Whether a Job creates that user, the users and the roles below, and turns access control on. It runs in
+  # Whether a Job creates that user, the users, roles and quotas below, and turns access control on. It runs in
   # each installation and upgrade. A new cluster takes no keys until then.
   apply: false
   # More users by name, each with its password in that secret: {shop: {passwordKey: shop, roles: [app]}}.
   users: {}
   # Roles by name, as for `mokv auth apply`: {app: [{access: readwrite, prefix: app/}]}.
   roles: {}
+  # Quotas by prefix, in bytes or with a unit: {app/: 500Mi}. An upgraded cluster needs `mokv upgrade finish`
+  # first.
+  quotas: {}

@@ -194,8 +194,9 @@ groups:
           summary: the prefix {{ $labels.prefix }} of mökv {{ $labels.job }} takes {{ $value | humanizePercentage }} of its quota
           description: >-
             Means: puts that do not fit into the rest are refused. Other prefixes are not affected.
-            Look at: `mokv du` with that prefix.
-            Do: delete keys there, or raise its entry in prefix-quotas on every member.
+            Look at: `mokv quota list`, and `mokv du` with that prefix.
+            Do: delete keys there, or raise the quota with `mokv quota set PREFIX SIZE`, and in the file of
+            `mokv auth apply` or the chart's auth.quotas if it is there.
           runbook: docs/runbook.md#mokvprefixquotafilling
 
       - alert: MokvDiskAlmostFull

@@ -1,5 +1,5 @@
 {{/*
-The parts of the Jobs that apply the users and roles. Used by auth.yaml.
+The parts of the Jobs that apply the users, roles and quotas. Used by auth.yaml.
 */}}
 
 {{/*
@@ -18,8 +18,10 @@ Kubernetes cluster, as in Argo CD, the members always count as new.
 {{- if $isNeeded }}true{{ end }}
 {{- end }}
 
-{{/* The template of their pods. */}}
+{{/* The template of their pods. Takes (list $ FILE), with the name of a file in their ConfigMap. */}}
 {{- define "mokv.authPod" -}}
+{{- $file := index . 1 }}
+{{- with index . 0 -}}
 metadata:
   {{- include "mokv.podMetadata" (list (include "mokv.authLabels" .) .Values.jobs) | nindent 2 }}
 spec:
@@ -33,7 +35,7 @@ spec:
         - /mokv
         - auth
         - apply
-        - /etc/mokv/users/auth.yaml
+        - /etc/mokv/users/{{ $file }}
         - --timeout=2m
         - --endpoints
         - {{ include "mokv.podEndpoints" . }}
@@ -57,4 +59,5 @@ spec:
         secretName: {{ .Values.auth.existingSecret | quote }}
         defaultMode: 0440
     {{- include "mokv.secretVolumes" . | trim | nindent 4 }}
+{{- end }}
 {{- end }}

@@ -14,9 +14,9 @@
 {{- $_ := set $users $user $entry }}
 {{- end }}
 {{- $file := dict "enabled" true "roles" ($auth.roles | default dict) "users" $users | toPrettyJson }}
-{{- $pod := include "mokv.authPod" . }}
+{{- $pod := include "mokv.authPod" (list . "auth.yaml") }}
 {{- $needsFirstJob := include "mokv.needsFirstAuthJob" . }}
-# The file for `mokv auth apply`. It has no passwords.
+# The files for `mokv auth apply`. They have no passwords.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -27,9 +27,14 @@ metadata:
 data:
   auth.yaml: |
     {{- $file | nindent 4 }}
+  {{- with $auth.quotas }}
+  {{- /* JSON has a large number without an exponent. */}}
+  quotas.yaml: |
+    {{- dict "quotas" . | toPrettyJson | nindent 4 }}
+  {{- end }}
 {{- if $needsFirstJob }}
 ---
-# Applies that file to a new cluster, which takes no keys until then. With --wait, Flux or Argo CD, the hook below
+# Applies the users to a new cluster, which takes no keys until then. With --wait, Flux or Argo CD, the hook below
 # starts only once a parent chart's pods are ready, and those may wait for their keys.
 apiVersion: batch/v1
 kind: Job
@@ -50,7 +55,7 @@ spec:
     {{- $pod | nindent 4 }}
 {{- end }}
 ---
-# Applies that file in each installation, upgrade and rollback. Helm waits for this hook, and fails with it.
+# Applies the users in each installation, upgrade and rollback. Helm waits for this hook, and fails with it.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -73,4 +78,29 @@ spec:
         onExitCodes: {containerName: auth, operator: In, values: {{ if $needsFirstJob }}[2]{{ else }}[2, 5, 6]{{ end }}}
   template:
     {{- $pod | nindent 4 }}
+{{- if $auth.quotas }}
+---
+# Sets the quotas after the users. A cluster refuses quotas until its upgrade is finalized, and that must neither
+# leave it open nor keep a changed password from it.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "mokv.fullname" . }}-quotas
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "mokv.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade,post-rollback
+    helm.sh/hook-weight: "-9"
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  ttlSecondsAfterFinished: 86400
+  # Another attempt helps only if the cluster was unavailable (4).
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {containerName: auth, operator: In, values: [1, 2, 5, 6]}
+  template:
+    {{- include "mokv.authPod" (list . "quotas.yaml") | nindent 4 }}
+{{- end }}
 {{- end }}

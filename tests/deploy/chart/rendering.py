@@ -33,7 +33,7 @@ EVERYTHING = {
         "clients": [{"podSelector": {"matchLabels": {"app": "shop"}}}],
         "metrics": [{"namespaceSelector": {}}],
     },
-    "auth": {"existingSecret": "root", "apply": True},
+    "auth": {"existingSecret": "root", "apply": True, "quotas": {"shop/": "500Mi"}},
     "archive": {"enabled": True, "url": "s3://backups/kv", "existingSecret": "s3", "serviceAccountName": "s3", **EXTRAS},
     "backup": {"enabled": True, "volume": {"emptyDir": {}}},
     "jobs": {"podLabels": {"team": "shop"}, "podAnnotations": {"note": "hello"}},

@@ -73,7 +73,7 @@ class Objects(unittest.TestCase):
         kinds = [kind for kind, _ in render(EVERYTHING)]
         self.assertEqual(
             sorted(kinds),
-            ["ConfigMap", "ConfigMap", "ConfigMap", "CronJob", "DaemonSet", "Deployment", "Job", "Job"]
+            ["ConfigMap", "ConfigMap", "ConfigMap", "CronJob", "DaemonSet", "Deployment", "Job", "Job", "Job"]
             + ["NetworkPolicy", "Pod", "PodDisruptionBudget"]
             + ["PrometheusRule", "Role", "RoleBinding", "Service", "Service", "Service", "ServiceAccount"]
             + ["ServiceMonitor", "ServiceMonitor", "StatefulSet"],

@@ -28,15 +28,22 @@ def pods(objects):
 class Settings(unittest.TestCase):
     def test_the_server_reads_each_kind_of_value(self):
         config = {"max-request-bytes": 4194304, "quota-bytes": "2Gi", "console": False, "leader-priority": 0}
-        config |= {"prefix-quotas": ["b/=2Ki", "a/=1"]}
         config |= {"host-whitelist": ["a.test", "b.test"], "audit-log": "/a: #b", "heal-timeout": None}
         flags = set(member(render({"config": config}))["args"]) - set(member(render())["args"])
         command = [os.environ["MOKV"], "config", "--output=json", *flags]
         shown = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
         expected = {"max-request-bytes": "4194304", "quota-bytes": "2147483648", "console": "false"}
-        expected |= {"prefix-quotas": "a/=1,b/=2048"}
         expected |= {"leader-priority": "0", "host-whitelist": "a.test,b.test", "audit-log": "/a: #b"}
         self.assertEqual({it["name"]: it["value"] for it in shown if it["source"] != "default"}, expected)
+
+    def test_clients_may_be_free_to_show_a_certificate(self):
+        container = member(render({"tls": TLS | {"clientCertAuth": "optional"}}))
+        self.assertIn("--tls-client-cert-auth=optional", container["args"])
+        self.assertIn({"name": "MOKV_CERT", "value": "/etc/mokv/tls/tls.crt"}, container["env"])
+
+    def test_probes_use_http_because_a_starting_server_holds_grpc_clients(self):
+        probes = [probe for name, probe in member(render(EVERYTHING)).items() if name.endswith("Probe")]
+        self.assertEqual([probe["httpGet"]["port"] for probe in probes], ["metrics"] * 3)
 
     def test_only_the_name_of_the_pod_is_expanded(self):
         flags = member(render({"config": {"audit-log": "/$(HOME)/$(POD_NAME)"}, "listenIP": "::"}))["args"]
@@ -62,6 +69,10 @@ class Settings(unittest.TestCase):
             ({"config": {"confirm-joins": True}}, "could not join"),
             ({"extraEnv": [{"name": "MOKV_FORCE_NEW_CLUSTER", "value": "1"}]}, "lost-majority.md"),
             ({"config": {"await-auth": True}}, "Use the value auth.apply"),
+            ({"config": {"tls-client-cert-auth": "optional"}}, "Use the value tls.clientCertAuth"),
+            ({"config": {"prefix-quotas": ["a/=1"]}}, "Remove this .* finish.* auth.quotas.* in between.* 128 bytes"),
+            ({"extraEnv": [{"name": "MOKV_PREFIX_QUOTAS", "value": "a/=1"}]}, "extraEnv: .* no longer a setting"),
+            ({"auth": {"quotas": {"a/": 1}}}, "auth.quotas: nothing would set them"),
             ({"auth": {"apply": True}}, "auth.existingSecret"),
             ({"auth": {"users": {"shop": {}}}}, "Set auth.apply"),
             ({"auth": AUTH | {"user": "chart"}}, "needs the user root"),
@@ -105,6 +116,14 @@ class Users(unittest.TestCase):
         names = {self.ordinary_job(values)["metadata"]["name"] for values in changes}
         self.assertEqual(len(names), len(changes))
         self.assertEqual(self.ordinary_job({"logLevel": "debug"}), self.ordinary_job({}))
+
+    def test_quotas_follow_the_users_in_a_hook_of_their_own_and_change_nothing_else(self):
+        before, after = render({"auth": AUTH}), render({"auth": AUTH | {"quotas": {"shop/": "1Mi"}}})
+        hooks = [after["Job", "kv-mokv-auth"], after.pop(("Job", "kv-mokv-quotas"))]
+        users, quotas = (int(hook["metadata"]["annotations"]["helm.sh/hook-weight"]) for hook in hooks)
+        self.assertLess(users, quotas)
+        del after["ConfigMap", "kv-mokv-auth"]["data"]["quotas.yaml"]
+        self.assertEqual(after, before)
 
     def test_scaling_restarts_no_member(self):
         before, after = (render({"auth": AUTH, "replicas": count})["StatefulSet", "kv-mokv"] for count in [3, 5])

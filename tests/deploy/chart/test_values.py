@@ -28,6 +28,8 @@ REFUSED = [
     ({"auth": {"apply": "yes"}}, "/auth/apply"),
     ({"auth": {"users": {"shop": {"password": "in the values"}}}}, "/auth/users/shop"),
     ({"auth": {"roles": {"app": [{"access": "read"}]}}}, "/auth/roles/app/0"),
+    *(({"auth": {"quotas": {"app": size}}}, "/auth/quotas/app") for size in [0, "0Mi", 1.5, "1.5", "much", True]),
+    ({"auth": {"quotas": {"app/*": "1Mi"}}}, "app/*"),
     ({"image": {"name": "mokv"}}, "'name'"),
     ({"replicas": 0}, "/replicas"),
     ({"replicas": 33}, "/replicas"),
@@ -141,6 +143,7 @@ REFUSED = [
 ACCEPTED = [
     {"global": {"shared": True}},
     {"replicas": 32},
+    {"config": {"prefix-quotas": None}},
     {"archive": {"enabled": True, "url": "az://backups/kv"}},
     {"listenIP": "::"},
     {"resources": {"limits": {"cpu": 2, "memory": 1073741824, "hugepages-2Mi": "4Mi"}}},

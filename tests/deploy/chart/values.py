@@ -87,6 +87,7 @@ def settings() -> dict[str, str]:
 def with_settings(schema: str) -> str:
     """Returns the text of the schema with these settings."""
     kinds = {"N": "N", "COST": "N", "BOOL": "BOOL", "SIZE": "SIZE", "TIME": "TIME"}
+    kinds[r"BOOL\|optional"] = "BOOL_OR_OPTIONAL"
     lines = [
         f'        "{name}": {{"$ref": "#/definitions/{kinds.get(kind, "TEXT")}"}}' for name, kind in settings().items()
     ]

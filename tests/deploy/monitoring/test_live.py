@@ -38,7 +38,9 @@ class Live(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.box = cls.enterClassContext(Sandbox())
-        cls.cluster = Cluster(cls.box, variables={"MOKV_PREFIX_QUOTAS": "key-=1Mi"}).launch()
+        cls.cluster = Cluster(cls.box).launch()
+        options = [f"--endpoints={cls.cluster.addresses[0]}", "--timeout=1m"]
+        subprocess.run([os.environ["MOKV"], "quota", "set", "key-", "1Mi", *options], check=True)
         cls.load()
         cls.scrapes = until("all members count a read", cls.published_scrapes, PUBLISH_DEADLINE_S)
         cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver(), cls.scrape_with_tls()]
@@ -112,10 +114,19 @@ class Live(unittest.TestCase):
         for text in self.scrapes:
             found = samples(text)
             self.assertEqual(found['mokv_rpc_requests_total{code="OK",method="Set"}'], WRITES)
-            self.assertEqual(found["mokv_raft_proposals_committed_total"], WRITES)
             self.assertEqual(found['mokv_rpc_request_duration_seconds_count{method="Set"}'], WRITES)
             self.assertEqual(found["mokv_store_keys"], WRITES)
             self.assertGreater(found["mokv_wal_fsync_duration_seconds_count"], 0)
+
+        # The command may have sent the quota through any member.
+        proposals = sorted(samples(text)["mokv_raft_proposals_committed_total"] for text in self.scrapes)
+        self.assertEqual(proposals, [WRITES, WRITES, WRITES + 1])
+
+    def test_all_members_report_the_same_use_of_a_quota(self):
+        used = sum(len(f"key-{number}value") + 128 for number in range(WRITES))
+        for found in map(samples, self.scrapes):
+            self.assertEqual(found['mokv_prefix_size_bytes{prefix="key-"}'], used)
+            self.assertEqual(found['mokv_prefix_quota_bytes{prefix="key-"}'], 1 << 20)
 
     def test_one_server_leads_and_sees_the_two_others(self):
         found = [samples(text) for text in self.scrapes]
