@@ -118,6 +118,7 @@ fn member_report(report: Report, id: NodeId, cx: &Context<'_>) -> v1::MemberRepo
         unready: unready.as_ref().map_or_default(Unready::to_string),
         unready_reason: unready.map_or("", Into::into).to_owned(),
         certificate_warnings: certificate_warnings(id, cx),
+        exceeds_quota: report.alarms.quota,
     }
 }
 
