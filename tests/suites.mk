@@ -52,7 +52,7 @@ clear-skipped:
 # The suites of `make interop-full`, and the settings of the long runs.
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
-	migrate move undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console archive azurite large-puts
+	migrate move undo-kubernetes mixin-alerts patroni traefik curl recipes examples tutorial proxies console console-firefox archive azurite large-puts
 FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
@@ -290,6 +290,9 @@ publish-test: ## Publish the images and the chart to a registry on loopback, and
 
 console: server ## Use the console in headless Chromium against three members; screenshots in target/console
 	tests/interop/console/run $(TOOLS) $(SERVER)
+
+console-firefox: server ## Test the console's dialogs and downloads in Debian's Firefox
+	FIREFOX=firefox-esr tests/interop/console/run $(TOOLS) $(SERVER)
 
 ##@ Longer searches for bugs
 

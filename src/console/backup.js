@@ -2,7 +2,7 @@
 
 import { toArray } from "./bytes.js";
 import { byId, describe, h, saveFile, show } from "./dom.js";
-import { count, size } from "./format.js";
+import { revisionText, size } from "./format.js";
 import { call, stream } from "./gateway.js";
 
 /** The bytes that the page collects for one blob. */
@@ -13,6 +13,7 @@ const DIGEST_BYTES = 32;
 const HEADERS = { "Mokv-Backup-Format": "mokv", "Mokv-Store-Format": "255" };
 
 const button = byId("backup", HTMLButtonElement);
+const staleButton = byId("backup-stale", HTMLButtonElement);
 const cancelButton = byId("backup-cancel", HTMLButtonElement);
 
 /** @type {AbortController | undefined} */
@@ -21,8 +22,8 @@ let running;
 /** @type {(tone: string, ...text: (Node | string)[]) => void} */
 const showState = (tone, ...text) => show("backup-state", h("p", { class: `notice ${tone}` }, ...text));
 
-/** @param {AbortSignal} signal */
-async function download(signal) {
+/** @type {(isStale: boolean, signal: AbortSignal) => Promise<void>} */
+async function download(isStale, signal) {
   /** @type {Blob[]} */
   const blobs = [];
   /** @type {Uint8Array<ArrayBuffer>[]} */
@@ -30,7 +31,7 @@ async function download(signal) {
   let [bytes, storedBytes, lastBytes, revision] = [0, 0, 0, "0"];
   showState("accent", "Waiting for the backup.");
   // A member that answers a linearizable read has every acknowledged write.
-  await call("kv/range", { key: btoa("\0"), count_only: true }, signal);
+  await call("kv/range", { key: btoa("\0"), count_only: true, serializable: isStale }, signal);
   for await (const message of stream("maintenance/snapshot", HEADERS, signal)) {
     const part = toArray(atob(message.blob ?? ""));
     parts.push(part);
@@ -42,30 +43,41 @@ async function download(signal) {
     showState("accent", bar, h("span", {}, `Received ${size(bytes)}.`));
   }
   if (lastBytes !== DIGEST_BYTES) throw new Error("the backup ended before its checksum");
-  const name = `backup-${new Date().toISOString().replace(/[-:]|\.\d+/g, "")}-${revision}.mokv`;
+  const name = `backup-${new Date().toISOString().replace(/[-:]|\.\d+/g, "")}-${revision}${isStale ? "-stale" : ""}.mokv`;
   saveFile(name, [...blobs, ...parts]);
-  showState("good", `The backup has revision ${count(revision)} and ${size(bytes)}. Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
+  const caveat = isStale ? " It may lack acknowledged writes." : "";
+  showState(isStale ? "warn" : "good", `The backup has revision ${revisionText(revision)} and ${size(bytes)}.${caveat} Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
 }
 
 function showButtons() {
   if (document.activeElement === cancelButton) button.focus();
   cancelButton.hidden = !running;
-  button.ariaDisabled = String(Boolean(running));
+  button.ariaDisabled = staleButton.ariaDisabled = String(Boolean(running));
+}
+
+/** @param {MouseEvent} event */
+async function backUp(event) {
+  // A small backup is complete before the second click of a double click.
+  if (running || event.detail > 1) return;
+  const isStale = event.currentTarget === staleButton;
+  const { signal } = (running = new AbortController());
+  showButtons();
+  try {
+    await download(isStale, signal);
+  } catch (error) {
+    // The style sheet shows an offer only while there is no leader.
+    const remedy = isStale
+      ? " If this member has restarted, stop it, and run mokv snapshot save FILE --data-dir=DIR."
+      : " Without a quorum, choose Download stale backup.";
+    if (signal.aborted) showState("accent", "No backup was saved. ");
+    else showState("bad", `No backup was saved. ${describe(error)}`, h("span", { class: "offer" }, remedy));
+  }
+  running = undefined;
+  showButtons();
 }
 
 export function offerBackup() {
   cancelButton.addEventListener("click", () => running?.abort());
-  button.addEventListener("click", async (event) => {
-    // A small backup is complete before the second click of a double click.
-    if (running || event.detail > 1) return;
-    const { signal } = (running = new AbortController());
-    showButtons();
-    try {
-      await download(signal);
-    } catch (error) {
-      showState(signal.aborted ? "accent" : "bad", `No backup was saved. ${signal.aborted ? "" : describe(error)}`);
-    }
-    running = undefined;
-    showButtons();
-  });
+  button.addEventListener("click", backUp);
+  staleButton.addEventListener("click", backUp);
 }

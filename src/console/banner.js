@@ -6,10 +6,13 @@ import { address, place } from "./place.js";
 /** @import { Child } from "./dom.js" */
 /** @import { Finding } from "./health.js" */
 
-/** @type {(tone: string, label: Child, isLeaderless: boolean, rows: Element[]) => void} */
-function showState(tone, label, isLeaderless, rows) {
+/** @param {string} topic */
+const remedyLink = (topic) => h("a", { href: address("help", { topic }) }, "What to do");
+
+/** @type {(tone: string, label: Child, state: "" | "leaderless" | "disconnected", rows: Element[]) => void} */
+function showState(tone, label, state, rows) {
   byId("connection", Element).className = `state ${tone}`;
-  document.body.classList.toggle("leaderless", isLeaderless);
+  document.body.className = state;
   show("connection", label);
   show("banner", ...rows);
 }
@@ -20,14 +23,18 @@ function showState(tone, label, isLeaderless, rows) {
  */
 export function showFindings(label, findings) {
   const rows = findings.map(({ tone, title, text, topic }) =>
-    h("p", { class: `notice ${tone}` }, h("b", {}, title), ` ${text} `, h("a", { href: address("help", { topic }) }, "What to do")),
+    h("p", { class: `notice ${tone}` }, h("b", {}, title), ` ${text} `, remedyLink(topic)),
   );
-  showState(findings[0]?.tone ?? "good", label, findings.some((it) => it.topic === "quorum"), rows);
+  showState(findings[0]?.tone ?? "good", label, findings.some((it) => it.topic === "quorum") ? "leaderless" : "", rows);
 }
 
-/** @param {Child[]} text */
-export function showDisconnected(...text) {
-  showState("bad", "disconnected", false, [h("p", { class: "notice bad" }, ...text)]);
+/**
+ * Marks all data on the page as old.
+ * @type {(text: string, others: Child[]) => void}
+ */
+export function showDisconnected(text, others) {
+  const row = h("p", { class: "notice bad" }, text, remedyLink("disconnected"), others.length > 0 && " Other members:", ...others);
+  showState("bad", "disconnected", "disconnected", [row]);
 }
 
 /** Marks the remedy that the address names. */

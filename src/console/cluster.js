@@ -2,26 +2,33 @@
 
 import { showDisconnected, showFindings } from "./banner.js";
 import { byId, describe, emptyRow, fact, h, nameLabel, numberCell, show } from "./dom.js";
-import { count, duration, int, latency, rate, size } from "./format.js";
+import { count, duration, int, latency, rate, revisionText, size } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
-import { findings, isUp, spareVoters } from "./health.js";
+import { alarmsOf, findings, isUp, spareVoters } from "./health.js";
 import { plot } from "./plot.js";
+import { awaitsLogin } from "./session.js";
 import { percentile, total, Traffic } from "./traffic.js";
 
 /** @import { Member, Overview, Report } from "./gateway.js" */
 /** @import { Kind, Rates } from "./traffic.js" */
 
 const INTERVAL_MS = 1_000;
+/** A member that has not answered for this long may be frozen. It waits only half a second for the others. */
+const LATE_MS = 3_000;
 /** Keys may take this share of the memory limit. */
 const SCARCE = 7 / 8;
 /** The alert `MokvDiskFilling` begins at this share of a disk. */
 const FILLING = 4 / 5;
 /** @type {Record<string, string>} */
 const ROLE_TONES = { leader: "accent", follower: "good", "non-voter": "good" };
+/** @type {Record<string, string>} */
+const ALARM_LABELS = { memory: "memory full", disk: "disk full", "quota-bytes": "quota-bytes reached" };
 
 const traffic = new Traffic();
 /** @type {Overview | undefined} */
 let latest;
+/** The time of day at which it arrived. */
+let latestAt = "";
 
 /**
  * Links to the console of another member. An address that is no URL of HTTP stays text.
@@ -63,7 +70,7 @@ function memberRow(member, overview, leader) {
   const lag = lags.length ? lags.reduce((a, b) => (a < b ? a : b)) : undefined;
   const role = report?.role ?? "unreachable";
   const alarms = [
-    ...(report?.alarms ?? []).map((alarm) => h("span", { class: "tag bad" }, nameLabel(alarm), alarm !== "corrupt" && " full")),
+    ...alarmsOf(report).map((alarm) => h("span", { class: "tag bad" }, nameLabel(ALARM_LABELS[alarm] ?? alarm))),
     report?.unready && h("span", { class: "tag bad", title: report.unready }, "not serving"),
     report?.slow_disk_ms && h("span", { class: "tag warn" }, "slow disk"),
     report?.slow_link_ms && h("span", { class: "tag warn" }, "slow link"),
@@ -119,6 +126,7 @@ function showOverview(overview) {
   /** @type {(label: string, value: string) => ReturnType<typeof fact>} */
   const stored = (label, value) => fact(label, overview.recovering ? "–" : value);
   latest = { ...overview, members };
+  latestAt = new Date().toLocaleTimeString();
   traffic.add(members, performance.now());
   show(
     "summary",
@@ -126,8 +134,8 @@ function showOverview(overview) {
     fact("Members up", `${answering.length} of ${members.length}`, answering.length < members.length ? "warn" : ""),
     fact("Failures tolerated", count(Math.max(spare, 0)), spare > 0 ? "" : spare ? "bad" : "warn"),
     fact("Term", count(overview.term)),
-    stored("Revision", count(overview.revision)),
-    stored("Oldest revision", count(int(overview.compacted_revision) || 1n)),
+    stored("Revision", revisionText(overview.revision)),
+    stored("Oldest revision", revisionText(int(overview.compacted_revision) || 1n)),
     stored("Keys", count(overview.keys)),
     stored("Size", size(Number(overview.size_bytes ?? 0))),
     stored("Leases", count(overview.leases)),
@@ -142,18 +150,22 @@ function showOverview(overview) {
 
 /** @param {unknown} error */
 function showFailure(error) {
-  byId("cluster", Element).classList.add("stale");
   if (hasCode(error, Code.DENIED)) {
+    byId("cluster", Element).classList.add("stale");
     show("members", emptyRow(11, "This user may not see the members."));
     return showFindings(location.host, []);
   }
   const others = latest?.members?.filter((member) => member.node_id !== latest?.node_id) ?? [];
   const links = others.map((member) => consoleLink(member, nameLabel(member.name)));
-  showDisconnected(`${describe(error)} The page keeps trying.`, links.length ? " Other members:" : "", ...links);
+  showDisconnected(`${describe(error)} The page keeps trying${latestAt && `, and shows the state of ${latestAt}`}.`, links);
 }
 
 /** Follows the cluster while the page is open, so that the plots go on behind other views. */
 export function followCluster() {
-  const step = async () => showOverview(await call("mokv/overview", {}));
+  const step = async () => {
+    // The call goes on, so that the page still works over a slow link.
+    const timer = setTimeout(() => awaitsLogin() || showFailure(new Error("the member does not answer")), LATE_MS);
+    showOverview(await call("mokv/overview", {}).finally(() => clearTimeout(timer)));
+  };
   void repeat(INTERVAL_MS, new AbortController().signal, step, showFailure);
 }

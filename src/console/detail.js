@@ -4,7 +4,7 @@ import { fileName, keyText, toArray } from "./bytes.js";
 import { button, byId, closeLink, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
 import { leaseTag } from "./expiry.js";
-import { count, int, leaseId, size } from "./format.js";
+import { count, int, leaseId, revisionText, size } from "./format.js";
 import { call, Code, deletesOf, hasCode } from "./gateway.js";
 import { isStale } from "./listing.js";
 import { address, here } from "./place.js";
@@ -89,16 +89,16 @@ function historyPart({ history, end, shown, compared, newestAt }) {
   };
   /** @type {(kv: KeyValue, at: string) => Element[]} */
   const cells = (kv, at) => [
-    rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${count(kv.mod_revision)}`),
+    rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${revisionText(kv.mod_revision)}`),
     numberCell(kv.version === "1" ? "created" : `version ${count(kv.version)}`, "muted"),
     numberCell(kv.mod_revision !== shown?.mod_revision && compare(kv, at), "medium"),
   ];
   /** @param {KeyValue} kv */
-  const deleteCells = (kv) => [h("td", { class: "muted" }, `Revision ${count(kv.mod_revision)}`), numberCell("deleted", "muted"), numberCell(false, "medium")];
+  const deleteCells = (kv) => [h("td", { class: "muted" }, `Revision ${revisionText(kv.mod_revision)}`), numberCell("deleted", "muted"), numberCell(false, "medium")];
   const rows = history.map(({ kv, at }) => h("tr", {}, ...(isDelete(kv) ? deleteCells(kv) : cells(kv, at))));
   return [
     h("div", { class: "part" }, h("h3", {}, "History"), end === "more" && button("Show older", "older", { class: "quiet" })),
-    h("table", { class: "list", "aria-label": "History" }, h("tbody", {}, ...rows)),
+    h("table", { class: "list history", "aria-label": "History" }, h("tbody", {}, ...rows)),
     end === "compacted" && h("p", { class: "remark" }, "Earlier revisions are compacted."),
   ];
 }
@@ -118,15 +118,15 @@ function render() {
   const isNewest = shown.mod_revision === history[0]?.kv.mod_revision;
   const lease = shown.lease && h("a", { class: "mono", href: address("leases", { lease: leaseId(shown.lease) }) }, leaseId(shown.lease));
   const facts = [
-    fact("Revision", count(shown.mod_revision)),
-    fact("Created", count(shown.create_revision)),
+    fact("Revision", revisionText(shown.mod_revision)),
+    fact("Created", revisionText(shown.create_revision)),
     fact("Version", count(shown.version)),
     fact("Value", size(value.length)),
     fact("Lease", lease || "none"),
     shown.lease && isNewest && selection.revision === "0" && !isStale() && fact("Expires", leaseTag(shown.lease, true)),
   ];
   const content = compared && compared.mod_revision !== shown.mod_revision ? changesPart(compared, shown) : valuePart(value, chosenFormat);
-  const absent = selection.versus !== "0" && !compared && h("p", { class: "remark" }, `The key did not exist at revision ${count(selection.versus)}.`);
+  const absent = selection.versus !== "0" && !compared && h("p", { class: "remark" }, `The key did not exist at revision ${revisionText(selection.versus)}.`);
   const tag = isStale() ? "stale" : isDelete(history[0]?.kv) && "deleted";
   const change = isNewest ? button("Edit", "edit") : button("Restore", "restore");
   show(

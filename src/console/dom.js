@@ -143,6 +143,12 @@ export const numberCell = (text, kind = "") => h("td", { class: `number ${kind}`
  */
 export const sortHeader = (label, action, order, attributes) => h("th", { ...attributes, "aria-sort": order }, button(label, action));
 
+/**
+ * Makes the columns and the field for revisions wide enough for this one. A restored cluster's have 13 digits.
+ * @param {string} revision
+ */
+export const fitRevision = (revision) => document.documentElement.style.setProperty("--revision-digits", String(revision.length));
+
 /** @type {(columns: number, text: string) => Element} */
 export const emptyRow = (columns, text) => h("tr", {}, h("td", { class: "empty", colspan: columns }, text));
 

@@ -3,8 +3,8 @@
 
 import { isCrlf, isText, jsonFault, keyText, read, valuePieces, visible, withLf, write } from "./bytes.js";
 import { byId, describe, h, keyLabel, marked, show } from "./dom.js";
-import { count, leaseId, size } from "./format.js";
-import { call, Code, hasCode } from "./gateway.js";
+import { leaseId, revisionText, size } from "./format.js";
+import { call, CallError, Code, hasCode } from "./gateway.js";
 import { here, place } from "./place.js";
 import { difference, MAX_SHOWN_BYTES } from "./value.js";
 
@@ -49,6 +49,12 @@ const draft = {
   saving: /** @type {AbortController | undefined} */ (undefined),
 };
 
+/**
+ * Returns whether a call that failed with this error may still have had its effect.
+ * @param {unknown} error
+ */
+const isUnsettled = (error) => hasCode(error, Code.UNKNOWN, Code.DEADLINE, Code.UNAVAILABLE);
+
 /** Says what the write does to the key's lease. */
 function leaseFate() {
   const lease = draft.base?.lease;
@@ -62,7 +68,7 @@ function leaseFate() {
 function setGuard(base, label) {
   Object.assign(draft, { base, label });
   byId("editor-lease", HTMLElement).hidden = !base?.lease || ttlInput.value.trim() !== "";
-  const condition = base ? `is still at revision ${count(base.mod_revision)}` : "does not exist";
+  const condition = base ? `is still at revision ${revisionText(base.mod_revision)}` : "does not exist";
   show("editor-guard", `Only if the key ${condition}.${leaseFate()}`);
   show(saveButton, label);
 }
@@ -109,6 +115,7 @@ export function edit({ action, keyText, value = "", base, hadLease = false }) {
   setSaving(undefined);
   show("editor-title", TITLES[action]);
   show("editor-error");
+  show("editor-kept");
   show("keys-unsettled");
   showTheirs();
   keyInput.value = visible(keyText);
@@ -127,7 +134,7 @@ function showTheirs() {
   dialog.classList.toggle("conflict", Boolean(theirs) && draft.action !== "delete");
   if (!theirs) return show("editor-theirs");
 
-  const [value, revision] = [atob(theirs.value ?? ""), count(theirs.mod_revision)];
+  const [value, revision] = [atob(theirs.value ?? ""), revisionText(theirs.mod_revision)];
   if (draft.action === "delete") {
     const part = value.length > MAX_SHOWN_BYTES ? `, the first ${size(MAX_SHOWN_BYTES)}` : "";
     const pieces = valuePieces((isText(value) ? withLf(value) : value).slice(0, MAX_SHOWN_BYTES), isText(value) ? "text" : "escaped");
@@ -188,7 +195,7 @@ async function commit(key, value, ttl, signal) {
     failure: [{ request_range: { key } }],
   };
   const { succeeded, responses } = await call("kv/txn", txn, signal).catch(async (error) => {
-    if (hasCode(error, Code.INVALID, Code.DENIED)) await revoke();
+    if (error instanceof CallError && !isUnsettled(error)) await revoke();
     throw error;
   });
   if (succeeded) return { isDone: true };
@@ -220,19 +227,20 @@ form.addEventListener("submit", async (event) => {
   const saving = new AbortController();
   setSaving(saving);
   show("editor-error");
+  show("editor-kept");
   try {
     await save(saving.signal);
   } catch (error) {
     // The editor may have another draft by now.
     if (saving.signal.aborted) return;
-    const isOpen = hasCode(error, Code.UNKNOWN, Code.DEADLINE, Code.UNAVAILABLE);
-    show("editor-error", describe(error), isOpen && " The write may have been applied. It is safe to try again.");
+    show("editor-error", describe(error), isUnsettled(error) && " The write may have been applied. It is safe to try again.");
   }
   setSaving(undefined);
 });
 
 form.addEventListener("input", () => {
   Object.assign(draft, { isChanged: true, isWarned: false });
+  show("editor-kept");
   setGuard(draft.base, draft.label);
   showTheirs();
 });
@@ -259,13 +267,28 @@ fillButton.addEventListener("click", () => {
   valueInput.focus();
 });
 
+/**
+ * Keeps the editor open if it has an unsaved draft. The focus stays, since further typing would press a focused button.
+ * @param {Event} event
+ */
+function keepDraft(event) {
+  if (!draft.isChanged && !draft.saving) return;
+  event.preventDefault();
+  show("editor-kept", draft.saving ? "The write is under way. To stop waiting for it, choose Cancel." : "Your changes are not saved. To discard them, choose Cancel.");
+}
+
+// A browser lets a page refuse only the first of several requests to close, but each Escape.
+dialog.addEventListener("cancel", keepDraft);
 dialog.addEventListener("keydown", (event) => {
-  if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && !event.repeat) {
+  if (event.key === "Escape") return keepDraft(event);
+  if (event.key !== "Enter" || event.isComposing) return;
+
+  if (event.ctrlKey || event.metaKey) {
     event.preventDefault();
-    form.requestSubmit();
-  } else if (event.key === "Escape" && (draft.isChanged || draft.saving)) {
+    if (!event.repeat) form.requestSubmit();
+  } else if (event.target === keyInput) {
     event.preventDefault();
-    cancelButton.focus();
+    valueInput.focus();
   }
 });
 

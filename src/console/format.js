@@ -15,6 +15,12 @@ export const count = (value) => exact.format(int(value));
 export const counted = (value, noun) => `${count(value)} ${noun}${int(value) === 1n ? "" : "s"}`;
 
 /**
+ * Returns a revision without separators, so that a double click selects it, and a command accepts it.
+ * @param {Int64 | bigint} revision
+ */
+export const revisionText = (revision) => String(int(revision));
+
+/**
  * Returns the id of a lease as `mokv lease` and etcdctl print it.
  * @param {Int64} id
  */
@@ -41,7 +47,9 @@ export function latency(us) {
 export function size(bytes) {
   if (bytes < 1024) return `${count(bytes)} B`;
   const power = Math.min(Math.floor(Math.log2(bytes) / 10), 6);
-  return `${rounded.format(bytes / 1024 ** power)} ${"KMGTPE"[power - 1]}iB`;
+  const units = bytes / 1024 ** power;
+  // With three digits, 1,023 would read as 1,020.
+  return `${units < 1000 ? rounded.format(units) : count(Math.floor(units))} ${"KMGTPE"[power - 1]}iB`;
 }
 
 /** @param {number} seconds */

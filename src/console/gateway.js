@@ -13,7 +13,7 @@ import { toFields } from "./ranges.js";
  * @typedef {{ version: string, role: string, alarms?: string[], applied_index?: Int64, memory_bytes?: Int64,
  *   max_memory_bytes?: Int64, uptime_ms?: Int64, calls?: Bucket[], slow_disk_ms?: Int64, slow_link_ms?: Int64,
  *   slow_peer_id?: string, data_bytes?: Int64, disk_bytes?: Int64, free_disk_bytes?: Int64, unready?: string,
- *   certificate_warnings?: string[] }} Report
+ *   certificate_warnings?: string[], exceeds_quota?: boolean }} Report
  * @typedef {{ node_id: string, name: string, client_url?: string, is_voter?: boolean, report?: Report,
  *   progress?: { match_index?: Int64, silent_ms?: Int64 } }} Member
  * @typedef {{ cluster_id?: string, node_id: string, leader_id?: string, term?: Int64, revision?: Int64,
@@ -29,7 +29,8 @@ import { toFields } from "./ranges.js";
  * @typedef {{ counted_ms?: Int64, total?: Load, clients?: TopRow[], prefixes?: TopRow[], keys?: TopRow[],
  *   watches?: TopWatch[], watch_count?: Int64, missing_members?: string[] }} Top
  * @typedef {{ permType?: string, key?: string, range_end?: string }} Permission
- * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number, first_key?: string }} Lease
+ * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number, first_key?: string, user?: string }} Lease
+ * @typedef {{ prefix: string, size_bytes?: Int64, quota_bytes: string }} Quota
  * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
  * @typedef {{
  *   "auth/authenticate": { token: string },
@@ -47,6 +48,7 @@ import { toFields } from "./ranges.js";
  *   "mokv/browse": { entries?: Entry[], next?: string, revision?: Int64 },
  *   "mokv/leases": { leases?: Lease[], next?: Int64, count?: Int64 },
  *   "mokv/overview": Overview,
+ *   "mokv/quotas": { quotas?: Quota[] },
  *   "mokv/top": Top,
  *   "watch": { watch_id?: Int64, canceled?: boolean, compact_revision?: string, events?: { kv: KeyValue }[] },
  * }} Responses

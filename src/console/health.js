@@ -3,7 +3,7 @@
 import { visible } from "./bytes.js";
 import { latency } from "./format.js";
 
-/** @import { Member, Overview } from "./gateway.js" */
+/** @import { Member, Overview, Report } from "./gateway.js" */
 /**
  * @typedef {object} Finding
  * @property {"bad" | "warn"} tone
@@ -19,6 +19,7 @@ const SILENT_MS = 3_000;
 const ALARMS = [
   ["corrupt", "Alarm: the stores differ.", "Some answers may be wrong"],
   ["memory", "Alarm: memory full.", "New values are refused"],
+  ["quota-bytes", "Alarm: quota-bytes reached.", "Puts that add data are refused"],
   ["disk", "Alarm: disk full.", "New values are refused"],
 ];
 
@@ -26,6 +27,12 @@ const list = new Intl.ListFormat("en");
 
 /** Isolates each name, so that one in a right-to-left script does not reorder the sentence. */
 const names = (/** @type {Member[]} */ members) => list.format(members.map(({ name }) => visible(name).replace(/.*[^ -~].*/, "\u2068$&\u2069")));
+
+/**
+ * Returns the alarms of a member. The server raises `memory` for either limit.
+ * @param {Report | undefined} report
+ */
+export const alarmsOf = (report) => report?.alarms?.map((alarm) => (alarm === "memory" && report.exceeds_quota ? "quota-bytes" : alarm)) ?? [];
 
 /** @param {Member} member */
 export const isUp = ({ report, progress }) => Boolean(report) && Number(progress?.silent_ms ?? 0) < SILENT_MS;
@@ -71,7 +78,7 @@ export function findings(overview) {
   /** @type {(Finding | undefined)[]} */
   const all = [quorumFinding(overview)];
   for (const [topic, title, effect] of ALARMS) {
-    const raised = members.filter((member) => member.report?.alarms?.includes(topic));
+    const raised = members.filter((member) => alarmsOf(member.report).includes(topic));
     if (raised.length) all.push({ tone: "bad", title, text: `${effect} on ${names(raised)}.`, topic });
   }
   if (overview.recovering && members.length) {

@@ -5,11 +5,12 @@ import { showDetail } from "./detail.js";
 import { button, byId, describe, emptyRow, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show, sortHeader } from "./dom.js";
 import { edit } from "./editor.js";
 import { followExpiry, leaseTag } from "./expiry.js";
-import { count, counted, int, size } from "./format.js";
+import { count, counted, int, revisionText, size } from "./format.js";
 import { deletesOf } from "./gateway.js";
 import { forgetLargest, readLargest } from "./largest.js";
 import { countKeys, folderNames, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
+import { followQuotas, hideQuotas, quotaTag } from "./quotas.js";
 import { below, clip, only } from "./ranges.js";
 import { mayWrite } from "./session.js";
 import { preview } from "./value.js";
@@ -27,6 +28,7 @@ const PROGRESS_MS = 300;
 const MAX_SEARCH_BYTES = 256;
 
 const inputs = { prefix: byId("prefix", HTMLInputElement), search: byId("find", HTMLInputElement), revision: byId("revision", HTMLInputElement) };
+const flatInput = byId("flat", HTMLInputElement);
 const newKey = byId("new-key", HTMLButtonElement);
 const rows = byId("key-rows", Element);
 const pager = new Pager("key-pager");
@@ -45,6 +47,9 @@ const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", fr
 /** Returns the field by which the address sorts the list, unless that is the name. */
 const sortField = () => /** @type {const} */ (["size_bytes", "memory_bytes"]).find((it) => it === `${place().settings.sort}_bytes`);
 
+/** Returns the settings of the address that choose the list. */
+const wantedList = () => JSON.stringify(["prefix", "from", "search", "flat", "revision", "sort", "stale"].map((name) => place().settings[name]));
+
 /** @param {Entry} entry */
 function valueLabel({ name, value = "", size_bytes }) {
   const start = atob(value);
@@ -59,10 +64,10 @@ function entryRow(entry, { prefix, search, revision }, selected) {
   return h(
     "tr",
     { class: entry.is_folder ? "folder" : "key" },
-    rowLink(entry.name, href, !entry.is_folder && name === selected, label, !entry.is_folder && valueLabel(entry)),
+    rowLink(entry.name, href, !entry.is_folder && name === selected, label, entry.is_folder ? quotaTag(entry.name) : valueLabel(entry)),
     numberCell(entry.is_folder ? count(entry.keys) : entry.lease && leaseTag(entry.lease, revision === "0" && !isStale())),
     numberCell(size(Number(entry.size_bytes)), entry.is_folder ? "" : "muted"),
-    numberCell(sortField() ? size(Number(entry.memory_bytes ?? 0)) : !entry.is_folder && count(entry.mod_revision), "muted wide"),
+    numberCell(sortField() ? size(Number(entry.memory_bytes ?? 0)) : !entry.is_folder && revisionText(entry.mod_revision), "muted wide"),
   );
 }
 
@@ -76,7 +81,7 @@ function showHead() {
     name,
     h("th", { class: "number medium" }, "Keys"),
     sortHeader("Size", "size", field === "size_bytes" && "descending", { class: "number short", title: "Keys and values" }),
-    field ? memory : h("th", { class: "number medium wide" }, "Revision"),
+    field ? memory : h("th", { class: "number revision wide" }, "Revision"),
   );
 }
 
@@ -119,7 +124,7 @@ async function summarize({ prefix, from, search, revision }, { entries, next, ra
 async function showList(query, selected, signal) {
   const { prefix, from, search, revision } = query;
   const [field, beganMs] = [sortField(), performance.now()];
-  const wanted = JSON.stringify([query, field, isStale()]);
+  const wanted = wantedList();
   rows.classList.toggle("busy", listed !== wanted);
   const isAwaited = () => listed !== wanted && performance.now() > beganMs + PROGRESS_MS;
   const largest = field && (await readLargest(query, field, signal, (keys, total) => isAwaited() && showProgress(keys, total)));
@@ -139,7 +144,7 @@ async function showList(query, selected, signal) {
     "keys-note",
     listing.isCut && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
     largest?.isKept && revision === "0" && h("span", {}, "This list is too long to follow changes while it is sorted. ", button("Read again", "read")),
-    revision !== "0" && h("span", {}, `These are the keys at revision ${count(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
+    revision !== "0" && h("span", {}, `These are the keys at revision ${revisionText(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
   );
   if (listed !== wanted) {
     rows.closest(".scroll")?.scrollTo(0, 0);
@@ -173,6 +178,11 @@ function showFailure(error) {
   show("keys-error", describe(error));
   show("keys-progress");
   rows.classList.add("stale");
+  if (listed === wantedList()) return;
+
+  // The list on the screen is that of another prefix or revision, and would pass for the answer.
+  listed = "";
+  for (const part of [rows, "path", "keys-note", "key-pager"]) show(part);
 }
 
 /**
@@ -181,7 +191,10 @@ function showFailure(error) {
  */
 export function showKeys(signal) {
   const { settings } = place();
-  if (typing === undefined) for (const [name, input] of Object.entries(inputs)) input.value = visible(settings[name] ?? "");
+  if (typing === undefined) {
+    for (const [name, input] of Object.entries(inputs)) input.value = visible(settings[name] ?? "");
+    flatInput.checked = Boolean(settings.flat);
+  }
   if (isStale()) newKey.hidden = true;
   showStaleness("keys-stale");
   show("keys-progress");
@@ -193,7 +206,7 @@ export function showKeys(signal) {
     if (search.length > MAX_SEARCH_BYTES) throw new SyntaxError(`a search has at most ${MAX_SEARCH_BYTES} bytes`);
     const revision = readRevision(settings.revision);
     const [{ ranges, readAt }, detailAt] = await Promise.all([
-      showList({ prefix, from: sortField() ? "" : from, search, grouping: search ? "KEYS" : "FOLDERS", revision }, key, signal),
+      showList({ prefix, from: sortField() ? "" : from, search, grouping: search || settings.flat ? "KEYS" : "FOLDERS", revision }, key, signal),
       showDetail({ key, revision, at: readRevision(settings.at), versus: readRevision(settings.versus) }, signal),
     ]);
     show("keys-error");
@@ -206,13 +219,17 @@ export function showKeys(signal) {
   };
   follow(signal, step, showFailure);
   followExpiry(signal);
+
+  // Quotas have no history, and are read with a quorum.
+  if (settings.revision || isStale()) hideQuotas();
+  else followQuotas(settings.prefix ?? "", signal);
 }
 
 function applyInputs() {
   clearTimeout(typing);
   typing = undefined;
   const { prefix, search, revision } = inputs;
-  location.replace(here({ prefix: prefix.value, search: search.value, revision: revision.value, from: "", at: "", versus: "" }));
+  location.replace(here({ prefix: prefix.value, search: search.value, flat: flatInput.checked ? "1" : "", revision: revision.value, from: "", at: "", versus: "" }));
 }
 
 export function focusSearch() {

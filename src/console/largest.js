@@ -1,7 +1,7 @@
 // Finds the largest entries of a list. Pages come in the order of keys, so it reads them all.
 
 import { int } from "./format.js";
-import { countKeys, isStale, PAGE_ENTRIES, readListing } from "./listing.js";
+import { CALL_ENTRIES, countKeys, isStale, PAGE_ENTRIES, readListing } from "./listing.js";
 
 /** @import { Entry } from "./gateway.js" */
 /** @import { Listing, Query } from "./listing.js" */
@@ -14,8 +14,6 @@ import { countKeys, isStale, PAGE_ENTRIES, readListing } from "./listing.js";
  * @property {bigint | undefined} total  The number of keys to read, if it is known.
  */
 
-/** The server's limit. */
-const CALL_ENTRIES = 200;
 /** A list with more entries takes too many calls to be read after each change. */
 const MAX_FOLLOWED = 2_000;
 

@@ -1,7 +1,7 @@
 // Lists the leases, a page at a time, and the keys of one. Revokes a lease.
 
 import { keyText } from "./bytes.js";
-import { button, byId, closeLink, describe, emptyRow, fact, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
+import { button, byId, closeLink, describe, emptyRow, fact, h, keyLabel, nameLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
 import { count, counted, duration, leaseId } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
 import { address, here, Pager, place } from "./place.js";
@@ -31,7 +31,7 @@ function readId(hex) {
 }
 
 /** @type {(lease: Lease, selected: string | undefined) => Element} */
-function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0, first_key = "" }, selected) {
+function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0, first_key = "", user }, selected) {
   const [hex, granted, left] = [leaseId(id), Number(granted_ttl), Number(left_ms) / 1000];
   const key = atob(first_key);
   return h(
@@ -40,10 +40,25 @@ function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0, first_key = 
     rowLink(hex, here({ lease: hex }), hex === selected, hex),
     h("td", {}, keyLabel(key), key.length === MAX_KEY_BYTES && "…"),
     numberCell(keys < MAX_KEYS ? count(keys) : `${MAX_KEYS}+`),
+    h("td", { class: "user wide" }, user && nameLabel(user)),
     numberCell(duration(granted), "muted wide"),
     numberCell(duration(left)),
     numberCell(h("progress", { value: left, max: granted, "aria-hidden": "true" }), "wide"),
   );
+}
+
+/**
+ * Returns the user that has taken a lease. It is empty unless the page's user has the role root.
+ * @type {(id: string, signal: AbortSignal) => Promise<string>}
+ */
+async function readUser(id, signal) {
+  try {
+    const { leases: [lease] = [] } = await call("mokv/leases", { from: id, limit: 1, omits_keys: true }, signal);
+    return (lease?.id === id && lease.user) || "";
+  } catch (error) {
+    if (hasCode(error, Code.DENIED)) return "";
+    throw error;
+  }
 }
 
 /**
@@ -58,13 +73,17 @@ function followLease(hex, signal) {
   /** @type {string[]} */
   let keys = [];
   let keyCount = 0;
+  /** @type {string | undefined} */
+  let user;
   const step = async () => {
     // The call has no limit for the keys, so a long list is read only once.
     const readsKeys = keyCount <= MAX_KEYS;
     const lease = await call("lease/timetolive", { ID: readId(hex), keys: readsKeys }, signal);
     if (lease.TTL === "-1") return show("lease-detail", title(), h("p", { class: "empty" }, "This lease has expired, or was revoked."));
     if (readsKeys) [keys, keyCount] = [lease.keys?.slice(0, MAX_KEYS) ?? [], lease.keys?.length ?? 0];
+    user ??= await readUser(readId(hex), signal);
     const facts = [fact("Granted", duration(Number(lease.grantedTTL ?? 0))), fact("Left", duration(Number(lease.TTL ?? 0))), fact("Keys", count(keyCount))];
+    if (user) facts.push(fact("User", nameLabel(user)));
     const keyRows = keys.map((key) => h("tr", {}, rowLink(key, address("keys", { key: keyText(atob(key)) }), false, keyLabel(atob(key)))));
     const list = h("table", { class: "list", "aria-label": "Keys of the lease" }, h("tbody", {}, ...keyRows));
     const remark = keyCount > MAX_KEYS && h("p", { class: "remark" }, `These are the first ${MAX_KEYS} keys.`);
@@ -85,7 +104,7 @@ export function showLeases(signal) {
   else show("lease-detail");
   const step = async () => {
     const { leases = [], next, count: all } = await call("mokv/leases", { from: readId(from), limit: PAGE_LEASES }, signal);
-    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(6, `There are no ${all ? "further " : ""}leases.`)]));
+    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(7, `There are no ${all ? "further " : ""}leases.`)]));
     setTabStops(document);
     pager.show(counted(all, "lease"), next ? leaseId(next) : "");
     show("leases-error");
@@ -93,7 +112,7 @@ export function showLeases(signal) {
   };
   void repeat(INTERVAL_MS, signal, step, (error) => {
     // A key or a lock leads here, and its user may see that one lease.
-    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(6, "Only users who may read all keys see the list of all leases."));
+    if (hasCode(error, Code.DENIED)) return show(rows, emptyRow(7, "Only users who may read all keys see the list of all leases."));
     show("leases-error", describe(error));
     rows.classList.add("stale");
   });

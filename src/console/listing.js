@@ -1,7 +1,7 @@
 // Reads pages of `mokv/browse` within the user's rights, with a quorum or stale, and follows changes.
 
-import { h, show } from "./dom.js";
-import { count, int } from "./format.js";
+import { fitRevision, h, show } from "./dom.js";
+import { int, revisionText } from "./format.js";
 import { call, changed, Code, hasCode, repeat, sleep } from "./gateway.js";
 import { here, place } from "./place.js";
 import { below, clip, END, toFields } from "./ranges.js";
@@ -22,6 +22,8 @@ import { readableRanges } from "./session.js";
 /** @typedef {{ pageEntries?: number, onCall?: (entries: Entry[]) => void }} Options  `onCall` gets the page so far. */
 
 export const PAGE_ENTRIES = 50;
+/** The server's limit for one call. */
+export const CALL_ENTRIES = 200;
 /** The most ranges of a user's roles that one list covers. Each takes a call. */
 export const MAX_RANGES = 100;
 /** The least time between two reads of keys that keep changing. */
@@ -78,6 +80,7 @@ async function readPage({ prefix, from, search, grouping, revision }, ranges, si
       const response = await call("mokv/browse", { ...bounds, separator, search: btoa(search), grouping, limit, revision, stale: isStale() }, signal);
       next = atob(response.next ?? "");
       readAt ??= int(response.revision);
+      fitRevision(revisionText(readAt));
 
       for (const [at, entry] of (response.entries ?? []).entries()) {
         // A single key such as `10.0.0.1:8080` makes no folder. The next call gives its whole name.
@@ -154,6 +157,6 @@ export function follow(signal, read, fail) {
  */
 export function showStaleness(id, readAt) {
   const link = h("a", { href: here({ stale: isStale() ? "" : "1" }) }, isStale() ? "Read with a quorum" : "Read this member's data, which may be stale");
-  const text = ` This is the data of one member${readAt ? `, at revision ${count(readAt)}` : ""}. The cluster may have newer data. `;
+  const text = ` This is the data of one member${readAt ? `, at revision ${revisionText(readAt)}` : ""}. The cluster may have newer data. `;
   show(id, isStale() ? h("p", { class: "notice warn" }, h("b", {}, "Stale read."), text, link) : h("p", { class: "notice offer" }, "Reads wait for a quorum. ", link));
 }

@@ -9,11 +9,12 @@ import { focusSearch, showKeys } from "./keys.js";
 import { showLeases } from "./leases.js";
 import { showLocks } from "./locks.js";
 import { place } from "./place.js";
+import { showQuotas } from "./quotas.js";
 import { startSession } from "./session.js";
 import { showTop } from "./top.js";
 
 /** @type {Map<string, (signal: AbortSignal) => void>} */
-const VIEWS = new Map([["cluster", () => {}], ["top", showTop], ["keys", showKeys], ["locks", showLocks], ["leases", showLeases], ["access", showAccess], ["help", showRemedies]]);
+const VIEWS = new Map([["cluster", () => {}], ["top", showTop], ["keys", showKeys], ["locks", showLocks], ["leases", showLeases], ["quotas", showQuotas], ["access", showAccess], ["help", showRemedies]]);
 const THEMES = ["auto", "light", "dark"];
 
 let visit = new AbortController();

@@ -1,8 +1,41 @@
-// Keeps the state of the views in the address, as `#view?name=value`, so that links and Back work.
+// Keeps the state of the views in the address, as `#view?name=value`, so that links and Back work. The rest of what
+// outlasts a reload is in the storage of the tab.
 
 import { button, h, onAction, show } from "./dom.js";
 
 /** @typedef {Record<string, string | undefined>} Settings */
+
+/** The most pages of a list that Previous leads back through. */
+const MAX_PREVIOUS = 200;
+
+/**
+ * Keeps a list until the tab closes, or its user changes.
+ * @type {(name: string, list: unknown[]) => void}
+ */
+export function store(name, list) {
+  try {
+    sessionStorage.setItem(`mokv-${name}`, JSON.stringify(list));
+  } catch {
+    // Without storage, the list lasts until a reload.
+  }
+}
+
+/** @type {(name: string) => any[]} */
+export function stored(name) {
+  try {
+    return [...JSON.parse(sessionStorage.getItem(`mokv-${name}`) ?? "[]")];
+  } catch {
+    return [];
+  }
+}
+
+export function clearStored() {
+  try {
+    sessionStorage.clear();
+  } catch {
+    // Without storage, nothing was kept.
+  }
+}
 
 export function place() {
   const [, view = "", query] = /^#([^?]*)\??(.*)/.exec(location.hash) ?? [];
@@ -27,8 +60,11 @@ export const here = (changes) => address(place().view, { ...place().settings, ..
 
 /** The buttons below a list. A setting of the address has the first item of the page. */
 export class Pager {
-  /** The page from which each page was reached. The store cannot cheaply be read backwards. */
-  #previous = /** @type {Map<string | undefined, string | undefined>} */ (new Map());
+  /**
+   * Pairs of a page and the one from which it was reached, newest first. The store cannot cheaply be read backwards.
+   * @type {[page: string, previous: string][]}
+   */
+  #steps;
   #next = "";
   #id;
   #setting;
@@ -37,11 +73,20 @@ export class Pager {
   constructor(id, setting = "from") {
     this.#id = id;
     this.#setting = setting;
+    this.#steps = stored(id);
     onAction(id, (action) => {
-      const from = place().settings[setting];
-      if (action === "next" && this.#next !== from) this.#previous.set(this.#next, from);
-      location.hash = here({ [setting]: { next: this.#next, previous: this.#previous.get(from) }[action] });
+      const from = place().settings[setting] ?? "";
+      if (action === "next" && this.#next !== from) {
+        this.#steps = [[this.#next, from], ...this.#steps.slice(0, MAX_PREVIOUS - 1)];
+        store(id, this.#steps);
+      }
+      location.hash = here({ [setting]: { next: this.#next, previous: this.#previous(from) }[action] });
     });
+  }
+
+  /** @param {string | undefined} from */
+  #previous(from) {
+    return this.#steps.find(([page]) => page === from)?.[1];
   }
 
   /**
@@ -55,7 +100,7 @@ export class Pager {
       this.#id,
       h("span", { class: "muted grow" }, summary),
       button("First", "first", { "aria-disabled": !from && "true" }),
-      button("Previous", "previous", { "aria-disabled": !(from && this.#previous.has(from)) && "true" }),
+      button("Previous", "previous", { "aria-disabled": this.#previous(from) === undefined && "true" }),
       button("Next", "next", { "aria-disabled": !next && "true" }),
     );
   }

@@ -2,6 +2,7 @@
 
 import { byId, describe, nameLabel, show } from "./dom.js";
 import { call, callOnce, Code, credentials, hasCode, repeat } from "./gateway.js";
+import { clearStored, store, stored } from "./place.js";
 import { below, clip, END, fromFields } from "./ranges.js";
 
 /** @import { KeyRange } from "./ranges.js" */
@@ -17,6 +18,8 @@ const password = byId("login-password", HTMLInputElement);
 const signOut = byId("sign-out", HTMLButtonElement);
 
 let user = "";
+/** The user whose data the page holds. It stays if access control is turned off. */
+let owner = "";
 /** @type {PromiseWithResolvers<void> | undefined} */
 let login;
 /** @type {{ ranges: KeyRange[], writable: KeyRange[], isRoot: boolean, untilMs: number } | undefined} */
@@ -25,17 +28,33 @@ let rights;
 let session = new AbortController();
 
 /**
+ * Loads a new page for another user, or for none. This page never gets the new token, so its calls that wait for a
+ * login stay unsent. It also hides at once, because the user can stop a navigation.
+ * @param {string} newUser
+ * @param {string} token
+ */
+function restart(newUser, token) {
+  credentials.token = "";
+  document.body.hidden = true;
+  // An open editor would ask whether to stay, and a browser may carry the text of a field over.
+  for (const open of document.querySelectorAll("dialog")) open.close();
+  for (const form of document.forms) form.reset();
+
+  clearStored();
+  store("login", [newUser, token]);
+  // The address names the previous user's keys.
+  location.replace(location.pathname);
+}
+
+/**
  * Keeps a login until the tab closes.
  * @param {string} newUser
  * @param {string} token
  */
 function remember(newUser, token) {
   [user, credentials.token, rights] = [newUser, token, undefined];
-  try {
-    sessionStorage.setItem("mokv-login", JSON.stringify([user, token]));
-  } catch {
-    // Without storage, a reload asks again.
-  }
+  owner ||= user;
+  store("login", [user, token]);
   show("user", user && nameLabel(user));
   signOut.hidden = !user;
 
@@ -55,14 +74,15 @@ function offerViews() {
   const link = (/** @type {string} */ view) => document.querySelector(`.top nav a[href^="#${view}"]`);
   link("top")?.toggleAttribute("hidden", rights?.isRoot === false);
   link("leases")?.toggleAttribute("hidden", !readsAllKeys());
-  byId("backup", HTMLElement).hidden = rights?.isRoot === false;
+  for (const id of ["backup", "backup-stale"]) byId(id, HTMLElement).hidden = rights?.isRoot === false;
 }
 
 async function submit() {
-  const before = user;
+  const newUser = name.value;
   try {
-    const { token } = await callOnce("auth/authenticate", { name: name.value, password: password.value }, "");
-    remember(name.value, token);
+    const { token } = await callOnce("auth/authenticate", { name: newUser, password: password.value }, "");
+    if (owner && owner !== newUser) return restart(newUser, token);
+    remember(newUser, token);
   } catch (error) {
     // That code says that authentication was turned off meanwhile.
     if (!hasCode(error, Code.PRECONDITION)) {
@@ -71,8 +91,6 @@ async function submit() {
     }
     remember("", "");
   }
-  // The page still shows what the previous user could read.
-  if (before && user && before !== user) return location.reload();
   password.value = "";
   login?.resolve();
   login = undefined;
@@ -84,7 +102,7 @@ function ask() {
   if (!login) {
     login = Promise.withResolvers();
     // The user may have lost the right to what the page has read.
-    for (const data of document.querySelectorAll("main :is(tbody, aside, #path)")) show(data);
+    for (const data of document.querySelectorAll("main :is(tbody, aside, #path, #keys-quotas)")) show(data);
     name.value = user;
     show("login-error", user && "The login has ended. Sign in again.");
     dialog.showModal();
@@ -95,24 +113,19 @@ function ask() {
 
 export function startSession() {
   credentials.renew = ask;
-  try {
-    const [storedUser = "", token = ""] = JSON.parse(sessionStorage.getItem("mokv-login") ?? "[]");
-    remember(storedUser, token);
-  } catch {
-    remember("", "");
-  }
+  const [storedUser = "", token = ""] = stored("login");
+  remember(storedUser, token);
   byId("login-form", HTMLFormElement).addEventListener("submit", (event) => {
     event.preventDefault();
     void submit();
   });
   // Calls wait for the login, so Escape must not close it.
   dialog.addEventListener("close", () => login && dialog.showModal());
-  signOut.addEventListener("click", () => {
-    remember("", "");
-    location.hash = "";
-    location.reload();
-  });
+  signOut.addEventListener("click", () => restart("", ""));
 }
+
+/** Returns whether calls wait for the user to sign in. */
+export const awaitsLogin = () => login !== undefined;
 
 /** Returns the name of the user, which is empty without a login. */
 export const userName = () => user;

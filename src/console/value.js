@@ -3,7 +3,7 @@
 import { indentJson, isCrlf, isText, keyPieces, previewPieces, valuePieces, withLf } from "./bytes.js";
 import { diff } from "./diff.js";
 import { button, fact, h, keyLabel, marked } from "./dom.js";
-import { count, counted, int, size } from "./format.js";
+import { counted, int, revisionText, size } from "./format.js";
 import { kubernetesObject } from "./kubernetes.js";
 
 /** @import { Bytes, Notation } from "./bytes.js" */
@@ -114,7 +114,7 @@ export function difference(old, now) {
 export function changesPart(one, other) {
   const [old, now] = int(one.mod_revision) < int(other.mod_revision) ? [one, other] : [other, one];
   const { rows, isCut } = difference(atob(old.value ?? ""), atob(now.value ?? ""));
-  const title = `Changes from revision ${count(old.mod_revision)} to ${count(now.mod_revision)}`;
+  const title = `Changes from revision ${revisionText(old.mod_revision)} to ${revisionText(now.mod_revision)}`;
   return [
     h("div", { class: "part" }, h("h3", {}, title), button("Show the value", "versus", { class: "quiet" })),
     h("pre", { id: "changes", tabindex: 0, role: "region", "aria-label": title }, ...rows),

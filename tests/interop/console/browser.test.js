@@ -69,7 +69,7 @@ test("keys are searched, followed and edited by keyboard alone", async (t) => {
   await page.keyboard.press("ControlOrMeta+a");
   await page.keyboard.type("worker-8");
   await page.keyboard.press("Escape");
-  await shows(page, "#editor:modal :focus", ["Cancel"]);
+  await shows(page, "#editor-kept", /not saved/);
   await page.keyboard.press("ControlOrMeta+Enter");
   await shows(page, "#value", ["worker-8"]);
   assert.equal((await get("app/leader")).lease, LEASE.id);
@@ -164,6 +164,7 @@ test("past revisions are shown and restored until they are compacted", async (t)
   await shows(page, "#key-detail", /version 5.*version 4CompareEarlier revisions are compacted/);
   await page.getByLabel("At revision").fill(revisions[0]);
   await shows(page, "#keys-error", /has been compacted/);
+  await shows(page, "#key-rows, #keys-note, #key-pager", ["", "", ""]);
 });
 
 test("a deleted key has a history, from which a version is restored", async (t) => {
@@ -328,7 +329,7 @@ test("a failover is shown, and the page goes on", async (t) => {
   await shows(keys, "#key-rows a", ["a"]);
   await shows(page, "#members tr:has-text('unreachable') > :first-child", [name]);
   await shoot(page, "failover");
-  await shows(orphan, "#banner a", [follower.name, other.name]);
+  await shows(orphan, "#banner a", ["What to do", follower.name, other.name]);
   await shoot(orphan, "disconnected");
 
   await other.kill();

@@ -1,12 +1,13 @@
 // Runs servers on loopback, and calls their gateway.
 
-import { spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync, rmSync } from "node:fs";
 import { request as httpRequest } from "node:http";
 import { connect, createServer } from "node:net";
 import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
 
 export const { MOKV = "", WORK = "" } = process.env;
 const { FIRST_PORT, PORT_COUNT } = process.env;
@@ -27,6 +28,12 @@ export async function eventually(check) {
     }
   }
 }
+
+/**
+ * Runs a command of mokv, and returns its output.
+ * @param {string[]} args
+ */
+export const mokv = async (...args) => (await promisify(execFile)(MOKV, args)).stdout;
 
 let takenPorts = 0;
 

@@ -53,3 +53,27 @@ test("a list shows the start of each value as text, and follows it", async (t) =
   await write("beta", "off");
   await shows(page, "#key-rows tr:first-child .preview", ["off"]);
 });
+
+test("Previous leads back after a reload", async (t) => {
+  await putAll(numbered(120, (at) => `paged/${100 + at}`));
+  const page = await open(t, "keys?prefix=paged/");
+  /** @type {(button: string, range: string) => Promise<void>} */
+  const turn = (button, range) => press(page, button).then(() => shows(page, "#key-pager span", [`${range} of 120 keys`]));
+  await turn("Next", "51–100");
+  await turn("Next", "101–120");
+  await page.reload();
+  await turn("Previous", "51–100");
+  await turn("Previous", "1–50");
+});
+
+test("the largest keys are found across folders", async (t) => {
+  const sizes = { "a/b/large": 300, "a/small": 100, "c:middle": 200 };
+  for (const [name, bytes] of Object.entries(sizes)) await call("kv/put", { key: btoa(`sized/${name}`), value: btoa("v".repeat(bytes)) });
+  const page = await open(t, "keys?prefix=sized/&sort=size");
+  await shows(page, "#key-rows a", ["a/", "c:middle"]);
+  await page.getByLabel("No folders").check();
+  await shows(page, "#key-rows a", ["a/b/large", "c:middle", "a/small"]);
+  await page.reload();
+  await page.getByLabel("No folders").uncheck();
+  await shows(page, "#key-rows a", ["a/", "c:middle"]);
+});

@@ -1,4 +1,4 @@
-// Starts Chromium and three members for the tests of a file, and has their common steps.
+// Starts the browser and three members for the tests of a file, and has their common steps.
 
 import assert from "node:assert/strict";
 import { after, before } from "node:test";
@@ -6,10 +6,13 @@ import { fileURLToPath } from "node:url";
 import { chromium } from "playwright-core";
 
 import { eventually, PATIENCE_MS, startCluster, WORK } from "./cluster.js";
+import { launchFirefox, nextDownload } from "./firefox.js";
 
 /** @import { Browser, Page } from "playwright-core" */
 /** @import { TestContext } from "node:test" */
 /** @import { Process } from "./cluster.js" */
+
+const { CHROMIUM, FIREFOX } = process.env;
 
 /** A lease whose id a float cannot hold. */
 export const LEASE = { id: "9007199254740993", hex: "0020000000000001" };
@@ -40,10 +43,23 @@ export const shows = (page, selector, expected) =>
   });
 /** @type {(page: Page, name: string) => Promise<void>} */
 export const press = (page, name) => page.getByRole("button", { name, exact: true }).last().click();
-/** @type {(page: Page, name: string) => Promise<unknown>} */
-export const shoot = (page, name) => page.screenshot({ path: `${WORK}/${name}.png` });
+/**
+ * Takes a picture. In Firefox, Playwright would add an inline style for it, which breaks the policy.
+ * @type {(page: Page, name: string) => Promise<unknown>}
+ */
+export const shoot = async (page, name) => FIREFOX || page.screenshot({ path: `${WORK}/${name}.png` });
 /** @param {Page} page */
 export const saved = (page) => page.locator("#editor").waitFor({ state: "hidden" });
+
+/**
+ * Presses a button, and waits for the file that it downloads.
+ * @type {(page: Page, button: string) => Promise<{ name: string, path: string }>}
+ */
+export async function download(page, button) {
+  const next = FIREFOX ? nextDownload(page) : page.waitForEvent("download").then(async (it) => ({ name: it.suggestedFilename(), path: await it.path() }));
+  const [file] = await Promise.all([next, press(page, button)]);
+  return file;
+}
 
 /**
  * Opens the console. The test fails if the page throws, breaks its policy, or asks another server.
@@ -116,14 +132,20 @@ export async function shootNarrow(page, name) {
   await page.setViewportSize(wide);
 }
 
-before(async () => {
+async function setUp() {
   const args = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
-  browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args });
+  browser = await (FIREFOX ? launchFirefox(FIREFOX) : chromium.launch({ executablePath: CHROMIUM, args }));
   members.push(...(await startCluster(["node-1", "node-2", "node-3"], "--max-memory-bytes=2Gi")));
   await call("lease/grant", { ID: LEASE.id, TTL: 7200 });
-});
+}
+
+/** @type {Promise<void> | undefined} */
+let ready;
+before(() => (ready = setUp()));
 
 after(async () => {
+  // If a pattern selects no test of a file, Node runs this while the members are still starting.
+  await Promise.allSettled([ready]);
   await browser?.close();
   for (const member of members) await member.remove();
 });

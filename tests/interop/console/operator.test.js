@@ -1,11 +1,10 @@
 // Uses the console as an operator does on a bad day: the banner, stale reads, backups, locks and rights.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 
-import { eventually, MOKV, WORK } from "./cluster.js";
-import { call, enableAccessControl, first, get, members, open, press, put, shoot, shootNarrow, shows, signIn } from "./harness.js";
+import { eventually, mokv } from "./cluster.js";
+import { call, download, enableAccessControl, first, get, members, open, press, put, shoot, shootNarrow, shows, signIn } from "./harness.js";
 
 /** @import { Page } from "playwright-core" */
 
@@ -14,10 +13,9 @@ import { call, enableAccessControl, first, get, members, open, press, put, shoot
  * @param {Page} page
  */
 async function backUp(page) {
-  const [download] = await Promise.all([page.waitForEvent("download"), press(page, "Download backup")]);
-  assert.match(download.suggestedFilename(), /^backup-\d{8}T\d{6}Z-\d+\.mokv$/);
-  await download.saveAs(`${WORK}/backup.mokv`);
-  return execFileSync(MOKV, ["snapshot", "status", `${WORK}/backup.mokv`], { encoding: "utf8" });
+  const { name, path } = await download(page, "Download backup");
+  assert.match(name, /^backup-\d{8}T\d{6}Z-\d+\.mokv$/);
+  return mokv("snapshot", "status", path);
 }
 
 test("locks and elections have a holder and a queue, which a revocation advances", async (t) => {
@@ -99,7 +97,7 @@ test("users and roles are shown, and each view keeps to the user's rights", asyn
 
   await press(page, "Sign out");
   await signIn(page, "alice");
-  await shows(page, ".top nav a:visible, #backup:visible", ["Cluster", "Keys", "Locks", "Access", "Help"]);
+  await shows(page, ".top nav a:visible, #backup:visible", ["Cluster", "Keys", "Locks", "Quotas", "Access", "Help"]);
   await page.getByRole("link", { name: "Access" }).click();
   await shows(page, "#user-rows td", ["alice", "alice"]);
   await shows(page, "#role-rows div", own);
@@ -131,10 +129,15 @@ test("the banner counts the voters, and without a quorum keys are read stale", a
 
   await second.kill();
   await shows(page, "#banner", /^No quorum. 1 of 3 voters answers, and 2 are needed./);
-  await page.getByRole("link", { name: "Cluster", exact: true }).click();
+  await page.locator("[data-topic=quorum]").getByRole("link", { name: "backup" }).click();
   await shoot(page, "no-quorum");
+  await shootNarrow(page, "no-quorum");
   await page.getByRole("button", { name: "Download backup" }).click();
-  await shows(page, "#backup-state", /^No backup was saved./);
+  await shows(page, "#backup-state", /^No backup was saved.*choose Download stale backup/);
+  const backup = await download(page, "Download stale backup");
+  assert.match(backup.name, /-stale\.mokv$/);
+  assert.match(await mokv("snapshot", "status", backup.path), new RegExp(`revision ${revision},`));
+  await shows(page, "#backup-state .warn", /may lack acknowledged writes/);
   await page.goBack();
   await page.goBack();
   await page.reload();
@@ -177,6 +180,26 @@ test("a stale read keeps to the user's rights", async (t) => {
   } finally {
     others.forEach((member) => member.start());
   }
+});
+
+test("the data of a frozen member is marked as old before its call times out", async (t) => {
+  const page = await open(t, "keys?prefix=stale/");
+  await shows(page, "#connection", ["node-1"]);
+  const opacity = () => page.locator("#keys").evaluate((view) => getComputedStyle(view).opacity);
+  let failures = 0;
+  page.on("requestfailed", (request) => (failures += Number(request.url().endsWith("/overview"))));
+  first().signal("SIGSTOP");
+  try {
+    await shows(page, "#banner", /^The member does not answer. .* shows the state of \d.*Other members:node-2node-3$/);
+    assert.deepEqual([await opacity(), failures], ["0.5", 0]);
+    await shoot(page, "frozen");
+    await page.getByRole("link", { name: "What to do" }).click();
+    await shows(page, "#help :focus", /resume or restart it/);
+  } finally {
+    first().signal("SIGCONT");
+  }
+  await shows(page, "#connection", ["node-1"]);
+  await eventually(async () => assert.equal(await opacity(), "1"));
 });
 
 test("a slow link and a slow disk are named", async (t) => {

@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { hostname } from "node:os";
 import { test } from "node:test";
 
-import { eventually, MOKV } from "./cluster.js";
+import { eventually, MOKV, mokv, startCluster, WORK } from "./cluster.js";
 import { call, enableAccessControl, first, get, LEASE, open, press, put, saved, shoot, shootNarrow, shows, signIn, valueOf } from "./harness.js";
 
 /** @import { Page, Route } from "playwright-core" */
@@ -64,6 +64,61 @@ test("a lock's holder is the oldest key below its name, also a plain one or that
   await call("kv/deleterange", { key: btoa("backup/schedule") });
   await shows(page, "#lock-rows tr:first-child td", ["backup", "a".padStart(16, "0"), "waiter", "0"]);
   for (const ID of [0xa, 0xb]) await call("lease/revoke", { ID });
+});
+
+test("plain keys below the name of a lock do not wait for it", async (t) => {
+  /** @param {string} start */
+  const addPlainKeys = (start) => call("kv/txn", { success: Array.from({ length: 100 }, (_, at) => ({ request_put: { key: btoa(`users/${start}${at}`) } })) });
+  for (const ID of [0xa, 0xb, 0xc]) await call("lease/grant", { ID, TTL: 600 });
+  await addPlainKeys("old");
+  await put("users/a", "first", "10");
+  const page = await open(t, "locks?queue=users/");
+  const [waiting, values] = ["#lock-rows tr:first-child td:last-child", "#lock-detail tbody td:nth-child(3)"];
+  await shows(page, waiting, ["1"]);
+  await shows(page, values, ["of the key users/old0", "first"]);
+
+  // Neither another lock's candidate nor a key that only has a lease waits for this lock.
+  await call("kv/deleterange", { key: btoa("users/old"), range_end: btoa("users/ole") });
+  await put("users/b/b", "other lock", "11");
+  await put("users/beef", "leased", "11");
+  await put("users/c", "second", "12");
+  await addPlainKeys("new");
+  await page.reload();
+  await shows(page, values, ["first", "second"]);
+  await shows(page, waiting, ["1"]);
+  await shows(page, "#lock-detail .facts", /Waiting1$/);
+  for (const ID of [0xa, 0xb, 0xc]) await call("lease/revoke", { ID });
+});
+
+test("the revisions of a restored cluster and the ids of leases are shown whole, also on a phone", async (t) => {
+  const [member = first()] = await startCluster(["restored"]);
+  t.after(() => member.remove());
+  await mokv("snapshot", "save", `${WORK}/restored.mokv`, `--endpoints=${new URL(member.url).host}`, "--timeout=1m");
+  await member.remove();
+  await mokv("snapshot", "restore", `${WORK}/restored.mokv`, ...member.args.slice(1));
+  member.start();
+  await eventually(() => member.call("lease/grant", { ID: 1, TTL: 600 }));
+  let revision = "";
+  for (const value of ["old", "new"]) ({ revision } = (await member.call("kv/put", { key: btoa("services/billing/1"), value: btoa(value), lease: 1 })).header);
+  assert.equal(revision.length, 13);
+
+  for (const width of [1280, 390]) {
+    const page = await open(t, "", { origin: member.url, width, height: 1200 });
+    /** @type {(hash: string, selector: string, text: string) => Promise<void>} */
+    const showsWhole = async (hash, selector, text) => {
+      await page.goto(`${member.url}/ui/#${hash}`);
+      await shows(page, selector, new RegExp(text));
+      await shoot(page, `restored-${hash.split("?")[0]}-${width}`);
+      assert.ok(await isWhollyVisible(page, selector), `${selector} at ${width}`);
+    };
+    await showsWhole("cluster", "#summary dd", revision);
+    await showsWhole("leases", "#lease-rows :is(a, .bytes)", "0000000000000001\nservices/billing/1");
+    await showsWhole("locks?queue=services/billing/", "#lock-detail :is(dd, td.number):visible", "\\d{13}");
+    await showsWhole(`keys?flat=1&key=services/billing/1&revision=${revision}`, "#keys :is(td.wide, .history a, dd):visible", `${revision}\n`);
+    assert.ok(await page.locator("#revision").evaluate((field) => field.scrollWidth <= field.clientWidth));
+    await page.locator("#key-detail dd").first().dblclick();
+    assert.equal(await page.evaluate(() => String(getSelection()).trim()), revision);
+  }
 });
 
 test("a lock shows the whole host and process of its holder", async (t) => {

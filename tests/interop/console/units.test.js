@@ -6,7 +6,7 @@ import { test } from "node:test";
 
 import { fileName, indentJson, isCrlf, isText, keyText, previewPieces, read, utf8, visible, write } from "../../../src/console/bytes.js";
 import { diff } from "../../../src/console/diff.js";
-import { count, fine, leaseId } from "../../../src/console/format.js";
+import { count, fine, leaseId, size } from "../../../src/console/format.js";
 import { findings } from "../../../src/console/health.js";
 import { kubernetesObject } from "../../../src/console/kubernetes.js";
 import { below, clip, END, fromFields, only, toFields } from "../../../src/console/ranges.js";
@@ -80,6 +80,10 @@ test("64-bit integers keep their digits", () => {
   assert.equal(count("9223372036854775807"), "9,223,372,036,854,775,807");
   assert.equal(leaseId("-2"), "fffffffffffffffe");
   assert.equal(indentJson('{"a" :[9007199254740993, {}],"b":"x, \\"{"}'), '{\n  "a": [\n    9007199254740993,\n    {}\n  ],\n  "b": "x, \\"{"\n}');
+});
+
+test("a size just below the next unit keeps its last digit", () => {
+  assert.deepEqual([1023, 1536, 1_048_566, 1_048_576].map(size), ["1,023 B", "1.5 KiB", "1,023 KiB", "1 MiB"]);
 });
 
 test("ranges are cut to a prefix, and do not overlap", () => {
@@ -176,6 +180,7 @@ test("each finding has a remedy, whose section of the runbook exists", () => {
   };
   assert.deepEqual([1, 2].map(advises), [true, false]);
   assert.deepEqual(titles("vvv", {}, { certificate_warnings: ["the CA expires"] }), ["A certificate needs renewal."]);
+  assert.deepEqual(titles("vvv", {}, { alarms: ["memory"], exceeds_quota: true }), ["Alarm: quota-bytes reached."]);
   const all = titles("vvV", { recovering: true }, { alarms: ["memory", "disk", "corrupt"], slow_disk_ms: "200", slow_link_ms: "300" });
   assert.deepEqual([all.length, all[0], all.at(-1)], [7, "Alarm: the stores differ.", "Slow link."]);
   for (const section of page.match(/Mokv\w+/g) ?? assert.fail("no sections")) assert.ok(runbook.includes(`## ${section}\n`), section);
