@@ -47,6 +47,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "main.js",
     "place.js",
     "plot.js",
+    "quotas.js",
     "ranges.js",
     "session.js",
     "top.js",
