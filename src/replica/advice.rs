@@ -106,6 +106,9 @@ impl Caveat {
     }
 }
 
+const LISTENING: &str =
+    "this server listens for a cluster that lists its address, before it creates one";
+
 impl Waiting {
     /// Returns the reason and its remedy.
     #[must_use]
@@ -127,10 +130,7 @@ impl Waiting {
             Waiting::OtherName(other) => format!(
                 "{other:?} has another cluster-name; correct that setting, or remove that server from {seeds}"
             ),
-            Waiting::Listening => {
-                "this server listens for a cluster that lists its address, before it creates one"
-                    .to_owned()
-            }
+            Waiting::Listening => LISTENING.to_owned(),
             Waiting::Awaited(other) => format!(
                 "the cluster of {other:?} has listed this server, so it creates no other. It joins once that cluster has \
                  a leader and lists it; if it was removed, {to_join}. To create a new cluster here, stop all old members, \
@@ -157,12 +157,10 @@ impl Waiting {
                 "an earlier start told this server to join a cluster, so it creates no other. If it does not get in, \
                  check that it reaches the members' peer ports, and {to_join}. To make a new cluster instead, {to_create}"
             ),
-            Waiting::NonVoter => {
-                format!(
-                    "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
+            Waiting::NonVoter => format!(
+                "a non-voter creates no cluster; start the voters, and {to_join}. Restore a backup on a voter, or \
                  start the restored non-voter with --force-new-cluster"
-                )
-            }
+            ),
             Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
             Waiting::Leaderless(_)
             | Waiting::ClusterFull(_)

@@ -1,13 +1,15 @@
 //! The settings of a replica.
 
+mod member;
+
 use serde::{Deserialize, Serialize};
 
 use super::flow::MAX_WINDOW_BYTES;
-use super::startup::{HistoryPolicy, MemberSettings};
 use super::waiting::Waiting;
 use crate::store::SUMMARY_RANGES;
 use crate::types::{ClusterId, Configuration, Format, Profile, Seat};
 use crate::{gossip, raft};
+pub use member::{HistoryPolicy, InitialState, MemberSettings};
 
 /// The rule by which a server may found a cluster, if none of its seeds has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

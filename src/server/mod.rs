@@ -113,11 +113,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     let jwt = jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new);
     warn_of_plaintext(&settings, &listeners, &shared);
     settings.audits().then(|| audit::start(&settings.audit_log)).transpose()?;
-    let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
-    if let Some(addr) = listeners.metrics {
-        metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
-            .map_err(|error| cannot_listen(addr, error))?;
-    }
+    let metrics = serve_metrics(&settings, listeners.metrics, &shared)?;
     let order = recovery::awaited_order(&settings, &shared);
     let start = plan::Start::decide(&settings, order).map_err(cannot_open)?;
     report(&preflight::check_decision(&settings, &start.decision))?;
@@ -154,17 +150,26 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
         hash_seed: machine::random_u64(),
     };
     tracing::info!(name = settings.member.node_name, %peer_addr, %rpc_addr, executors, "starting");
-    let result = executor::run_all(
-        &settings,
-        preflight::usable_io(settings.io, &checks),
-        &common,
-        plan,
-        held,
-    );
+    let io = preflight::usable_io(settings.io, &checks);
+    let result = executor::run_all(&settings, io, &common, plan, held);
     record_ending(&mut files, home, node, &shared)?;
     drop(lock);
     tracing::info!("stopped");
     result
+}
+
+/// Creates the metrics, and serves them and the health pages if they have an address.
+fn serve_metrics(
+    settings: &Settings,
+    addr: Option<std::net::SocketAddr>,
+    shared: &Arc<Shared>,
+) -> Result<Arc<Metrics>, ServeError> {
+    let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
+    if let Some(addr) = addr {
+        metrics::serve(Arc::clone(&metrics), Arc::clone(shared), addr)
+            .map_err(|error| cannot_listen(addr, error))?;
+    }
+    Ok(metrics)
 }
 
 /// Prepares the exit after a refused start, and returns its message.

@@ -6,14 +6,12 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mokv_test_support::cluster::Cluster;
+use mokv_test_support::cli;
 use mokv_test_support::cluster::{READY_LIMIT, STOP_LIMIT};
 use mokv_test_support::machine::{Machine, until_ready};
 use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::ports::free_ports;
 use mokv_test_support::process::Process;
-use mokv_test_support::scrape::http_get;
-use mokv_test_support::{auth, cli};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -190,7 +190,7 @@ const BANS: &[Ban] = &[
     Ban {
         names: &["h2"],
         within: &["src"],
-        except: &["src/rpc/client/http2", "src/rpc/client/mod.rs"],
+        except: &["src/rpc/client/http2", "src/rpc/client/lobby.rs", "src/rpc/client/mod.rs"],
         why: "HTTP stays at the edge",
     },
     Ban {

@@ -5,7 +5,8 @@ use std::io;
 use super::files::{Durable, Files};
 use super::layout;
 use super::state::Directory;
-use super::table::{InitialState, Intent};
+use super::table::Intent;
+use crate::replica::config::InitialState;
 
 /// Sets and removes the marks whose state is outdated.
 pub(super) fn update_state(

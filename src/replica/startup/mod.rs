@@ -56,6 +56,7 @@ mod switch;
 mod table;
 
 pub use super::action::{AfterRemoval, Ending, Founded};
+pub use super::config::{HistoryPolicy, InitialState, MemberSettings};
 pub use super::config::{Rejoin, Restored};
 pub use address::{Advertised, Listing, Lookup, PeerSettings};
 pub use decision::{Decision, import_bytes, next};
@@ -70,7 +71,7 @@ pub use rejoin::FormerMember;
 pub use restore::restore;
 pub use salvaged::Salvaged;
 pub use sequence::Startup;
-pub use settings::{EffectiveSettings, HistoryPolicy, MemberSettings};
+pub use settings::EffectiveSettings;
 pub use stage::{guard, snapshot_bytes};
 pub use state::{Directory, awaited_quarantines, find_home, quarantined};
-pub use table::{InitialState, Intent, Step};
+pub use table::{Intent, Step};

@@ -7,24 +7,13 @@ use super::address::PeerSettings;
 use super::files::EtcdFiles;
 use super::layout::{self, Home};
 use super::refusal::Refusal;
-use super::settings::MemberSettings;
 use super::state::{DirState, Directory, Staged};
+use crate::replica::config::{InitialState, MemberSettings};
 use crate::replica::config::{Rejoin, Restored};
 use crate::replica::membership::newcomer::is_local;
 use crate::replica::membership::recovery::RecoveryOrder;
 use crate::replica::waiting::Waiting;
 use crate::types::{Member, NodeId, ServerInfo};
-
-/// The meaning of etcd's `--initial-cluster-state`, or of its absence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InitialState {
-    /// The operator has stated that the cluster is new.
-    New,
-    /// The operator has stated that it exists.
-    Existing,
-    /// The flags have neither a state nor a list of members. The server is new and alone, or a tool has dropped them.
-    Omitted,
-}
 
 /// The settings that a start depends on.
 #[derive(Clone, Debug)]

@@ -12,6 +12,7 @@ use futures_lite::future::{or, yield_now};
 
 use super::common::Common;
 use super::contact::Contact;
+use super::garbage::free;
 use super::mesh::Mesh;
 use crate::raft;
 use crate::replica::startup::{self, AfterRemoval, Ending, Home};
@@ -32,14 +33,8 @@ use crate::server::shared::Phase;
 use crate::server::{event_log, fail_stop, logging, names, progress};
 use crate::service::{self, CallId, Job, Service};
 use crate::storage::{DiskOp, SEGMENT_BYTES};
-use crate::store::Garbage;
 use crate::types::{ClusterId, Entry, ForeignDial, Format, NodeId, Predecessor, Successor};
 
-/// The longest time for which garbage is freed without a pause.
-const FREE_SLICE: Duration = Duration::from_micros(500);
-/// The pause between two slices, for other work. It is short because a snapshot may be filling the
-/// memory meanwhile.
-const FREE_PAUSE: Duration = Duration::from_micros(100);
 /// The pause before a write at startup is retried after the disk was full.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two warnings about a full disk.
@@ -581,21 +576,4 @@ impl PeerEvents for Driver {
     fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
         self.tell(Input::PushPullReply(to.to_owned(), result.ok()));
     }
-}
-
-/// Frees garbage of a store in short slices: it may have millions of items.
-pub(super) fn free(mut garbage: Garbage) {
-    if !garbage.free_some() {
-        return;
-    }
-    runtime::spawn(async move {
-        let mut began = Instant::now();
-        while garbage.free_some() {
-            if began.elapsed() >= FREE_SLICE {
-                Timer::new(FREE_PAUSE).await;
-                began = Instant::now();
-            }
-        }
-    })
-    .detach();
 }

@@ -6,6 +6,7 @@ mod clients;
 mod common;
 mod contact;
 mod driver;
+mod garbage;
 mod mesh;
 mod shards;
 

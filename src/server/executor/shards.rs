@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::driver::free;
+use super::garbage::free;
 use super::mesh::{Channels, Mesh};
 use crate::rpc::client::{Backend, Router};
 use crate::service::{CallId, Input, Limits, Message, Shard, ShardAction};

@@ -38,8 +38,6 @@ pub(crate) const RESPONSE_BYTES: usize = 64;
 const TEXT_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
-/// As in etcd, watches from a compacted revision end at this interval. That paces clients which retry at once.
-const OVERTAKEN_INTERVAL_MS: u64 = 100;
 /// The next revision of such a watch until then.
 const NEVER: Revision = Revision(i64::MAX as u64);
 /// No member lags this many revisions behind its cluster.
@@ -362,30 +360,6 @@ impl Watches {
             self.overtake(slot, cx);
         }
         Ok(())
-    }
-
-    /// Lets a watcher end as compacted at the next interval. Its next revision must be [`NEVER`].
-    fn overtake(&mut self, slot: Slot, cx: &mut Context<'_>) {
-        if self.overtaken.is_empty() {
-            self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
-        }
-        let options = &mut cx.watchers[slot].options;
-        options.takes_progress = false;
-        self.overtaken.insert(options.id);
-    }
-
-    /// Ends further watches from a compacted revision. The answer to a progress request would let their
-    /// clients resume after the lost events, so they end before it.
-    fn cancel_overtaken(&mut self, allowance: &mut Allowance, cx: &mut Context<'_>) {
-        while (cx.now_ms >= self.overtaken_end_ms || self.progress_asked.is_some())
-            && !allowance.is_spent()
-            && let Some(id) = self.overtaken.pop_first()
-        {
-            // A store that has gone back may never have been compacted, and clients take 0 for no compaction.
-            let first = cx.replica.store().first_event().max(Revision(1));
-            self.cancel(id, first, String::new(), cx);
-            allowance.spend(4, RESPONSE_BYTES);
-        }
     }
 
     fn choose_id(&mut self) -> i64 {
