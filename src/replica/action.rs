@@ -53,7 +53,7 @@ pub enum Action {
     /// Read from the disk; then pass [`FileRead`](super::Input::FileRead).
     Read(FileRead),
     /// Free this memory in small steps.
-    Free(Garbage),
+    Free(Box<Garbage>),
     /// Send a gossip datagram.
     SendPacket {
         /// The receiver.

@@ -325,7 +325,7 @@ impl<R> Applier<R> {
     pub(crate) fn load(&mut self, part: SnapshotPart, config: &Config, output: &mut Output<R>) {
         match part {
             SnapshotPart::Header { meta, compacted, keys, .. } => {
-                output.push(Action::Free(self.store.clear()));
+                output.push(Action::Free(Box::new(self.store.clear())));
                 self.store.restore(meta.revision, compacted);
                 self.store.reserve(keys.min(config.max_memory_bytes / RESERVED_KEY_BYTES));
                 self.growth = Growth::new(meta.index, keys);

@@ -4,7 +4,6 @@ mod member;
 
 use serde::{Deserialize, Serialize};
 
-use super::flow::MAX_WINDOW_BYTES;
 use super::waiting::Waiting;
 use crate::store::SUMMARY_RANGES;
 use crate::types::{ClusterId, Configuration, Format, Profile, Seat};
@@ -26,6 +25,9 @@ pub enum Bootstrap {
 
 /// The most members of a cluster, with learners and reservations.
 pub const MAX_MEMBERS: usize = 32;
+
+/// The largest window of writes in flight. It carries 4 MB/s over the slowest disks and links. A fast path gets half of it.
+pub const MAX_WINDOW_BYTES: usize = 8 << 20;
 
 /// The rules for adding, removing and moving members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -66,12 +66,12 @@ pub use advice::{Caveat, FlagNames};
 pub use apply::Finishing;
 pub(crate) use capacity::BASE_BYTES;
 pub use config::{
-    Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, Presence, SnapshotPolicy, Standing,
-    StartFacts, Tuning,
+    Bootstrap, Config, MAX_MEMBERS, MAX_WINDOW_BYTES, MembershipPolicy, Presence, SnapshotPolicy,
+    Standing, StartFacts, Tuning,
 };
 pub use failure::{Failure, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, Unready};
 pub use file_read::FileRead;
-pub use flow::{Backpressure, MAX_WINDOW_BYTES, WriteKind};
+pub use flow::{Backpressure, WriteKind};
 pub use input::Input;
 pub use log::{Persist, Rejection};
 pub use membership::admission::LeaveError;

@@ -53,7 +53,7 @@ pub use crate::service::ETCD_VERSION;
 pub use crate::store::{
     LEASE_BYTES, MAX_NAME_BYTES, MAX_USER_ROLES, ROOT, check_role_size, key_memory_bytes,
 };
-pub use crate::types::{KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
+pub use crate::types::{Format, KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, host_and_port};
 pub use crate::types::{are_urls, overlap};
 pub use error::ServeError;
 pub use host::filter;
@@ -113,7 +113,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
     let jwt = jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new);
     warn_of_plaintext(&settings, &listeners, &shared);
     settings.audits().then(|| audit::start(&settings.audit_log)).transpose()?;
-    let metrics = serve_metrics(&settings, listeners.metrics, &shared)?;
+    let metrics = start_metrics(&settings, listeners.metrics, &shared)?;
     let order = recovery::awaited_order(&settings, &shared);
     let start = plan::Start::decide(&settings, order).map_err(cannot_open)?;
     report(&preflight::check_decision(&settings, &start.decision))?;
@@ -159,7 +159,7 @@ pub fn run(mut settings: Settings, reread: recovery::Reread) -> Result<(), Serve
 }
 
 /// Creates the metrics, and serves them and the health pages if they have an address.
-fn serve_metrics(
+fn start_metrics(
     settings: &Settings,
     addr: Option<std::net::SocketAddr>,
     shared: &Arc<Shared>,

@@ -56,7 +56,11 @@ pub(super) struct NewQuota {
 
 /// The change of the sums by the writes of a transaction so far.
 #[derive(Debug, Default)]
-pub(super) struct Growth {
+pub(super) struct Growth(Option<Box<Written>>);
+
+/// The writes of a transaction below quotas. Most have none.
+#[derive(Debug, Default)]
+struct Written {
     /// The charges of the keys that it has written below a quota. A deleted key has 0.
     charges: BTreeMap<Bytes, u64>,
     /// By the position of the quota.
@@ -163,18 +167,18 @@ impl Growth {
 
         store.work.charge(1);
         let after = value_bytes.map_or(0, |value_bytes| charge(key.len() + value_bytes));
-        let before =
-            self.charges.insert(key.clone(), after).unwrap_or_else(|| store.charge_of(key));
+        let Written { charges, added_bytes } = &mut **self.0.get_or_insert_default();
+        let before = charges.insert(key.clone(), after).unwrap_or_else(|| store.charge_of(key));
         for position in covering {
-            *self.added_bytes.entry(position).or_default() +=
-                after.cast_signed() - before.cast_signed();
+            *added_bytes.entry(position).or_default() += after.cast_signed() - before.cast_signed();
         }
     }
 
     /// Checks that all writes together fit. Of nested prefixes that they exceed, the error names the longest.
     pub(super) fn check(&self, store: &Store) -> Result<(), StoreError> {
         let Quotas { all, is_waived, .. } = &store.sizes.quotas;
-        let mut changed = self.added_bytes.iter().rev().map(|(at, bytes)| (&all[*at], *bytes));
+        let Some(written) = &self.0 else { return Ok(()) };
+        let mut changed = written.added_bytes.iter().rev().map(|(at, bytes)| (&all[*at], *bytes));
         let exceeded =
             changed.find(|(quota, added_bytes)| !is_waived && !quota.takes(*added_bytes));
         exceeded.map_or(Ok(()), |(quota, _)| Err(quota.refusal()))

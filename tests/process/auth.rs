@@ -47,6 +47,7 @@ const ANY_USER: &[Method] = &[
     Method::EtcdStatus,
     Method::MemberProgress,
     Method::Overview,
+    Method::Quotas,
 ];
 
 fn post_text(path: &str, token: &str, json: &str) -> String {

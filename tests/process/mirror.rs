@@ -189,6 +189,30 @@ async fn a_source_that_comes_back_empty_ends_the_mirror_and_deletes_nothing() {
 }
 
 #[tokio::test]
+async fn neither_an_emptied_target_nor_a_source_that_has_lost_its_keys_and_history_goes_unnoticed()
+{
+    let (mut source, mut target) = (Cluster::start(1).await, Cluster::start(1).await);
+    let from = source.client();
+    fill(&from, "old").await;
+    let mirror = start(&source, &target, "app/").await;
+    target.kill(0);
+    fs::remove_dir_all(&target.nodes[0].data_dir).unwrap();
+    target.start_node(0);
+    ended(mirror).await.says(FAILED, "the target: the cluster has gone back or was replaced");
+
+    // The mirror's connection must not have the deletes in its buffer.
+    let mut mirror = start(&source, &target, "app/").await;
+    mirror.signal(Signal::STOP);
+    source.kill(0);
+    source.start_node(0);
+    poll::until("the source serves", READY_LIMIT, async || from.delete_prefix("app/").await).await;
+    from.compact(from.set("app/0", "new").await.unwrap()).await.unwrap();
+    mirror.signal(Signal::CONT);
+    ended(mirror).await.says(FAILED, "the source has only 1 of the 600 copied keys");
+    assert_eq!(state(&target.client(), "app/").await.len(), 600);
+}
+
+#[tokio::test]
 async fn a_refusal_of_either_side_ends_the_mirror_with_its_cause() {
     let ((source, addr), target) = (auth::start(1, "").await, start_with_quota().await);
     source.client().set("app/large", vec![0; 500_000]).await.unwrap();

@@ -215,8 +215,8 @@ async fn a_member_without_seeds_stays_apart_while_it_can_only_bind_its_address()
 
     // It may restart for that address, which would cut a write off.
     poll::until("it takes a write", READY_LIMIT, async || {
-        let said = network.run("\"$0\" set key value --endpoints 10.0.0.1:8400 2>&1; echo exit $?");
-        ensure(said.trim_end().ends_with("exit 0"), said)
+        let said = network.run("\"$0\" set key value --endpoints 10.0.0.1:8400 2>&1 || true");
+        ensure(said.trim_end().ends_with("OK"), said)
     })
     .await;
 }

@@ -46,7 +46,7 @@ async fn one_file_adds_a_team_that_sees_its_quota_and_cannot_change_it() {
         async |user: &str, line: &str| mokv(cluster, &format!("{line} --user {user}:secret")).await;
     by("shop", "set shop/key 12345678901234").await.ok();
     assert_eq!(by("shop", "quota list -o plain").await.ok(), "150\t1000\t15%\tshop/\n");
-    by("shop", "quota set shop/ 1Gi").await.says(1, "permission denied");
+    by("shop", "quota set shop/ 1Gi").await.says(6, "permission denied");
 
     by("root", "quota set shop/ 100").await.says(0, "take 150 bytes, which is over the quota");
     by("shop", "lock shop/job -- true").await.says(1, "take 150 of 100 bytes");

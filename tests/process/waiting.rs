@@ -27,7 +27,19 @@ async fn restored(authority: &Authority) -> Cluster {
     run(&["snapshot", "save", &file, "--endpoints", &cluster.nodes[0].rpc_addr]).await;
 
     cluster.kill_all();
-    cluster.nodes.iter().for_each(|it| fs::remove_dir_all(&it.data_dir).expect("it exists"));
+    let seeds = Vec::from_iter(cluster.nodes.iter().map(|it| it.gossip_addr.as_str())).join(", ");
+    for node in &cluster.nodes {
+        fs::remove_dir_all(&node.data_dir).expect("it exists");
+        let config = fs::read_to_string(&node.config).expect("it was written");
+        let joins =
+            |line: &&str| ["bootstrap", "start-join", "  - "].iter().any(|it| line.starts_with(it));
+        let kept = String::from_iter(config.split_inclusive('\n').filter(|line| !joins(line)));
+        fs::write(
+            &node.config,
+            format!("{kept}bootstrap-expect: 3\nstart-join-addrs: [{seeds}]\n"),
+        )
+        .expect("it is writable");
+    }
     let config = cluster.nodes[0].config.display().to_string();
     run(&["snapshot", "restore", &file, "--config-file", &config]).await;
     cluster

@@ -229,14 +229,15 @@ async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> ! {
 }
 
 /// Returns the value of [`Base::users`]. Switching access control on does not raise etcd's count. A change of
-/// the quotas raises none, since a new revision of the users would end every JWT. So the upper half is their checksum.
+/// the quotas raises none, since a new revision of the users would end every JWT. So it has their checksum too, within
+/// the 48 bits of a number in the name of an object.
 async fn users(source: &FeedSource) -> Result<u64, Error> {
     let (status, quotas) = tokio::try_join!(source.auth_status(), source.quotas())?;
     let mut checksum = crc32fast::Hasher::new();
     quotas.iter().for_each(|quota| (&quota.prefix, quota.quota_bytes).hash(&mut checksum));
 
     let count = status.map_or(0, |it| it.auth_revision << 1 | u64::from(it.enabled));
-    Ok(count ^ u64::from(checksum.finalize()) << 31)
+    Ok(count ^ u64::from(checksum.finalize()) << 16)
 }
 
 /// A backup in a temporary file, and a key in it that mökv cannot hold.

@@ -49,7 +49,7 @@ impl<R> Applier<R> {
     fn expect_keys(&mut self, coming: usize, config: &Config, output: &mut Output<R>) {
         // A sort is not worth its steps for the inserts of one budget.
         if let Some(order) = self.store.defer_order(coming, config.tuning.apply_work as usize) {
-            output.push(Action::Free(order));
+            output.push(Action::Free(Box::new(order)));
         }
     }
 

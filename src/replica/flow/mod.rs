@@ -33,11 +33,11 @@ mod window;
 use strum::IntoStaticStr;
 
 use super::capacity::adds_values;
+use super::config::MAX_WINDOW_BYTES;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::raft::Spacing;
 use crate::store::has_puts;
 use crate::types::Command;
-pub use window::MAX_WINDOW_BYTES;
 use window::{FIRST_BYTES, MIN_DELAY_MS, Window};
 
 /// The pause of a follower after the leader refused a forwarded batch.

@@ -16,6 +16,8 @@
 
 use std::collections::VecDeque;
 
+use crate::replica::config::MAX_WINDOW_BYTES;
+
 /// The time for which a batch may wait behind earlier ones on a fast path. It is well below the election timeout.
 pub(super) const MIN_DELAY_MS: u64 = 100;
 /// The least window.
@@ -24,8 +26,6 @@ const MIN_BYTES: usize = 64 << 10;
 pub(super) const FIRST_BYTES: usize = 256 << 10;
 /// The bandwidth that is assumed of a path until it shows otherwise, 2.6 MB/s.
 const FIRST_BYTES_PER_MS: u64 = FIRST_BYTES as u64 / MIN_DELAY_MS;
-/// The largest window. It carries 4 MB/s over the slowest disks and links. A fast path gets half of it.
-pub const MAX_WINDOW_BYTES: usize = 8 << 20;
 /// A load with at most this much in flight says nothing about the bandwidth.
 const LIGHT_BYTES: usize = MIN_BYTES / 2;
 

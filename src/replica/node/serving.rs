@@ -57,6 +57,14 @@ impl<R> Replica<R> {
         self.unready().is_none()
     }
 
+    /// Returns whether this server belongs to a cluster with a leader, and has that cluster's first data. Clients of a
+    /// starting server wait for that.
+    #[must_use]
+    pub fn has_arrived(&self) -> bool {
+        self.leadership.leader.is_some()
+            && !matches!(self.sends_away(), Some(Unready::NotAdmitted | Unready::Restored))
+    }
+
     /// Returns whether readiness probes pass. A lone restored server passes them without serving, because the
     /// operator waits for that before starting the members that it needs.
     #[must_use]

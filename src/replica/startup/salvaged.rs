@@ -119,10 +119,8 @@ impl Repairs {
         let command = if let Command::By(_, command) = command { *command } else { command };
 
         // A later format ends the way back to the previous release, so it takes a command that proves it.
-        if matches!(command, Command::Quota(_)) {
+        if matches!(command, Command::Quota(_)) || command.txn().is_some_and(deletes_own_put) {
             store.replay(Command::Upgrade(Format::SHARED));
-        } else if command.txn().is_some_and(deletes_own_put) {
-            store.replay(Command::Upgrade(Format::PUT_THEN_DELETE));
         }
 
         match &command {

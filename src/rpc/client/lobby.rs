@@ -72,7 +72,8 @@ impl Lobby {
 }
 
 /// Returns whether a client that has sent these bytes may be waiting for the greeting of HTTP/2.
-fn awaits_greeting(first: &[u8], scheme: Scheme) -> bool {
+#[must_use]
+pub fn awaits_greeting(first: &[u8], scheme: Scheme) -> bool {
     match first {
         [TLS_HANDSHAKE, ..] => scheme != Scheme::Plaintext && is_hello_of_grpc(first),
         _ if scheme == Scheme::Tls => false,

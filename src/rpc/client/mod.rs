@@ -59,7 +59,7 @@ pub use accept::{ClientAcceptor, Incoming};
 pub use backend::{Backend, Router};
 pub(crate) use http2::LOG_FILTER;
 pub use listen::serve;
-pub use lobby::Lobby;
+pub use lobby::{Lobby, awaits_greeting};
 pub use observe::{CallEnd, Observer};
 pub use port::{PortConfig, Services, Totals};
 

@@ -253,8 +253,7 @@ impl Driver {
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
-        if self.common.port.lobby.is_holding() && service.replica().raft().leadership().1.is_some()
-        {
+        if self.common.port.lobby.is_holding() && service.replica().has_arrived() {
             self.common.port.lobby.release();
         }
         self.quota.update(service.replica(), &self.files, self.home);
@@ -275,7 +274,7 @@ impl Driver {
             Action::Send { to, message } => self.send_to(to, &message),
             Action::Write { queue, op } => self.write(queue, op),
             Action::Read(read) => self.read(read),
-            Action::Free(garbage) => free(garbage),
+            Action::Free(garbage) => free(*garbage),
             Action::SendPacket { to, bytes } => self.transport().send_packet(to, bytes),
             Action::PushPull { to, bytes } => self.transport().push_pull(to, bytes),
             Action::SetPeer { id, addr } => self.transport().set_peer(id, addr),

@@ -128,6 +128,28 @@ async fn stop(archiver: &mut Process) {
 }
 
 #[tokio::test]
+async fn each_change_of_the_quotas_brings_one_base_and_a_restore_has_them() {
+    let mut cluster = Cluster::start(1).await;
+    let (client, dir) = (cluster.client(), cluster.directory().to_owned());
+    let archive = Archive::at(&dir.join("archive"), &dir);
+    client.set_quota("ads/", 1 << 20).await.expect("it serves");
+    let mut archiver =
+        archive.start("a.log", &format!("--endpoints {}", cluster.nodes[0].rpc_addr));
+    archive.until_has(1, 1).await;
+
+    client.set_quota("shop/", 1 << 30).await.expect("it serves");
+    let has_second = async || ensure(archive.objects("base").len() >= 2, ());
+    poll::until("a base has the new quota", READY_LIMIT, has_second).await;
+    archive.until_has(1, client.set("shop/key", "v").await.expect("it serves")).await;
+    stop(&mut archiver).await;
+    archive.run("archive verify URL").await.says(0, "2 bases");
+
+    let quotas = client.quotas("").await.expect("it serves");
+    archive.restore(&mut cluster, "").await;
+    assert_eq!(cluster.client().quotas("").await, Ok(quotas));
+}
+
+#[tokio::test]
 async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::at(&cluster.directory().join("off/site"), cluster.directory());

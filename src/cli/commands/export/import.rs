@@ -155,7 +155,12 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
 
     import.bar.finish_and_clear();
     dropped.borrow().iter().for_each(|what| note!("dropped {what}"));
-    stored.inspect_err(|_| note!("the import stopped after {} keys", import.done.get().keys()))?;
+    stored.inspect_err(|_| {
+        note!(
+            "the import stopped after {} keys, which need not be the first ones; repeat it whole",
+            import.done.get().keys()
+        )
+    })?;
     import.print()
 }
 

@@ -21,6 +21,8 @@ pub(super) struct Backlog {
     bytes: usize,
     /// The most changes of a transaction. It falls if the target has lower limits than the defaults.
     most_keys: usize,
+    /// The last revision that the target has refused alone. No other is split for `most_keys`.
+    refused: u64,
 }
 
 struct Waiting {
@@ -43,7 +45,7 @@ fn merged(changes: impl Iterator<Item = Change>) -> impl Iterator<Item = Change>
 
 impl Backlog {
     pub(super) fn new() -> Backlog {
-        Backlog { waiting: VecDeque::new(), bytes: 0, most_keys: MAX_CHAINED_KEYS }
+        Backlog { waiting: VecDeque::new(), bytes: 0, most_keys: MAX_CHAINED_KEYS, refused: 0 }
     }
 
     /// Appends whole revisions.
@@ -67,8 +69,13 @@ impl Backlog {
 
     /// Returns the next transaction, and the number of waiting changes that it covers.
     pub(super) fn front(&self) -> Option<(Vec<Change>, usize)> {
-        let mut bytes = cost(&self.waiting.front()?.change);
-        let further = self.waiting.iter().take(self.most_keys).skip(1).take_while(|it| {
+        let first = self.waiting.front()?;
+        let stays_whole =
+            |it: &&Waiting| it.revision == first.revision && it.revision != self.refused;
+        let own = self.waiting.iter().take(MAX_CHAINED_KEYS).take_while(stays_whole).count();
+
+        let mut bytes = cost(&first.change);
+        let further = self.waiting.iter().take(self.most_keys.max(own)).skip(1).take_while(|it| {
             bytes += cost(&it.change);
             bytes <= MAX_TXN_BYTES
         });
@@ -88,6 +95,9 @@ impl Backlog {
     /// Notes that the target has refused a transaction of this many changes for its size.
     pub(super) fn shrink(&mut self, count: usize) {
         self.most_keys = (count / 2).max(1);
+        if self.waiting[count - 1].revision == self.waiting[0].revision {
+            self.refused = self.waiting[0].revision;
+        }
     }
 
     /// Returns the revision of the oldest waiting change, and the time of its arrival.
@@ -100,9 +110,9 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    /// Returns the transactions for revisions such as `a=1 b=`, where no value is a delete.
+    /// Returns the transactions for revisions such as `a=1 b=`, where no value is a delete. The target has refused the first.
     fn transactions(revisions: &[&str], most_keys: usize) -> Vec<String> {
-        let mut backlog = Backlog { most_keys, ..Backlog::new() };
+        let mut backlog = Backlog { most_keys, refused: 1, ..Backlog::new() };
         for (revision, events) in (1..).zip(revisions) {
             let changes = events.split(' ').map(|event| {
                 let (key, value) = event.split_once('=').unwrap();
@@ -131,6 +141,7 @@ mod tests {
         assert_eq!(transactions(&["a=1", "b=1 c=1 d=1", "e=1"], 3), ["a=1", "b=1 c=1 d=1", "e=1"]);
         assert_eq!(transactions(&["a=1 b=1 c=1", "d=1"], 2), ["a=1 b=1", "c=1 d=1"]);
         assert_eq!(transactions(&["a=1 b=1 a="], 1), ["a=", "b=1"]);
+        assert_eq!(transactions(&["a=1 b=1", "c=1 d=1"], 1), ["a=1", "b=1", "c=1 d=1"]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use mokv_client::etcdserverpb::{RangeResponse, TxnResponse};
+use mokv_client::etcdserverpb::{RangeResponse, ResponseHeader, TxnResponse};
 use mokv_client::{
     Client, Error, Event, KeyValue, Keys, RangeRequest, TxnRequest, WatchCreateRequest, WatchError,
 };
@@ -13,10 +13,13 @@ use tokio::time::{sleep, timeout};
 
 use super::ledger::Change;
 use super::sides::{Fault, Feed, Listing, Sides, Update};
-use crate::cli::exit::{note, warning};
+use crate::cli::exit::{failed, note, warning};
 
 /// The time without events after which a watch passes on its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// A list after a compaction must have one in this many of the copied keys, if there are as many. An etcd that has come
+/// back empty keeps its id, and once it has passed and compacted the mirror's revision, only its keys tell.
+const KEPT_ONE_IN: usize = 16;
 
 pub(super) struct Clusters {
     pub(super) source: Cluster,
@@ -28,6 +31,8 @@ pub(super) struct Clusters {
 pub(super) struct Cluster {
     pub(super) client: Client,
     pub(super) prefix: Bytes,
+    /// The id that it had at the start of the mirror.
+    pub(super) id: u64,
 }
 
 /// The prefixes of the source and of the target.
@@ -66,6 +71,12 @@ impl Cluster {
         self.client.range(RangeRequest::new(first).at_revision(revision).count_only()).await
     }
 
+    fn check_id(&self, header: Option<ResponseHeader>, side: &str) -> Result<(), Fault> {
+        (header.unwrap_or_default().cluster_id == self.id).ok_or_else(|| {
+            Fault::Other(failed!("the {side}: the cluster has gone back or was replaced, since it has another id; nothing was deleted in the target"))
+        })
+    }
+
     /// Returns whether a read at `revision` has failed because the cluster does not have that revision any more.
     async fn has_lost(&self, revision: u64, error: &Error) -> bool {
         let is_ahead = async || self.probe(0).await.is_ok_and(|now| now.revision() < revision);
@@ -94,6 +105,15 @@ impl Cluster {
 }
 
 impl Clusters {
+    /// Returns the revision of the source. Fails if either side is another cluster than at the start.
+    pub(super) async fn probe(&self) -> Result<u64, Fault> {
+        let (source, target) = tokio::join!(self.source.probe(0), self.target.probe(0));
+        let source = source.map_err(Fault::Source)?;
+        self.source.check_id(source.header, "source")?;
+        self.target.check_id(target.map_err(Fault::Target)?.header, "target")?;
+        Ok(source.revision())
+    }
+
     fn renaming(&self) -> Renaming {
         Renaming(self.source.prefix.clone(), self.target.prefix.clone())
     }
@@ -128,7 +148,8 @@ impl From<WatchError> for Fault {
 
 impl Sides for Clusters {
     async fn list_source(&self, revision: u64, known: Vec<Bytes>) -> Result<Listing, Fault> {
-        let Cluster { client, prefix } = &self.source;
+        self.probe().await?;
+        let Cluster { client, prefix, .. } = &self.source;
         let (revision, keys) = if known.is_empty() {
             let count = RangeRequest::new(self.source.keys()).count_only();
             let counted = client.range(count).await.map_err(Fault::Source)?;
@@ -136,9 +157,20 @@ impl Sides for Clusters {
         } else {
             // Keys with a lease count too: a registry has no others, and its subscribers depend on them.
             let back = Renaming(self.target.prefix.clone(), prefix.clone());
-            let known = known.into_iter().map(|key| back.key(key));
-            let listed = client.mirror(self.source.keys()).after(revision, known).list_keys().await;
+            let known = Vec::from_iter(known.into_iter().map(|key| back.key(key)));
+            let listed =
+                client.mirror(self.source.keys()).after(revision, known.clone()).list_keys().await;
             let (revision, keys) = self.of_revision(revision, listed).await?;
+
+            let is_kept = |key: &&Bytes| keys.binary_search_by(|it| it.key.cmp(key)).is_ok();
+            let (kept, all) = (known.iter().filter(is_kept).count(), known.len());
+            if kept < all / KEPT_ONE_IN {
+                return Err(Fault::Other(failed!(
+                    "the source has only {kept} of the {all} copied keys, and no history that shows their deletes, so it may \
+                     have come back empty; nothing was deleted in the target; if the deletes were meant, start again with \
+                     --further delete"
+                )));
+            }
             (revision, keys.len() as u64)
         };
 
@@ -150,7 +182,7 @@ impl Sides for Clusters {
     }
 
     async fn history(&self, revision: u64) -> Result<Feed<Update>, Fault> {
-        if self.source.probe(0).await.map_err(Fault::Source)?.revision() == revision {
+        if self.probe().await? == revision {
             return Ok(stream::empty().boxed_local());
         }
         let history = match self.source.client.history(self.changes_after(revision)).await {

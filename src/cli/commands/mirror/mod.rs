@@ -92,7 +92,7 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
             result = follower.run() => result.map_err(CliError::from),
             () = stop => Err(failed!("interrupted again, so the target may lack changes")),
             never = report.show() => never,
-            never = report.probe() => never,
+            error = report.probe() => Err(error),
         };
 
         report.name_conflicts();
@@ -113,16 +113,21 @@ pub(crate) fn run(args: &MirrorArgs) -> Result<(), CliError> {
 async fn connect(args: &MirrorArgs, source: Client, target: Client) -> Result<Clusters, CliError> {
     let prefix = args.prefix.clone().unwrap_or_default();
     let target = Cluster {
+        id: 0,
         client: target,
         prefix: args.to_prefix.as_ref().unwrap_or(&prefix).clone().into(),
     };
-    let source = Cluster { client: source, prefix: prefix.into() };
+    let source = Cluster { id: 0, client: source, prefix: prefix.into() };
 
     let id = async |cluster: &Cluster| {
         Ok::<_, Error>(cluster.probe(0).await?.header.unwrap_or_default().cluster_id)
     };
     let (source_id, target_id) = tokio::join!(id(&source), id(&target));
-    if source_id.map_err(Fault::Source)? == target_id? {
+    let (source, target) = (
+        Cluster { id: source_id.map_err(Fault::Source)?, ..source },
+        Cluster { id: target_id?, ..target },
+    );
+    if source.id == target.id {
         return Err(usage!(
             "--from and --endpoints lead to the same cluster; give the target in --endpoints"
         ));

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use super::clusters::Clusters;
 use super::follower::{Follower, Stage};
 use super::ledger::Conflict;
-use super::sides::Sides;
-use crate::cli::exit::{note, warning};
+use super::sides::{Fault, Sides};
+use crate::cli::exit::{CliError, note, warning};
 use crate::cli::quoting::quote;
 
 /// The pause between two updates of the state, and between two reads of the source's revision.
@@ -57,17 +57,19 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Keeps reading the source's revision.
-    pub(super) async fn probe(&self) -> ! {
+    /// Keeps reading the source's revision. Ends only if a cluster has been replaced.
+    pub(super) async fn probe(&self) -> CliError {
         let sides = self.follower.writer.sides;
         loop {
             sleep(INTERVAL).await;
-            let answer = sides.source.probe(0).await;
-            self.is_source_silent.set(answer.is_err());
+            let answer = sides.probe().await;
+            self.is_source_silent.set(matches!(answer, Err(Fault::Source(_))));
 
             let mut probes = self.probes.borrow_mut();
-            if let Ok(answer) = answer {
-                probes.push_back((answer.revision(), sides.now_ms()));
+            match answer {
+                Ok(revision) => probes.push_back((revision, sides.now_ms())),
+                Err(Fault::Other(error)) => return error,
+                Err(_) => {}
             }
             if probes.len() > MAX_PROBES {
                 probes.pop_front();

@@ -83,7 +83,9 @@ impl From<Fault> for CliError {
                 let advice = match exit {
                     Exit::Unauthenticated => "; give a valid --from-user and its password",
                     Exit::Denied => "; give a --from-user who may read these keys",
-                    Exit::Unavailable => "; check --from, and for TLS --from-cacert",
+                    Exit::Unavailable => {
+                        "; check --from, and for TLS --from-cacert, --from-cert and --from-key"
+                    }
                     _ if error.is_gone_back() => "; nothing was deleted in the target",
                     _ => "",
                 };
