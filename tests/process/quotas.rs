@@ -49,7 +49,7 @@ async fn one_file_adds_a_team_that_sees_its_quota_and_cannot_change_it() {
     by("shop", "quota set shop/ 1Gi").await.says(6, "permission denied");
 
     by("root", "quota set shop/ 100").await.says(0, "take 150 bytes, which is over the quota");
-    by("shop", "lock shop/job -- true").await.says(1, "take 150 of 100 bytes");
+    by("shop", "lock shop/job").await.says(1, "take 150 of 100 bytes");
     by("shop", "set shop/other value --ttl 1h").await.says(1, "prefix quota exceeded");
     assert_eq!(by("root", "lease list").await.ok(), "");
 

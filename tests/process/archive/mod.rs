@@ -142,7 +142,7 @@ async fn each_change_of_the_quotas_brings_one_base_and_a_restore_has_them() {
     poll::until("a base has the new quota", READY_LIMIT, has_second).await;
     archive.until_has(1, client.set("shop/key", "v").await.expect("it serves")).await;
     stop(&mut archiver).await;
-    archive.run("archive verify URL").await.says(0, "2 bases");
+    assert_eq!(archive.run("archive verify URL").await.ok(), "intact: 2 bases, 1 revisions\n");
 
     let quotas = client.quotas("").await.expect("it serves");
     archive.restore(&mut cluster, "").await;
