@@ -197,7 +197,8 @@ fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
     let stream = watch(&mut cluster, follower, "quiet", |_| {});
     cluster.cut_off(follower, true);
-    cluster.call(leader, put("quiet", 1));
+    // A single put could still be sent from its key.
+    (0..2).for_each(|_| cluster.call(leader, put("quiet", 1)));
     for _ in 0..20 {
         cluster.write(leader, 0);
         cluster.run_for(200);

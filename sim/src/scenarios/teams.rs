@@ -5,6 +5,7 @@ use std::assert_matches;
 use super::cluster::Cluster;
 use super::service::{put, watch};
 use crate::rpc::{Pace, Reply, Rpc};
+use crate::server::Input;
 use crate::values::decode;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
@@ -116,8 +117,10 @@ fn a_quiet_watch_resumes_below_the_leaders_compaction_after_crashes_and_snapshot
         let create =
             pb::WatchCreateRequest { key: key.into(), start_revision, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let stream = cluster.world.open(at, Rpc::new(0, Request::Watch(request)));
+        let stream = cluster.world.open(at, Rpc::new(0, Request::Watch(Default::default())));
+        cluster.world.tell(at, Input::Continue(stream, Some(Box::new(Request::Watch(request)))));
         cluster.run_for(1_000);
+        assert!(!cluster.world.sessions.scripted[&stream].is_empty(), "the watch is created");
         responses(cluster, stream).iter().any(|it| it.canceled)
     };
     for at in 0..3 {

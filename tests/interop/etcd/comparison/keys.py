@@ -37,5 +37,5 @@ def compare_listed_differences(server: Server) -> None:
     server.differs("compacted" in str(past), etcd=True, mokv=False)
     put, delete = {"request_put": {"key": b"b"}}, {"request_delete_range": {"key": b"b"}}
     to_the_end = {"request_delete_range": {"key": b"a", "range_end": b"\0"}}
-    for overlap in ([put, to_the_end], [{"request_txn": {"success": [it]}} for it in (put, delete)]):
-        server.differs("duplicate key" in str(server.ask("Txn", success=overlap)), etcd=False, mokv=True)
+    server.call("Txn", success=[{"request_txn": {"success": [it]}} for it in (put, delete)])
+    server.differs("duplicate key" in str(server.ask("Txn", success=[put, to_the_end])), etcd=False, mokv=True)
