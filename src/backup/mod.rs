@@ -32,7 +32,9 @@ mod writer;
 
 pub use crate::types::{Bump, BumpError, MAX_BUMPED_REVISION};
 pub use error::Error;
-pub use etcd::{ETCD_STORAGE_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember};
+pub use etcd::{
+    ETCD_STORAGE_VERSION, ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember,
+};
 pub use label::Label;
 pub use limits::Oversized;
 pub use pages::{Page, Pages};

@@ -79,10 +79,8 @@ pub use shards::writes::{WriteGroup, WriteResults};
 pub use user_agent::{Quirk, UserAgent};
 pub use watchers::WatchCounts;
 
+pub use crate::backup::ETCD_VERSION;
 pub use crate::store::TxnLimits;
-
-/// The version of etcd whose API this is. etcd's Go client refuses a cluster that is two releases behind it.
-pub const ETCD_VERSION: &str = "3.7.0";
 
 #[cfg(test)]
 pub(crate) mod testing;

@@ -4,10 +4,9 @@
 
 use serde_json::json;
 
-use super::ETCD_VERSION;
 use super::error::{Api, Error};
 use super::methods::{Method, Request, Response};
-use crate::backup::ETCD_STORAGE_VERSION;
+use crate::backup::{ETCD_STORAGE_VERSION, ETCD_VERSION};
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::proto::mokv::v1;
 use crate::replica::Role;

@@ -26,6 +26,8 @@ pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use log::EtcdLog;
 pub(crate) use reader::{Head, Reader, inspect};
 
+/// The version of etcd whose API this is. etcd's Go client refuses a cluster that is two releases behind it.
+pub const ETCD_VERSION: &str = "3.7.0";
 /// The version of etcd's storage that a snapshot states. etcd refuses one that is newer than itself.
 pub const ETCD_STORAGE_VERSION: &str = "3.6.0";
 

@@ -6,12 +6,11 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::quota;
 use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
-use crate::store::{INDEX_BYTES, Item, Scan, Version};
+use crate::store::{INDEX_BYTES, Item, QuotaUse, Scan, Use, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The entries of a response without a limit.
@@ -30,6 +29,8 @@ const MAX_SEARCH_BYTES: usize = 256;
 const MAX_SEPARATOR_BYTES: usize = 16;
 /// The most turns of a call.
 const MAX_TURNS: usize = 256;
+/// Up to this many quotas are listed without a turn.
+const FEW_QUOTAS: usize = 16;
 
 /// Returns the keys that a request reads, as the `key` and `range_end` of a range.
 pub(crate) fn bounds(request: &BrowseRequest) -> [Vec<u8>; 2] {
@@ -54,7 +55,7 @@ pub(crate) fn browse(
         return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
     }
     cx.read(request.stale)?;
-    let quotas = if request.with_quotas { quota::around(&request.prefix, cx)? } else { Vec::new() };
+    let quotas = if request.with_quotas { quotas_around(&request.prefix, cx)? } else { Vec::new() };
     let quota_bytes: usize = quotas.iter().map(|it| size_of_val(it) + it.prefix.len()).sum();
 
     let limit =
@@ -192,4 +193,25 @@ impl Listing {
             }
         }
     }
+}
+
+/// Returns the quotas that cover a key with this prefix. A size tells about all keys of its quota, so the caller
+/// must be able to read those.
+pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<BrowseQuota>> {
+    let (rights, quotas) = (cx.rights()?, cx.replica.store().quotas());
+    if quotas.len() > FEW_QUOTAS {
+        cx.turn()?;
+    }
+
+    let overlaps = |it: &&QuotaUse| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix);
+    let is_readable = |quota: &&QuotaUse| {
+        let [key, end] = bounds(&BrowseRequest { prefix: quota.prefix.clone(), ..<_>::default() });
+        rights.check(Use::Read, &key, &end).is_ok()
+    };
+    let describe = |quota: &QuotaUse| BrowseQuota {
+        prefix: quota.prefix.clone(),
+        size_bytes: quota.used_bytes,
+        quota_bytes: quota.limit_bytes,
+    };
+    Ok(quotas.iter().filter(overlaps).filter(is_readable).map(describe).collect())
 }

@@ -1,11 +1,10 @@
 //! `etcdserverpb.Maintenance`, except for `Snapshot`.
 
 use super::admin::{not_leader, transfer};
-use crate::backup::ETCD_STORAGE_VERSION;
+use crate::backup::{ETCD_STORAGE_VERSION, ETCD_VERSION};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::replica::Role;
-use crate::service::ETCD_VERSION;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
 use crate::store::{StateHash, Version, View};

@@ -10,16 +10,21 @@
 
 use std::collections::VecDeque;
 use std::fmt::Write;
+use std::sync::LazyLock;
 
 use base64::Engine;
+use base64::engine::Simd;
+use base64::engine::general_purpose::PAD;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{WireType, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::Value;
 
-use super::BASE64;
 use super::schema::describe;
 use crate::service::{Encode, Method};
+
+/// Encodes with the vector instructions that this processor has.
+pub(in crate::rpc::client) static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(PAD));
 
 /// The size at which other chunks end, before the next element of a list.
 const CHUNK_BYTES: usize = 256 << 10;
