@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::hash::Hash;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
@@ -234,7 +233,10 @@ async fn ask_for_users(source: &FeedSource, news: &Sender<News>) -> ! {
 async fn users(source: &FeedSource) -> Result<u64, Error> {
     let (status, quotas) = tokio::try_join!(source.auth_status(), source.quotas())?;
     let mut checksum = crc32fast::Hasher::new();
-    quotas.iter().for_each(|quota| (&quota.prefix, quota.quota_bytes).hash(&mut checksum));
+    for quota in &quotas {
+        checksum.update(&quota.prefix);
+        checksum.update(&quota.quota_bytes.to_le_bytes());
+    }
 
     let count = status.map_or(0, |it| it.auth_revision << 1 | u64::from(it.enabled));
     Ok(count ^ u64::from(checksum.finalize()) << 16)
