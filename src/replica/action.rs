@@ -126,7 +126,7 @@ pub enum Action {
     UnknownFormat(Format),
     /// Log and count this event.
     Event(Event),
-    /// Check this step. It comes only if [`Config::traces`](super::Config::traces) is set.
+    /// Check this step. It comes only if [`Tuning::traces`](super::Tuning::traces) is set.
     Trace(Step),
 }
 

@@ -21,7 +21,7 @@ const REFUSAL_INTERVAL_MS: u64 = 1_000;
 pub(crate) struct Output<R> {
     actions: VecDeque<Action>,
     answers: VecDeque<Answer<R>>,
-    /// See [`Config::traces`](super::Config::traces).
+    /// See [`Tuning::traces`](super::Tuning::traces).
     traces: bool,
     /// No refused message is reported before this time.
     report_refusal_at_ms: u64,
