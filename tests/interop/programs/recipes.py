@@ -86,7 +86,9 @@ class Application:
         self.run(name, f"register.{language}", name, address)
 
     def printed(self, name: str, start: str) -> list[str]:
-        return [line for line in self.box.log(name).read_text().split("\n")[:-1] if line.startswith(start)]
+        # The last line may end within a character.
+        lines = self.box.log(name).read_text(errors="replace").split("\n")[:-1]
+        return [line for line in lines if line.startswith(start)]
 
     def change(self, value: str) -> None:
         """Changes the configuration and an entry, and compacts both changes."""
