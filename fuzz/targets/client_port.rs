@@ -37,7 +37,7 @@ async fn run(started: Sender<SocketAddr>) {
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
     let member = Rc::new(Member { solo, router: Router::new(0) });
     let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
-    let mut acceptor = ClientAcceptor::new(limits.max_connections);
+    let mut acceptor = ClientAcceptor::new(limits.max_connections, Vec::new());
     let serving = serve(acceptor.add_executor(), member, Rc::new(Ignored), PortConfig::default(), limits);
     let accepting = acceptor.run(listeners, Default::default(), std::future::pending());
     futures_lite::future::zip(accepting, serving).await;
