@@ -90,7 +90,7 @@ async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
     assert_eq!(first.stdout, "300\n");
     let (client, before) = (cluster.client(), on_first_member(&cluster, "list").await.1);
     assert!(before.ends_with("299\t598\n"), "the first line of a key counts");
-    let revision = client.get("299").await.expect("it was written").revision;
+    let revision = client.delete("missing").await.expect("the server serves").revision;
     client.delete_all().await.expect("the server serves");
     let last = client.set("299", "later").await.expect("the server serves");
     let export = format!("export --revision {revision}");

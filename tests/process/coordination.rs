@@ -9,6 +9,7 @@ use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::{self, at, command};
 use mokv_test_support::cluster::{Cluster, READY_LIMIT};
 use mokv_test_support::coordination::{Running, create, until_queued};
+use mokv_test_support::poll;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
@@ -156,7 +157,9 @@ async fn a_lock_ends_the_daemon_of_a_job_that_a_closed_pipe_has_killed() {
     let mut child = shell.stdin(Stdio::piped()).spawn().expect("a shell can be started");
     let mut input = child.stdin.take().expect("it is a pipe");
     assert_eq!(child.wait().await.expect("it is a child").code(), Some(128 + 13));
-    input.write_all(b"alive").await.expect_err("cat has ended");
+    // A killed process may keep its pipe for a moment.
+    let has_ended = async || poll::ensure(input.write_all(b"alive").await.is_err(), ());
+    poll::until("cat has ended", READY_LIMIT, has_ended).await;
 }
 
 #[tokio::test]
