@@ -8,6 +8,7 @@ use mokv_client::{
 };
 use serde_json::{Value, json};
 
+use super::quota::{json_quota, percent};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, escape, json_value, print_rows};
@@ -54,7 +55,7 @@ struct Folder {
     history_bytes: u64,
 }
 
-/// What only mökv reports.
+/// The figures that mökv reports, and etcd does not.
 struct Extras {
     leases: u64,
     quotas: Vec<BrowseQuota>,
@@ -68,7 +69,7 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
         (request.prefix, request.separator) =
             (args.prefix.clone().into(), args.separator.clone().into());
         let quotas = match quotas(&client, request.clone()).await {
-            Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => None,
+            Err(error) if error.is_unimplemented() => None,
             quotas => Some(quotas?),
         };
 
@@ -104,10 +105,6 @@ async fn quotas(client: &Client, mut request: BrowseRequest) -> Result<Vec<Brows
     let mut quotas = client.browse(request).await?.quotas;
     quotas.sort_by_key(|quota| Reverse(percent(quota)));
     Ok(quotas)
-}
-
-fn percent(quota: &BrowseQuota) -> u64 {
-    quota.size_bytes.saturating_mul(100) / quota.quota_bytes.max(1)
 }
 
 async fn measure(
@@ -264,11 +261,6 @@ fn table(folder: &Folder, extras: Option<&Extras>) -> Vec<[String; 5]> {
         rows.push([none(), none(), none(), size(quota.size_bytes), name]);
     }
     rows
-}
-
-fn json_quota(quota: &BrowseQuota) -> Value {
-    let (prefix, encoding) = json_value(&quota.prefix);
-    json!({"prefix": prefix, "encoding": encoding, "size_bytes": quota.size_bytes, "quota_bytes": quota.quota_bytes})
 }
 
 #[cfg(test)]
