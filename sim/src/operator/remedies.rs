@@ -19,7 +19,7 @@ use crate::violation::{Property, Violation};
 use crate::world::{Backup, World};
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Unready, Waiting};
-use mokv::types::{Index, NodeId};
+use mokv::types::{Index, NodeId, Seat};
 
 /// The limit for a member to stop once it can reach its successor, in µs.
 const SUCCESSION_US: u64 = 15_000_000;
@@ -69,6 +69,7 @@ impl Operator<'_> {
             }
             self.retire_replaced();
             self.start_departed();
+            self.update_lists();
             (0..self.world.hosts.len()).try_for_each(|at| self.follow_refusal(at))?;
             self.regain_majority()?;
             if self.world.now_us >= due_us {
@@ -253,6 +254,22 @@ impl Operator<'_> {
                 .for_each(|at| self.replace(at));
         }
         Ok(())
+    }
+
+    /// Restarts the empty servers that wait with a list from before a machine moved. A server reads its list once,
+    /// and joins only if that has every voter, so whoever moves a member must give it the new address.
+    pub(super) fn update_lists(&mut self) {
+        for at in 0..self.world.hosts.len() {
+            let hosts = &self.world.hosts;
+            let waiting = hosts[at].server().and_then(|it| it.service.replica().waiting());
+            let has_moved = |addr: String| !hosts.iter().any(|host| host.is_called(&addr));
+            if matches!(waiting, Some(Waiting::Unlisted(_)))
+                && hosts[at].list.iter().flat_map(Seat::addrs).any(has_moved)
+            {
+                self.world.kill(at);
+                self.start(at);
+            }
+        }
     }
 
     /// Restores a backup, or else the operator's own, on one voter's machine, and empties the others.

@@ -1,5 +1,5 @@
 //! Procedures that the operator begins and does not watch. Only a supervisor acts afterwards: it restarts
-//! what has exited, with unchanged flags.
+//! what has exited, with unchanged flags. After a machine has moved, the others get its new address.
 //!
 //! Each machine gets one step. The steps come in any order, seconds or minutes apart, and machines reboot
 //! between them. In some runs the last steps never come.
@@ -196,6 +196,7 @@ impl Operator<'_> {
             if self.world.now_us >= end_us {
                 return Err(violation);
             }
+            self.update_lists();
             self.wait(2 * LOOK_US, |_| false)?;
         }
         self.world.watch.counts.add(Seen::Unattended);
