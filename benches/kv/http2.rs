@@ -99,6 +99,8 @@ pub(crate) struct Connection {
     next_stream: u32,
     /// The buffers of ended calls.
     spare: Vec<Vec<u8>>,
+    /// Every call must fail, and then has an empty response.
+    pub(crate) expects_errors: bool,
 }
 
 impl Connection {
@@ -125,6 +127,7 @@ impl Connection {
             calls: VecDeque::new(),
             next_stream: 1,
             spare: Vec::new(),
+            expects_errors: false,
         };
         connection.flush().await?;
         connection.read().await?;
@@ -142,6 +145,33 @@ impl Connection {
                 return Ok(response.to_vec());
             }
         }
+    }
+
+    /// Keeps `callers` calls in flight. `next` gets the number of a caller and the response to its last call, and
+    /// returns its next request, or `None` to end it. Returns the number of calls.
+    pub(crate) async fn run(
+        &mut self,
+        callers: usize,
+        mut next: impl FnMut(usize, Option<&[u8]>) -> Option<Vec<u8>>,
+    ) -> Result<u64> {
+        for caller in 0..callers {
+            if let Some(request) = next(caller, None) {
+                self.send(caller as u64, &request);
+            }
+        }
+
+        let mut made = 0;
+        while self.backlog() > 0 {
+            self.flush().await?;
+            self.read().await?;
+            while let Some((caller, response)) = self.response()? {
+                made += 1;
+                if let Some(request) = next(caller as usize, Some(response)) {
+                    self.send(caller, &request);
+                }
+            }
+        }
+        Ok(made)
     }
 
     /// Queues a request. Its response has the same `tag`.
@@ -188,11 +218,13 @@ impl Connection {
             if let Some(Call { tag, response }) = slot.take_if(|_| frame.is_last) {
                 while self.calls.pop_front_if(|call| call.is_none()).is_some() {}
                 // An error comes without a message.
-                if response.len() < MESSAGE_PREFIX {
-                    return Err(format!("{} failed", self.name).into());
+                match (response.len() < MESSAGE_PREFIX, self.expects_errors) {
+                    (true, false) => return Err(format!("{} failed", self.name).into()),
+                    (false, true) => return Err(format!("{} succeeded", self.name).into()),
+                    _ => self.spare.push(response),
                 }
-                self.spare.push(response);
-                return Ok(self.spare.last().map(|it| (tag, &it[MESSAGE_PREFIX..])));
+                let message = self.spare.last().and_then(|it| it.get(MESSAGE_PREFIX..));
+                return Ok(Some((tag, message.unwrap_or_default())));
             }
         }
         Ok(None)
@@ -275,33 +307,14 @@ impl Connection {
     }
 }
 
-/// Calls a method over a new connection, with `callers` calls at a time. `next` gets the number of a
-/// caller and the response to its last call, and returns its next request, or `None` to end it.
-/// Returns the number of calls.
+/// Calls a method over a new connection, as [`Connection::run`] does.
 pub(crate) async fn call(
     addr: &str,
     path: &str,
     callers: usize,
-    mut next: impl FnMut(usize, Option<&[u8]>) -> Option<Vec<u8>>,
+    next: impl FnMut(usize, Option<&[u8]>) -> Option<Vec<u8>>,
 ) -> Result<u64> {
-    let mut connection = Connection::open(&Endpoint::plain(addr), path).await?;
-    for caller in 0..callers {
-        if let Some(request) = next(caller, None) {
-            connection.send(caller as u64, &request);
-        }
-    }
-    let mut made = 0;
-    while connection.backlog() > 0 {
-        connection.flush().await?;
-        connection.read().await?;
-        while let Some((caller, response)) = connection.response()? {
-            made += 1;
-            if let Some(request) = next(caller as usize, Some(response)) {
-                connection.send(caller, &request);
-            }
-        }
-    }
-    Ok(made)
+    Connection::open(&Endpoint::plain(addr), path).await?.run(callers, next).await
 }
 
 /// Calls that stream in both directions, on a connection of their own. There is usually one.

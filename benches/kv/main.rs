@@ -47,7 +47,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, migrate, commands and mirror]
+    /// Parts and rows to measure [default: all but ghz, workloads, restart, secure-shards, cores, recovery, growth, kubernetes, archive, slow-disk, cloud, overload, neighbours, quotas, deletes, migrate, commands and mirror]
     names: Vec<String>,
     /// Number of rounds [default: 5; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -64,7 +64,7 @@ struct Options {
     /// Measures neither etcd nor the baseline
     #[arg(long)]
     alone: bool,
-    /// Number of keys of memory, tail, recovery-small, migrate-small and mirror [default: 1000000], of restart [10000000] and of commands [30000]; only size of growth; first size of kubernetes [130000] and of archive [100000]
+    /// Number of keys of memory, tail, recovery-small, migrate-small and mirror [default: 1000000], of restart and quotas [10000000], of deletes [300000] and of commands [30000]; only size of growth; first size of kubernetes [130000] and of archive [100000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
     /// Sizes of the values with their history, comma separated [default: recovery: 1GB; migrate: 100MB,1GB]

@@ -4,6 +4,7 @@ mod archive;
 mod cloud;
 mod commands;
 mod cores;
+mod deletes;
 mod event;
 mod flags;
 mod ghz;
@@ -18,6 +19,7 @@ mod observed;
 mod overload;
 mod pipeline;
 mod plot;
+mod quotas;
 mod rates;
 mod recovery;
 mod rest;
@@ -79,6 +81,8 @@ const PARTS: &[Part] = &[
     cloud::PART,
     overload::PART,
     neighbours::PART,
+    quotas::PART,
+    deletes::PART,
     migrate::PART,
     commands::PART,
     mirror::PART,
@@ -99,6 +103,8 @@ const OPTIONAL: &[&str] = &[
     "cloud",
     "overload",
     "neighbours",
+    "quotas",
+    "deletes",
     "migrate",
     "commands",
     "mirror",

@@ -19,8 +19,9 @@ use mokv_test_support::{binary, grpc};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::{Bench, Part, sole};
+use super::{Bench, MOKV, Part, quotas, sole};
 use crate::channel::Channel;
+use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, PUT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
 use crate::report::cell;
@@ -29,14 +30,16 @@ use crate::{Result, http2, store};
 pub(super) const PART: Part =
     Part { name: "neighbours", rows: || ROWS.map(|row| row.name.into()).into(), run };
 
-const ROWS: [Row; 8] = [
+const ROWS: [Row; 10] = [
     Row::new("beside-gets", RANGE, 24, 200, || keys::range(7).encode_to_vec()),
     Row::new("beside-puts", PUT, 24, 200, || keys::put(7).encode_to_vec()),
     Row::new("beside-connections", PUT, 2000, 1, || keys::put(7).encode_to_vec()),
     Row::new("beside-pages", RANGE, 4, 32, page),
     Row::new("beside-compares", TXN, 4, 16, compare),
-    Row::new("beside-transactions", TXN, 4, 64, transaction),
+    Row::new("beside-transactions", TXN, 4, 64, || transaction(0)),
     Row::new("beside-large-puts", PUT, 4, 16, || put(7, 256 << 10).encode_to_vec()),
+    Row::new("beside-refused-puts", PUT, 24, 200, || keys::put(KEYS).encode_to_vec()).refused(),
+    Row::new("beside-refused-transactions", TXN, 4, 64, || transaction(KEYS)).refused(),
     Row { name: "beside-import", neighbour: Neighbour::Import },
 ];
 const FIGURES: [&str; 5] =
@@ -78,6 +81,8 @@ struct ClosedLoop {
     /// The calls in flight on each connection.
     calls: usize,
     request: fn() -> Vec<u8>,
+    /// A quota refuses the keys from [`KEYS`] on. Only mökv is measured.
+    is_refused: bool,
 }
 
 impl Row {
@@ -88,7 +93,19 @@ impl Row {
         calls: usize,
         request: fn() -> Vec<u8>,
     ) -> Row {
-        Row { name, neighbour: Neighbour::Loop(ClosedLoop { path, connections, calls, request }) }
+        let calls = ClosedLoop { path, connections, calls, request, is_refused: false };
+        Row { name, neighbour: Neighbour::Loop(calls) }
+    }
+
+    const fn refused(mut self) -> Row {
+        if let Neighbour::Loop(calls) = &mut self.neighbour {
+            calls.is_refused = true;
+        }
+        self
+    }
+
+    fn is_refused(self) -> bool {
+        matches!(self.neighbour, Neighbour::Loop(calls) if calls.is_refused)
     }
 }
 
@@ -111,7 +128,7 @@ fn compare_stores(bench: &mut Bench<'_>, names: &[String], flags: &[&str]) -> Re
     let mut lines = Vec::new();
     for row in ROWS.into_iter().filter(|row| names.iter().any(|name| name == row.name)) {
         let label = format!("{} {}", row.name, flags.join(" "));
-        for name in bench.turns(&bench.measured()) {
+        for name in bench.turns(&if row.is_refused() { vec![MOKV] } else { bench.measured() }) {
             let figures = measure(bench, name, flags, row)
                 .map_err(|error| format!("{label} on {name}: {error}"))?;
             bench.report.record(&label, name, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
@@ -133,6 +150,9 @@ fn measure(bench: &Bench<'_>, name: &str, flags: &[&str], row: Row) -> Result<[f
     load::block_on(Duration::ZERO, http2::call(&addr, PUT, 64, |_, _| puts.next()))?;
     let grant = LeaseGrantRequest { id: LEASE, ttl: 3_600 }.encode_to_vec();
     store::call(&addr, "/etcdserverpb.Lease/LeaseGrant", &grant)?;
+    if row.is_refused() {
+        quotas::set(&addr, &keys::name(KEYS)[..13], 1)?;
+    }
 
     let begin = Instant::now() + RAMP;
     let end = begin + bench.duration * LENGTH;
@@ -184,7 +204,9 @@ async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -
                 let next = |_, response: Option<&[u8]>| {
                     (response.is_none() || goes_on()).then(|| request.clone())
                 };
-                return http2::call(&addr, row.path, row.calls, next).await.map(drop);
+                let mut connection = Connection::open(&Endpoint::plain(&addr), row.path).await?;
+                connection.expects_errors = row.is_refused;
+                return connection.run(row.calls, next).await.map(drop);
             }
 
             let channel = Channel::open(Ipv4Addr::LOCALHOST, &addr).await?;
@@ -192,8 +214,14 @@ async fn saturate(addr: String, row: ClosedLoop, begin: Instant, end: Instant) -
                 let (channel, body, goes_on) =
                     (channel.clone(), grpc::framed(&request), goes_on.clone());
                 async move {
-                    while channel.call(row.path, &body, DEADLINE).await.map(|_| goes_on())? {}
-                    Ok(())
+                    loop {
+                        match (channel.call(row.path, &body, DEADLINE).await, row.is_refused) {
+                            (Err(error), false) => return Err(error),
+                            (Ok(_), true) => return Err("a write has passed its quota".into()),
+                            _ if !goes_on() => return Ok(()),
+                            _ => {}
+                        }
+                    }
                 }
             });
             load::join(callers).await.map(drop)
@@ -258,8 +286,8 @@ fn compare() -> Vec<u8> {
     request.encode_to_vec()
 }
 
-/// Returns a transaction with as many puts as etcd allows.
-fn transaction() -> Vec<u8> {
-    let puts = (0..128).map(|key| keys::operation(Request::RequestPut(put(key, 200))));
+/// Returns a transaction with as many puts as etcd allows, from the key `first` on.
+fn transaction(first: usize) -> Vec<u8> {
+    let puts = (first..first + 128).map(|key| keys::operation(Request::RequestPut(put(key, 200))));
     TxnRequest { success: puts.collect(), ..TxnRequest::default() }.encode_to_vec()
 }

@@ -1,0 +1,124 @@
+//! Measures what quotas cost: puts under a hundred of them, and a new one on ten million keys.
+//!
+//! Only mökv gets the quotas, so another build as the baseline shows the cost of a put without them.
+
+use std::time::{Duration, Instant};
+
+use mokv::proto::etcdserverpb::StatusResponse;
+use mokv::proto::mokv::v1::{SetQuotaRequest, SetQuotaResponse};
+use prost::Message;
+
+use super::{Bench, MOKV, Part};
+use crate::http2::{Connection, Endpoint};
+use crate::keys::{self, KEYS, PAYLOAD_BYTES, PUT, Workload};
+use crate::load::{self, Load, quantile_ms};
+use crate::report::{cell, number};
+use crate::store::Store;
+use crate::{Result, store};
+
+pub(super) const PART: Part = Part { name: "quotas", rows: || vec![PUTS.into(), NEW.into()], run };
+
+const PUTS: &str = "quotas-put";
+const NEW: &str = "quotas-new";
+const SET_QUOTA: &str = "/mokv.v1.Admin/SetQuota";
+const QUOTAS: usize = 100;
+/// The digits that the names of a thousand keys have in common.
+const PREFIX_DIGITS: usize = 13;
+/// More than any row fills.
+const AMPLE_BYTES: u64 = 1 << 40;
+/// The time for which puts go on after the answer, while the other members may still count.
+const AFTERMATH: Duration = Duration::from_secs(2);
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    names.iter().try_for_each(|name| if name == PUTS { puts(bench) } else { new_quota(bench) })
+}
+
+pub(super) fn set(addr: &str, prefix: &str, quota_bytes: u64) -> Result<()> {
+    store::call(addr, SET_QUOTA, &request(prefix, quota_bytes)).map(drop)
+}
+
+fn request(prefix: &str, quota_bytes: u64) -> Vec<u8> {
+    SetQuotaRequest { prefix: prefix.to_owned().into(), quota_bytes }.encode_to_vec()
+}
+
+fn puts(bench: &mut Bench<'_>) -> Result<()> {
+    let load = Load::new(Workload::Put, 24, 40);
+    for name in bench.turns(&bench.measured()) {
+        let store = bench.start_filled(name, &[], false)?;
+        for first in (0..KEYS).step_by(KEYS / QUOTAS).filter(|_| name == MOKV) {
+            set(&store.leader, &keys::name(first)[..PREFIX_DIGITS], AMPLE_BYTES)?;
+        }
+        let measured = load.measure(&store, &store.endpoints()?, bench.duration)?;
+        bench.report.record(PUTS, name, &measured.figures());
+    }
+
+    let cells = ["per_second", "p99_ms", "cpu_us"].map(|it| cell(bench.medians(PUTS, it)));
+    let title = format!("Puts under {QUOTAS} quotas, {}:", bench.legend());
+    let line = [vec![format!("put {load}")], cells.into()].concat();
+    bench.report.table(&title, "load | calls/s | p99, ms | CPU a call, µs", &[line]);
+    Ok(())
+}
+
+/// Sets a quota on all keys, with a longer prefix in each round. An election is an error.
+fn new_quota(bench: &mut Bench<'_>) -> Result<()> {
+    let count = bench.options.keys.map_or(10_000_000, usize::from);
+    let store = bench.start(MOKV, &[], false)?;
+    keys::fill(&store, count)?;
+
+    let shared_digits = keys::name(count - 1).bytes().take_while(|it| *it == b'0').count();
+    for digits in (1..=shared_digits).take(bench.rounds) {
+        store.settle()?;
+        let before = term(&store)?;
+        let figures = load::block_on(AFTERMATH, set_beside_puts(&store, digits, count))?;
+        if term(&store)? != before {
+            return Err("the new quota has caused an election".into());
+        }
+        bench.report.record(NEW, MOKV, &figures);
+    }
+
+    let cells =
+        ["answer_ms", "longest_put_ms"].map(|it| number(bench.report.median(NEW, MOKV, it)));
+    let line = [vec![number(count as f64)], cells.into()].concat();
+    let header = "keys | answered after, ms | longest put meanwhile, ms";
+    bench.report.table("A new quota, without an election:", header, &[line]);
+    Ok(())
+}
+
+/// Sets a quota on the prefix of `digits` zeros, while another client puts one key again and again.
+async fn set_beside_puts(
+    store: &Store,
+    digits: usize,
+    count: usize,
+) -> Result<[(&'static str, f64); 2]> {
+    let leader = Endpoint::plain(&store.leader);
+    let mut setter = Connection::open(&leader, SET_QUOTA).await?;
+    let mut putter = Connection::open(&leader, PUT).await?;
+    let mut latencies = Vec::new();
+
+    let set = async {
+        let began = Instant::now();
+        let response = setter.call(&request(&"0".repeat(digits), AMPLE_BYTES)).await?;
+        let answered = began.elapsed();
+        if SetQuotaResponse::decode(&response[..])?.size_bytes < (count * PAYLOAD_BYTES) as u64 {
+            return Err("the new quota has missed keys".into());
+        }
+        tokio::time::sleep(AFTERMATH).await;
+        Ok(answered)
+    };
+    let put = async {
+        loop {
+            let began = Instant::now();
+            putter.call(&store::request(&["other", "v"])).await?;
+            latencies.push(began.elapsed());
+        }
+    };
+    let answered: Result<Duration> = tokio::select! { it = set => it, it = put => it };
+
+    let answer_ms = answered?.as_secs_f64() * 1e3;
+    Ok([("answer_ms", answer_ms), ("longest_put_ms", quantile_ms(&mut latencies, 1.0))])
+}
+
+fn term(store: &Store) -> Result<u64> {
+    let answer = store::call(&store.leader, "/etcdserverpb.Maintenance/Status", &[])?;
+    Ok(store::decode::<StatusResponse>(&answer)?.raft_term)
+}
