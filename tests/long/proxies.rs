@@ -27,6 +27,7 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/proxies.md");
+const NGINX_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/proxies");
 const KEY: &str = "rust";
 const WRITERS: usize = 8;
 const LOCK_TTL: Duration = Duration::from_secs(30);
@@ -35,10 +36,10 @@ const ROUND_PAUSE: Duration = Duration::from_millis(20);
 const GOOD_ROUNDS: usize = 10;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
 
-/// Returns the configuration below a heading of the manual.
-fn configuration(heading: &str, has_tls: bool) -> String {
+/// Returns the configuration of HAProxy, which the manual has as a listing and a diff for TLS.
+fn haproxy_configuration(has_tls: bool) -> String {
     let manual = fs::read_to_string(MANUAL).expect(MANUAL);
-    let (_, section) = manual.split_once(&format!("## {heading}\n")).expect(heading);
+    let (_, section) = manual.split_once("## HAProxy\n").expect("the manual has this heading");
     let blocks = section.split("```").skip(1).step_by(2);
     let mut blocks = blocks.map(|it| it.trim_start_matches(char::is_alphabetic));
     let mut text = blocks.next().expect("the configuration").to_owned();
@@ -49,6 +50,25 @@ fn configuration(heading: &str, has_tls: bool) -> String {
         text = text.replace(old, &new.replace("\n+", "\n"));
     }
     text
+}
+
+/// Returns a file of `deploy/proxies`. With TLS, each group of `#tls` lines replaces the line above it.
+fn nginx_configuration(name: &str, has_tls: bool) -> String {
+    let text = fs::read_to_string(format!("{NGINX_FILES}/{name}.conf")).expect(name);
+    if !has_tls {
+        return text;
+    }
+
+    let (mut lines, mut is_in_group) = (Vec::new(), false);
+    for line in text.lines() {
+        let for_tls = line.trim_start().strip_prefix("#tls ");
+        if for_tls.is_some() && !is_in_group {
+            lines.pop();
+        }
+        is_in_group = for_tls.is_some();
+        lines.push(for_tls.unwrap_or(line));
+    }
+    lines.join("\n")
 }
 
 /// Starts a cluster. With TLS, also writes the proxy's certificate, and returns the authority's file.
@@ -65,11 +85,15 @@ async fn start_cluster(size: usize, has_tls: bool) -> (Cluster, PathBuf) {
     (cluster.grow(size).await, ca)
 }
 
-/// Starts the proxy below `heading` at `addr`, in front of three `members`.
-fn start_proxy(heading: &str, addr: &str, members: &[String], cluster: &Cluster) -> Process {
-    let name = heading.split(' ').next().expect("a split has a first part");
-    let (directory, mut command) = (cluster.directory(), Command::new(name.to_lowercase()));
-    let mut text = configuration(heading, cluster.options.tls.is_some())
+/// Starts a proxy at `addr`, in front of three `members`. Its `name` is `HAProxy`, or the stem of a file for nginx.
+fn start_proxy(name: &str, addr: &str, members: &[String], cluster: &Cluster) -> Process {
+    let has_tls = cluster.options.tls.is_some();
+    let (program, text) = match name {
+        "HAProxy" => ("haproxy", haproxy_configuration(has_tls)),
+        _ => ("nginx", nginx_configuration(name, has_tls)),
+    };
+    let (directory, mut command) = (cluster.directory(), Command::new(program));
+    let mut text = text
         .replace("bind :2379", &format!("bind {addr}"))
         .replace("listen 2379", &format!("listen {addr}"))
         .replace("listen 8080", &format!("listen {addr}"))
@@ -78,7 +102,7 @@ fn start_proxy(heading: &str, addr: &str, members: &[String], cluster: &Cluster)
         text = text.replace(&format!("10.0.0.{number}:8400"), member);
     }
     assert!(text.contains(addr) && !text.contains(":8400"), "an address is not the test's: {text}");
-    let text = if name == "nginx" {
+    let text = if program == "nginx" {
         command.args(["-e", "stderr", "-p", ".", "-c"]);
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
         let paths = paths.map(|it| format!("{it}_temp_path {it};")).concat();

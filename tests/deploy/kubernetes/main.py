@@ -5,7 +5,6 @@ and read: see README.md. Started by `run`.
 import json
 import os
 import sys
-import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -23,7 +22,7 @@ from sandbox import Late, until
 from load import Client, Load, Security, members, status, write_as
 from outages import Outages, Seen
 
-MANUAL = cluster.HERE.parents[2] / "docs/restore.md"
+RESTORE_POD = cluster.HERE.parents[2] / "deploy/mokv/restore-pod.yaml"
 SET = "kv-mokv"
 PORT = 8400
 SETTLE_LIMIT_S = 180
@@ -554,8 +553,7 @@ def restore(release: Release) -> None:
         kubectl("delete", *(it for it in kubectl("get", "pvc", "--output=name").split() if f"/data-{SET}-" in it))
         watch.catch_up()
         old, watch.clusters = watch.clusters, set()
-        objects = textwrap.dedent(MANUAL.read_text().split("```yaml\n")[-1].split("```")[0])
-        objects = objects.replace("IMAGE", "mokv:one").replace("BACKUP", f"{job}.mokv")
+        objects = RESTORE_POD.read_text().replace("IMAGE", "mokv:one").replace("BACKUP", f"{job}.mokv")
         kubectl("apply", "--filename=-", stdin=objects)
         phase = ["get", "pod/restore", "--output=jsonpath={.status.phase}"]
         until("the restore ends", lambda: kubectl(*phase) in {"Succeeded", "Failed"}, SETTLE_LIMIT_S)

@@ -1,4 +1,4 @@
-"""The manual's script copies keys from a server that, like the Go program, cannot list them."""
+"""examples/python/copy_keys.py copies keys from a server that, like the Go program, cannot list them."""
 
 import subprocess
 import sys
@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.empty_pb2 import Empty
 
 from cluster import CALL_LIMIT_S, Cluster
-from manual import DOCS
+from manual import EXAMPLES
 from sandbox import WAIT_LIMIT_S, Sandbox
 
 VALUES = {"app/mode": b"live\n", " mökv ": bytes(range(256)), "empty": b""}
@@ -36,9 +36,8 @@ class Copy(unittest.TestCase):
         server.start()
         self.addCleanup(server.stop, None)
 
-        script = (DOCS / "go-program.md").read_text().split("```python\n")[1].split("```")[0]
         keys = box.write("keys.txt", "\ufeff" + "\r\n".join(["missing", *OVERSIZED, "", *VALUES]))
-        command = [sys.executable, "-c", script, keys, old, new]
+        command = [sys.executable, EXAMPLES / "python/copy_keys.py", keys, old, new]
         ran = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_LIMIT_S, check=False)
 
         self.assertEqual((ran.returncode, ran.stdout), (1, "copied 3 of 5 keys\n"), ran.stderr)

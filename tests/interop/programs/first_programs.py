@@ -8,7 +8,7 @@ import unittest
 from pathlib import Path
 
 from cluster import Cluster
-from manual import DOCS, files, scripts
+from manual import DOCS, EXAMPLES, scripts
 from sandbox import Sandbox
 
 # It includes downloads and a first build.
@@ -56,7 +56,7 @@ class FirstPrograms(unittest.TestCase):
         self.box = self.enterContext(Sandbox())
         self.cluster = Cluster(self.box).launch()
         self.examples = self.box.directory / "examples"
-        shutil.copytree(DOCS.parent / "examples", self.examples, ignore=shutil.ignore_patterns("node_modules", ".venv"))
+        shutil.copytree(EXAMPLES, self.examples, ignore=shutil.ignore_patterns("node_modules", ".venv"))
 
     def output(self, directory: Path, *command: str) -> str:
         variables = os.environ | {"MOKV_ENDPOINTS": ",".join(self.cluster.addresses), "PYTHONPATH": ""}
@@ -66,7 +66,7 @@ class FirstPrograms(unittest.TestCase):
         shown = (DOCS / "clients.md").read_text().split("```text\n")[1].split("```")[0]
         [command] = scripts("../README.md", "Write a program")
         printed = self.output(self.box.directory, *command)
-        self.assertEqual(printed.count(shown), len(list(self.examples.iterdir())), printed)
+        self.assertEqual(printed.count(shown), len(list(self.examples.glob("*/main.*"))), printed)
 
     def generate(self, directory: Path, heading: str, functions: str) -> None:
         shutil.copytree(DOCS.parent / "proto", directory / "proto")
@@ -101,7 +101,7 @@ class FirstPrograms(unittest.TestCase):
         values: list[str] = []
         mokv("user", "add", "root:secret")
         mokv("auth", "enable")
-        command = [PYTHON, self.box.write("follow.py", files("clients.md")["follow.py"])]
+        command = [PYTHON, str(self.examples / "python/follow.py")]
         self.box.start("follow", command, MOKV_ENDPOINTS=endpoints, MOKV_USER="root", MOKV_PASSWORD="secret")
         first = 0
         self.box.until("the program watches", is_watched)

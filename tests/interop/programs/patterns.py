@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import unittest
@@ -16,11 +17,10 @@ from typing import Any
 from unittest import mock
 
 from cluster import Cluster
-from manual import DOCS, files
+from manual import DOCS, EXAMPLES, files
 from sandbox import WAIT_LIMIT_S, Failed, Sandbox
 from tutorial import STEP
 
-FILES = files("recipes.md") | files("patterns.md")
 CLIENTS = 4
 # The least that a lease can have.
 SHORT_TTL_S = 2
@@ -45,9 +45,16 @@ jobs.work(cluster, handle, {SHORT_TTL_S})
 Action = Callable[[Any, str], Any]
 
 
-def write_files(box: Sandbox) -> None:
-    for name, text in FILES.items():
+def write_programs(box: Sandbox) -> None:
+    """Copies examples/recipes, and saves the listings of the manual beside those files."""
+    for file in filter(Path.is_file, (EXAMPLES / "recipes").iterdir()):
+        shutil.copy(file, box.directory)
+    for name, text in (files("recipes.md") | files("patterns.md")).items():
         box.write(name, text)
+
+
+def write_files(box: Sandbox) -> None:
+    write_programs(box)
     (box.directory / "mokv").symlink_to(os.environ["MOKV"])
 
 

@@ -12,7 +12,6 @@ import emptied_etcd
 import patterns
 import pushed_settings
 from curl_keys import curl, put
-from manual import files
 from sandbox import Failed, Sandbox, sandbox
 from store import Store
 
@@ -47,8 +46,7 @@ class Application:
         self.services: dict[str, str] = {}
         self.config = ""
 
-        for name, text in files("recipes.md").items():
-            box.write(name, text)
+        patterns.write_programs(box)
         for name in ["root", "alice"]:
             self.call("auth/user/add", name=name, password=PASSWORD)
             self.call("auth/role/add", name=name)

@@ -98,13 +98,13 @@ struct Proxy {
 
 impl Proxy {
     async fn start(
-        heading: &str,
+        name: &str,
         members: &[String],
         (cluster, ca): &(Cluster, PathBuf),
         version: &'static str,
     ) -> Proxy {
         let addr = format!("127.0.0.1:{}", free_ports(1)[0]);
-        let process = start_proxy(heading, &addr, members, cluster);
+        let process = start_proxy(name, &addr, members, cluster);
         poll::until("the proxy listens", READY_LIMIT, async || {
             let connected = TcpStream::connect(&addr).await;
             ensure(connected.is_ok(), process.output())
@@ -146,8 +146,8 @@ async fn wait_through(proxy: &Proxy, client: &Client) {
     assert!(list.contains(r#""value":"new""#) && list.ends_with("200"), "{list}");
 }
 
-/// Tests the configuration below `heading`, in each of these versions of HTTP.
-async fn test(heading: &str, has_tls: bool, versions: &[&'static str]) {
+/// Tests the proxy `name`, in each of these versions of HTTP.
+async fn test(name: &str, has_tls: bool, versions: &[&'static str]) {
     let started = start_cluster(1, has_tls).await;
     let client = started.0.client();
     let member = &started.0.nodes[0].rpc_addr;
@@ -161,19 +161,19 @@ async fn test(heading: &str, has_tls: bool, versions: &[&'static str]) {
     one_down[0] = format!("127.0.0.1:{}", free_ports(1)[0]);
 
     for version in versions {
-        let proxy = Proxy::start(heading, &relays, &started, version).await;
+        let proxy = Proxy::start(name, &relays, &started, version).await;
         assert_eq!(proxy.curl("a//b%23", &["-X", "PUT", "-d", version]).await, "204");
         assert_eq!(client.get("a//b#").await.expect("the key is as it was sent").value, version);
 
         // Only nginx adds a `Host` to HTTP/2, which browsers use only with TLS.
-        let is_browser = has_tls || *version == HTTP_1 || heading != "HAProxy";
+        let is_browser = has_tls || *version == HTTP_1 || name != "HAProxy";
         let agent = ["--user-agent", if is_browser { "Gecko" } else { "curl" }];
         assert_eq!(proxy.curl("a//b%23", &agent).await, format!("{version}200"));
         wait_through(&proxy, &client).await;
         drop(proxy);
 
         // A read goes to the next member.
-        let proxy = Proxy::start(heading, &one_down, &started, version).await;
+        let proxy = Proxy::start(name, &one_down, &started, version).await;
         for _ in 0..3 {
             assert_eq!(proxy.curl("a//b%23", &[]).await, format!("{version}200"));
         }
@@ -181,7 +181,7 @@ async fn test(heading: &str, has_tls: bool, versions: &[&'static str]) {
 
         // A write does not. Each has a new proxy, which still trusts all members.
         for write in [&["-X", "PUT", "-d", "lost"][..], &["-X", "DELETE"]] {
-            let proxy = Proxy::start(heading, &relays, &started, version).await;
+            let proxy = Proxy::start(name, &relays, &started, version).await;
             let before = rival.restore().await;
             let response = proxy.curl(CONTESTED_KEY, write).await;
             let applied = rival.restore().await - before;
@@ -212,6 +212,6 @@ async fn nginx_repeats_no_write_with_grpc_pass() {
 #[ignore = "needs nginx and curl: make proxies"]
 async fn nginx_repeats_no_write_with_proxy_pass() {
     for has_tls in [false, true] {
-        test("nginx for HTTP/1.1", has_tls, &[HTTP_1]).await;
+        test("nginx-http1", has_tls, &[HTTP_1]).await;
     }
 }

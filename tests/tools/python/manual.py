@@ -5,6 +5,7 @@ import textwrap
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
+EXAMPLES = DOCS.parent / "examples"
 
 
 def scripts(page: str, heading: str) -> list[list[str]]:

@@ -16,6 +16,7 @@
 //! A small member can still refuse a burst: with a limit of 128 MiB, one on 100 connections of
 //! plain HTTP/2, on several hundred new ones of gRPC, or on several pipelines that were idle.
 //!
+//! A proxy of HTTP/2 buffers the waiting requests. Once its buffer is full, all calls of its client stall, even renewals.
 //! A stall is proven after half a second. Requests of that connection are then admitted or refused
 //! at once, until 5 to 10 s have passed without several large uploads at a time. They may borrow
 //! half of the free memory. The history is not free, so a member with a long one refuses more.
