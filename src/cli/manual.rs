@@ -174,8 +174,9 @@ fn exit_codes() -> impl Iterator<Item = (i32, &'static str)> {
 
 /// Returns the Markdown files of the manual.
 fn pages() -> impl Iterator<Item = PathBuf> {
-    let guides = ["", "docs", "docs/reference", "client", "deploy/docker", "deploy/mokv"];
-    let for_contributors = ["benches", "jepsen", "sim", "tests", "tests/deploy/kubernetes"];
+    let guides = ["", "docs", "docs/reference", "client", "deploy/docker", "deploy/mokv", "proto"];
+    let for_contributors =
+        ["benches", "jepsen", "sim", "tests", "tests/deploy/kubernetes", "tests/interop/etcd"];
     guides
         .into_iter()
         .chain(for_contributors)

@@ -22,7 +22,7 @@ from sandbox import Sandbox
 
 ROOT = pathlib.Path(__file__).parents[3]
 CONTRACT = ROOT / "tests/tools/python/contract.proto"
-PAGE = ROOT / "docs" / "go-program.md"
+PAGE = ROOT / "proto/README.md"
 TIMEOUT_S = 10
 box = cluster = None
 
@@ -108,7 +108,7 @@ def documented(language):
 
 
 class Manual(Conformance):
-    """The examples of docs/go-program.md do what the page says."""
+    """The examples of proto/README.md do what the page says."""
 
     def setUp(self):
         super().setUp()

@@ -1,4 +1,4 @@
-"""Runs the example of a pipeline in docs/clients.md."""
+"""Runs the example of a pipeline in proto/README.md."""
 
 import pathlib
 import shutil
@@ -12,7 +12,7 @@ from manual import scripts
 from sandbox import Sandbox
 
 ROOT = pathlib.Path(__file__).parents[3]
-SECTION = (ROOT / "docs/clients.md").read_text().split("\n## Pipelines\n")[1]
+SECTION = (ROOT / "proto/README.md").read_text().split("\n## Pipelines\n")[1]
 
 
 def block(language):
@@ -24,7 +24,7 @@ class Example(unittest.TestCase):
         cluster = Cluster(self.enterContext(Sandbox())).launch()
         with tempfile.TemporaryDirectory() as directory:
             shutil.copytree(ROOT / "proto", f"{directory}/proto")
-            for *shell, script in scripts("clients.md", "Generate code for Python"):
+            for *shell, script in scripts("../proto/README.md", "Generate code for Python"):
                 subprocess.run([*shell, script.replace("python3", sys.executable)], cwd=directory, check=True)
             program = block("python").replace("127.0.0.1:8400", cluster.addresses[0])
             printed = subprocess.check_output([sys.executable, "-c", program], cwd=directory, text=True, timeout=60)

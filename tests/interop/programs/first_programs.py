@@ -1,4 +1,4 @@
-"""Runs the examples by the commands of the README, and the code of docs/clients.md beside etcd's libraries."""
+"""Runs the examples by the commands of the README, and the code of proto/README.md beside etcd's libraries."""
 
 import os
 import shutil
@@ -70,7 +70,7 @@ class FirstPrograms(unittest.TestCase):
 
     def generate(self, directory: Path, heading: str, functions: str) -> None:
         shutil.copytree(DOCS.parent / "proto", directory / "proto")
-        for *shell, script in scripts("clients.md", heading):
+        for *shell, script in scripts("../proto/README.md", heading):
             self.output(directory, *shell, f"{functions}\n{script}")
 
     def test_generated_go_loads_beside_the_client_of_etcd(self) -> None:

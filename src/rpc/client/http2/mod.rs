@@ -13,6 +13,11 @@
 //! | in | `fields.rs`, `resets.rs` | removes `:authority`, and drops DATA that follows its stream's reset |
 //! | out | `messages.rs` | gives each message of etcd's API its own frame |
 //! | out | `grants.rs` | gives each stream its own window |
+//!
+//! A library that implements gRPC itself, such as Erlang's `eetcd`, may rely on details of etcd's responses that gRPC
+//! does not promise. So in etcd's API, the trailers are `grpc-status` and `grpc-message`, also after a success. An error
+//! after the headers adds `grpc-status-details-bin` only for the user agents of gRPC's own libraries, whereas one before
+//! them always has it. `tonic` gets small messages together, since it closes a connection with many unread frames.
 
 mod fields;
 mod frames;

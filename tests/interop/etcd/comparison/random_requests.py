@@ -88,7 +88,7 @@ class Requests:
             if field.name.startswith(("sort_", "min_", "max_")) and not self.once_in(8):
                 request.ClearField(field.name)
         if request.sort_order == pb.RangeRequest.NONE:
-            # etcd accepts another target: docs/etcd.md.
+            # etcd accepts another target: ../README.md.
             request.ClearField("sort_target")
         return request
 
@@ -166,7 +166,7 @@ class Requests:
 
 
 def clear_leases_of_keys_only(request: Any, response: Any) -> None:
-    """Removes the leases that etcd omits: docs/etcd.md."""
+    """Removes the leases that etcd omits: ../README.md."""
     if isinstance(request, pb.RangeRequest) and request.keys_only:
         for kv in response.kvs:
             kv.lease = 0

@@ -70,7 +70,7 @@ class Server:
         return seen
 
     def differs(self, seen: object, **expected: object) -> None:
-        """Checks a difference that docs/etcd.md lists."""
+        """Checks a difference that docs/etcd.md or ../README.md lists."""
         assert seen == expected[self.name], f"{self.name}: {seen!r} instead of {expected[self.name]!r}"
 
     def stub(self, name: str) -> Any:
