@@ -1,4 +1,6 @@
 // Shows one key: its value and its past revisions, also after it was deleted.
+// The page shows the first 64 KiB of a value; the editor and the download have all of it. A restore creates a deleted key
+// without a lease.
 
 import { fileName, keyText, toArray } from "./bytes.js";
 import { button, byId, closeLink, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";

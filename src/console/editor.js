@@ -1,5 +1,11 @@
 // Creates, changes and deletes a key. Each write is a transaction that compares the revision that
 // the user has seen, so it never overwrites a change unnoticed.
+//
+// After a conflict, the editor marks the lines that differ, and asks. It also asks before it saves invalid JSON in a key
+// that seems to hold JSON. An edit keeps the key's lease, unless the user clears that box or gives a time to live.
+// A text whose lines all end with CRLF keeps them. One with mixed endings counts as binary, so that an edit changes no
+// other line. Binary values are edited as hex, or with the escapes of keys and searches: `\xNN`, `\n`, `\r`, `\t` and `\\`.
+// Ctrl+Enter saves. Escape closes the editor, but only Cancel discards a draft.
 
 import { isCrlf, isText, jsonFault, keyText, read, valuePieces, visible, withLf, write } from "./bytes.js";
 import { byId, describe, h, keyLabel, marked, show } from "./dom.js";

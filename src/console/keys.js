@@ -1,4 +1,8 @@
 // Lists the keys with a prefix as folders, or those that a search finds, and follows their changes.
+//
+// A search ignores ASCII case, and sorting by size shows the 50 largest entries. Both scan the whole prefix, so large lists
+// refresh less often. Without a quorum, Keys and Locks offer the member's own data, read-only and marked as stale, unless
+// the member has restarted since the loss. `/` searches, and the arrow keys choose a row.
 
 import { keyText, read, visible } from "./bytes.js";
 import { showDetail } from "./detail.js";

@@ -1,4 +1,4 @@
-// Lists the leases, a page at a time, and the keys of one. Revokes a lease.
+// Lists the leases, a page at a time, and the keys of one. Revokes a lease, if the user may also read its keys.
 
 import { keyText } from "./bytes.js";
 import { button, byId, closeLink, describe, emptyRow, fact, h, keyLabel, nameLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";

@@ -1,4 +1,7 @@
 // Signs the user in when the gateway asks for it, and finds the keys and the views that the user may open.
+//
+// Top and the backup need the role root, and the list of leases the right to read all keys. Roles cannot be read without a
+// quorum, so a user who opens the page after its loss must type a prefix that it may read.
 
 import { byId, describe, nameLabel, show } from "./dom.js";
 import { call, callOnce, Code, credentials, hasCode, repeat } from "./gateway.js";

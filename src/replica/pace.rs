@@ -7,6 +7,10 @@
 //! ```
 //!
 //! A late timer shows a pause of this process, which counts against no peer.
+//!
+//! One slow disk delays no write while its store runs ahead of it, by up to 8 MiB. `mokv_raft_applied_index` minus
+//! `mokv_raft_durable_index` is that distance in entries. A leader hands over if its disk then delays the writes, or is
+//! the only full one. If all disks are slow together, as on shared storage, writes wait and reads go on.
 
 use super::action::Event;
 use super::output::Output;

@@ -5,6 +5,8 @@
 //! compares it with one of about its length. A much longer value is unequal, whatever its bytes are.
 //!
 //! Reads of clients verify nothing. Leases, users and quotas have no checksum; only the hash covers them.
+//!
+//! A member that finds a wrong checksum writes no more snapshots or backups, so the damage does not reach its files.
 
 use super::meter::COMPARED_BYTES;
 use super::{Page, StateHash, Store, Version};

@@ -88,7 +88,8 @@ pub(crate) enum SnapshotCommand {
 // The rise of the revision in a restore or a recovery.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BumpArgs {
-    /// Raise the revision by at least this, and drop the history; 0 keeps both, so revisions repeat [default: by the clock]
+    /// Raise the revision by at least this, and drop the history; 0 keeps both, so revisions repeat. The default is
+    /// enough, unless an earlier N was larger, or the cluster has averaged 100,000 writes a second [default: by the clock]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..MAX_BUMPED_REVISION))]
     bump_revision: Option<u64>,
 }

@@ -148,7 +148,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "etcd-monitoring" [Etcd] => server.etcd_monitoring: SWITCH,
         "Add the series of etcd's dashboards and alerts to the metrics, and its fields to a log in JSON";
     "shards" [Etcd] => server.shards: COUNT_OR_AUTO,
-        "Executors, each with a thread; auto is one a core from four cores on, up to 8 and as memory allows; 0 is one on each core, pinned";
+        "Executors, each with a thread; auto is one a core from four cores on, up to 8, and at most one for each \
+         256 MiB of the memory limit; 0 is one on each core, pinned";
     "io" [Etcd] => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";

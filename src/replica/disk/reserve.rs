@@ -14,7 +14,8 @@
 //! With segments of 32 MiB, the margin is 96 MiB. The first two steps begin when the space beside the next
 //! snapshot falls below the margin and a quarter of a snapshot. After the second, a follower that catches up
 //! starts over. In the third, a follower that the majority does not need falls behind instead of delaying the
-//! puts (`node/deferral.rs`). The reserve does not protect against other programs that fill the disk.
+//! puts (`node/deferral.rs`). The reserve does not protect against other programs that fill the disk, and
+//! there is none on a filesystem that reports no size.
 //!
 //! No write is refused here, and none waits for a snapshot that cannot fit. On a disk that is too small for
 //! two snapshots, the log goes on until the disk is full (`capacity/room.rs`).

@@ -21,6 +21,7 @@
 //!
 //! Restored founders vote from the first entry. One with another state, or none, gets the snapshot from
 //! the leader before it acknowledges anything.
+//! A majority waits for the other expected servers for 5 s, plus 1 s for each 20 MB of data. A later server joins.
 //!
 //! The copy of a frozen etcd counts only copies of its origin. A majority of those proves that etcd has
 //! committed no thaw since. Other servers neither help nor block it, and take their reserved seats later.

@@ -16,6 +16,8 @@
 //!
 //! The damaged server runs no replica and writes nothing until the grant, so it never votes with
 //! state that it may have lost. Its requests travel as push-pulls, which need no cluster.
+//!
+//! Its files wait in `damaged-ID/` until it votes again under its new id. After a crash, the next start continues.
 
 use super::admission::{Refusal, Request, admit};
 use super::departure::Departures;

@@ -3,6 +3,10 @@
 //! A displaced server has started at an address that its log does not list for it. It may be a copy, which must not
 //! reach the members of its original. So it dials only the servers that gossip knows, and those that have dialed it.
 //! Until its move is confirmed, it also names no other members to its clients, which would go on to call them.
+//! The leader records new addresses only once every member has answered, since those that have met might all be copies.
+//!
+//! A cluster's only member needs no seeds to move, and neither does one whose host name gets a new IP address. With
+//! `confirm-moves: false` no member needs them, and a copy can take the place of its original.
 //!
 //! If one of its seeds is another logged member, the server would reach the members anyway. So while that seed is down,
 //! the logged members serve as further seeds. It tries its own former address first: a running original ends its copy there.

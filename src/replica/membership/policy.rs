@@ -15,6 +15,11 @@
 //!
 //! A new server takes the vote of a dead voter in one joint change. The dead member stays a learner, so it keeps its
 //! data if it only reboots.
+//!
+//! A voter is dead once gossip reports it so, and it has not answered the leader for 10 s. While one is failing but not
+//! yet dead, a new server stays a learner: a fourth voter would raise the majority just when a voter fails. A dead voter
+//! also loses its vote without a replacement, if the voters are an even number and `min-voters` remain, and gets it back
+//! if it returns. With `dead-server-timeout-ms: 0`, as under etcd's flags, it keeps its vote until it is removed.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
 //! Serves the files of the console at `/ui/`. They are in `src/console/`, and part of the binary.
 //!
 //! The files hold no data, so a link from any page may open them. The console then calls the gateway
-//! from its own origin, with the rights of its user.
+//! from its own origin, with the rights of its user. A content security policy forbids other sources, inline
+//! scripts and framing.
 
 use bytes::Bytes;
 use http::header::{

@@ -4,6 +4,7 @@
 //! time. Most of them need no prompt answer. So a *deferrable* renewal waits at its client's member until
 //! another write enters that member's queue, or until [`SPACING_MS`] after the last deferred ones have left.
 //! At a low rate it therefore leaves at once. The leader never delays a forwarded renewal.
+//! Nor does a stream's first renewal wait, one on `/kv/`, or one whose lease has about a second left.
 //!
 //! A thread that awaits each of many renewals would fall to ten a second, and its leases would expire. It
 //! may use any number of streams and connections, so only its address tells it from a fleet: a renewal is
@@ -12,6 +13,10 @@
 //! That time is 400 ms in a cluster of three. A thread that goes round five or more addresses finds
 //! each quiet again, and can wait at every renewal. A longer time would cost fleets with short TTLs
 //! their shared commits.
+//!
+//! Once it has left, a renewal overtakes the queued writes, and is accepted while the memory or the queue is full. Writes
+//! in flight delay it by about 100 ms on each hop. A member answers it after apply, so one that lags by more than a
+//! lease's TTL cannot keep that lease alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

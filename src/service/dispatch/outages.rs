@@ -1,4 +1,8 @@
 //! Refuses and ends calls while there is no leader, or while other servers can serve them and this one cannot.
+//!
+//! The replica gives its calls up after 5 s without a majority, without a leader, or with a stalled disk, and later on slow
+//! machines. The first 20 s of an election among a living majority do not count. Even in a healthy cluster, a write can
+//! get `OUTCOME_UNKNOWN` if its member's disk is full, or if that member has fallen far behind.
 
 use super::{Action, Service};
 use crate::replica::{Failure, Unready};

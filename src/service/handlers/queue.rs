@@ -5,6 +5,7 @@
 //!
 //! A call that ends without the lock withdraws its claim on the key (`store/claim.rs`).
 //! That deletes the key even if it is first in the queue. A shutdown waits up to a second for it.
+//! The key stays if the answer was lost or the member has crashed, so a client repeats a failed call, or revokes its lease.
 
 use bytes::Bytes;
 

@@ -1,5 +1,7 @@
 """Scales a Deployment up and rolls it over, on a real Kubernetes control plane. Each phase starts empty.
 
+The API server, the controller manager and the scheduler run on three members with mutual TLS. kwok simulates the nodes.
+
 kills   on mökv, while its leader is killed
 mokv    on mökv; prints the members' CPU time and memory
 etcd    the same on etcd

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from machines import NUMBERS, boot, execute, follow, for_member, on, section, start_unit, succeed, wait_for_exit
+from machines import NUMBERS, STEP, boot, execute, follow, for_member, on, section, start_unit, succeed, wait_for_exit
 from sandbox import Sandbox
 from tutorial import run
 
@@ -16,6 +16,12 @@ KEYS = {"app/config": "v1", "app/owner": "alice", "app/mode": "test"}
 
 def wait_until_healthy(box: Sandbox) -> None:
     box.until("all members serve", lambda: run(box, "mokv status &>/dev/null && echo healthy"))
+
+
+def check_status(box: Sandbox, third: int = 3) -> None:
+    """Waits until `mokv status` succeeds with the runbook's table, in which the last member has the number `third`."""
+    _, (prompt, command, shown) = STEP.findall(section("runbook.md", "Read the status"))
+    execute(box, prompt, command, re.sub(r"(node-|10\.0\.0\.)3", rf"\g<1>{third}", shown))
 
 
 def write(box: Sandbox, key: str, value: str) -> int:
@@ -81,27 +87,36 @@ def restore(box: Sandbox) -> None:
     succeed(box, "mokv delete app/ --prefix")
     revision = max(write(box, key, value) for key, value in KEYS.items())
 
-    def lose_keys_and_restore(commands: str) -> None:
+    def lose_keys() -> None:
         succeed(box, "mokv delete app/ --prefix")
         change_passwords(box, "app")
         wait_for_archive(box)
+
+    def restore_with(commands: str) -> None:
         follow(box, section("restore.md", "1."), repeats=True)
         follow(box, commands + section("restore.md", "3."))
 
     def check() -> None:
-        follow(box, section("restore.md", "4.") + section("restore.md", "5."))
+        follow(box, section("restore.md", "4."))
+        check_status(box)
+        follow(box, section("restore.md", "5."))
         succeed(box, "mokv get app/mode --user app --password-file app.password")
         wait_for_archive(box)
 
     succeed(box, "mokv snapshot save monday.mokv")
-    lose_keys_and_restore(from_archive.replace("--at 5", f"--at {revision}"))
+    lose_keys()
+    log = succeed(box, "mokv archive log bucket app/ --prefix --since '1h ago'")
+    changes = [line.rstrip().split("\t")[2:] for line in log.splitlines()[-4:]]
+    assert changes == [["PUT", "app/mode", "test"], *(["DELETE", key] for key in sorted(KEYS))], log
+    restore_with(from_archive.replace("--at 5", f"--at {revision}"))
     check()
 
     succeed(box, "mokv snapshot save monday.mokv")
     follow(box, by_archiver)
     change_passwords(box, "archiver")
     execute(box, "node-3#", "install -o mokv -m 600 archiver.password /etc/mokv/")
-    lose_keys_and_restore(from_file)
+    lose_keys()
+    restore_with(from_file)
     assert "no administrator's present password" in run(box, "mokv auth apply users.yaml --timeout 1m")
     follow(box, by_certificate)
     check()
@@ -110,7 +125,7 @@ def restore(box: Sandbox) -> None:
 
 def recover(box: Sandbox) -> None:
     """Recovers node-1 twice. The watch and the archiver keep running, since their exit would fail the test."""
-    choose, force, rejoin, check = (section("lost-majority.md", f"{step}.") for step in range(1, 5))
+    choose, force, rejoin = (section("lost-majority.md", f"{step}.") for step in range(1, 4))
     box.start("watch", ["bash", "-ec", "source variables; exec mokv watch app/ --prefix --initial"])
 
     def wait_for_event(event: str) -> None:
@@ -139,7 +154,8 @@ def recover(box: Sandbox) -> None:
     start_empty("node-2")
     start_empty("node-3")
     box.until("the replacements wait", lambda: len(re.findall(r"node-\d +joining", run(box, "mokv status"))) == 2)
-    follow(box, choose + force + check)
+    follow(box, choose + force)
+    check_status(box)
     assert succeed(box, "mokv ls app/") == keys
 
     # The survivor restarts without a write that the clients have seen, and a lost member returns.
@@ -157,7 +173,7 @@ def recover(box: Sandbox) -> None:
     follow(box, rejoin)
     start_unit(box, "node-2", "mokv")
     start_empty("node-3")
-    follow(box, check)
+    check_status(box)
 
     assert succeed(box, "mokv ls app/ --user app --password-file app.password") == keys
     succeed(box, "! env -u MOKV_USER -u MOKV_PASSWORD_FILE mokv get app/mode")
@@ -168,7 +184,8 @@ def recover(box: Sandbox) -> None:
 
 def replace(box: Sandbox) -> None:
     """Replaces the dead node-3 by node-4, and then the running node-4 by node-5."""
-    start, wait, retire, readdress, check = (section("replace.md", f"{step}.") for step in range(1, 6))
+    start, wait, retire, readdress = (section("replace.md", f"{step}.") for step in range(1, 5))
+    start += for_member(4, section("production.md", "2."))
     remove, leave = retire.split("If the old member still runs")
 
     box.kill("node-3.mokv")
@@ -176,7 +193,8 @@ def replace(box: Sandbox) -> None:
     follow(box, section("replace.md", "Replace a machine"))
     boot(box, 4)
     with under_load(box, "replacement"):
-        follow(box, start + wait + remove + readdress + check)
+        follow(box, start + wait + remove + readdress)
+        check_status(box, third=4)
     wait_for_archive(box)
 
     def shifted(text: str) -> str:
@@ -187,7 +205,8 @@ def replace(box: Sandbox) -> None:
     follow(box, shifted(leave))
     assert wait_for_exit(box, "node-4.mokv") == 0
     box.terminate("node-4.mokv-archive")
-    follow(box, shifted(readdress + check))
+    follow(box, shifted(readdress))
+    check_status(box, third=5)
     succeed(box, "mokv check")
     wait_for_archive(box)
     print("a dead and a running machine are replaced")

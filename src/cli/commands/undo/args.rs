@@ -20,7 +20,8 @@ Name the mistake in one of these ways:
 
 Prints the changes, and asks before it writes. Skips and lists the keys that were written after the \
 mistake, and those whose lease is gone; it then writes the others, and exits with 1. An undo is one \
-transaction if it fits, as a push does, and otherwise several; after a failure, repeat it. If a quota \
+transaction if it has up to about 900 keys and 1.5 MiB, and otherwise several; after a failure, repeat it. \
+One of over 128 keys also takes several if other clients keep writing to their range. If a quota \
 refuses it, the deletes and the smaller values go first.
 
 Output, a line a key:
