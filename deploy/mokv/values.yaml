@@ -72,6 +72,9 @@ deadServerTimeoutMs: 600000
 finishUpgradeAfter: ""
 # Whether a pod reads its StatefulSet before it stops: to leave the cluster after a scale-down, and else
 # to wait until the other members are healthy.
+# If a rollout hangs at a pod that cannot start, helm rollback replaces that pod within half a minute. An
+# upgrade replaces the pods of higher numbers first, and these wait: delete the broken pod to start its
+# new version at once.
 preStopHook: true
 
 # More settings of the server, by their names in docs/reference/configuration.md: {max-txn-ops: 1024}.
@@ -129,9 +132,11 @@ securityContext:
 # The members' seccomp profile. {} is the kubelet's default: no profile, unless the kubelet has
 # seccompDefault. RuntimeDefault of containerd 2 and later blocks io_uring, so members use epoll with it.
 # With type Localhost, localhostProfile is the file below the kubelet's seccomp directory.
+# With either type, all pods pass the Pod Security level restricted, including tests and backups.
 seccompProfile: {}
 seccompInstaller:
   # Whether to install a profile that allows io_uring on all nodes, as mokv.json, and to use it.
+  # All pods but the installer's then pass the Pod Security level restricted.
   enabled: false
   # The namespace of the DaemonSet that installs it. It must allow hostPath volumes, and have the
   # imagePullSecrets.

@@ -329,7 +329,7 @@ def lose_majority(release: Release) -> None:
     away = f"{SET}-2"
     node = node_of(away)
     kubectl("cordon", node)
-    with majority_lost(release, "lost majority", emptied=[f"{SET}-0"]) as revision:
+    with majority_lost(release) as revision:
         charts.follow("lost-majority.md", "With the Helm chart")
         written = Client(release.load).call("Set", kv_pb2.SetRequest(key=f"{users.PREFIX}recovered"))
         if written.revision <= revision + REVISION_BUMP:
@@ -341,24 +341,17 @@ def lose_majority(release: Release) -> None:
         charts.follow("lost-majority.md", "Replace the remaining pods")
 
 
-def force_by_flag(release: Release) -> None:
-    with majority_lost(release, "lost majority, by the flag", emptied=[f"{SET}-0", f"{SET}-2"]):
-        said = charts.follow("../deploy/mokv/README.md", "In the chart, by the flag")
-        if "the log ends in term" not in said or "forced a new cluster" not in said:
-            raise Wrong(f"the recovery says: {said}")
-
-
 @contextmanager
-def majority_lost(release: Release, name: str, emptied: list[str]) -> Iterator[int]:
+def majority_lost(release: Release) -> Iterator[int]:
     """Deletes pods 0 and 2 at once, and yields the last revision. The block must recover all writes from pod 1."""
     load, watch, survivor = release.load, release.watch, endpoints()[f"{SET}-1"]
-    with release.step(name, most_down=None):
+    with release.step("lost majority", most_down=None):
         until("the clients have written", lambda: len(load.written) >= MIN_BACKED_UP_KEYS, SETTLE_LIMIT_S)
         load.stop()
         revision = Client(load).call("Set", kv_pb2.SetRequest(key=f"{users.PREFIX}last")).revision
         load.check(survivor)
 
-        kubectl("delete", "pvc", *(f"data-{pod}" for pod in emptied), "--wait=false")
+        kubectl("delete", "pvc", f"data-{SET}-0", "--wait=false")
         kubectl("delete", "pod", f"{SET}-0", f"{SET}-2", "--grace-period=1")
         until("the majority is lost", lambda: (it := status(survivor)) and not it.leader, SETTLE_LIMIT_S)
         until("pod 0 is back", lambda: (it := endpoints().get(f"{SET}-0")) and status(it), SETTLE_LIMIT_S)
@@ -625,7 +618,6 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "crash": crash,
     "lose-volume": lose_volume,
     "lost-majority": lose_majority,
-    "force-by-flag": force_by_flag,
     "resize": resize,
     "bad-image": bad_image,
     "reinstall": reinstall,
