@@ -14,6 +14,9 @@ use crate::watch::mirror::{Mirror, MirrorUpdate};
 /// A copy of the keys with a prefix, which a task keeps current. Reads make no call. Each sees the keys as
 /// they were at one revision, which may be a little old.
 ///
+/// While the cache cannot follow the cluster, it keeps its keys, and [`Cache::error`] has the cause. For a cluster that
+/// has come back empty, that is [`Error::GoneBack`].
+///
 /// Clones share the copy. The task ends when the last one is dropped.
 #[derive(Clone, Debug)]
 pub struct Cache {

@@ -107,6 +107,11 @@ impl Client {
 
     /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
     ///
+    /// The client stays with the first cluster that answers, and skips endpoints that lead to another. Otherwise a
+    /// reused address could send writes to the wrong cluster. After a restore, it changes to the new cluster once all
+    /// endpoints lead there, and no known member answers for the old one. After a recovery from a lost majority, one
+    /// endpoint is enough, because the recovered cluster names the one that it replaces.
+    ///
     /// # Errors
     /// Also when no endpoint answered within [`Options::timeout`].
     pub async fn connect<I, S>(endpoints: I, options: Options) -> Result<Client, Error>
@@ -129,8 +134,12 @@ impl Client {
 
     /// Returns a client that shares these connections, and makes its calls as a user. Does no I/O.
     ///
-    /// The first call logs in. When a member refuses the token, the client logs in again and repeats
-    /// the call once. While access control is off, calls need no token and any password works.
+    /// The first call logs in, which may take half of [`Options::timeout`]. When a member refuses the
+    /// token, the client logs in again and repeats the call once. Watches, renewals and locks go on.
+    /// Each login costs the member a password hash. So for a second after a refused login, calls
+    /// fail with [`Error::is_unauthenticated`], without another attempt.
+    ///
+    /// While access control is off, calls need no token and any password works.
     /// [`Client::servers`], [`Client::status`] and [`Client::health`] never need a user.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Client {
@@ -147,6 +156,9 @@ impl Client {
 
     /// Returns a client that shares these connections, and gives each call a gRPC stream of its own. A proxy
     /// that balances or inspects single calls needs that.
+    ///
+    /// By default, concurrent calls of up to 2 KiB for single keys share a pipeline, which takes a fraction of the CPU
+    /// time. A lone call or a retry is unary. So is every call to etcd, or through a proxy that does not carry the stream.
     #[must_use]
     pub fn without_pipelining(&self) -> Client {
         Client { pipelines: false, ..self.clone() }

@@ -26,6 +26,9 @@ use crate::handshake;
 use crate::reason::Reason;
 
 /// The reason why a call failed, and whether the data may have changed.
+///
+/// A release may add variants to this type and to [`WatchError`](crate::WatchError), and fields to the reports, such as
+/// [`Status`](crate::Status) and [`Server`](crate::Server). So these types are `#[non_exhaustive]`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

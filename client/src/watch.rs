@@ -65,6 +65,14 @@ struct Pause {
 }
 
 /// The changes of a range of keys. Dropping it ends the watch.
+///
+/// If its member fails, the watch resumes on another, without a gap or a duplicate. A member can also hang, or be
+/// cut off, while its connection stays open. So after two seconds without a response, the watch makes a linearizable
+/// read there, and leaves if that exceeds [`Options::keepalive_timeout`](crate::Options::keepalive_timeout).
+///
+/// A cluster that is rolled back to a copy of its data keeps its id. The watch notices that by the revision and the
+/// last changes that it has seen, and ends with [`WatchError::Compacted`]. It can miss a copy that has already passed
+/// that revision.
 #[derive(Debug)]
 pub struct Watch {
     batches: mpsc::Receiver<Result<Batch, WatchError>>,
