@@ -16,6 +16,14 @@
 //! A base is stored only once the log has its revision. Otherwise a source that is restored in between
 //! could continue the log below a base of another history. The name of a base has its time and the
 //! count of changes of users, because those have no revision.
+//!
+//! | if | the archiver |
+//! |---|---|
+//! | its member fails | continues at another, misses nothing, and reads its certificates and its password file again |
+//! | the bucket is down | spools the changes, and pauses once the spool is full |
+//! | the bucket or volume is full | falls behind until there is space. After a whole retention it replaces the expired objects by a new base, and continues after a hole or a seam |
+//! | it gets SIGTERM | stores the last writes, and exits with 1 if that takes longer than `--timeout` |
+//! | etcd has keys beyond mökv's limits | stores them, and warns once an hour, because a restore into mökv would refuse them |
 
 use std::collections::{BTreeMap, VecDeque};
 

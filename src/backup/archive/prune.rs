@@ -1,5 +1,8 @@
 //! Deletes what no restore within the retention needs. It writes nothing, and asks no cluster.
 //!
+//! It keeps the newest base that is older than the retention, and everything after it. It verifies that base before it
+//! deletes earlier objects. Only the running time of archivers counts, so a wrong date deletes nothing early.
+//!
 //! The *last state* of a timeline is its newest base and the log after it. It stays, however old it is, until
 //! the operator names the timeline. No listing shows that a cluster was replaced: a later timeline may be
 //! that of an empty cluster, a drill or a neighbour, and the ended one the only backup. So pruning only

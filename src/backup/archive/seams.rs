@@ -5,6 +5,9 @@
 //!   bases      ^ replayed              ^ wanted  ^ compared
 //! ```
 //!
+//! A rebuilt etcd keeps its cluster id, so each new connection to etcd makes a seam. An archive of mökv rarely has one.
+//! The next base usually has the revisions since the seam in its history. They then come with its users and leases.
+//!
 //! Most seams are reconnects to the same cluster. A restore replays across one if the log also leads on to the
 //! keys of the next base. That is no proof, since later writes may have replaced all that differed, so it warns.
 

@@ -2,6 +2,9 @@
 //!
 //! A restore that fails must begin again, so it outlasts an outage. A mistyped location must fail at once,
 //! though. So a failed connection or a gateway's error counts as an outage only once the bucket has answered.
+//!
+//! A request without an answer is first repeated after 20 s. Refused or expired credentials, and a proxy's error page,
+//! fail a command at once. `archive status` reports any failure at once, and an archiver tries again for ever.
 
 use std::time::Duration;
 

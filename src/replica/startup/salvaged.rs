@@ -3,6 +3,9 @@
 //! Intact commands may depend on lost ones: on the upgrade to their format, on the grant of their lease, on the
 //! permissions of their user, or on a delete that made room in a quota. Apply would refuse them, and intact data would be dropped. So after the first gap, each
 //! command gets what it needs. A change of users is never completed by a guess, and is reported instead.
+//!
+//! A salvage needs neither the member's identity nor its vote. It reports the missing entries or versions, but cannot name
+//! their keys. `--salvage=all` saves the intact parts of a damaged snapshot only if that file's header is readable.
 
 use std::collections::BTreeSet;
 
