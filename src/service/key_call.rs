@@ -9,6 +9,8 @@
 //!   GET ?prefix, GET ?since      ListKeys, WaitKeys
 //!   PUT ?ttl, POST ?renew        PutTtl, RenewKey
 //! ```
+//!
+//! Metrics and logs use these names. `handlers/key_ttl.rs` has the rules for the lease of a put with `ttl`.
 
 use std::collections::BTreeSet;
 

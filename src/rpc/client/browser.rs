@@ -3,6 +3,12 @@
 //! A page may send a POST to any address, so requests from other origins are refused. A page may
 //! also point its own name at this server (DNS rebinding). With TLS the certificate does not match
 //! that name. In plaintext only the `Host` shows it.
+//!
+//! A browser that names no origin, as in plaintext, may wait for a key only with a `Referer` of the same host. Deno's
+//! `fetch` matches [`may_be_script`], so below `/kv/` it counts as a browser.
+//!
+//! Values carry `application/octet-stream`, `nosniff`, `no-store` and `Cross-Origin-Resource-Policy: same-origin`, so
+//! browsers never run them. No response asks a browser for a password.
 
 use std::net::IpAddr;
 

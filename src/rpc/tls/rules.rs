@@ -4,6 +4,19 @@
 //! lengths below the trusted certificate. Of that one it reads only the name, the key and the name
 //! constraints. These rules only refuse: they run on each path that `webpki` has accepted, and it
 //! continues with the next path after a refusal.
+//!
+//! Together they require this of a chain:
+//!
+//! - Each certificate is within its dates. If it has extended key usages, it has `serverAuth` on the side that accepts,
+//!   and `clientAuth` on the side that dials.
+//! - None has a negative serial number, or an extension that is malformed, repeated, or both critical and unknown.
+//! - An issuer has `CA:TRUE`, and `keyCertSign` if it has key usages. A trusted one of version 1 needs neither.
+//! - The certificates below a CA keep to its `pathlen`, its name constraints and its required policies.
+//!
+//! A certificate in the trusted file needs no chain, so a self-signed one from `openssl req -x509` works. If it is no CA,
+//! it admits only itself. A client or a member may have `CA:TRUE`. The side that dials may also have version 1, which names
+//! no host, and which `openssl x509 -req` makes when it is given no extensions. The client crate has the stricter rules of
+//! rustls: it presents no certificate of version 1, and accepts no server with `CA:TRUE`.
 
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, OtherError};

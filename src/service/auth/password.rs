@@ -1,5 +1,7 @@
 //! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler returns
 //! a [`Job`], and the driver runs it on another thread.
+//!
+//! A flood of wrong passwords therefore delays other logins, but not the calls of clients that have a token.
 
 use std::fmt;
 use std::sync::Arc;

@@ -13,6 +13,9 @@
 //! lease expires by itself. A lease that has had a key is never revoked: `mokv undo` needs it, and
 //! another put may be about to use it.
 //!
+//! With another `ttl`, or after a delete, the key gets a new lease. The old one takes memory until it expires, which
+//! `mokv du` shows. A put whose precondition is already false renews nothing, and no put keeps a lease that another key shares.
+//!
 //! A key that is rewritten keeps its lease, or each put would leave an empty one until its expiry. It must
 //! not keep a lease of a client, which that client may renew or revoke. The id tells the two apart:
 //!
