@@ -1,7 +1,8 @@
 //! Tells systemd's journal the level of the lines on stderr.
 //!
 //! The journal gives each line of a service the level info, unless it begins with a prefix such as `<4>`
-//! (sd-daemon(3)). It removes that prefix. Any other destination would keep it, so only the journal gets one.
+//! (sd-daemon(3)). It removes that prefix, so the unit must leave `SyslogLevelPrefix=` on. Any other destination would
+//! keep the prefix, so only the journal gets one.
 //!
 //! systemd names the device and the inode of its stream in `JOURNAL_STREAM`. The variable alone proves nothing:
 //! a program inherits it even if a script or `--log-outputs` has redirected stderr.

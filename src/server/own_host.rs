@@ -8,11 +8,15 @@
 //! | is public, and of a family in which the name had no public one at the start | does the same |
 //! | has left the name | listens there for as long as the machine has it |
 //!
+//! A firewall may not cover a public address. If clients need certificates, the server opens it, but not for the metrics,
+//! which anyone can read. A name's first public address of a family needs a restart; any other new address needs none.
+//!
 //! Peers and clients keep an address long after DNS has dropped it, and a lookup may fail. So only the machine,
 //! and never DNS, ends the use of an address.
 //!
 //! Debian gives a machine's own name the [`PLACEHOLDER`], which hides the address by which the others know it. If the
-//! name has no other usable one, the addresses that route to the seeds count as the name's.
+//! name has no other usable one, the addresses that route to the seeds count as the name's. If those are public, and
+//! clients need no certificate, the server refuses to start.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, ToSocketAddrs};

@@ -26,7 +26,10 @@ const HELP: &str = "\
 Prints the puts and deletes of KEY, oldest first, and says on stderr how far back they reach. The first line may \
 be older than that: it is the value that the key had then. Needs only the permission to read KEY.
 
-With --from, reads no cluster. An archive also has the time of each change in its log.
+With --from, reads no cluster. An archive reaches back as far as its retention, and the command reads its oldest base \
+backup and its whole log. Only the changes in the log have a time; one marked with < happened earlier than shown.
+
+Also works on etcd 3.4 to 3.7. To return to a version, use `mokv undo`. Only the audit log has the authors of changes.
 
 Output, a line a version; VERSION is 1 for a put that created the key, and 0 for a delete:
   plain  REVISION, PUT or DELETE, VERSION, with an archive TIME, and VALUE, between tabs (the default)

@@ -1,4 +1,10 @@
 //! Prints the changes of keys, or runs a command for each: `mokv watch`.
+//!
+//! With `--initial`, the present values and the differences after a new list have no old value for `--prev-kv`. The watch
+//! holds the present values in memory until it has reported them, and the names of the keys for as long as it runs.
+//!
+//! The command shares the terminal with the watch, and may leave processes behind, which the watch collects as PID 1. Ctrl-C,
+//! or a signal to `mokv` alone, reaches the command once, and the watch exits when the command has ended. Ctrl-Z stops both.
 
 mod changes;
 

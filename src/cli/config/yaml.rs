@@ -5,6 +5,13 @@
 //!
 //! The parser reads YAML 1.2, and etcd reads YAML 1.1. A file is refused where that would silently
 //! change its meaning.
+//!
+//! Like certificates, keys and the input of `txn` and `import`, a file may have a byte order mark (UTF-8 or UTF-16),
+//! Windows line ends and `#` comments. It may also have anchors, aliases and merge keys. A key without a value, or with
+//! `null` or `~`, counts as not set.
+//!
+//! etcd takes `data-dir: 2024.10` for the directory `2024.1`, so a server refuses to start if that one holds data.
+//! Typographic marks outside straight quotes are refused, except in the name of an existing data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, mem};

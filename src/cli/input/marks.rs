@@ -4,6 +4,9 @@
 //!   refused    “k”   {“x”:1}   —prefix   −5   a<no-break space>b   k<zero-width space>
 //!   accepted   it’s   1990–1995   他说“好”   山田<ideographic space>太郎   emoji with joiners
 //! ```
+//!
+//! The check covers the words of YAML files and of `mokv txn` outside straight quotes, and an argument that has a long dash
+//! before the name of a flag. Passwords, values from stdin and arguments after `--` are never checked.
 
 use crate::cli::quoting::quote;
 

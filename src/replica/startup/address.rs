@@ -8,6 +8,10 @@
 //! | any other | | the address of its settings |
 //!
 //! etcd ignores its `--initial-*` flags after the first start, so they may be missing or outdated.
+//!
+//! A directory whose address belongs to another machine may be a copy. If `--initial-cluster` lists no other member, its
+//! server waits until a member contacts it at that address, or until `member update` or DNS gives it an address of its
+//! own machine. `--force-new-cluster` keeps the address.
 
 use std::net::{IpAddr, SocketAddr};
 

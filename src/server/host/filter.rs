@@ -11,6 +11,8 @@
 //! | those of io_uring, in `@aio` | sockets and files | the server logs `using epoll` |
 //!
 //! Under any filter of systemd, a server leaves `setpriority` out, and tries the others in a child.
+//! A SIGSYS for that child in the kernel's log is harmless. So servers and archivers run under the usual
+//! hardening: `SystemCallFilter=@system-service`, without `@privileged` and `@resources`.
 
 use std::{env, fs};
 

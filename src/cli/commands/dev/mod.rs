@@ -52,7 +52,8 @@ A second Ctrl-C kills it.
 
 With COMMAND, starts one node on free ports and in a temporary directory, runs COMMAND without a shell, and \
 exits with its code. COMMAND gets the cluster in MOKV_ENDPOINTS and ETCDCTL_ENDPOINTS, and inherits no user or \
-certificate of another one. The cluster, its data and all processes of COMMAND end with it.
+certificate of another one. It has the terminal to itself, gets Ctrl-C and other signals, and calls 127.0.0.1 without \
+a proxy. The cluster, its data and all processes of COMMAND end with it, even after `kill -9` of `mokv dev`.
 
 All nodes get the server's options, from flags, variables or --config-file. Those for a server's name, addresses, \
 TLS and joining are refused as flags. From the other sources they are named and left out, and so are data-dir, \

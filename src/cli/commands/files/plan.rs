@@ -1,4 +1,7 @@
 //! Decides what a push writes, and whether its prune looks like a mistake.
+//!
+//! An unset variable in the prefix, or a submodule that was not fetched, makes most files seem deleted. `--max-delete`
+//! replaces the rule against that by a number of keys, which may also be lower.
 
 use std::collections::{BTreeMap, BTreeSet};
 

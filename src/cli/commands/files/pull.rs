@@ -2,6 +2,13 @@
 //!
 //! With `--watch`, a [`Cache`] follows the keys through outages, compactions and restores. Each round takes
 //! its latest state, so the changes that arrive during a slow command become one switch.
+//!
+//! | if | the pull |
+//! |---|---|
+//! | it is killed, or its disk is full | leaves the link at the last whole state. With `--watch`, it tries again until there is space |
+//! | it gets `kill -9` while its command runs | leaves that command running, perhaps beside the next pull's. A systemd unit ends both |
+//! | a key cannot become a file, as `app//x`, or `app/db` beside `app/db/host` | warns, writes the other files, and runs its command |
+//! | the cluster is unreachable, or the prefix is empty | keeps the files, and exits with 4 or 1. With `--watch` it waits, also at its start, and warns again if the cause changes |
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

@@ -13,6 +13,12 @@
 //! A push writes only differences, so two pushes that have read the same keys would leave a mix of both
 //! directories. Its transaction therefore also compares the rest of the prefix, as far as the servers' limits
 //! allow. The check of the result covers what they do not, so two pushes always end as if they had run in turn.
+//!
+//! With more than 127 files, or beside busy keys such as locks, readers may see a mix until the later push has mended it.
+//! A push with `--split` has no such guarantee. It can also fail halfway, and then prints its changes; repeating it is safe.
+//!
+//! The printed undo has the client options of the push, but no password. It is one revision if the old values fit into a
+//! transaction. After `--split` or a lost answer, it names a range of revisions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,10 +54,11 @@ push is refused before any write, unless --split is given. Two pushes at once en
 
 Skips hidden files and folders. A link out of DIR or to a hidden file is an error, and so is a file whose key has a lease. \
 --prune keeps keys with a lease, and those that no push could have written. After a prune that has deleted keys, \
-stderr has the `mokv undo` command that reverts the push.
+stderr has the `mokv undo` command that reverts the push until the history is compacted. After --split or a lost \
+answer, that command also reverts what other clients wrote below PREFIX meanwhile, so read its list.
 
 A prune of more than half of the keys, or of keys below an empty folder, needs a --max-delete that covers it. \
-One key can be pruned without. A folder with a hidden file such as .gitkeep is not empty.
+One key can always be pruned, and keys with a lease do not count. A folder with a hidden file such as .gitkeep is not empty.
 
 Output, a line a change:
   plain  create, update or delete, and the key, between tabs (the default)
