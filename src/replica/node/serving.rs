@@ -5,6 +5,17 @@
 //!   not ready ──┬─ calls wait, and fail after a while     no other server is known to do better
 //!               └─ calls and streams are sent away        the others may serve them
 //! ```
+//!
+//! Until a member has caught up after its start, and while a snapshot replaces its data, it treats calls as follows:
+//!
+//! | call | result |
+//! |---|---|
+//! | linearizable reads; etcd's `Status` and `Defragment` | wait for up to a minute, or for 5 s without a leader, and then fail with `UNAVAILABLE` |
+//! | stale reads, backups, hashes, `Alarm` | fail at once |
+//! | the list of members | is answered from the member's log |
+//! | `mokv status`, metrics | omit the store's revisions and sizes |
+//!
+//! A member that has caught up and then loses its leader goes on answering stale reads and `Status`.
 
 use std::cmp::Reverse;
 

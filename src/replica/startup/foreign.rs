@@ -1,4 +1,7 @@
 //! Recognizes data of other programs that no start reads, although the operator probably expects it to be served.
+//!
+//! Bitnami's etcd has its data in `DATA_DIR/data`, and the Go program in `DATA_DIR/raft`. The server changes neither, and
+//! warns at each start. It founds no empty cluster beside them, but still joins an existing one, and takes part in a restore.
 
 use std::io::ErrorKind;
 

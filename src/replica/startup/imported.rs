@@ -1,4 +1,11 @@
 //! Records which files of etcd a member has taken over.
+//!
+//! A directory of etcd is *frozen* if it has the alarm of `mokv migrate freeze`. A database without keys and without a log
+//! counts as empty. A member that has missed the freeze copies the data from the new cluster.
+//!
+//! Until a member has voted for the new cluster, etcd can start on its directory again, and be frozen later. A member of
+//! etcd 3.4 may be refused after that second freeze; the remedy is to thaw etcd, write any key, and freeze it again. If
+//! `member/mokv` outlasts such a rollback, the next migration moves it to `member/mokv/left-ID`, where it stays.
 
 use std::io;
 

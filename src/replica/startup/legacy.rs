@@ -1,7 +1,10 @@
 //! Judges a data directory in which release 0.3.0 may have run last, before the [table](super::table) does.
 //!
 //! That release ignores files of etcd that are older than its last start, and records nothing about them. So the
-//! times of files count here. It also forces a cluster by way of a backup, which a crash may leave.
+//! times of files count here, and a copy needs `cp -a`. That release also forces a cluster by way of a backup, which a crash may leave.
+//!
+//! Under etcd's flags, that release keeps a member's files in `DATA_DIR`. Deleting `member` does not empty such a member,
+//! and kubeadm cannot roll it back. So `mokv doctor` advises moving the files to `member/mokv`.
 
 use super::files::EtcdFiles;
 use super::refusal::Refusal;

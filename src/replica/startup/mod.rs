@@ -10,8 +10,7 @@
 //! ```
 //!
 //! Each step changes the directory so that a crash after any [`FileOp`] leaves a state of the same table.
-//! The ops run through [`Files`], so the simulator runs this code too. docs/reference/life-cycle.md explains the
-//! states to operators.
+//! The ops run through [`Files`], so the simulator runs this code too.
 //!
 //! | file | what it does |
 //! |---|---|

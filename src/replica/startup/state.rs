@@ -1,4 +1,4 @@
-//! Reads a data directory, and names its state. docs/reference/life-cycle.md explains the states to operators.
+//! Reads a data directory, and names its state. `mokv doctor` shows that name to operators.
 //!
 //! ```text
 //!   frozen etcd, restored by etcdutl ──> restored ──┐        ┌──> former member ──> member

@@ -1,4 +1,17 @@
 //! Chooses the next step of a start from the state of the directory and the operator's settings.
+//!
+//! | state | the next start |
+//! |---|---|
+//! | interrupted | finishes what a crash has cut short, and continues |
+//! | two members, in `DATA_DIR` and in `DATA_DIR/member/mokv` | is refused until one set of files is moved away |
+//! | restored by etcdutl; used by etcd, frozen | sets any data of mökv aside, imports, and continues as restored |
+//! | used by etcd | joins the other members if they have migrated and have a leader, and is otherwise refused |
+//! | removed by `etcdctl member remove`; superseded by a forced cluster | is refused, and keeps the data |
+//! | restored | founds a cluster with a majority of its members, or joins theirs |
+//! | healing | goes on rebuilding from its peers, and refuses a force |
+//! | member | recovers its log. It treats data without a readable identity as damaged |
+//! | former member | joins as a new member, and founds no cluster |
+//! | empty | joins the cluster of its seeds, or founds one |
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -90,7 +90,6 @@ fn check_layout(dir: &str) -> Check {
             "the member is not in {dir}/member, which the tools of etcd delete, copy and restore"
         ),
         "once the upgrade is finished, stop the server, move any `member` out of the directory, \
-         create `member/mokv`, and move all but `fixtures` and `auto-tls` into it; \
-         docs/reference/life-cycle.md has the commands",
+         create `member/mokv`, and move all but `fixtures`, `auto-tls` and `lost+found` into it",
     )
 }

@@ -1,4 +1,4 @@
-//! Upgrades a data directory in each state of docs/reference/life-cycle.md. This build must keep the data, or refuse.
+//! Upgrades a data directory in each state of src/replica/startup/table.rs. This build must keep the data, or refuse.
 //!
 //! `make upgrade` has the previous release produce each [`State`] from each [`Origin`], and also goes back.
 //! `make test-all` opens those that `life-cycle.tar.gz` has recorded.

@@ -1,4 +1,4 @@
-//! Has a released executable bring the server `a` into each state of docs/reference/life-cycle.md.
+//! Has a released executable bring the server `a` into each state of src/replica/startup/table.rs.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
