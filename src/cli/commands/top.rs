@@ -34,6 +34,9 @@ Rates are per second, over about five seconds. TIME sums the calls' durations. A
 user agent, shown with its heaviest call; a prefix or key is shown with its main client. BEHIND counts the \
 revisions since a watch's first unsent event.
 
+Each member tracks 1,024 clients, prefixes and keys each; with more, the rates of the light ones are too low or \
+missing. It reports 20 rows for each rate of a table, and cuts keys at 256 bytes.
+
 Output:
   table  clients, prefixes, keys and watches (the default)
   json   {\"counted_ms\", \"total\", \"clients\", \"prefixes\", \"keys\", \"watches\", \"watch_count\", \"missing_members\"}";
