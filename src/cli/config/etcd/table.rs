@@ -50,7 +50,7 @@ pub(super) const MAPPED: Rows = &[
     ),
     (
         "quota-backend-bytes",
-        "if given, the limit of live keys and values; also the most history, if that is above a quarter of the memory limit, with a default of 2 GiB",
+        "if given, the limit of live keys and values. The history may grow to this size (2 GiB if unset), or to a quarter of the memory limit if that is more",
     ),
     ("max-txn-ops max-request-bytes", "as for `mokv serve`"),
     ("watch-progress-notify-interval", "the interval of progress notifications"),

@@ -5,8 +5,10 @@
 //! service's encoding: defaults are omitted, the elements of a list are adjacent, and a part ends
 //! between two fields.
 //!
-//! A message of a stream is one chunk, because some clients decode chunk by chunk. The service holds
-//! the budget for all its parts meanwhile.
+//! A message of a stream is one chunk, because some clients, such as etcd3gw, decode chunk by chunk.
+//! The service holds the budget for all its parts meanwhile. Only a revision beyond the budget for events
+//! takes several chunks, and logs a warning. A failure within a message closes the connection, or resets
+//! the stream of HTTP/2.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
