@@ -32,8 +32,8 @@
 //!
 //! A server with `bootstrap` and no seeds may be a first member that has lost its disk. So it listens for 2 s before it
 //! founds a cluster, or for 15 s if a member dials it meanwhile; on a loopback address it does not wait. If a cluster
-//! turns up, its log says how to join that or to stay apart. Until it has seeds, it warns `bootstrap is still set` at
-//! each start.
+//! turns up, its log says how to join that or to stay apart. Once others have joined, it warns `bootstrap is still set`
+//! at each start, until it has seeds.
 //!
 //! A directory remembers `--initial-cluster-state=existing`, since a tool may restart the server without the
 //! `--initial-*` flags. `--initial-cluster-state=new` revokes that.
