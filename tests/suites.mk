@@ -261,7 +261,7 @@ traefik: ## Check that Traefik follows a changed key, also while a member is dow
 large-puts: ## Send large puts from Java's HTTP client and grpc-java, and bursts of them through Traefik and HAProxy
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 recipes: ## Run the programs of docs/recipes.md and docs/patterns.md through crashes, compactions and restores
-examples: ## Run the programs in examples/ by the commands of the README
+examples: ## Run the first commands of the README, and the programs in examples/ by those of docs/clients.md
 tutorial: ## Run the commands of docs/tutorial.md, and compare their output
 production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
 control-plane-slice migrate move import-kubernetes undo-kubernetes import-keys \

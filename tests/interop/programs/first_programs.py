@@ -1,13 +1,14 @@
-"""Runs the examples by the commands of the README, and the code of docs/clients.md beside etcd's libraries."""
+"""Runs the README's first commands, and the examples and the code of docs/clients.md beside etcd's libraries."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 import unittest
 from pathlib import Path
 
-from cluster import Cluster
+from cluster import ETCDCTL_TIMEOUTS, Cluster
 from manual import DOCS, files, scripts
 from sandbox import Sandbox
 
@@ -62,9 +63,20 @@ class FirstPrograms(unittest.TestCase):
         variables = os.environ | {"MOKV_ENDPOINTS": ",".join(self.cluster.addresses), "PYTHONPATH": ""}
         return subprocess.check_output(command, cwd=directory, env=variables, text=True, timeout=LIMIT_S)
 
+    def test_the_readme_writes_with_etcdctl_and_reads_with_curl(self) -> None:
+        page = (DOCS.parent / "README.md").read_text()
+        for shown, address in zip(["127.0.0.1:8400", "127.0.0.1:8410"], self.cluster.addresses, strict=False):
+            page = page.replace(shown, address)
+        steps = re.findall(r"^\$ (\w+) (.*)\n(.*)$", page, re.MULTILINE)
+        self.assertEqual([program for program, _, _ in steps], ["etcdctl", "curl"])
+
+        programs = {"etcdctl": [os.environ["ETCDCTL"], *ETCDCTL_TIMEOUTS], "curl": ["curl", "--no-progress-meter"]}
+        for program, arguments, shown in steps:
+            self.assertEqual(self.output(self.box.directory, *programs[program], *arguments.split()).strip(), shown)
+
     def test_each_example_prints_what_the_manual_shows(self) -> None:
         shown = (DOCS / "clients.md").read_text().split("```text\n")[1].split("```")[0]
-        [command] = scripts("../README.md", "Write a program")
+        [command] = scripts("clients.md", "A first program")
         printed = self.output(self.box.directory, *command)
         self.assertEqual(printed.count(shown), len(list(self.examples.iterdir())), printed)
 
