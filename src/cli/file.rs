@@ -75,6 +75,8 @@ pub(super) fn replace<T>(
 
 /// Does what [`replace`] does, but first renames the old file and warns, if `reason_to_keep` returns a text.
 /// That function gets the paths of the old file and of the complete new one.
+///
+/// A save cannot know whether its cluster has lost data. So it always writes, and keeps what it does not continue.
 pub(super) fn replace_or_keep<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,

@@ -15,6 +15,17 @@
 //! *seam* (‖), which begins a new *era*. A base belongs to one era. The revisions from a seam to the next base
 //! come from that base's own history, or else from a replay that is compared with that base.
 //!
+//! An archive claims only what it can restore:
+//!
+//! - One listing serves restores, `status` and the archiver's lag (`catalog`).
+//! - Probes give the times, because the arrival of a change shows only that it happened earlier (`times`).
+//! - A cluster id of etcd proves nothing, so each new watch of etcd begins an era with its own base (`follower`).
+//! - Deletion needs two clocks (`clock`), and only the operator deletes a timeline's last state (`prune`).
+//! - A timeline that began below the end of an earlier one must be named, for one retention (`reader`).
+//! - Only the bucket's own answers count (`cli/archive/answers.rs`).
+//! - No object of the log is changed. The last segment carries the retention and the steady clock, so archivers
+//!   agree on them as on the log, and pruning writes nothing.
+//!
 //! | to | read |
 //! |---|---|
 //! | know the format | `layout`, `segment`, `events` |

@@ -5,16 +5,22 @@
 //!                    '──────────────────────── unsynced ───────────────────────'
 //! ```
 //!
-//! A majority has each committed entry, so a member need not wait for its own disk to apply it. Three rules
+//! A majority has each committed entry, so a member need not wait for its own disk to apply it. These rules
 //! keep that safe:
 //!
 //! - No file is ahead of the log. A snapshot gets its name only once the log is durable that far (`snapshot_writer`).
+//!   Recovery would take a snapshot beyond the log for a received one, and discard the log.
 //! - So the log must get there without that snapshot: all unsynced entries fit into files that exist.
 //! - Entries stay in memory until they are durable, so they also fit into the memory for the recent log.
+//! - A restarted member shows nothing until it has caught up, so that its revision never falls (`node/status.rs`).
+//! - Changes of the members and of the format wait for the own disk (`raft/log.rs`), and so does a clean stop.
+//!   Servers and operators act on them outside the log.
+//! - Heartbeats name only acknowledged entries, because a follower takes a heartbeat beyond its log for corruption.
+//!   An empty append carries a higher commit index (`raft/progress.rs`).
 //!
 //! Beyond these limits a member applies only what is durable, which slows a leader down to its disk. It does the same
 //! while a file is repaired, after a change of the leader, the members or the format, after a broken link to the leader,
-//! and as a follower whose disk is 4,096 messages behind.
+//! and as a follower whose disk is 4,096 messages behind. If a leader stays that slow, it hands over (`pace.rs`).
 
 use std::collections::VecDeque;
 

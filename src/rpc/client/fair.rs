@@ -12,6 +12,9 @@
 //!
 //! The short run queue also serves the executor's other tasks, such as the acceptor and the messages between
 //! executors. A turn is one poll of a connection's task, so handshakes take turns, too.
+//!
+//! The turns end at the log: a call still waits for the writes in the leader's window (`replica/flow/window.rs`). A
+//! smaller window would shorten that wait, but costs bulk writers throughput, most of all on slow disks.
 
 mod queue;
 

@@ -1,4 +1,7 @@
 //! Reads a data directory before any executor runs.
+//!
+//! After a crash, a start first waits for the writes that the kernel still has in flight. It needs no free block,
+//! and adopts no spare segment or end mark that it could not write later.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};

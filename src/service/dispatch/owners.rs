@@ -4,6 +4,7 @@
 //! fill a piece, or for a second. A large revision goes in pieces while it is applied.
 //!
 //! The service has all keys, so no get waits for an owner that is behind or has a part of a revision.
+//! It also looks gets up itself if they are few.
 
 use std::collections::VecDeque;
 

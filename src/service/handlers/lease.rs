@@ -46,7 +46,8 @@ pub(crate) fn grant(
 }
 
 /// Checks that a user may take another lease. No quota counts leases, so these limits keep them from stopping the puts
-/// and locks of others. Grants in flight are not counted, which the headroom covers.
+/// and locks of others. They need not be exact, so the client's own member checks them before the log. Grants in
+/// flight are not counted, which the headroom covers.
 fn check_share(store: &Store, user: UserId, max_memory_bytes: usize) -> Result<(), Error> {
     let count = store.leases().len();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_PARTS < count;

@@ -2,6 +2,7 @@
 //!
 //! A transaction has whole consecutive revisions, with the last change of each key. So the target only shows
 //! states that the source has had. Only a revision that does not fit into a transaction is split.
+//! The compares of a transaction are chained in inner transactions (`commands/batch.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 

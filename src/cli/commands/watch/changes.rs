@@ -2,6 +2,8 @@
 //!
 //! A list is complete in memory before its first value is reported. So a slow command neither holds
 //! a revision that a compaction could take, nor sees the values of two revisions in one list.
+//!
+//! A watch acts on single keys. So if the cluster has come back empty, it holds back only the deletes.
 
 use mokv_client::mvccpb::event::EventType;
 use mokv_client::{Error, Event, KeyValue, Mirror, Watch, WatchError};

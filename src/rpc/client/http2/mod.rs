@@ -6,7 +6,7 @@
 //!  frames that belong to no call      some 8,000 in 5 s      ENHANCE_YOUR_CALM
 //! ```
 //!
-//! Three filters sit between the socket and `h2`:
+//! Some clients and proxies need more than `h2` does, so three filters sit between it and the socket:
 //!
 //! | direction | file | does |
 //! |---|---|---|
