@@ -2,6 +2,13 @@
 //!
 //! Each member has a [`Disk`] of its own, and its peers reach it through a [`Link`]. Clients reach
 //! all members without delay. Arrays of three are in the order of [`ROLES`].
+//!
+//! Each round has new servers with 10,000 keys on a journaled ext4, and both stores start with etcd's flags. In
+//! `cloud-zones`, a flush takes 4 ms, give or take a quarter, and the members have round trips of 2 ms. [`ROWS`] says
+//! how the other rows differ. In `cloud-spikes`, each disk stalls for 60 ms, 3% of the time.
+//!
+//! Calls at a given rate begin at random times, whether or not earlier ones were answered. Their latency leaves out
+//! up to 2 ms by which the generator's timer is late. The output marks a row in which the leader changed.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Counts the round trips that the bulk commands make in sequence, over a link to a single member.
+//!
+//! The link has a round trip of 30 ms, and counts the longest chain of crossings. So calls that are in flight together
+//! count once, and TCP's handshake does not count. `trips-dev` counts the large writes to the disk instead, with strace.
 
 use std::fs;
 use std::num::NonZeroUsize;

@@ -1,6 +1,12 @@
 //! Measures the costs that must not grow faster than the keys: the pages of a list beside writes, and recovery.
 //!
 //! The keys have a long common prefix, and arrive in random order. Nothing compacts them, so they are still history.
+//!
+//! Each round restarts a follower after `kill -9`, and replaces one by an empty member under 500 puts a second. Both
+//! end when the member answers a linearizable get, and their CPU time is that member's. The round then reads the pages.
+//! Valkey restarts as a single server from a snapshot without a log, which is its fastest start.
+//!
+//! `growth-10m` needs 6 GB of memory for each build of mökv.
 
 use std::fs;
 use std::ops::Range;

@@ -1,4 +1,8 @@
 //! Measures `mokv mirror` beside `etcdctl make-mirror`, from one member of etcd to one of mökv.
+//!
+//! The rate of a copy includes the start of its tool. etcdctl is stopped 5 s after its first key, because it would
+//! need hours at a distance. After the copy by `mokv mirror`, the source gets 3,000 puts a second for 5 s. The lag is
+//! the time until the target has the last of them.
 
 use std::num::NonZeroUsize;
 use std::process::Command;

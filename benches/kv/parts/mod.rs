@@ -118,7 +118,9 @@ pub(crate) struct Bench<'a> {
 /// Lists the parts and their rows.
 pub(crate) fn help() -> String {
     let parts = PARTS.iter().map(|part| format!("\n  {:15}{}", part.name, (part.rows)().join(" ")));
-    format!("Parts and their rows:{}", String::from_iter(parts))
+    let needs = "slow-disk, cloud and overload need root, FUSE and loop devices.\n\
+                 cores needs root, and version 1 of control groups.";
+    format!("Parts and their rows:{}\n\n{needs}", String::from_iter(parts))
 }
 
 impl<'a> Bench<'a> {

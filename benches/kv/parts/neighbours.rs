@@ -2,6 +2,9 @@
 //!
 //! The neighbour runs a closed loop on a thread of its own. The quiet client has another address, and gets, puts
 //! and renews a lease on three connections, about a hundred times a second each.
+//!
+//! A round lasts 4 s, on a new member. `--io uring,epoll --executors 1,4` gives a table for each combination.
+//! `beside-import` imports values of 200 bytes, and its rate counts batches of 127 keys.
 
 use std::cell::Cell;
 use std::io::Write;

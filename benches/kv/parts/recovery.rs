@@ -1,4 +1,13 @@
 //! Measures restarts, backups and catch-ups of large data, and the latency of puts beside them.
+//!
+//! The measurements begin directly after the store is filled. The run needs nine times the data on disk.
+//!
+//! | row | measures |
+//! |---|---|
+//! | `recovery-large` | a restart, a catch-up and a backup, with 1 GB of 4 KiB values, or with `--sizes` |
+//! | `recovery-small` | the same, with a million small keys |
+//! | `recovery-far` | a catch-up over a round trip of 30 ms |
+//! | `recovery-tail` | the p99 of puts during a snapshot, a catch-up and a backup |
 
 use std::fs;
 use std::time::{Duration, Instant};

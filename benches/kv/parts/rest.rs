@@ -1,4 +1,5 @@
-//! Measures members without load: the CPU time of idle ones, and the restart of one with many keys.
+//! Measures members without load: the CPU time of idle ones, and the restart of one with ten million keys
+//! in ascending order.
 
 use std::thread;
 use std::time::Instant;

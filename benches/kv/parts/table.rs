@@ -1,4 +1,11 @@
 //! Measures throughput, latency and CPU time in closed loops, with connections to all members.
+//!
+//! Each round starts new servers. The rows with large values choose among 10,000 keys: `put4k-3x64` puts 4 KiB, and
+//! `put-mixed-3x64` log-uniform sizes from 300 bytes to 20 KiB. Each of them puts 400 MB whatever `--seconds` says,
+//! and its CPU time lasts until the servers are idle again.
+//!
+//! `txn-24x40` is the transaction with which Kubernetes changes an object. The rows that begin with `api-` call
+//! mökv's own API, and are compared with etcd's put and get.
 
 use super::{Bench, ETCD, MOKV, Part, STORES, plot};
 use crate::Result;

@@ -4,6 +4,10 @@
 //! new servers, so it can be repeated alone. Both stores start with etcd's flags.
 //!
 //! Some rows have a low rate. So the CPU time that the servers use while idle is subtracted.
+//!
+//! The rows with a rate of renewals measure a steady fleet: 12 s, after 6 s at the same rate. At 100 a second, the idle
+//! servers take over a third of the CPU time, so a shorter run mostly measures the error of that subtraction. Even so,
+//! single rounds vary by a quarter, because a server mostly wakes and sleeps, and that cost depends on the machine.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
