@@ -1,4 +1,8 @@
-"""Releases of other charts move to mökv's by the manual. Stand-ins have the names, labels and files of those charts."""
+"""Releases of other charts move to mökv's by the manual. Stand-ins have the names, labels and files of those charts.
+
+Each has a release of its own, without load. `bitnami` and `go-program` move after a mistaken upgrade. The stand-in for
+Bitnami's chart is etcd with its layout, user id, password and probes; its image has none of Bitnami's scripts.
+"""
 
 import base64
 import json

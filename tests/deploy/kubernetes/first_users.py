@@ -14,6 +14,7 @@ REFUSAL = "takes none until access control is on"
 
 
 def install_and_lose_all_volumes() -> None:
+    """Installs a parent chart whose pod needs a key, scales it without a network policy, and loses all volumes."""
     values = users.VALUES | {"enabled": "true", "image.tag": "one", "networkPolicy.enabled": "false"}
     upgrade = ["upgrade", "--install", "kv", parent_with_client(), "--hide-notes"]
     upgrade += [f"--set=mokv.{name}={value}" for name, value in values.items()]

@@ -178,7 +178,8 @@ def node_of(pod: str) -> str:
 
 
 def released(release: Release) -> None:
-    """From the chart of the last release, which `main` has installed for this step."""
+    """From the chart of the last release, which `main` has installed for this step. The chart of the oldest release
+    follows, without load. Both run today's binary."""
     with release.step("upgrade from the last release"):
         release.chart = charts.CHART
         release.upgrade(**{"config.audit-log": "/var/lib/mokv/$(POD_NAME).audit"})
@@ -307,6 +308,7 @@ def lose_volume(release: Release) -> None:
 
 
 def resize(release: Release) -> None:
+    """Runs the manual's commands, although local volumes do not really grow."""
     page, ids = "../deploy/mokv/README.md", ["get", "pods", *endpoints(), "--output=jsonpath={.items[*].metadata.uid}"]
     before = kubectl(*ids)
     # The new StatefulSet lacks the annotation of an earlier `kubectl rollout restart`.
@@ -538,7 +540,8 @@ def check_rights() -> None:
 
 
 def restore(release: Release) -> None:
-    """Waits for a scheduled backup, deletes the volumes of all members, and restores it as the manual says."""
+    """Waits for a scheduled backup, deletes the volumes of all members, and restores it as the manual says.
+    The new cluster must have exactly the writes from before the backup, and the users."""
     load, watch, later = release.load, release.watch, f"{users.PREFIX}after-the-backup"
     with release.step("scheduled backup"):
         until("the clients have written", lambda: len(load.written) >= MIN_BACKED_UP_KEYS, SETTLE_LIMIT_S)

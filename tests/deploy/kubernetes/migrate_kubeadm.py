@@ -1,6 +1,6 @@
 """kubeadm builds a control plane on etcd, which migrates to mökv during a rollout, by the commands of docs/migrate.md.
 
-Started by `run`.
+No write may be lost, and no API server may restart. Started by `run`.
 """
 
 import functools

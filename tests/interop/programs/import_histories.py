@@ -1,5 +1,8 @@
 """Moves seeded random histories from etcd to mökv and back, and compares both with an etcd that restored the same file.
 
+The histories have compactions, leases, users and bumped restores. They must give the same ranges and events, also
+after writes, compactions, a restart, a backup and a rollback.
+
 usage: import_histories.py [FIRST_SEED [SEEDS]]
 """
 

@@ -1,4 +1,7 @@
-"""Imports large snapshots of etcd, compares the result with etcd's answers, and exports them again."""
+"""Imports large snapshots of etcd, compares the result with etcd's answers, and exports them again.
+
+Both directions must take linear time. The suite prints their CPU time and memory, and also runs `make-mirror`.
+"""
 
 import functools
 import itertools

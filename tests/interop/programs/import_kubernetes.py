@@ -1,4 +1,7 @@
-"""Fills a real Kubernetes control plane on etcd, and moves it to mökv and back as docs/migrate.md says."""
+"""Fills a real Kubernetes control plane on etcd, and moves it to mökv and back as docs/migrate.md says.
+
+Every object must keep its content and `resourceVersion`, and a Deployment must then roll over.
+"""
 
 import argparse
 import base64

@@ -1,4 +1,7 @@
-"""Sends large puts over HTTP/2 to a member with little memory: from Java, and through Traefik and HAProxy."""
+"""Sends large puts over HTTP/2 to a member with little memory: from Java, and through Traefik and HAProxy.
+
+It also checks the deadlines of grpc-java, and a frozen client behind HAProxy. It needs Java 25 and Maven 3.10.
+"""
 
 import json
 import os

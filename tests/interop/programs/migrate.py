@@ -1,4 +1,7 @@
-"""Migrates clusters of etcd in place, with mutual TLS, and rolls back in each way of docs/migrate.md."""
+"""Migrates clusters of etcd in place, with mutual TLS, and rolls back in each way of docs/migrate.md.
+
+It does so under load for etcd 3.5, 3.6 and 3.7, and for 3.4 with users. `mokv migrate` must refuse obstacles.
+"""
 
 import contextlib
 import http.client

@@ -1,4 +1,8 @@
-"""Moves a service registry and a program with transactions from each given etcd, by the guide "Move an application"."""
+"""Moves a service registry and a program with transactions from each given etcd, by the guide "Move an application".
+
+The subscribers of the registry must miss no live service, and lose a dead one in time. No reader may see half of a
+transaction, and in one of five moves the mirror must exit within a second of the last write.
+"""
 
 import base64
 import json

@@ -1,5 +1,8 @@
 """Builds the cluster of docs/production.md in an empty network namespace, and follows the manual's procedures on it.
 
+It renews the certificates under load, and etcdctl, curl, Python and Chromium must accept them. The suite starts the
+units in place of systemd, and its archive is a directory.
+
 With RELEASED_BINARY, the machines begin with that release. Otherwise the upgrade installs the same one again.
 """
 

@@ -1,4 +1,7 @@
-"""Runs `mokv push` and `mokv pull --watch` as users of one prefix, on mökv and etcd, through crashes and compactions."""
+"""Runs `mokv push` and `mokv pull --watch` as users of one prefix, on mökv and etcd, through crashes and compactions.
+
+A pull must reload only whole pushes.
+"""
 
 import os
 import shutil

@@ -1,4 +1,7 @@
-"""Runs the programs of docs/recipes.md with TLS and a user, through crashes, compactions and restores."""
+"""Runs the programs of docs/recipes.md with TLS and a user, through crashes, compactions and restores.
+
+Each reader must end with the last state, and no living entry may expire. A paused leader must be replaced and fenced.
+"""
 
 import json
 import os

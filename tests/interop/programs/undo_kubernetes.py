@@ -1,5 +1,6 @@
 """Deletes a namespace's ConfigMaps and Deployments in the store of a running control plane, and undoes that.
 
+`mokv undo` must bring them back from the history and from a backup, and keep later writes.
 Then the store loses its majority, and `mokv recover` brings it back. The API server runs throughout.
 """
 

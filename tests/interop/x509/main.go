@@ -1,5 +1,6 @@
 // Prints random certificate chains with the verdict of crypto/x509, one JSON object a line.
-// `make x509` compares mökv's verdicts with them.
+// `make x509` compares mökv's verdicts with them: it must accept no chain that Go refuses, and each
+// undamaged one that Go accepts. SEED=N chooses other chains.
 package main
 
 import (

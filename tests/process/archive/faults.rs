@@ -1,5 +1,8 @@
 //! Kills two archivers, the leader and the bucket under random writes. Then compares restores at random
 //! revisions with what the source answered there. `make archive` runs the tests that need MinIO and etcd.
+//!
+//! Its sources are mökv, etcd 3.7 and etcd 3.4, over HTTP and HTTPS. Restores at 100 random revisions must equal the
+//! source, and etcd must serve ten of them. `make test-all` has a directory in place of MinIO.
 
 mod azurite;
 mod recipes;
