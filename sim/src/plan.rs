@@ -4,6 +4,17 @@
 //! "Swarm Testing", ISSTA 2012), because one fault may hide the effects of another. So each seed
 //! enables a random subset of faults and requests, and draws its own sizes and times. A plan is
 //! plain data. A failing plan is shrunk by removing parts of it.
+//!
+//! Besides [`Fault`], a plan varies what a short run would otherwise never reach:
+//!
+//! - Budgets are tiny, and servers keep only a few log entries in memory. A quarter of the seeds have a memory limit
+//!   of 8 to 64 KiB, and in a sixth the disks report that they are nearly full.
+//! - In a quarter of the seeds, some or all machines have slow disks, links or processors to the end.
+//! - Machines may be non-voters, have a leader priority, or have two spellings of their address.
+//! - Work takes time, so a long step of the store or of a call delays heartbeats and timers.
+//! - Clients decode the real responses. Some read slowly, stall or cancel their calls.
+//! - A third of the seeds have access control. Clients then call with tokens, certificates, outdated or forged
+//!   tokens, or nothing.
 
 use std::collections::BTreeSet;
 use std::fmt;

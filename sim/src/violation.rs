@@ -21,7 +21,8 @@ pub enum Property {
     LogFirst,
     /// The revision that a member shows never falls, also across restarts.
     Revisions,
-    /// No revision is used again after a restore, a recovery or a force.
+    /// No revision is used again after a restore, a recovery or a force. With wrong wall clocks, that excludes the
+    /// revisions of an earlier bump.
     FreshRevisions,
     /// At most one membership change is in progress (§6).
     OneChange,
@@ -55,7 +56,8 @@ pub enum Property {
     Answers,
     /// Each call ends exactly once, and then holds no budget, watcher, timer or history.
     Calls,
-    /// A watch gets its events in order, once and in whole revisions, or learns of their compaction.
+    /// A watch gets its events in order, once and in whole revisions, or learns of their compaction. That
+    /// also holds if it resumes below the compaction, or gets the progress response of a stopping member.
     Watches,
     /// A snapshot has the keys and the history of its revisions, whatever is written and compacted meanwhile.
     Views,

@@ -183,6 +183,13 @@
   [["-b" "--host HOST" "The address to listen on."
     :default "127.0.0.1"]])
 
+(def usage-of-all-tests
+  (str "Runs each workload under mixed faults, and then register under each single fault.\n\n"
+       "The tests take eight setups in turn: three or five members, one or four executors, plain or secure.\n"
+       "With --test-count 2 each test runs once plain and once secure, and with 8 in every setup.\n"
+       "A test's name ends with its setup, such as: n5 s4 secure\n"
+       "The command test runs a single test, by default as n5 s1 plain; --nodes, --shards and --secure choose another setup."))
+
 (defn- summarize
   "Prints the result of each test in the store, and where its plots are."
   [_]
@@ -195,7 +202,8 @@
 
 (defn -main [& args]
   (cli/run! (merge (cli/single-test-cmd {:test-fn mokv-test, :opt-spec (into options options-of-one-test)})
-                   (cli/test-all-cmd {:tests-fn all-tests, :opt-spec (into options options-of-all-tests)})
+                   (assoc-in (cli/test-all-cmd {:tests-fn all-tests, :opt-spec (into options options-of-all-tests)})
+                             ["test-all" :usage] usage-of-all-tests)
                    (update-in (cli/serve-cmd) ["serve" :opt-spec] cli/merge-opt-specs options-of-serve)
                    {"summary" {:opt-spec [], :usage "Prints the results in the store.", :run summarize}})
             args))

@@ -3,7 +3,7 @@
 //! "updated on stable storage before responding to RPCs").
 //!
 //! The check relies on the completed ops of the disks, not on what servers report. Every recovery
-//! must find all data that was durable.
+//! must find all data that was durable. No quorum counts a non-voter.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Members miss a freeze or a thaw, and outdated copies keep running. The flags of a member name all
-//! others, only the earlier ones as under kubeadm, or none.
+//! others, only the earlier ones as under kubeadm, or none. No write that etcd has acknowledged may be lost.
 
 use super::Operator;
 use crate::invariants::Seen;
