@@ -261,7 +261,7 @@ traefik: ## Check that Traefik follows a changed key, also while a member is dow
 large-puts: ## Send large puts from Java's HTTP client and grpc-java, and bursts of them through Traefik and HAProxy
 curl: ## Use /kv/KEY with curl, over HTTP/1.1 and HTTP/2
 recipes: ## Run the programs of docs/recipes.md and docs/patterns.md through crashes, compactions and restores
-examples: ## Run the programs in examples/ by the commands of the README
+examples: ## Run the first commands of the README, and the programs in examples/ by those of docs/clients.md
 tutorial: ## Run the commands of docs/tutorial.md, and compare their output
 production: ## Run the commands of docs/production.md, and those for users against etcd (needs root)
 control-plane-slice migrate move import-kubernetes undo-kubernetes import-keys \
@@ -278,7 +278,7 @@ proxies: server process-tests ## Run the Rust client, etcd's Go client and curl 
 	tests/interop/etcd/proxies $(TOOLS) $(BUILT)/long
 
 MINIO_VERSION := 2025.01.20.14.49.07
-archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
+archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source; also undo, encryption and object lock
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
 		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --skip azurite:: --ignored
