@@ -14,7 +14,9 @@ def run(*command):
 
 class Usage(unittest.TestCase):
     def test_each_script_prints_its_first_comment_for_help(self):
-        scripts = set(run("git", "grep", "-l", "^#!/usr/bin/env bash").stdout.split()).difference(PARTS_OF_NODES)
+        # Users copy the examples, so these cannot depend on script.sh.
+        found = run("git", "grep", "-l", "^#!/usr/bin/env bash", "--", ":!examples")
+        scripts = set(found.stdout.split()).difference(PARTS_OF_NODES)
         self.assertIn("jepsen/run", scripts)
         for script in scripts:
             with self.subTest(script):
