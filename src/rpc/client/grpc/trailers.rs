@@ -7,12 +7,15 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
+use base64::engine::Simd;
+use base64::engine::general_purpose::NO_PAD;
 use bytes::Bytes;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 use prost_types::{Any, Duration};
 
@@ -32,6 +35,8 @@ const GRPC_STATUS_DETAILS: HeaderName = HeaderName::from_static("grpc-status-det
 const APPLICATION_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
 const NO_MESSAGE: HeaderValue = HeaderValue::from_static("");
+
+static BASE64: LazyLock<Simd> = LazyLock::new(|| Simd::standard(NO_PAD));
 
 /// The longest message that is sent, in bytes before percent-encoding. A message may quote client
 /// input, and the trailers must fit the client's header list limit (8 KiB is common).
@@ -86,7 +91,7 @@ fn put_status(status: &Status, trailers: &mut HeaderMap) {
     let message = shortened(&status.message);
     trailers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
     trailers.insert(GRPC_MESSAGE, header_value(percent_encoded(message)));
-    let details = STANDARD_NO_PAD.encode(details(status).encode_to_vec());
+    let details = BASE64.encode(details(status).encode_to_vec());
     trailers.insert(GRPC_STATUS_DETAILS, header_value(details));
 }
 
@@ -129,19 +134,8 @@ fn shortened(message: &str) -> &str {
 
 /// Encodes `%` and all bytes but printable ASCII as `%XX`.
 fn percent_encoded(message: &str) -> String {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    let mut out = String::with_capacity(message.len());
-    for byte in message.bytes() {
-        match byte {
-            b'%' | 0..0x20 | 0x7f.. => {
-                out.push('%');
-                out.push(char::from(HEX[usize::from(byte >> 4)]));
-                out.push(char::from(HEX[usize::from(byte & 15)]));
-            }
-            0x20..0x7f => out.push(char::from(byte)),
-        }
-    }
-    out
+    const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(message, ENCODED).collect()
 }
 
 #[cfg(test)]
@@ -166,7 +160,7 @@ mod tests {
         let mut trailers = HeaderMap::new();
         put_status(&Error::OutcomeUnknown.status(Api::Native), &mut trailers);
         assert_eq!(trailers[GRPC_STATUS], "14");
-        let details = STANDARD_NO_PAD.decode(&trailers[GRPC_STATUS_DETAILS]).unwrap();
+        let details = BASE64.decode(&trailers[GRPC_STATUS_DETAILS]).unwrap();
         let details = rpc::Status::decode(details.as_slice()).unwrap();
         assert_eq!(details.code, 14);
         let info = rpc::ErrorInfo::decode(details.details[0].value.as_slice()).unwrap();
