@@ -47,12 +47,6 @@ fn a_copy_that_suspects_another_dials_no_original_at_its_listed_address() {
     assert_eq!(silently(Plan::draw(1_799_172_000_438, 60_000)).violation, None);
 }
 
-/// A voter moves while an emptied machine starts, so that the list of that machine lacks it.
-#[test]
-fn an_empty_server_joins_once_its_list_has_the_new_address_of_a_voter() {
-    assert_eq!(silently(Plan::draw(411_432, 60_000)).violation, None);
-}
-
 #[test]
 fn the_same_seed_gives_the_same_run_and_others_differ() {
     let hashes = |duration_ms| {

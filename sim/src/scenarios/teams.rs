@@ -8,6 +8,7 @@ use crate::rpc::{Pace, Reply, Rpc};
 use crate::server::Input;
 use crate::values::decode;
 use crate::workload::RequestId;
+use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{self as pb, WatchResponse};
 use mokv::proto::mokv::v1::SetQuotaRequest;
@@ -61,6 +62,24 @@ fn a_full_prefix_stays_full_through_restarts_and_snapshots_until_any_member_dele
         cluster.call((at + 1) % 3, delete("a/1"));
         cluster.call(at, put("a/1", 400));
     }
+}
+
+#[test]
+fn a_transaction_passes_in_a_full_prefix_only_if_its_delete_makes_room() {
+    let mut cluster = Cluster::settled(3);
+    cluster.call(0, put("a/1", 400));
+    cluster.call(0, put("b/1", 400));
+    cluster.call(0, Request::SetQuota(SetQuotaRequest { prefix: "a/".into(), quota_bytes: 600 }));
+
+    let replace = |old: &'static str| {
+        let delete = pb::DeleteRangeRequest { key: old.into(), ..Default::default() };
+        let Request::Put(put) = put("a/2", 400) else { unreachable!("it is a put") };
+        let success = [Operation::RequestDeleteRange(delete), Operation::RequestPut(put)]
+            .map(|it| pb::RequestOp { request: Some(it) });
+        Request::Txn(pb::TxnRequest { success: success.into(), ..Default::default() })
+    };
+    assert_matches!(result(&mut cluster, 1, replace("b/1")), Err(Error::PrefixQuotaExceeded(_)));
+    assert_eq!(result(&mut cluster, 2, replace("a/1")), Ok(()));
 }
 
 #[test]
