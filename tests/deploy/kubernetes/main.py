@@ -355,7 +355,8 @@ def majority_lost(release: Release) -> Iterator[int]:
         kubectl("delete", "pvc", f"data-{SET}-0", "--wait=false")
         kubectl("delete", "pod", f"{SET}-0", f"{SET}-2", "--grace-period=1")
         until("the majority is lost", lambda: (it := status(survivor)) and not it.leader, SETTLE_LIMIT_S)
-        until("pod 0 is back", lambda: (it := endpoints().get(f"{SET}-0")) and status(it), SETTLE_LIMIT_S)
+        # A server that has never known a leader keeps gRPC clients waiting.
+        until("pod 0 is back", lambda: "waiting for a cluster" in kubectl("logs", f"{SET}-0"), SETTLE_LIMIT_S, (Failed,))
         watch.catch_up()
         watch.clusters = set()
         yield revision
