@@ -557,9 +557,11 @@ def restore(release: Release) -> None:
         if "restored" not in (said := kubectl("logs", "restore")):
             raise Wrong(f"the restore failed: {said}")
         kubectl("delete", "pod/restore")
-        for replicas in [1, 3]:
-            kubectl("scale", f"statefulset/{SET}", f"--replicas={replicas}")
-            release.settle()
+        kubectl("scale", f"statefulset/{SET}", "--replicas=1")
+        ready = ["get", f"statefulset/{SET}", "--output=jsonpath={.status.readyReplicas}"]
+        until("the restored pod is ready", lambda: kubectl(*ready) == "1", SETTLE_LIMIT_S)
+        kubectl("scale", f"statefulset/{SET}", "--replicas=3")
+        release.settle()
         for endpoint in endpoints().values():
             load.check(endpoint)
         client = Client(load)

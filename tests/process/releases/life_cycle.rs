@@ -153,6 +153,10 @@ async fn each_state_of_a_release_is_upgraded_and_downgraded() {
             println!("{} of {release}", name(origin, state));
             let mut site = produce::state(release, &cluster, state).await;
             let names = upgrade(&mut site, release, state).await;
+            // A cluster that this build creates, or takes over from etcd, has the new format at once.
+            if matches!(state, State::Founding | State::RestoredByEtcdutl) {
+                continue;
+            }
             downgrade(&mut site, release, names).await;
             if state == State::Member {
                 // A copy changes the times of etcd's files.
