@@ -87,9 +87,17 @@ impl Model {
     pub(super) fn is_shown_by(&self, versions: &[Version], first: i64, last: i64) -> bool {
         let keys = versions.iter().take_while(|it| it.revision().0.cast_signed() <= first);
         let changes = &versions[keys.clone().count()..];
-        let mut keys = Vec::from_iter(keys.filter(|it| !it.is_deleted()));
-        keys.sort_by_key(|it| it.key());
-        let found = keys.into_iter().chain(changes);
+        let mut kept: Vec<&Version> = Vec::new();
+        for version in keys {
+            if version.is_deleted() {
+                // A transaction at `first` may have put the key, and then deleted it.
+                kept.retain(|it| (it.key(), it.revision()) != (version.key(), version.revision()));
+            } else {
+                kept.push(version);
+            }
+        }
+        kept.sort_by_key(|it| it.key());
+        let found = kept.into_iter().chain(changes);
         let after = |at| self.changes.partition_point(|it| it.mod_revision <= at);
         let keys = self.within(&[0], &[0], first);
         let expected = keys.iter().chain(&self.changes[after(first)..after(last)]);
