@@ -23,7 +23,7 @@ use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
 use crate::tries::LONGEST_PAUSE;
 
 /// The latest store format of the backups that this release restores.
-const STORE_FORMAT: u16 = 5;
+const STORE_FORMAT: u16 = 6;
 /// The head start of each member over the next one. The leader has the most work, and comes late.
 const HEAD_START: Duration = Duration::from_millis(50);
 const UNCONFIRMED: &str = "no member has confirmed that it has every acknowledged write";

@@ -30,7 +30,7 @@ impl Client {
     /// Returns the bytes that they take now, which may exceed the quota.
     ///
     /// # Errors
-    /// When the user lacks the role root, or the cluster's upgrade is not [finished](Client::finish_upgrade).
+    /// When the user lacks the role root.
     pub async fn set_quota(
         &self,
         prefix: impl AsRef<[u8]>,

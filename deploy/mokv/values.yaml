@@ -295,6 +295,5 @@ auth:
   users: {}
   # Roles by name, as for `mokv auth apply`: {app: [{access: readwrite, prefix: app/}]}.
   roles: {}
-  # Quotas by prefix, in bytes or with a unit: {app/: 500Mi}. An upgraded cluster needs `mokv upgrade finish`
-  # first.
+  # Quotas by prefix, in bytes or with a unit: {app/: 500Mi}.
   quotas: {}

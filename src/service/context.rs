@@ -354,12 +354,18 @@ impl Context<'_> {
     }
 
     /// Fails unless the cluster has this format. An older member could not apply a command that needs it.
+    ///
+    /// A leader of this release raises the store to an [automatic](Format::AUTOMATIC) format by itself, so the call
+    /// waits for that. Advising to finalize the upgrade would rule out a rollback for no reason.
     pub(super) fn require_format(&mut self, format: Format) -> Handled<()> {
         if self.replica.store().format() >= format {
             return Ok(());
         }
         // The client may just have finished the upgrade through another member.
         self.read(false)?;
+        if format <= Format::AUTOMATIC {
+            return Err(self.poll_or(Error::NotUpgraded));
+        }
         Err(Error::UnfinishedUpgrade.into())
     }
 

@@ -104,13 +104,12 @@ pub enum Error {
     )]
     #[strum(serialize = "NOT_SERVING")]
     NoMajority,
-    /// A restored server has data of the first release, and no leader has raised its format yet. Retry later.
+    /// The store has the format of an earlier release, and no leader of this release has raised it yet. Retry later.
     #[error(
         "the store has an old format until a leader upgrades it; nothing was done. Retry later"
     )]
     NotUpgraded,
-    /// A quota, or the delete of a key that its own transaction has put, needs a store format that the previous release
-    /// cannot read. Run `mokv upgrade finish`.
+    /// The request needs a store format that the previous release cannot read. Run `mokv upgrade finish`.
     #[error(
         "this needs the latest store format, and the upgrade is not finalized; nothing was done. Run \
          `mokv upgrade finish` first"

@@ -52,9 +52,9 @@ impl Format {
     pub const SERVED: Format = Format(3);
     /// The format to which a leader raises a cluster at once. The previous release knows it, so a rollback stays
     /// possible. A later format waits until the upgrade is finished.
-    pub const AUTOMATIC: Format = Format(4);
-    /// The latest format that this release knows.
-    pub const LATEST: Format = Format(5);
+    pub const AUTOMATIC: Format = Format(5);
+    /// The latest format that this release knows. It has no feature of its own yet.
+    pub const LATEST: Format = Format(6);
 }
 
 /// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.

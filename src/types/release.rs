@@ -4,7 +4,7 @@
 //! [`Format::AUTOMATIC`](super::Format::AUTOMATIC), and the [generation](super::Profile::OLDEST_GENERATION) in its profile.
 
 /// The only other release with which this one forms a cluster.
-pub const PREVIOUS_RELEASE: &str = "0.11.0";
+pub const PREVIOUS_RELEASE: &str = "0.12.0";
 
 /// Says that the servers with these names are too old, and what to do.
 #[must_use]

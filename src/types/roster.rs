@@ -352,9 +352,9 @@ impl Seat {
 
 impl Profile {
     /// The [`generation`](Profile::generation) of this release.
-    pub const GENERATION: u32 = 5;
+    pub const GENERATION: u32 = 6;
     /// The generation of the [previous release](super::PREVIOUS_RELEASE). A server exchanges no message with an older one.
-    pub const OLDEST_GENERATION: u32 = 4;
+    pub const OLDEST_GENERATION: u32 = 5;
 
     /// Returns whether a roster can hold the URLs.
     #[must_use]

@@ -99,20 +99,6 @@ async fn a_quota_is_exact_through_all_members_at_once_and_outlasts_a_restore() {
 }
 
 #[tokio::test]
-async fn the_former_setting_stops_a_start_and_the_doctor_and_names_the_steps() {
-    let cluster = Cluster::empty();
-    write(&cluster, "old.yaml", "data-dir: data\nprefix-quotas: [ads/=1Gi]\n");
-    for line in [
-        "serve --config-file old.yaml",
-        "doctor --restart --config-file old.yaml",
-        "serve --data-dir data --prefix-quotas ads/=1Gi",
-    ] {
-        let ran = cli::within(cluster.directory(), line).await;
-        assert!(ran.code != Some(0) && format!("{ran:?}").contains("mokv quota set"), "{ran:?}");
-    }
-}
-
-#[tokio::test]
 async fn an_import_that_a_quota_stops_says_how_many_keys_it_has_stored() {
     let cluster = Cluster::empty().grow(1).await;
     let file = cluster.directory().join("keys.jsonl");

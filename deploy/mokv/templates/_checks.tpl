@@ -91,11 +91,8 @@ tls-allow-plaintext: tls.allowPlaintext
 
 {{- define "mokv.checkSettings" -}}
 {{- $given := dict }}
-{{- range $name, $value := .Values.config }}
-{{- /* With reused values, an upgrade removes a setting by making it null. */}}
-{{- if or $value (ne $name "prefix-quotas") }}
+{{- range $name, $_ := .Values.config }}
 {{- $_ := set $given $name (printf "config.%s" $name) }}
-{{- end }}
 {{- end }}
 {{- range .Values.extraEnv }}
 {{- if hasPrefix "MOKV_" .name }}
@@ -110,8 +107,6 @@ tls-allow-plaintext: tls.allowPlaintext
 {{- fail (printf "%s: the pods form a cluster of their own, which needs voters. Remove it." $place) }}
 {{- else if eq $name "confirm-joins" }}
 {{- fail (printf "%s: a new pod could not join. Remove it." $place) }}
-{{- else if eq $name "prefix-quotas" }}
-{{- fail (printf "%s: quotas are no longer a setting, but a part of the store. Remove this value (with reused values: --set config.prefix-quotas=null), and upgrade. Run `mokv upgrade finish`. Then set the quotas in auth.quotas, with auth.apply, or with `mokv quota set PREFIX SIZE`. No quota holds in between. A quota now counts 128 bytes more for each key (docs/upgrade.md)." $place) }}
 {{- else if get $own $name }}
 {{- fail (printf "%s: the chart sets this. Use the value %s." $place (get $own $name)) }}
 {{- else if hasKey $own $name }}

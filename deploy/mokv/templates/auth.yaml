@@ -80,8 +80,8 @@ spec:
     {{- $pod | nindent 4 }}
 {{- if $auth.quotas }}
 ---
-# Sets the quotas after the users. A cluster refuses quotas until its upgrade is finalized, and that must neither
-# leave it open nor keep a changed password from it.
+# Sets the quotas after the users. A refused quota must neither leave the cluster open nor keep a changed password
+# from it.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -95,7 +95,6 @@ spec:
                 configMapKeyRef:
                   name: {{ include "mokv.fullname" . }}
                   key: restore-expect
-            {{- /* The image of the previous release ignores a variable that it lacks, and would refuse a flag. */}}
             - name: MOKV_CONFIRM_MOVES
               value: "true"
             {{- /* Without the policy, the leader expects a new pod because the seeds resolve to it. */}}

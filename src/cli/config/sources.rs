@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::layer::{ConfigError, Given, Layer};
-use super::table::{PREFIX_QUOTAS, SETTINGS, Setting, Shape, Tag, has_tag};
+use super::table::{SETTINGS, Setting, Shape, Tag, has_tag};
 use super::yaml::{self, Node, Type};
 use crate::cli::input::environment::{is_service_link, similar};
 use crate::cli::input::values;
@@ -37,11 +37,7 @@ impl clap::Args for ServeArgs {
             .value_name("FILE")
             .value_parser(clap::value_parser!(PathBuf))
             .help(help);
-        command
-            .next_help_heading(HEADING)
-            .arg(file)
-            .args(SETTINGS.iter().map(flag))
-            .arg(flag(PREFIX_QUOTAS).hide(true))
+        command.next_help_heading(HEADING).arg(file).args(SETTINGS.iter().map(flag))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -55,18 +51,13 @@ impl clap::FromArgMatches for ServeArgs {
             let texts: Vec<String> = matches.try_get_many(name).ok()??.cloned().collect();
             Some((name, Given::new(texts.join(","), format!("--{name}"))))
         };
-        let flags = known().filter_map(given).collect();
+        let flags = SETTINGS.iter().filter_map(given).collect();
         Ok(ServeArgs { config_file: matches.get_one(CONFIG_FILE).cloned(), flags })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         Self::from_arg_matches(matches).map(|args| *self = args)
     }
-}
-
-/// Returns the settings, and the one that is refused with its remedy.
-fn known<'a>() -> impl Iterator<Item = &'a Setting> {
-    SETTINGS.iter().chain([PREFIX_QUOTAS])
 }
 
 fn flag(setting: &Setting) -> Arg {
@@ -116,7 +107,7 @@ impl ServeArgs {
         let file = self.config_file.iter().map(|path| (CONFIG_FILE_ENV.into(), path.into()));
         let variable =
             |it: &Setting| Some((it.variable().into(), (&self.flags.get(it.name)?.text).into()));
-        known().filter_map(variable).chain(file).collect()
+        SETTINGS.iter().filter_map(variable).chain(file).collect()
     }
 }
 
@@ -132,18 +123,12 @@ pub(super) fn merge(
     };
     merged.extend(env_layer(&env)?);
     merged.extend(args.flags.clone());
-
-    match merged.remove(PREFIX_QUOTAS.name) {
-        Some(Given { text, origin }) if !text.trim().is_empty() => {
-            Err(ConfigError::BadValue { origin, problem: PREFIX_QUOTAS.help.to_owned() })
-        }
-        _ => Ok(merged),
-    }
+    Ok(merged)
 }
 
 fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
     let mut layer = Layer::new();
-    for key in known() {
+    for key in SETTINGS {
         let origin = key.variable();
         match env(&origin).map(OsString::into_string) {
             None => {}
@@ -175,7 +160,7 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
         if !keys.insert(key) {
             return Err(malformed(format!("duplicate entry with key {}", quote(key))));
         }
-        let Some(known) = known().find(|known| known.name == key) else {
+        let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
             let (path, key, hint) = (file.clone(), shown(key), closest(key));
             return Err(ConfigError::UnknownKey { path, key, hint });
         };

@@ -190,20 +190,6 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Also accept plaintext, while a running cluster changes to TLS";
 };
 
-/// A setting of earlier releases. A server that ignored it would enforce none of its limits, so it refuses to start.
-pub(super) const PREFIX_QUOTAS: &Setting = &Setting {
-    name: "prefix-quotas",
-    help: "quotas are no longer a setting, but a part of the store. Remove the setting from all members, upgrade \
-           them, run `mokv upgrade finish`, and then `mokv quota set PREFIX SIZE` for each prefix. No quota holds \
-           in between. A quota now counts 128 bytes more for each key (docs/upgrade.md)",
-    value_name: "PREFIX=SIZE",
-    shape: Shape::List,
-    tags: &[],
-    default: None,
-    set: |_, _| Ok(()),
-    get: |_| String::new(),
-};
-
 /// Returns whether the setting with this name has a tag.
 pub(super) fn has_tag(name: &str, tag: Tag) -> bool {
     SETTINGS.iter().any(|setting| setting.name == name && setting.has(tag))

@@ -13,7 +13,7 @@ use super::rebuilt::{RebuildError, Rebuilt};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::storage::{Finding, SnapshotPart};
-use crate::store::{Store, deletes_own_put};
+use crate::store::Store;
 use crate::types::{
     AuthChange, ClusterId, Command, Entry, Format, Index, Lease, LeaseCommand, UserId,
 };
@@ -120,11 +120,6 @@ impl Repairs {
     /// Applies a command of the entry at `index`, which follows a gap.
     fn replay(&mut self, store: &mut Store, index: Index, command: Command) {
         let command = if let Command::By(_, command) = command { *command } else { command };
-
-        // A later format ends the way back to the previous release, so it takes a command that proves it.
-        if matches!(command, Command::Quota(_)) || command.txn().is_some_and(deletes_own_put) {
-            store.replay(Command::Upgrade(Format::SHARED));
-        }
 
         match &command {
             Command::Lease(LeaseCommand::Grant { id, .. }) => _ = self.known_leases.insert(*id),

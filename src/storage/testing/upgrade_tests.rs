@@ -52,9 +52,13 @@ fn no_crash_leaves_a_finished_upgrade_in_a_log_that_earlier_releases_open() {
 
 #[test]
 fn released_formats_keep_their_versions() {
-    for (format, version, named) in
-        [(2, 2, None), (3, 2, None), (4, 3, Some(Format(4))), (5, 4, Some(Format(5)))]
-    {
+    for (format, version, named) in [
+        (2, 2, None),
+        (3, 2, None),
+        (4, 3, Some(Format(4))),
+        (5, 4, Some(Format(5))),
+        (6, 5, Some(Format(6))),
+    ] {
         let (mut disk, ops) = upgrading(Format::VERSIONED, Format(format));
         ops.iter().for_each(|op| disk.execute(op));
 

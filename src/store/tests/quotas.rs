@@ -66,14 +66,14 @@ fn the_number_of_quotas_is_limited_but_each_can_still_change() {
 }
 
 #[test]
-fn the_previous_format_has_no_quotas_and_refuses_the_delete_of_an_own_put() {
+fn format_4_has_no_quotas_and_refuses_the_delete_of_an_own_put() {
     let mut store = Store::new(1, false, 2);
-    store.apply(&Command::Upgrade(Format::AUTOMATIC));
+    store.apply(&Command::Upgrade(Format(4)));
     store.apply(&quota(b"a", 1));
     assert_eq!(store.quotas(), []);
     assert_matches!(store.apply(&put_then_delete(b'a')).result, Err(StoreError::DuplicateKey));
 
-    store.apply(&Command::Upgrade(Format::LATEST));
+    store.apply(&Command::Upgrade(Format::AUTOMATIC));
     assert_matches!(store.apply(&put_then_delete(b'a')).result, Ok(_));
     assert_eq!((store.len(), store.events.len()), (0, 2));
 }

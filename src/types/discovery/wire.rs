@@ -83,7 +83,7 @@ struct Wire {
     seeds: Vec<String>,
     #[prost(bool, tag = "33")]
     is_non_voter: bool,
-    // The previous release sends tag 34, and ignores it.
+    // Do not reuse tag 34: outdated releases send it, and their push-pulls are still answered.
     #[prost(fixed64, repeated, tag = "35")]
     surviving: Vec<u64>,
     #[prost(message, optional, tag = "36")]

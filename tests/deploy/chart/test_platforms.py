@@ -70,8 +70,6 @@ class Settings(unittest.TestCase):
             ({"extraEnv": [{"name": "MOKV_FORCE_NEW_CLUSTER", "value": "1"}]}, "lost-majority.md"),
             ({"config": {"await-auth": True}}, "Use the value auth.apply"),
             ({"config": {"tls-client-cert-auth": "optional"}}, "Use the value tls.clientCertAuth"),
-            ({"config": {"prefix-quotas": ["a/=1"]}}, "Remove this .* finish.* auth.quotas.* in between.* 128 bytes"),
-            ({"extraEnv": [{"name": "MOKV_PREFIX_QUOTAS", "value": "a/=1"}]}, "extraEnv: .* no longer a setting"),
             ({"auth": {"quotas": {"a/": 1}}}, "auth.quotas: nothing would set them"),
             ({"auth": {"apply": True}}, "auth.existingSecret"),
             ({"auth": {"users": {"shop": {}}}}, "Set auth.apply"),

@@ -143,7 +143,6 @@ REFUSED = [
 ACCEPTED = [
     {"global": {"shared": True}},
     {"replicas": 32},
-    {"config": {"prefix-quotas": None}},
     {"archive": {"enabled": True, "url": "az://backups/kv"}},
     {"listenIP": "::"},
     {"resources": {"limits": {"cpu": 2, "memory": 1073741824, "hugepages-2Mi": "4Mi"}}},

@@ -26,7 +26,7 @@ use super::contents::{
     Contents, EXPECTED, fill_log, if_missing, list, put, shares, tar, unpack, url, write_leases,
     write_shares,
 };
-use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, locks, members, releases, run};
+use super::{FIRST, FIRST_IMPORT, SECOND, UNRELEASED, V0_3, V0_12, locks, members, releases, run};
 
 /// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
@@ -116,7 +116,8 @@ fn doctor_reports_the_format_of_released_data() {
             SECOND => (2, 2),
             FIRST_IMPORT => (2, 3),
             V0_3 => (2, 4),
-            UNRELEASED => (4, 6),
+            V0_12 => (4, 6),
+            UNRELEASED => (5, 7),
             _ => (3, 5),
         };
         let (cluster, _) = unpack(&release, "snapshot");

@@ -7,33 +7,68 @@ use mokv::storage::snapshot_format;
 use mokv::types::Format;
 use mokv_client::etcdserverpb::SnapshotResponse;
 use mokv_test_support::auth;
+use mokv_test_support::binary::mokv;
 use mokv_test_support::cli::at;
 use mokv_test_support::cluster::{Cluster, READY_LIMIT, client_of};
 use mokv_test_support::grpc::{self, Call};
 use mokv_test_support::poll::{self, ensure};
 use prost::Message;
 
-use super::V0_3;
 use super::contents::unpack;
+use super::{PREVIOUS, V0_3, V0_11, executable};
+
+const NEVER: &str = "finish-upgrade-after: never\n";
 
 #[tokio::test]
 async fn the_first_leader_raises_an_old_format_whatever_the_setting() {
-    let cluster = upgraded("finish-upgrade-after: never\n").await;
-    assert_eq!(backup_format(&cluster).await, Format::AUTOMATIC);
+    for release in [V0_3, V0_11] {
+        let cluster = upgraded(release, NEVER).await;
+        assert_eq!(at(&cluster.nodes[0].rpc_addr, "quota set a/ 1Mi").await.ok(), "OK\n");
+        assert_eq!(backup_format(&cluster).await, Format::AUTOMATIC);
+    }
 }
 
 #[tokio::test]
-async fn quotas_wait_for_the_finish_which_a_command_or_the_time_brings() {
-    let cluster = upgraded("finish-upgrade-after: never\n").await;
-    let addr = &cluster.nodes[0].rpc_addr;
-    at(addr, "quota set a/ 1Mi").await.says(1, "mokv upgrade finish");
-    assert_eq!(at(addr, "upgrade finish").await.ok(), "OK\n");
-    assert_eq!(at(addr, "quota set a/ 1Mi").await.ok(), "OK\n");
+async fn the_latest_format_waits_for_the_finish_which_a_command_or_the_time_brings() {
+    let cluster = upgraded(PREVIOUS, NEVER).await;
+    assert_eq!(backup_format(&cluster).await, Format::AUTOMATIC);
+    assert_eq!(at(&cluster.nodes[0].rpc_addr, "upgrade finish").await.ok(), "OK\n");
+    assert_eq!(backup_format(&cluster).await, Format::LATEST);
     drop(cluster);
 
-    let cluster = upgraded("finish-upgrade-after: 1s\n").await;
+    let cluster = upgraded(PREVIOUS, "finish-upgrade-after: 1s\n").await;
     let is_finished = async || ensure(backup_format(&cluster).await == Format::LATEST, ());
     poll::until("the leader finishes", READY_LIMIT, is_finished).await;
+}
+
+/// The previous release keeps older data in format 4 until its own upgrade is finalized, which may never have happened.
+#[tokio::test]
+#[ignore = "needs a released executable; run `make upgrade`"]
+async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_go_back() {
+    let (mut cluster, _) = unpack(V0_11, "log");
+    cluster.binary = executable(PREVIOUS);
+    let mut cluster = started(cluster, NEVER).await;
+    cluster.binary = mokv();
+    let new = cluster.add_node();
+    cluster.start_node(new);
+    cluster.wait_for_voters(&[0, new]).await;
+
+    let (client, addr) = (cluster.client(), cluster.nodes[new].rpc_addr.clone());
+    let set_quota = async || at(&addr, "quota set a/ 1Mi --timeout=3s").await;
+    assert_eq!(backup_format(&cluster).await, Format(4));
+    set_quota().await.says(1, "until a leader upgrades it");
+
+    let transfer = async || client.transfer_leadership(&cluster.nodes[new].name).await;
+    poll::until("the new release leads", READY_LIMIT, transfer).await;
+    assert_eq!(set_quota().await.ok(), "OK\n");
+    at(&addr, "upgrade finish").await.says(1, "release");
+
+    cluster.kill_all();
+    cluster.binary = executable(PREVIOUS);
+    [0, new].into_iter().for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+    assert_eq!(backup_format(&cluster).await, Format::AUTOMATIC);
+    assert_eq!(client.quotas("a/").await.map(|quotas| quotas.len()), Ok(1));
 }
 
 #[tokio::test]
@@ -46,6 +81,7 @@ async fn a_client_gets_the_backup_format_that_it_states_or_that_of_etcd() {
         (&[("mokv-backup-format", "etcd")], Ok(None)),
         (&[own], Ok(Some(Format(4)))),
         (&[own, stated("3")], Ok(Some(Format(3)))),
+        (&[own, stated("5")], Ok(Some(Format(5)))),
         (&[own, stated("255")], Ok(Some(Format::LATEST))),
         (&[own, stated("2")], Err(())),
         (&[own, stated("new")], Err(())),
@@ -61,9 +97,13 @@ async fn a_client_gets_the_backup_format_that_it_states_or_that_of_etcd() {
     }
 }
 
-/// Returns the only member of a cluster of release 0.3.0, started with these further settings.
-async fn upgraded(settings: &str) -> Cluster {
-    let (mut cluster, _) = unpack(V0_3, "log");
+/// Returns the only member of a cluster of a release, started with these further settings.
+async fn upgraded(release: &str, settings: &str) -> Cluster {
+    started(unpack(release, "log").0, settings).await
+}
+
+/// Starts an unpacked member with these further settings, and turns access control off.
+async fn started(mut cluster: Cluster, settings: &str) -> Cluster {
     let config = &cluster.nodes[0].config;
     let text = fs::read_to_string(config).expect("it was written") + settings;
     fs::write(config, text).expect("the directory is writable");

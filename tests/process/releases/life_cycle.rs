@@ -17,7 +17,8 @@ use strum::VariantArray;
 
 use super::reports::doctor;
 use super::{
-    PREVIOUS, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, executable, fixtures, run,
+    PREVIOUS, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12, executable, fixtures,
+    run,
 };
 
 const FILE: &str = "life-cycle.tar.gz";
@@ -92,6 +93,11 @@ fn recorded(release: &str, origin: Origin) -> Vec<State> {
 
 #[tokio::test]
 async fn recorded_states_of_the_latest_release_keep_their_data() {
+    upgrade_recorded(V0_12).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_release_0_11_keep_their_data() {
     upgrade_recorded(V0_11).await;
 }
 

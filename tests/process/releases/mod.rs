@@ -44,9 +44,10 @@ const V0_8: &str = "90579c84";
 const V0_9: &str = "ef673f15";
 const V0_10: &str = "24fbe96c";
 const V0_11: &str = "35f98f52";
+const V0_12: &str = "55c712dc";
 
 /// The only release with which this build forms a cluster.
-const PREVIOUS: &str = V0_11;
+const PREVIOUS: &str = V0_12;
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
@@ -73,7 +74,7 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     let long = run(Command::new(mokv()).args(["version", "--verbose"]));
     let rest = long.strip_prefix(&format!("{short}commit: ")).and_then(|it| it.split_once('\n'));
     let (commit, formats) = rest.expect("the second line has the commit");
-    assert!(formats.starts_with("WAL formats: 1 to 4\nsnapshot formats: 1 to "), "{long}");
+    assert!(formats.starts_with("WAL formats: 1 to 5\nsnapshot formats: 1 to "), "{long}");
     assert!(formats.ends_with("\narchive formats: 1 to 2\n"), "{long}");
     // Only a release build knows its commit. `make install-test` requires that.
     if commit != "unknown" {

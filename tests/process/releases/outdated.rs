@@ -1,6 +1,6 @@
 //! Mixes this build with releases before the previous one. `make upgrade` runs these tests.
 //!
-//! The handshake refuses release 0.3.0, and only its profile shows release 0.10.0.
+//! The handshake refuses both for their store format. The simulator covers a release that only its profile shows.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,16 +11,16 @@ use mokv_test_support::poll::{self, ensure};
 use mokv_test_support::workload::{Ledger, Writers, verify};
 use rustix::process::Signal;
 
-use super::{V0_3, V0_10, executable};
+use super::{V0_3, V0_11, executable};
 
-const STEP: &str = "a release before 0.11.0; upgrade all members to 0.11.0 first, or stop all and upgrade them together";
+const STEP: &str = "a release before 0.12.0; upgrade all members to 0.12.0 first, or stop all and upgrade them together";
 /// The writes between two steps.
 const ACKS: usize = 100;
 
 #[tokio::test]
 #[ignore = "needs released executables; run `make upgrade`"]
 async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
-    for release in [V0_3, V0_10] {
+    for release in [V0_3, V0_11] {
         let (mut cluster, ledger, writers) = under_load(release).await;
         cluster.stop(0, Signal::TERM).await;
         cluster.binary = mokv();
@@ -64,7 +64,7 @@ async fn a_rollout_stops_at_its_first_member_which_can_go_back() {
 #[tokio::test]
 #[ignore = "needs released executables; run `make upgrade`"]
 async fn a_forgotten_member_is_refused_until_it_is_upgraded() {
-    for release in [V0_3, V0_10] {
+    for release in [V0_3, V0_11] {
         let (mut cluster, ledger, writers) = under_load(release).await;
         cluster.kill_all();
         cluster.binary = mokv();

@@ -123,7 +123,7 @@ async fn a_write_of_etcd_beside_a_released_import_is_noticed_by_its_content() {
     }
 }
 
-fn unpack(state: &str) -> Site {
+pub(super) fn unpack(state: &str) -> Site {
     let site = Site::new();
     let mut tar = Command::new("tar");
     tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(V0_3).join("states.tar.gz"));

@@ -319,11 +319,8 @@ impl Push<'_> {
     async fn split(&mut self, changes: &[Change]) -> Result<bool, CliError> {
         let largest =
             changes.iter().max_by_key(|change| change.bytes()).expect("there are changes");
-        match self.send(std::slice::from_ref(largest), &[], true).await {
-            Ok(Sent::TooLarge) => return Err(self.too_large(largest)),
-            // Earlier releases apply quotas also to a branch that does not run.
-            Err(error) if error.is_prefix_quota_exceeded() => {}
-            probed => _ = probed?,
+        if let Sent::TooLarge = self.send(std::slice::from_ref(largest), &[], true).await? {
+            return Err(self.too_large(largest));
         }
         if !self.args.split {
             let size = format!("{} changes of {} bytes", changes.len(), total_bytes(changes));

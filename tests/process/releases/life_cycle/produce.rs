@@ -15,16 +15,17 @@ use mokv_test_support::site::Site;
 use serde_json::json;
 
 use super::{FORCE, Origin, State, VALUE, shell, start, write};
-use crate::releases::{V0_3, executable};
+use crate::releases::{executable, states};
 
 /// The most tries to kill a server in a state that lasts for milliseconds.
 const MAX_TRIES: usize = 20;
 
 /// Returns the stopped members `a`, `b` and `c` of a release.
 pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
-    let mut site = Site::new();
-    site.install(&executable(if origin == Origin::Upgraded { V0_3 } else { release }));
-    if matches!(origin, Origin::Adopted | Origin::Imported | Origin::Upgraded) {
+    let mut site =
+        if origin == Origin::Upgraded { states::unpack("taken-over") } else { Site::new() };
+    site.install(&executable(release));
+    if matches!(origin, Origin::Adopted | Origin::Imported) {
         site.unpack_etcdutl();
     }
     if origin == Origin::Imported {
@@ -53,7 +54,6 @@ pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
     if origin == Origin::Ignored {
         site.unpack_etcdutl();
     }
-    site.install(&executable(release));
     start(&mut site, "abc", "").await;
     write(&site, VALUE).await;
     "abc".chars().for_each(|name| assert_eq!(site.get(name, "kept", 0), VALUE));

@@ -1,4 +1,4 @@
-# The default values of the release 35f98f52.
+# The default values of the release 55c712dc.
 enabled: true
 replicas: 3
 storage: 1Gi
@@ -149,3 +149,4 @@ auth:
   apply: false
   users: {}
   roles: {}
+  quotas: {}
