@@ -1,6 +1,7 @@
 //! The calls of the client.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use tonic::transport::ClientTlsConfig;
@@ -12,6 +13,7 @@ use crate::login::{Credentials, Login};
 use crate::options::Options;
 use crate::pool::Pool;
 use crate::proto::api::{DeleteRequest, GetRequest, Server, SetRequest};
+use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use crate::proto::health::HealthCheckRequest;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
@@ -22,6 +24,7 @@ use crate::proto::v1::{
     TransferLeadershipRequest,
 };
 use crate::request::{Try, connect_api};
+use crate::send::KeyRequest;
 
 /// The longest value that can be written, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
@@ -33,6 +36,8 @@ pub struct Client {
     pub(crate) login: Option<Arc<Login>>,
     has_specific_errors: bool,
     pub(crate) pipelines: bool,
+    /// A member has lacked `api.KV`, so the calls for one key use etcd's API.
+    lacks_native_api: Arc<AtomicBool>,
 }
 
 /// The result of a delete.
@@ -66,7 +71,13 @@ impl Client {
     }
 
     fn of(pool: Pool) -> Client {
-        Client { pool: Arc::new(pool), login: None, has_specific_errors: false, pipelines: true }
+        Client {
+            pool: Arc::new(pool),
+            login: None,
+            has_specific_errors: false,
+            pipelines: true,
+            lacks_native_api: Arc::default(),
+        }
     }
 
     /// Creates a client as [`Client::new`] does, whose `verifier` checks the certificates of servers.
@@ -223,8 +234,12 @@ impl Client {
             let message = format!("the value is longer than {MAX_VALUE_BYTES} bytes");
             return Err(Error::Invalid { message });
         }
-        let reply = self.send(Intent::Write, &request).await?;
-        Ok(reply.revision)
+        if let Some(reply) = self.send_native(Intent::Write, &request).await? {
+            return Ok(reply.revision);
+        }
+
+        let reply = Box::pin(self.send_put(PutRequest::new(request.key, request.value))).await?;
+        Ok(reply.header.unwrap_or_default().revision.cast_unsigned())
     }
 
     /// Removes one key. Removing a missing key succeeds, and changes nothing.
@@ -234,14 +249,19 @@ impl Client {
     /// not.
     pub async fn delete(&self, key: impl Into<String>) -> Result<Deleted, Error> {
         let request = DeleteRequest { key: key.into() };
-        let reply = self.send(Intent::Write, &request).await?;
-        Ok(Deleted { revision: reply.revision, had_value: reply.deleted })
+        if let Some(reply) = self.send_native(Intent::Write, &request).await? {
+            return Ok(Deleted { revision: reply.revision, had_value: reply.deleted });
+        }
+
+        let txn = TxnRequest::new().then(DeleteRangeRequest::new(request.key));
+        let reply = Box::pin(self.txn(txn)).await?;
+        Ok(Deleted { revision: reply.revision(), had_value: reply.deleted() > 0 })
     }
 
     /// Reads all keys as they were at one position of the log.
     ///
     /// # Errors
-    /// When no member began to respond in time.
+    /// When no member began to respond in time. etcd lacks this call; [`Client::pages`] works there too.
     pub async fn list(&self) -> Result<List, Error> {
         let open = |this: Try| async move {
             let request = this.stream_request(());
@@ -428,8 +448,34 @@ impl Client {
 
     async fn read_key(&self, key: String, stale: bool) -> Result<Value, Error> {
         let request = GetRequest { key, stale };
-        let reply = self.send(Intent::Read, &request).await?;
-        Ok(Value { value: reply.value, revision: reply.revision })
+        if let Some(reply) = self.send_native(Intent::Read, &request).await? {
+            return Ok(Value { value: reply.value, revision: reply.revision });
+        }
+
+        let range = RangeRequest { serializable: stale, ..RangeRequest::new(request.key) };
+        let pair = Box::pin(self.range(range)).await?.kvs.pop().ok_or(Error::NotFound)?;
+        Ok(Value { revision: pair.revision(), value: pair.value })
+    }
+
+    /// Makes a call of `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do.
+    /// The call has then had no effect.
+    ///
+    /// mökv serves etcd's API too, but with other limits and with etcd's error texts, which name no remedy.
+    async fn send_native<R: KeyRequest>(
+        &self,
+        intent: Intent,
+        request: &R,
+    ) -> Result<Option<R::Response>, Error> {
+        if self.lacks_native_api.load(Relaxed) {
+            return Ok(None);
+        }
+        match self.send(intent, request).await {
+            Err(error) if error.is_unimplemented() => {
+                self.lacks_native_api.store(true, Relaxed);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 }
 
@@ -442,7 +488,9 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::fake::{Answer, Fake};
+    use crate::fake::{self, Answer, Fake};
+    use crate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader, TxnResponse};
+    use crate::proto::mvccpb::KeyValue;
 
     fn options() -> Options {
         Options { timeout: Duration::from_secs(10), ..Options::default() }
@@ -634,6 +682,46 @@ mod tests {
         let client = Client::new([addr], options()).expect("a valid address");
         let error = client.set("k", "v").await.expect_err("the second try is refused for good");
         assert_matches!(error, Error::Invalid { .. });
+    }
+
+    #[tokio::test]
+    async fn the_calls_for_one_key_change_to_etcds_api_after_one_refusal() {
+        let (native_calls, mut received) = tokio::sync::mpsc::unbounded_channel();
+        let addr = fake::serve(move |call| {
+            let (native_calls, path) = (native_calls.clone(), call.uri().path().to_owned());
+            let header = Some(ResponseHeader { revision: 7, ..<_>::default() });
+            let range = move |request: RangeRequest| {
+                let value = if request.serializable { "stale" } else { "fresh" };
+                let pair = KeyValue { value: value.into(), mod_revision: 3, ..<_>::default() };
+                let kvs = if request.key == "k" { vec![pair] } else { Vec::new() };
+                RangeResponse { header, kvs, ..<_>::default() }
+            };
+            async move {
+                match path.as_str() {
+                    "/etcdserverpb.KV/Range" => fake::unary(call, range).await,
+                    "/etcdserverpb.KV/Put" => {
+                        fake::unary(call, move |()| PutResponse { header, prev_kv: None }).await
+                    }
+                    "/etcdserverpb.KV/Txn" => {
+                        fake::unary(call, move |()| TxnResponse { header, ..<_>::default() }).await
+                    }
+                    "/api.KV/Get" | "/api.KV/Set" | "/api.KV/Delete" => {
+                        native_calls.send(path.clone()).expect("the test is running");
+                        fake::unimplemented()
+                    }
+                    _ => fake::unimplemented(),
+                }
+            }
+        });
+        let client = Client::new([addr.await], options()).expect("a valid address");
+
+        assert_eq!(client.set("k", "v").await, Ok(7));
+        assert_eq!(client.get("k").await, Ok(Value { value: "fresh".into(), revision: 3 }));
+        assert_eq!(client.get_stale("k").await, Ok(Value { value: "stale".into(), revision: 3 }));
+        assert_eq!(client.get("other").await, Err(Error::NotFound));
+        assert_eq!(client.delete("other").await, Ok(Deleted { revision: 7, had_value: false }));
+        assert_eq!(received.try_recv().as_deref(), Ok("/api.KV/Set"));
+        assert!(received.is_empty());
     }
 
     #[tokio::test]

@@ -22,7 +22,7 @@ impl Client {
         self.send(Intent::Read, &request).await
     }
 
-    /// Writes one key. Unlike [`Client::set`], it takes any bytes as the key, and works with etcd.
+    /// Writes one key. Unlike [`Client::set`], it takes any bytes as the key, and etcd's options.
     /// [`PutRequest::new`] builds the request.
     ///
     /// # Errors

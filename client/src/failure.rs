@@ -8,6 +8,8 @@
 //!   the connection closed before it took the call  not done   yes
 //!   a pipeline ended before the call began         not done   yes
 //!   ErrorInfo.metadata["outcome"]                  as stated  by code and RetryInfo
+//!   etcd's text for a learner                      not done   yes
+//!   etcd's texts for an invalid identity           not done   after a login
 //!   NOT_FOUND, INVALID_ARGUMENT, ... (a refusal)   not done   no, unless RetryInfo
 //!   UNAVAILABLE without details                    unknown    yes
 //!   connection lost, no answer in time             unknown    yes
@@ -231,7 +233,8 @@ pub(crate) struct Failure {
     follows_unknown: bool,
     /// The last error with which a member answered an earlier try.
     earlier_answer: Option<String>,
-    /// The member could not be reached, or the connection to it broke.
+    /// The member could not be reached, the connection to it broke, or it is a learner of etcd. Other calls
+    /// would fail there too.
     pub(crate) connection_lost: bool,
 }
 
@@ -243,14 +246,24 @@ impl Failure {
         let local = status.source().is_some();
         let details = Details::decode(status.details());
         let reason = Reason::find(&details.reason, status.message());
+
+        // The code of these refusals depends on the release of etcd.
+        let is_learner = reason == Some(Reason::Learner);
+        let is_unauthenticated = reason.is_some_and(Reason::is_unauthenticated);
+        let code = match status.code() {
+            _ if is_unauthenticated => Code::Unauthenticated,
+            _ if is_learner => Code::Unavailable,
+            code => code,
+        };
+
         let outcome = match details.outcome.as_deref() {
             _ if refused => Outcome::NotDone,
             Some("not_done") => Outcome::NotDone,
             Some(_) => Outcome::Unknown,
-            None if !local && is_refusal(status.code()) => Outcome::NotDone,
+            None if is_learner || !local && is_refusal(code) => Outcome::NotDone,
             None => Outcome::Unknown,
         };
-        let transient = refused || local || details.retry || is_transient(status.code());
+        let transient = refused || local || details.retry || is_transient(code);
         let message = if has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             format!("{addr} does not answer in HTTP/2; if it requires TLS, give its CA (--cacert)")
         } else if local {
@@ -263,9 +276,8 @@ impl Failure {
         } else {
             format!("{addr}: {}", status.message())
         };
-        let is_unauthenticated = reason.is_some_and(Reason::is_unauthenticated);
         Failure {
-            code: if is_unauthenticated { Code::Unauthenticated } else { status.code() },
+            code,
             reason,
             message,
             outcome,
@@ -273,7 +285,7 @@ impl Failure {
             is_tls_failure: false,
             follows_unknown: false,
             earlier_answer: None,
-            connection_lost: local,
+            connection_lost: local || is_learner,
         }
     }
 
@@ -505,6 +517,34 @@ mod tests {
                 assert!(text.starts_with(begins), "{code:?} {outcome:?} {intent:?}: {text}");
             }
         }
+    }
+
+    #[test]
+    fn a_call_that_a_learner_has_refused_goes_to_another_member() {
+        let judge = |code, text| Failure::judge("a:1", &tonic::Status::new(code, text));
+        for code in [Code::Unavailable, Code::FailedPrecondition] {
+            let failure = judge(code, "etcdserver: rpc not supported for learner");
+            assert!(failure.allows_retry(Intent::Read) && failure.allows_retry(Intent::Write));
+            assert_matches!(failure.into_error(Intent::Write), Error::Unavailable { .. });
+        }
+
+        let other =
+            judge(Code::FailedPrecondition, "etcdserver: can only promote a learner member");
+        assert!(!other.allows_retry(Intent::Read));
+    }
+
+    #[test]
+    fn an_outdated_token_is_a_refusal_in_the_words_of_each_release() {
+        let judge = |code, text| Failure::judge("a:1", &tonic::Status::new(code, text));
+        for failure in [
+            judge(Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+            judge(Code::Unknown, "auth: revision in header is old"),
+        ] {
+            assert!(failure.is_outdated_token() && failure.is_refusal(Code::Unauthenticated));
+        }
+
+        let other = judge(Code::Unknown, "auth: something else");
+        assert_matches!(other.into_error(Intent::Write), Error::OutcomeUnknown { .. });
     }
 
     #[test]

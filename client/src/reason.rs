@@ -14,6 +14,7 @@ pub(crate) enum Reason {
     AuthNotEnabled,
     Compacted,
     InvalidAuthToken,
+    Learner,
     NotAdmin,
     OldAuthRevision,
     PermissionDenied,
@@ -24,6 +25,7 @@ pub(crate) enum Reason {
 }
 
 /// Each reason with its code and its texts. etcd sends most of these texts, so they never change.
+/// Its older releases send those that begin with `auth:`, with the code `UNKNOWN`.
 #[rustfmt::skip]
 const REASONS: &[(Reason, &str, &[&str])] = &[
     (Reason::AuthFailed,       "AUTH_FAILED",        &[
@@ -32,8 +34,9 @@ const REASONS: &[(Reason, &str, &[&str])] = &[
     ]),
     (Reason::AuthNotEnabled,   "AUTH_NOT_ENABLED",   &["etcdserver: authentication is not enabled"]),
     (Reason::Compacted,        "COMPACTED",          &["etcdserver: mvcc: required revision has been compacted"]),
-    (Reason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token"]),
-    (Reason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old"]),
+    (Reason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token", "auth: invalid auth token"]),
+    (Reason::Learner,          "LEARNER",            &["etcdserver: rpc not supported for learner"]),
+    (Reason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old", "auth: revision in header is old"]),
     (Reason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
     (Reason::PrefixQuota,      "PREFIX_QUOTA_EXCEEDED", &["prefix quota exceeded"]),
     (Reason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
