@@ -16,8 +16,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use jiff::Timestamp;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use rustix::io::Errno;
 use signal_hook::consts::SIGHUP;
@@ -87,7 +88,7 @@ fn describe(path: &Path, error: &io::Error) -> String {
 
 /// Returns the present time as the lines have it.
 pub(super) fn now() -> String {
-    humantime::format_rfc3339_millis(SystemTime::now().max(SystemTime::UNIX_EPOCH)).to_string()
+    format!("{:.3}", Timestamp::now())
 }
 
 impl AuditFile {

@@ -1,6 +1,6 @@
 //! The faults of a member's certificates that do not keep it from running.
 
-use chrono::DateTime;
+use jiff::Timestamp;
 use prost::Message;
 
 const UNUSABLE_FILES: &str = "the certificate or key files cannot be used, so this member could not \
@@ -28,7 +28,7 @@ impl CertificateWarnings {
     #[must_use]
     pub fn texts(self, addr: &str) -> Vec<String> {
         let expiring = |subject: &str, end: u64| {
-            let end = DateTime::from_timestamp(end.try_into().ok()?, 0)?;
+            let end = Timestamp::from_second(end.try_into().ok()?).ok()?.strftime("%F %T UTC");
             Some(format!("the {subject} expires at {end}; renew it"))
         };
         let lacking = || {

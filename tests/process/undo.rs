@@ -1,7 +1,7 @@
 //! Tests `mokv undo` from the history, from backups and from an archive.
 
 use std::process::Stdio;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use mokv_client::{Client, DeleteRangeRequest, Keys, PutRequest, TxnRequest};
 use mokv_test_support::backup::start_from;
@@ -229,7 +229,7 @@ async fn an_archive_undoes_a_mistake_by_its_time() -> Outcome {
             ensure(ran.code == Some(0), ran)
         })
         .await;
-        humantime::format_rfc3339_millis(SystemTime::now())
+        format!("{:.3}", jiff::Timestamp::now())
     };
     let time = until_archived().await;
     until_archived().await;

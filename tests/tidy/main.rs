@@ -89,7 +89,7 @@ struct Ban {
 
 const BANS: &[Ban] = &[
     Ban {
-        names: &["std::time", "Instant", "SystemTime"],
+        names: &["std::time", "Instant", "SystemTime", "Timestamp::now", "ZonedDateTime::now"],
         within: PURE,
         except: &[],
         why: "a pure module has no clock; time comes in as `now_ms`",
@@ -138,10 +138,10 @@ const BANS: &[Ban] = &[
         why: "only the log changes the store; read it through `Replica::reader`",
     },
     Ban {
-        names: &["parse_duration"],
+        names: &["parse_duration", "parse_unsigned_duration", "SpanParser"],
         within: &["src"],
-        except: &["src/duration.rs"],
-        why: "humantime can panic; use `duration::parse`",
+        except: &[],
+        why: "all durations have the same spellings; use `duration::parse`",
     },
     Ban {
         names: &["glommio"],

@@ -178,14 +178,9 @@ impl Agent {
         let (head, mut body) = response?.into_parts();
         // The services for credentials have other clocks.
         let date = head.headers.get(http::header::DATE).filter(|_| is_for_bucket(request));
-        if let Some(date) =
-            date.and_then(|it| chrono::DateTime::parse_from_rfc2822(it.to_str().ok()?).ok())
-        {
-            self.clock.lock().expect("no panic").observe(
-                date.timestamp_millis(),
-                sent_ms,
-                mono_ms(),
-            );
+        let parser = jiff::fmt::rfc2822::DateTimeParser::new();
+        if let Some(date) = date.and_then(|header| parser.parse_timestamp(header).ok()) {
+            self.clock.lock().expect("no panic").observe(date.as_millisecond(), sent_ms, mono_ms());
         }
         let body = body.with_config().limit(MAX_BODY_BYTES).read_to_vec()?;
         Ok(Response::from_parts(head, body))

@@ -16,9 +16,9 @@ const UNCONFIRMED: &str = "after a seam that no base confirms; unless the source
 
 pub(crate) fn duration(ms: u64) -> String {
     const DAY_MS: u64 = 24 * 3600 * 1000;
-    let rest = humantime::format_duration(Duration::from_millis(ms % DAY_MS));
+    let rest = crate::duration::format(Duration::from_millis(ms % DAY_MS));
     match (ms / DAY_MS, ms % DAY_MS) {
-        (0, _) => rest.to_string(),
+        (0, _) => rest,
         (days, 0) => format!("{days}d"),
         (days, _) => format!("{days}d {rest}"),
     }

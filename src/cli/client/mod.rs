@@ -25,6 +25,7 @@ use crate::cli::input::environment::{
 use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
 use crate::cli::quoting::{Advice, quote, shown};
+use crate::duration;
 use crate::server::LOST_MAJORITY_REMEDY;
 pub(crate) use connector::{Connector, client, event_loop};
 use connector::{on_this_thread, without_password};
@@ -187,7 +188,7 @@ impl ClientArgs {
 
     fn advice_with(&self, verb: &'static str, endpoints: Option<String>) -> Advice {
         let endpoints = endpoints.filter(|text| without_password(text).is_ok());
-        let timeout = Some(humantime::format_duration(self.timeout).to_string().replace(' ', ""))
+        let timeout = Some(duration::format(self.timeout).replace(' ', ""))
             .filter(|text| text != DEFAULT_TIMEOUT);
         let (user, password_file) = self.user.for_advice();
 

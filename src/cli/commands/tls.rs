@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use jiff::{SignedDuration, Timestamp};
 use rustls::pki_types::{DnsName, ServerName};
 
 use crate::cli::config::Ports;
@@ -187,7 +188,8 @@ impl Issuing {
 
     fn report(&self, subject: &str, days: u32) -> Result<(), CliError> {
         let verb = if self.renew { "renewed" } else { "created" };
-        let end = chrono::Utc::now().date_naive() + chrono::Days::new(days.into());
+        let end =
+            (Timestamp::now() + SignedDuration::from_hours(24 * i64::from(days))).strftime("%F");
         print(format!("{verb} {subject}; it expires on {end}\n").as_bytes())
     }
 }

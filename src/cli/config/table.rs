@@ -13,6 +13,7 @@ use super::ports::{ClientCertAuth, Options};
 use super::token;
 use crate::cli::input::values;
 use crate::cli::quoting::quote;
+use crate::duration;
 use crate::server::{Io, JwtConfig, LogFormat};
 
 /// One setting of a server.
@@ -250,7 +251,7 @@ const SWITCH_OR_OPTIONAL: Kind<ClientCertAuth> = Kind {
 const LEVEL: Kind<Level> =
     Kind { show: |level| level.as_str().to_lowercase(), ..scalar("LEVEL", log_level) };
 const MILLISECONDS: Kind<u64> = Kind {
-    show: |ms| humantime::format_duration(Duration::from_millis(*ms)).to_string(),
+    show: |ms| duration::format(Duration::from_millis(*ms)),
     ..scalar("TIME", values::milliseconds)
 };
 /// For times at which a plain number could be taken for seconds or minutes.
@@ -280,7 +281,7 @@ const RAFT_TIME: Kind<u64> = Kind {
     })
 };
 const SECONDS: Kind<u64> = Kind {
-    show: |seconds| humantime::format_duration(Duration::from_secs(*seconds)).to_string(),
+    show: |seconds| duration::format(Duration::from_secs(*seconds)),
     ..scalar("TIME", |text| {
         let seconds = text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000));
         seconds.map_err(|_| {

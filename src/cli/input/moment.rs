@@ -1,148 +1,288 @@
 //! Parses a revision or a time as people write it, and prints times so that they parse again.
 
-use chrono::{
-    DateTime, FixedOffset, Local, LocalResult, NaiveDate, NaiveDateTime, NaiveTime, TimeZone, Utc,
-};
+use std::sync::LazyLock;
+use std::{env, fs};
+
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime, Time};
+use jiff::fmt::strtime::BrokenDownTime;
+use jiff::tz::{self, Offset, TimeZone, TimeZoneDatabase};
 
 pub(crate) use crate::backup::archive::Moment;
 use crate::cli::quoting::quote;
 use crate::duration;
 
 const EXAMPLES: &str = "write a revision, `20m ago`, `14:05`, `2026-12-27 14:05` or RFC 3339";
+const SYSTEM_ZONE_FILE: &str = "/etc/localtime";
 
-/// Parses a moment. A time without a zone is local.
+/// The local time zone, or the reason why it cannot be loaded.
+type LocalZone = Result<TimeZone, String>;
+
+static LOCAL_ZONE: LazyLock<LocalZone> = LazyLock::new(load_local_zone);
+
+fn load_local_zone() -> LocalZone {
+    // The machine's zone files come first, since they may be newer than the rules in this program.
+    if let Ok(zone) = tz::db().try_system().or_else(|_| TimeZoneDatabase::bundled().try_system()) {
+        return Ok(zone);
+    }
+
+    match env::var_os("TZ") {
+        Some(name) => Err(format!("TZ is {}, which is not a known time zone", quote(name))),
+        None if fs::symlink_metadata(SYSTEM_ZONE_FILE).is_ok() => {
+            Err(format!("the time zone in {SYSTEM_ZONE_FILE} cannot be loaded"))
+        }
+        // A machine that names no zone uses UTC, as most containers do.
+        None => Ok(TimeZone::UTC),
+    }
+}
+
+/// Parses a moment. A time without a zone is local, and is an error if the local zone cannot be loaded.
 pub(crate) fn parse(text: &str) -> Result<Moment, String> {
-    parse_at(text, &Local::now())
+    parse_at(text, Timestamp::now(), &LOCAL_ZONE)
 }
 
 /// Returns the milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {
-    Utc::now().timestamp_millis().try_into().unwrap_or(0)
+    Timestamp::now().as_millisecond().try_into().unwrap_or(0)
 }
 
-/// Returns a local time with its zone.
+/// Returns a local time with its offset. If the local zone cannot be loaded, the time is in UTC.
 pub(crate) fn show_time(unix_ms: u64) -> String {
-    show_in(unix_ms, &Local)
+    show_in(timestamp(unix_ms), &LOCAL_ZONE)
 }
 
 /// Returns a time in UTC, for programs.
 pub(crate) fn rfc_3339(unix_ms: u64) -> String {
-    utc(unix_ms).format("%FT%T%.3fZ").to_string()
+    format!("{:.3}", timestamp(unix_ms))
 }
 
-fn show_in(unix_ms: u64, zone: &impl TimeZone) -> String {
-    utc(unix_ms).with_timezone(zone).fixed_offset().format("%F %T%.3f %:z").to_string()
+fn show_in(time: Timestamp, local: &LocalZone) -> String {
+    let zone = local.clone().unwrap_or(TimeZone::UTC);
+    time.to_zoned_datetime(zone).strftime("%F %T%.3f %:z").to_string()
 }
 
-fn utc(unix_ms: u64) -> DateTime<Utc> {
-    let time = unix_ms.try_into().ok().and_then(DateTime::from_timestamp_millis);
-    // The last day would overflow in some zones.
-    time.filter(|it| it.date_naive() < NaiveDate::MAX).unwrap_or_default()
+fn timestamp(unix_ms: u64) -> Timestamp {
+    let time = unix_ms.try_into().ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or(Timestamp::MAX)
 }
 
-fn parse_at<Z: TimeZone>(typed: &str, now: &DateTime<Z>) -> Result<Moment, String> {
+fn parse_at(typed: &str, now: Timestamp, local: &LocalZone) -> Result<Moment, String> {
     let text = typed.split_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase();
     let invalid = || format!("{} is not a time or a revision; {EXAMPLES}", quote(typed));
     if let Ok(revision) = text.parse() {
         return Ok(Moment::Revision(revision));
     }
+
+    let now_ms = now.as_millisecond();
     let unix_ms = if text == "now" {
-        now.timestamp_millis()
+        now_ms
     } else if let Some(age) = text.strip_suffix("ago") {
-        now.timestamp_millis() - duration::parse(age).ok_or_else(invalid)?.as_millis() as i64
+        now_ms - duration::parse(age).ok_or_else(invalid)?.as_millis() as i64
     } else {
-        let found = match split_zone(&text) {
-            (text, Some(zone)) => calendar_ms(text, &now.with_timezone(&zone)),
-            (text, None) => calendar_ms(text, now),
-        };
-        match found.ok_or_else(invalid)? {
-            LocalResult::Single(unix_ms) => unix_ms,
-            LocalResult::Ambiguous(..) | LocalResult::None => {
+        let (text, offset) = split_zone(&text);
+        let written = CivilTime::parse(text).ok_or_else(invalid)?;
+        let zone = match (offset, local) {
+            (Some(offset), _) => TimeZone::fixed(offset),
+            (None, Ok(zone)) => zone.clone(),
+            (None, Err(problem)) => {
                 return Err(format!(
-                    "the clocks changed at {}; add the zone, such as +01:00 or UTC",
+                    "{problem}; set TZ to a name such as Europe/Berlin, or add a zone such as \
+                     +01:00 or UTC to {}",
                     quote(typed)
                 ));
             }
+        };
+
+        let today = zone.to_datetime(now).date();
+        let time = zone.to_ambiguous_timestamp(written.resolve(today).ok_or_else(invalid)?);
+        if time.is_ambiguous() {
+            return Err(format!(
+                "the clocks changed at {}; add the zone, such as +01:00 or UTC",
+                quote(typed)
+            ));
         }
+        time.unambiguous().map_err(|_| invalid())?.as_millisecond() + written.extra_ms
     };
-    if unix_ms > now.timestamp_millis() {
-        let [time, now] = [unix_ms, now.timestamp_millis()]
-            .map(|it| show_in(it.cast_unsigned(), &now.timezone()));
+
+    let unix_ms = u64::try_from(unix_ms).map_err(|_| invalid())?;
+    if unix_ms.cast_signed() > now_ms {
+        let [time, now] = [timestamp(unix_ms), now].map(|time| show_in(time, local));
         return Err(format!("{time} is in the future, since it is {now} now; check the zone"));
     }
-    unix_ms.try_into().map(Moment::Time).map_err(|_| invalid())
+    Ok(Moment::Time(unix_ms))
 }
 
 /// Splits `z`, `utc` or an offset off the end of a time.
-fn split_zone(text: &str) -> (&str, Option<FixedOffset>) {
+fn split_zone(text: &str) -> (&str, Option<Offset>) {
     if let Some(rest) = ["z", "utc", "gmt"].iter().find_map(|name| text.strip_suffix(name)) {
-        return (rest.trim_end(), FixedOffset::east_opt(0));
+        return (rest.trim_end(), Some(Offset::UTC));
     }
+
     // The hyphens of a date come before the first colon.
     let sign = text.rfind(['+', '-']).filter(|at| text[..*at].contains(':'));
     let Some((rest, offset)) = sign.map(|at| text.split_at(at)) else { return (text, None) };
-    let digits = offset.replace(':', "");
-    let zone = format!("{digits:0<5}").parse().ok().filter(|_| matches!(digits.len(), 3 | 5));
-    zone.map_or((text, None), |zone| (rest.trim_end(), Some(zone)))
+    match parse_offset(offset) {
+        Some(offset) => (rest.trim_end(), Some(offset)),
+        None => (text, None),
+    }
 }
 
-/// Reads a day, a time of today, or both, in the zone of `now`.
-fn calendar_ms<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<LocalResult<i64>> {
-    let text = text.trim_prefix("today ");
-    let (day, time) = match text.strip_prefix("yesterday ") {
-        Some(time) => (now.date_naive().pred_opt()?, time),
-        None => match NaiveDate::parse_and_remainder(text, "%Y-%m-%d") {
-            Ok((day, "")) => (day, "00:00"),
-            Ok((day, time)) => (day, time.strip_prefix([' ', 't'])?),
-            Err(_) => (now.date_naive(), text),
-        },
-    };
-    let read = |format| NaiveTime::parse_from_str(time, format);
-    let time = NaiveDateTime::new(day, read("%H:%M:%S%.f").or_else(|_| read("%H:%M")).ok()?);
-    Some(now.timezone().from_local_datetime(&time).map(|it| it.timestamp_millis()))
+/// Parses `+01`, `+0100` or `+01:00`.
+fn parse_offset(text: &str) -> Option<Offset> {
+    let digits = text.replace(':', "");
+    if !matches!(digits.len(), 3 | 5) {
+        return None;
+    }
+    let offset = BrokenDownTime::parse("%z", format!("{digits:0<5}")).ok()?.offset()?;
+    (offset.seconds().abs() < 24 * 3600).then_some(offset)
+}
+
+/// A day and a time of day, without a zone.
+struct CivilTime {
+    day: Day,
+    /// The time of day in whole seconds.
+    time: Time,
+    /// The fraction of the second, plus one second if that is a leap second.
+    extra_ms: i64,
+}
+
+enum Day {
+    Today,
+    Yesterday,
+    Date(Date),
+}
+
+impl CivilTime {
+    /// Parses a date, a time of today, or both.
+    fn parse(text: &str) -> Option<CivilTime> {
+        let text = text.trim_prefix("today ");
+        let (day, clock) = if let Some(clock) = text.strip_prefix("yesterday ") {
+            (Day::Yesterday, clock)
+        } else if let Ok((date, len)) = BrokenDownTime::parse_prefix("%Y-%m-%d", text) {
+            let rest = &text[len..];
+            let clock = if rest.is_empty() { "00:00" } else { rest.strip_prefix([' ', 't'])? };
+            (Day::Date(date.to_date().ok()?), clock)
+        } else {
+            (Day::Today, text)
+        };
+
+        let with_seconds = |clock: &str| Time::strptime("%H:%M:%S", clock);
+        let (clock, time, fraction_ms) = match clock.split_once('.') {
+            Some((clock, digits)) => (clock, with_seconds(clock), fraction_ms(digits)?),
+            None => (clock, with_seconds(clock).or_else(|_| Time::strptime("%H:%M", clock)), 0),
+        };
+
+        // jiff reads second 60 as 59, but a leap second comes after that one.
+        let leap_ms = if clock.ends_with("60") { 1000 } else { 0 };
+        Some(CivilTime { day, time: time.ok()?, extra_ms: leap_ms + fraction_ms })
+    }
+
+    fn resolve(&self, today: Date) -> Option<DateTime> {
+        let date = match self.day {
+            Day::Today => today,
+            Day::Yesterday => today.yesterday().ok()?,
+            Day::Date(date) => date,
+        };
+        Some(date.to_datetime(self.time))
+    }
+}
+
+/// Returns the milliseconds in the digits after a decimal point. RFC 3339 allows more digits than jiff reads.
+fn fraction_ms(digits: &str) -> Option<i64> {
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    format!("{digits:0<3.3}").parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn time(rfc_3339: &str) -> DateTime<FixedOffset> {
+    /// Half past midnight on 28 December in the zone of [`berlin`].
+    const NOW: &str = "2026-12-27T23:30:00Z";
+
+    fn time(rfc_3339: &str) -> Timestamp {
         rfc_3339.parse().expect("valid")
+    }
+
+    fn moment(rfc_3339: &str) -> Result<Moment, String> {
+        Ok(Moment::Time(time(rfc_3339).as_millisecond().cast_unsigned()))
+    }
+
+    fn berlin() -> LocalZone {
+        TimeZoneDatabase::bundled().get("Europe/Berlin").map_err(|error| error.to_string())
     }
 
     #[test]
     fn times_are_read_as_people_write_them_and_as_they_are_printed() {
-        let now = time("2026-12-28T00:30:00+01:00");
+        let parse = |text: &str| parse_at(text, time(NOW), &berlin());
         for (text, expected) in [
             ("2026-12-27T14:05:09Z", "2026-12-27T14:05:09Z"),
             ("2026-12-27t14:05:09.25-05:00", "2026-12-27T19:05:09.250Z"),
+            ("2026-12-27T14:05:09.123999999999Z", "2026-12-27T14:05:09.123Z"),
+            ("2016-12-31T23:59:60.5Z", "2017-01-01T00:00:00.500Z"),
             (" 2026-12-27  14:05\r\n", "2026-12-27T13:05:00Z"),
             ("2026-12-27 14:05 UTC", "2026-12-27T14:05:00Z"),
+            ("2026-12-27 14:05GMT", "2026-12-27T14:05:00Z"),
             ("2026-12-27 14:05:09 +0530", "2026-12-27T08:35:09Z"),
             ("2026-12-27 14:05+02", "2026-12-27T12:05:00Z"),
             ("2026-12-27", "2026-12-26T23:00:00Z"),
+            ("2026-12-27 UTC", "2026-12-27T00:00:00Z"),
+            ("2026-7-1 4:5:6", "2026-07-01T02:05:06Z"),
             ("0:10", "2026-12-27T23:10:00Z"),
+            ("today 0:10", "2026-12-27T23:10:00Z"),
             ("23:10 utc", "2026-12-27T23:10:00Z"),
             ("Yesterday 14:05", "2026-12-27T13:05:00Z"),
+            ("yesterday 14:05 utc", "2026-12-26T14:05:00Z"),
             ("20m ago", "2026-12-27T23:10:00Z"),
             ("1 hour 30 minutes ago", "2026-12-27T22:00:00Z"),
             ("now", "2026-12-27T23:30:00Z"),
         ] {
-            let unix_ms = time(expected).timestamp_millis().cast_unsigned();
-            assert_eq!(parse_at(text, &now), Ok(Moment::Time(unix_ms)), "{text}");
-            assert_eq!(parse_at(&show_in(unix_ms, now.offset()), &now), Ok(Moment::Time(unix_ms)));
+            assert_eq!(parse(text), moment(expected), "{text}");
+            assert_eq!(parse(&show_in(time(expected), &berlin())), moment(expected));
         }
-        assert_eq!(parse_at("1405", &now), Ok(Moment::Revision(1405)));
+        assert_eq!(parse("1405"), Ok(Moment::Revision(1405)));
+    }
+
+    #[test]
+    fn times_are_printed_with_milliseconds() {
+        assert_eq!(show_in(time(NOW), &berlin()), "2026-12-28 00:30:00.000 +01:00");
+        assert_eq!(rfc_3339(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(rfc_3339(1_250), "1970-01-01T00:00:01.250Z");
+        assert!(show_in(timestamp(u64::MAX), &berlin()).starts_with("9999-12-"));
     }
 
     #[test]
     fn an_unclear_or_future_time_is_refused() {
-        let now = time("2026-12-28T00:30:00+01:00");
+        let parse = |text: &str| parse_at(text, time(NOW), &berlin());
         let bad =
             ["", "20m", "20 ago", "-5", "12/11/2026", "2026-02-30", "25:00", "99y ago", "é+ö"];
-        for text in bad.into_iter().chain(["2026-12-27 14:05 CET", "0:10+1", "26-12-27"]) {
-            assert!(parse_at(text, &now).is_err_and(|it| it.ends_with(EXAMPLES)), "{text}");
+        let bad_clocks = ["0:60", "0:10.5", "0:10:00.", "0:10:61", "0:10+1", "0:10+24:00"];
+        for text in bad.into_iter().chain(bad_clocks).chain(["2026-12-27 14:05 CET", "26-12-27"]) {
+            assert!(parse(text).is_err_and(|it| it.ends_with(EXAMPLES)), "{text}");
         }
-        assert!(parse_at("14:05", &now).is_err_and(|it| it.contains("in the future")));
+        assert!(parse("14:05").is_err_and(|it| it.contains("in the future")));
+
+        for skipped_or_repeated in ["2026-03-29 02:30", "2026-10-25 02:30"] {
+            assert!(parse(skipped_or_repeated).is_err_and(|it| it.contains("clocks changed")));
+        }
+        assert_eq!(parse("2026-10-25 02:30 +02:00"), moment("2026-10-25T00:30:00Z"));
+    }
+
+    #[test]
+    fn an_unknown_local_zone_fails_only_the_times_that_depend_on_it() {
+        let unknown = Err("no such zone".to_owned());
+        let parse = |text: &str| parse_at(text, time(NOW), &unknown);
+
+        for text in ["0:10", "yesterday 14:05", "2026-12-27", "2026-12-27 14:05"] {
+            assert!(parse(text).is_err_and(|it| it.starts_with("no such zone; set TZ")), "{text}");
+        }
+        for text in ["now", "0s ago", "23:30 UTC", "0:30 +01:00", NOW] {
+            assert_eq!(parse(text), moment(NOW), "{text}");
+        }
+        assert_eq!(parse("7"), Ok(Moment::Revision(7)));
+        assert!(parse("nonsense").is_err_and(|it| it.ends_with(EXAMPLES)));
+        assert_eq!(show_in(time(NOW), &unknown), "2026-12-27 23:30:00.000 +00:00");
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
@@ -163,8 +163,9 @@ pub(crate) fn explain(error: &Error) -> String {
     explained.to_owned()
 }
 
-fn date(time: UnixTime) -> DateTime<Utc> {
-    DateTime::from_timestamp(time.as_secs().cast_signed(), 0).unwrap_or_default()
+fn date(time: UnixTime) -> String {
+    let time = Timestamp::from_second(time.as_secs().cast_signed()).unwrap_or(Timestamp::MAX);
+    time.strftime("%F %T UTC").to_string()
 }
 
 fn explain_webpki(error: &webpki::Error) -> Option<&'static str> {

@@ -1,7 +1,7 @@
 //! Tests `mokv export --from` with backups and an archive.
 
 use std::assert_matches;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use mokv_client::{PutRequest, TxnRequest};
 use mokv_test_support::cli;
@@ -30,7 +30,7 @@ async fn each_source_exports_the_lines_of_the_cluster_without_it() -> Outcome {
     let odd = TxnRequest::new().then(PutRequest::new(b"team/\xff", &b"\0\xfe"[..]));
     let revision = client.txn(odd).await?.revision();
     archive.until_has(1, revision).await;
-    let time = humantime::format_rfc3339_millis(SystemTime::now());
+    let time = format!("{:.3}", jiff::Timestamp::now());
     let then = live("export --prefix team/").await;
     assert_eq!(then.lines().count(), 4);
 

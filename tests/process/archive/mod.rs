@@ -346,8 +346,7 @@ async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
 #[tokio::test]
 async fn a_log_that_no_base_precedes_is_reported_and_so_is_a_time_after_the_end() {
     let cluster = Cluster::empty();
-    let (archive, now) =
-        (released(&cluster), humantime::format_rfc3339_seconds(std::time::SystemTime::now()));
+    let (archive, now) = (released(&cluster), format!("{:.0}", jiff::Timestamp::now()));
     archive
         .run(&format!("snapshot status URL --at {now}"))
         .await

@@ -183,7 +183,7 @@ async fn a_restore_asks_for_the_timeline_while_the_cluster_has_gone_back() {
     for key in ["a", "b", "c"] {
         archive.until_has(1, cluster.client().set(key, "v").await.expect("it serves")).await;
     }
-    let before = humantime::format_rfc3339_millis(std::time::SystemTime::now());
+    let before = format!("{:.3}", jiff::Timestamp::now());
 
     // Each empty cluster overtakes the revision of the lost one.
     for timeline in [2, 3] {

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::SystemTime;
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -103,7 +102,7 @@ async fn two_archivers_are_killed_and_resume_and_a_restore_by_time_equals_the_so
     site.archive.until_has(1, client.set("last", "v").await.expect("it serves")).await;
     let expected = state(&client).await.expect("it serves");
     site.archive.until_has(1, expected.0).await;
-    let time = humantime::format_rfc3339_millis(SystemTime::now());
+    let time = format!("{:.3}", jiff::Timestamp::now());
     client.delete_prefix("last").await.expect("it serves");
     assert_eq!(site.archive.until_has(1, expected.0 + 1).await.len(), 1, "there is no hole");
     let undo = format!(
