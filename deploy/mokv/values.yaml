@@ -145,6 +145,9 @@ seccompInstaller:
 service:
   # The type of the clients' service: ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
+  # The address ranges that may reach a LoadBalancer, such as [10.0.0.0/8]. Required for that type, unless
+  # tls.enabled and auth.apply are set and tls.allowPlaintext is not. Other types ignore it.
+  loadBalancerSourceRanges: []
   # Annotations of the clients' service.
   annotations: {}
 

@@ -20,6 +20,7 @@ statefulset.yaml, which every release renders.
 {{- if and $tls.enabled $tls.certManager.enabled (empty $tls.certManager.issuerRef.name) }}
 {{- fail "tls.certManager.issuerRef: name the Issuer or ClusterIssuer that signs the certificate." }}
 {{- end }}
+{{- include "mokv.checkLoadBalancer" . }}
 {{- if and (.Values.backup).enabled (empty .Values.backup.volume) }}
 {{- fail "backup.volume: name a volume for the backups, such as {persistentVolumeClaim: {claimName: backups}}." }}
 {{- end }}
@@ -54,6 +55,17 @@ after Helm has pointed the Services away from the running pods.
 {{- if and (dig "status" "readyReplicas" 0 .) (ne $dir (include "mokv.dataDir" $)) }}
 {{- fail (printf "dataSubdirectory: the members serve the data in %s, and would restart without it. Keep the earlier value; to leave that data behind, first scale the StatefulSet to 0." $dir) }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+A load balancer without source ranges admits every address, often from the internet. That is safe only if each client
+must use TLS and log in. auth.existingSecret alone does not show that access control is on.
+*/}}
+{{- define "mokv.checkLoadBalancer" -}}
+{{- $isProtected := and .Values.tls.enabled (not .Values.tls.allowPlaintext) (.Values.auth).apply }}
+{{- if and (eq .Values.service.type "LoadBalancer") (empty .Values.service.loadBalancerSourceRanges) (not $isProtected) }}
+{{- fail "service.loadBalancerSourceRanges: a LoadBalancer would admit every address, and this release does not enforce both TLS and access control. List your clients' ranges, such as [10.0.0.0/8], or set tls.enabled and auth.apply without tls.allowPlaintext. To admit every address anyway, list 0.0.0.0/0." }}
 {{- end }}
 {{- end }}
 

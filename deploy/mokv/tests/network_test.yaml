@@ -18,9 +18,12 @@ tests:
             app.kubernetes.io/component: member
   - it: opens the clients' service to others
     template: service.yaml
-    set: {rpcPort: 9400, service: {type: LoadBalancer, annotations: {internal: "true"}}}
+    set:
+      rpcPort: 9400
+      service: {type: LoadBalancer, loadBalancerSourceRanges: [10.0.0.0/8], annotations: {internal: "true"}}
     asserts:
       - equal: {path: spec.type, value: LoadBalancer}
+      - equal: {path: spec.loadBalancerSourceRanges, value: [10.0.0.0/8]}
       - equal: {path: metadata.annotations, value: {internal: "true"}}
       - equal: {path: "spec.ports[0].port", value: 9400}
 

@@ -28,7 +28,7 @@ EVERYTHING = {
     "seccompProfile": {"type": "Localhost", "localhostProfile": "profiles/mokv.json"},
     "seccompInstaller": {"enabled": True},
     "serviceAccount": {"annotations": {"note": "hello"}},
-    "service": {"type": "LoadBalancer", "annotations": {"note": "hello"}},
+    "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"], "annotations": {"note": "hello"}},
     "networkPolicy": {
         "clients": [{"podSelector": {"matchLabels": {"app": "shop"}}}],
         "metrics": [{"namespaceSelector": {}}],

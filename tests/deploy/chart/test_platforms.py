@@ -8,7 +8,7 @@ import unittest
 import yaml
 
 from rendering import EVERYTHING, EXTRAS, Refused, render
-from test_released import member
+from test_released import RELEASED, member, render_reusing
 from values import CHART, settings
 
 TLS = {"enabled": True, "certManager": {"enabled": True, "issuerRef": {"name": "ca"}}, "adminNames": ["a"]}
@@ -81,6 +81,47 @@ class Settings(unittest.TestCase):
 
     def test_the_server_chooses_its_executors_under_a_cpu_limit(self):
         self.assertNotIn("--shards", str(member(render({"resources": {"limits": {"cpu": 16}}}))["args"]))
+
+
+class LoadBalancer(unittest.TestCase):
+    OPEN = {"service": {"type": "LoadBalancer"}}
+    REFUSAL = "service.loadBalancerSourceRanges: .* List your clients' ranges"
+
+    def test_ranges_are_required_unless_each_client_needs_tls_and_a_login(self):
+        for values in [
+            {},
+            {"service": {"type": "LoadBalancer", "loadBalancerSourceRanges": None}},
+            {"auth": AUTH},
+            {"tls": TLS},
+            {"tls": TLS, "auth": {"existingSecret": "root"}},
+            {"tls": TLS | {"allowPlaintext": True}, "auth": AUTH},
+        ]:
+            with self.subTest(values), self.assertRaisesRegex(Refused, self.REFUSAL):
+                render(self.OPEN | values)
+
+        service = render(self.OPEN | {"tls": TLS, "auth": AUTH})["Service", "kv-mokv"]["spec"]
+        self.assertEqual((service["type"], service.get("loadBalancerSourceRanges")), ("LoadBalancer", None))
+
+    def test_only_a_load_balancer_gets_the_ranges(self):
+        ranges = ["0.0.0.0/0", "::/0", "192.168.7.1/32", "2001:db8::/128"]
+        for kind, expected in [("LoadBalancer", {"kv-mokv": ranges}), ("NodePort", {}), ("ClusterIP", {})]:
+            with self.subTest(kind):
+                objects = render({"service": {"type": kind, "loadBalancerSourceRanges": ranges}})
+                specs = {key[1]: item["spec"] for key, item in objects.items() if key[0] == "Service"}
+                field = "loadBalancerSourceRanges"
+                self.assertEqual({name: spec[field] for name, spec in specs.items() if field in spec}, expected)
+
+    def test_other_types_need_no_ranges(self):
+        self.assertEqual(render({"service": {"type": "NodePort"}})["Service", "kv-mokv"]["spec"]["type"], "NodePort")
+
+    def test_reused_values_follow_the_same_rule(self):
+        limited = {"service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]}}
+        for file in RELEASED:
+            with self.subTest(file.stem):
+                with self.assertRaisesRegex(Refused, self.REFUSAL):
+                    render_reusing(file, self.OPEN)
+                service = render_reusing(file, limited)["Service", "kv-mokv"]["spec"]
+                self.assertEqual(service["loadBalancerSourceRanges"], ["10.0.0.0/8"])
 
 
 class Users(unittest.TestCase):

@@ -90,6 +90,11 @@ REFUSED = [
     ({"seccompInstaller": {"enabled": "yes"}}, "/seccompInstaller/enabled"),
     ({"seccompInstaller": {"namespace": ""}}, "/seccompInstaller/namespace"),
     ({"service": {"type": "ExternalName"}}, "/service/type"),
+    ({"service": {"loadBalancerSourceRanges": "10.0.0.0/8"}}, "/service/loadBalancerSourceRanges"),
+    *(
+        ({"service": {"loadBalancerSourceRanges": [cidr]}}, "/service/loadBalancerSourceRanges/0")
+        for cidr in ["", "10.0.0.1", "10.0.0.0/33"]
+    ),
     ({"service": {"annotations": ["a"]}}, "/service/annotations"),
     ({"networkPolicy": {"enabled": "auto"}}, "/networkPolicy/enabled"),
     ({"networkPolicy": {"clients": [{}]}}, "/networkPolicy/clients/0"),
