@@ -8,14 +8,18 @@
 //! The summary is bounded. When it is full, the neighbours with the longest common prefix are merged, and keep the
 //! higher revision. So it may claim a delete that never happened, but it never omits one.
 //!
-//! It covers the deletes from its *floor* on. A compaction that a client has requested raises the floor, and so does a
-//! snapshot without a summary. No decision of apply reads it, so each member may have another.
+//! It covers the deletes from its *floor* on. A snapshot without a summary raises the floor. No decision of apply reads
+//! the summary, so each member may have another.
+//!
+//! The summary names deleted keys, and a name may be a secret. So a client's request for a compaction raises the floor
+//! above the deletes up to its revision, even if the request fails because the leader has compacted further.
 
 use std::cmp::Reverse;
 
 use super::meter::{Meter, TESTED_KEYS};
 use super::range::upper_bound;
 use super::sorting::common;
+use super::{Store, Version};
 use crate::types::{DeletePart, DeletedRange, Revision};
 
 /// The most ranges of a summary. A merge leaves two thirds of them.
@@ -36,6 +40,34 @@ pub(super) struct Deletes {
     joined_bytes: usize,
 }
 
+impl Store {
+    /// Removes the names of the keys that were deleted up to a compacted `revision` from the summary, and keeps them out.
+    pub(super) fn erase_names(&mut self, revision: Revision) {
+        // etcd's Go client resumes a quiet watch at the revision of its creation. That stays possible if no key was
+        // deleted at this revision.
+        let has_no_delete =
+            revision == self.first_event() && !self.events_at(revision).any(Version::is_deleted);
+        self.deletes.raise_floor(if has_no_delete { revision } else { revision.next() });
+    }
+
+    /// Returns the first revision whose events a snapshot or a backup has.
+    ///
+    /// The store keeps the events of the compacted revision, because a watch may start there. If a client has requested
+    /// that compaction, and all those events are deletes, a snapshot omits them to be rid of their names. It cannot omit
+    /// only some events of a revision: its reader would take the rest for all.
+    pub(super) fn first_saved_event(&self) -> Revision {
+        let first = self.first_event();
+        let is_erased = self.deletes.floor > first
+            && (self.last_put < first || self.events_at(first).all(Version::is_deleted));
+        if is_erased && first == self.compacted() { first.next() } else { first }
+    }
+
+    fn events_at(&self, revision: Revision) -> impl Iterator<Item = &Version> {
+        let events = self.events_after(revision.prev());
+        events.take_while(move |event| event.revision() == revision)
+    }
+}
+
 impl Deletes {
     pub(super) fn new(max_ranges: usize, floor: Revision) -> Deletes {
         let (ranges, joined_bytes) = (Vec::new(), usize::MAX);
@@ -45,6 +77,23 @@ impl Deletes {
     /// Forgets all deletes, and covers only those from `floor` on.
     pub(super) fn restart(&mut self, floor: Revision) {
         *self = Deletes::new(self.max_ranges, floor);
+    }
+
+    /// Forgets the deletes before `floor`. A range of several keys may begin or end with the name of such a delete, so the
+    /// floor also rises above all those ranges.
+    fn raise_floor(&mut self, floor: Revision) {
+        if floor <= self.floor {
+            return;
+        }
+
+        let mut ranges = std::mem::take(&mut self.ranges);
+        let merged = ranges.iter().filter(|range| !range.last.is_empty());
+        let floor = merged.map(|range| Revision(range.revision).next()).fold(floor, Ord::max);
+        ranges.retain(|range| range.revision >= floor.0);
+
+        self.restart(floor);
+        self.ranges = ranges;
+        self.merge();
     }
 
     pub(super) fn add(&mut self, key: &[u8], revision: Revision) {

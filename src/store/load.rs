@@ -7,6 +7,9 @@ use super::{PREFETCH_KEYS, Store, Version};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{AuthPart, Format, HistoryStart, Revision, Supplement};
 
+/// The floor of the summary of deletes, until a snapshot has brought one.
+const NO_SUMMARY: Revision = Revision(u64::MAX);
+
 impl Store {
     /// Prepares the empty store to [`load`](Store::load) the keys of a snapshot.
     pub fn restore(&mut self, revision: Revision, history: Option<HistoryStart>) {
@@ -14,7 +17,7 @@ impl Store {
         let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
         (self.format, self.revision, self.retention.compacted) =
             (start.format, revision, start.revision);
-        self.deletes.restart(Revision(u64::MAX));
+        self.deletes.restart(NO_SUMMARY);
         self.is_loading = true;
     }
 
@@ -83,7 +86,10 @@ impl Store {
             (self.first_event().prev(), self.retention.compacted);
         self.retention.mark(self.revision);
 
-        // Without a summary, only the deletes among the events are known.
-        self.deletes.floor = self.deletes.floor.min(self.first_event());
+        // Without a summary, only the deletes among the events are known. A summary may exclude those of the compacted
+        // revision, whose names a client has had erased.
+        let has_summary = self.deletes.floor != NO_SUMMARY;
+        let highest = if has_summary { self.compacted().next() } else { self.first_event() };
+        self.deletes.floor = self.deletes.floor.min(highest);
     }
 }

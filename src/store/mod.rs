@@ -346,13 +346,9 @@ impl Store {
             Command::Quota(quota) => return self.begin_quota(quota, until),
             Command::Claim(claim) => return Some(self.claim(&claim)),
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
-            Command::Compact(revision) => self.compact(revision).map(|()| {
-                // Only the leader's own compaction has no user. Any other ends the watches that it passes, as in etcd.
-                if user.is_some() {
-                    self.deletes.restart(revision);
-                }
-                Effect::Unchanged
-            }),
+            // Only the leader's own compaction has no user.
+            Command::Compact(revision) if user.is_none() => self.compact(revision),
+            Command::Compact(revision) => self.compact_on_request(revision),
             Command::Set { .. } | Command::SetBy { .. } => unreachable!("a put has returned above"),
             Command::By(..) => unreachable!("a command has one user"),
             Command::Batch(_) => Ok(Effect::Unchanged),
@@ -535,7 +531,7 @@ impl Store {
     }
 
     /// Forgets what was overwritten before `revision`. That revision stays readable.
-    fn compact(&mut self, revision: Revision) -> Result<(), StoreError> {
+    fn compact(&mut self, revision: Revision) -> Result<Effect, StoreError> {
         if revision <= self.retention.compacted {
             return Err(StoreError::Compacted);
         }
@@ -543,7 +539,18 @@ impl Store {
             return Err(StoreError::FutureRevision);
         }
         self.retention.compacted = revision;
-        Ok(())
+        Ok(Effect::Unchanged)
+    }
+
+    /// Compacts for a client. That also erases the names of deleted keys, and ends the watches that it passes, as in etcd.
+    fn compact_on_request(&mut self, revision: Revision) -> Result<Effect, StoreError> {
+        let result = self.compact(revision);
+
+        // The first change has revision 2, so a request for an earlier one concerns no key.
+        if (Revision(2)..=self.compacted()).contains(&revision) {
+            self.erase_names(revision);
+        }
+        result
     }
 
     /// Removes everything. Open views end, and a paused command is discarded.

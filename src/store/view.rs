@@ -141,7 +141,7 @@ impl Store {
                 unsummarized,
                 ..self.open_with_leases(self.retention.compacted, reader)
             };
-            (view, self.first_event()..self.revision.next())
+            (view, self.first_saved_event()..self.revision.next())
         };
         let before = self.events.partition_point(|event| event.revision() < history.start);
         let (revision, next_key, next_event) =

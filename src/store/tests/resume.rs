@@ -1,7 +1,8 @@
 //! Tests of the watches that start below the compaction, and of the summary of deletes.
 
 use super::*;
-use crate::types::UserId;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::types::{Supplement, UserId};
 
 /// Returns the verdict on a watch of a range. The check pauses at every opportunity.
 fn resume(store: &Store, (key, range_end): (&[u8], &[u8]), start: u64) -> Resumed {
@@ -91,6 +92,119 @@ fn a_compaction_that_a_client_has_requested_cancels_and_keeps_no_name() {
     store.apply(&Command::By(UserId::NOBODY, Box::new(Command::Compact(Revision(5)))));
     assert_eq!(resume(&store, (b"quiet", b""), 4), Resumed::Missed);
     assert_eq!(store.deletes.part(Revision(5)).ranges, []);
+}
+
+fn requested_compaction(revision: u64) -> Command {
+    Command::By(UserId::NOBODY, Box::new(Command::Compact(Revision(revision))))
+}
+
+fn store_after(commands: impl IntoIterator<Item = Command>) -> Store {
+    let mut store = upgraded();
+    commands.into_iter().for_each(|command| store.replay(command));
+    store
+}
+
+/// Returns whether a snapshot or a backup has the key "secret", in a version or in its summary.
+fn saves_secret(store: &mut Store, reader: Reader) -> bool {
+    let mut view = store.open_snapshot(reader);
+    let mut keys = Vec::new();
+    loop {
+        let page = store.next_page(&mut view, 20).expect("the view is open");
+        keys.extend(page.versions.iter().map(|version| version.key().to_vec()));
+        if let Some(Supplement::Deletes(part)) = page.supplement {
+            keys.extend(part.ranges.into_iter().flat_map(|range| [range.first, range.last]));
+        }
+        if page.is_last {
+            store.close(&view);
+            return keys.iter().any(|key| key == b"secret");
+        }
+    }
+}
+
+#[test]
+fn a_requested_compaction_erases_a_name_whenever_the_leader_compacts() {
+    let leaders = |revision| Command::Compact(Revision(revision));
+    for (compactions, is_kept) in [
+        (vec![requested_compaction(3)], false),
+        (vec![requested_compaction(4)], false),
+        (vec![requested_compaction(3), leaders(5)], false),
+        (vec![leaders(3), requested_compaction(3)], false),
+        (vec![leaders(5), requested_compaction(3)], false),
+        (vec![leaders(3)], true),
+        (vec![leaders(5), requested_compaction(2)], true),
+        (vec![leaders(5), requested_compaction(6)], true),
+    ] {
+        let writes = [set("secret", ""), delete("secret"), set("other", ""), set("other", "")];
+        let mut store = store_after(writes.into_iter().chain(compactions.clone()));
+
+        assert_eq!(saves_secret(&mut store, Reader::Server), is_kept, "{compactions:?}");
+        assert!(is_kept || !saves_secret(&mut store, Reader::Backup), "{compactions:?}");
+    }
+}
+
+#[test]
+fn a_watch_still_gets_the_delete_at_which_a_client_has_compacted() {
+    let mut store = store_after([set("secret", ""), delete("secret"), requested_compaction(3)]);
+    assert_eq!(store.first_event(), Revision(3));
+    assert_eq!(events_after(&store, Revision(2)), [(b's', 3)]);
+
+    // A member that has only the snapshot ends that watch as compacted.
+    let copy = restored(&mut store);
+    assert_eq!(resume(&copy, (b"secret", b""), 3), Resumed::Missed);
+    assert_eq!((copy.first_event(), copy.history_hash()), (Revision(4), store.history_hash()));
+}
+
+#[test]
+fn a_name_that_shares_its_revision_with_a_put_goes_with_the_next_compaction() {
+    let delete = DeleteRangeRequest { key: "secret".into(), ..DeleteRangeRequest::default() };
+    let put = PutRequest { key: "other".into(), ..PutRequest::default() };
+    let success = [Request::RequestDeleteRange(delete), Request::RequestPut(put)]
+        .map(|request| RequestOp { request: Some(request) });
+    let txn = TxnRequest { success: success.into(), ..TxnRequest::default() };
+    let mut store =
+        store_after([set("secret", ""), Command::Txn(Box::new(txn)), requested_compaction(3)]);
+
+    let mut copy = restored(&mut store);
+    assert_eq!(events_after(&copy, Revision(2)), [(b's', 3), (b'o', 3)]);
+
+    copy.replay(set("other", ""));
+    copy.replay(Command::Compact(Revision(4)));
+    assert!(!saves_secret(&mut copy, Reader::Server));
+}
+
+#[test]
+fn a_requested_compaction_spares_the_watches_that_need_no_erased_name() {
+    let writes = || [set("a", ""), delete("a"), set("b", ""), delete("b"), set("c", "")];
+    let quiet = Resumed::At { next: Revision(7), put: None };
+
+    let mut store = store_after(writes().into_iter().chain([Command::Compact(Revision(6))]));
+    assert_eq!(store.apply(&requested_compaction(3)).result, Err(StoreError::Compacted));
+    assert_eq!(resume(&store, (b"quiet", b""), 3), Resumed::Missed);
+    assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);
+    assert_eq!(resume(&store, (b"b", b""), 5), Resumed::Missed);
+
+    // Revision 4 has only a put.
+    let compactions = [requested_compaction(4), Command::Compact(Revision(6))];
+    let store = store_after(writes().into_iter().chain(compactions));
+    assert_eq!(resume(&store, (b"quiet", b""), 4), quiet);
+}
+
+#[test]
+fn a_late_compaction_erases_a_name_that_bounds_a_range_of_later_deletes() {
+    let mut store = upgraded().summarizing(3);
+    for key in ["secret", "secret/2", "a"] {
+        store.replay(set(key, ""));
+        store.replay(delete(key));
+    }
+    store.replay(set("other", ""));
+    store.replay(Command::Compact(Revision(8)));
+
+    store.replay(requested_compaction(0));
+    assert!(saves_secret(&mut store, Reader::Server));
+
+    store.replay(requested_compaction(3));
+    assert!(!saves_secret(&mut store, Reader::Server));
+    assert_eq!(resume(&store, (b"secret/2", b""), 5), Resumed::Missed);
 }
 
 #[test]
