@@ -530,13 +530,28 @@ impl Service {
         }
         self.record_end(id, &result, now_ms);
 
-        if let Err(Error::Store(StoreError::Auth(AuthError::PermissionDenied))) = result {
-            let Call { envelope, progress, .. } = self.calls.open(id);
-            let (user, auth) = (progress.caller.user, self.replica.store().auth());
-            result = Err(Error::Denied(denial::describe(&envelope.request, user, auth)));
+        if let Err(error) = &mut result {
+            self.adapt_to_caller(id, error);
         }
         self.calls.remove(id);
         self.output(id, Output::End(result));
+    }
+
+    /// Gives an error the details that the caller may see. The errors of all interfaces pass here.
+    fn adapt_to_caller(&mut self, id: CallId, error: &mut Error) {
+        let Call { envelope, progress, .. } = self.calls.open(id);
+        let user = progress.caller.user;
+        let auth = self.replica.store().auth();
+
+        match error {
+            Error::Store(StoreError::Auth(AuthError::PermissionDenied)) => {
+                *error = Error::Denied(denial::describe(&envelope.request, user, auth));
+            }
+            Error::PrefixQuotaExceeded(quota) => {
+                quota.restrict_to(user.and_then(|user| auth.rights(user)).ok());
+            }
+            _ => {}
+        }
     }
 
     fn output(&mut self, id: CallId, output: Output) {

@@ -7,10 +7,11 @@
 use strum::{IntoStaticStr, VariantArray};
 
 use super::admission::limits::Limits;
+use super::quota_refusal::QuotaRefusal;
 use crate::escape::escape;
 use crate::replica::{Failure, Unready};
-use crate::store::{AuthError, QuotaUse, StoreError};
-use crate::types::{ChangeRefusal, KEY_CHARGE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::store::{AuthError, StoreError};
+use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
 const SOON: Option<u64> = Some(100);
@@ -83,10 +84,10 @@ pub enum Error {
         "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
     )]
     MemoryFull,
-    /// A put would take a prefix beyond its quota. The message names the prefix and its use. Delete keys there, or
-    /// raise the quota with `mokv quota set`; a retry alone does not help.
-    #[error("prefix quota exceeded: {}", quota_detail(.0))]
-    PrefixQuotaExceeded(Box<QuotaUse>),
+    /// A put would take a prefix beyond its quota. The message names the prefix, and gives its usage to a user who may
+    /// read all of it. Delete keys there, or raise the quota with `mokv quota set`; a retry alone does not help.
+    #[error("prefix quota exceeded: {0}")]
+    PrefixQuotaExceeded(Box<QuotaRefusal>),
     /// The server is stopping. Use another member.
     #[error("this member is shutting down; nothing was done. Ask another member")]
     ShuttingDown,
@@ -153,8 +154,9 @@ pub enum Error {
     /// among keys.
     #[error("limit of {} leases reached; nothing was done. Share leases", Limits::MAX_LEASES)]
     TooManyLeases,
-    /// Leases without keys take a quarter of the memory limit, so only users that hold few get more. Revoke the leases
-    /// that are not needed; `mokv lease list -o table` shows root whose they are.
+    /// Leases without keys take a quarter of the memory limit. With access control, only users that hold few then get
+    /// more; without it, grants fail once the store takes 3/4 of the limit. Revoke the leases that are not needed;
+    /// `mokv lease list -o table` shows root whose they are.
     #[error(
         "leases without keys take a quarter of the memory limit; nothing was done. Revoke those that \
          are not needed, or raise max-memory-bytes"
@@ -473,7 +475,7 @@ impl Error {
             Error::MessageTooLarge(_, max) => Some(("max_message_bytes", max.to_string())),
             Error::Overloaded(cause) => Some(("cause", <&str>::from(cause).to_owned())),
             Error::Denied(detail) => Some(("detail", detail.clone())),
-            Error::PrefixQuotaExceeded(quota) => Some(("detail", quota_detail(quota))),
+            Error::PrefixQuotaExceeded(quota) => Some(("detail", quota.to_string())),
             Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
             _ => None,
         };
@@ -502,7 +504,9 @@ impl Code {
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Error {
         match error {
-            StoreError::PrefixQuotaExceeded(quota) => Error::PrefixQuotaExceeded(quota),
+            StoreError::PrefixQuotaExceeded(quota) => {
+                Error::PrefixQuotaExceeded(Box::new(QuotaRefusal::Shown(*quota)))
+            }
             error => Error::Store(error),
         }
     }
@@ -596,14 +600,6 @@ pub(super) fn quoted(text: &[u8]) -> String {
     let (start, rest) = text.split_at(text.len().min(MAX_QUOTED_BYTES));
     let ellipsis = if rest.is_empty() { "" } else { "..." };
     format!("\"{}\"{ellipsis}", escape(start).replace('"', "\\\""))
-}
-
-fn quota_detail(QuotaUse { prefix, limit_bytes, used_bytes }: &QuotaUse) -> String {
-    format!(
-        "the keys with the prefix {} take {used_bytes} of {limit_bytes} bytes, with their values and \
-         {KEY_CHARGE_BYTES} bytes for each; nothing was done. Delete some of them, or have the quota raised",
-        quoted(prefix)
-    )
 }
 
 fn leader_hint(addr: &str) -> String {

@@ -40,6 +40,7 @@ mod loans;
 mod methods;
 mod pages;
 pub mod pipeline;
+mod quota_refusal;
 mod reasons;
 mod record;
 mod response;
@@ -67,6 +68,7 @@ pub use key_query::KeyVerb;
 pub use loans::{Batch, Loan, Relayed, Returned};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
+pub use quota_refusal::QuotaRefusal;
 pub use record::{Occasion, Operation, Record, Source, Span, Subject, Times, Verdict};
 pub use response::{
     Encode, Fragment, KeyValues, Parted, Prefix, Several, SmallRange, Values, WatchPart,

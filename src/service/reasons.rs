@@ -38,11 +38,12 @@ impl Error {
 fn own_examples() -> [Error; Error::COUNT - 2] {
     use Error::*;
     let text = String::new;
+    let quota = Box::new(super::QuotaRefusal::Hidden(bytes::Bytes::new()));
     [
         Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge,
 
         NoLeader, NotLeader(text()), OutcomeUnknown, Overloaded(Overload::Backlog), DiskFull, MemoryFull,
-        PrefixQuotaExceeded(Box::default()), ShuttingDown, NotAMember, NotServing(Unready::Stalled), NoMajority,
+        PrefixQuotaExceeded(quota), ShuttingDown, NotAMember, NotServing(Unready::Stalled), NoMajority,
         NotUpgraded, UnfinishedUpgrade, NotCaughtUp, BackupEnded, ReadEnded,
 
         Stalled, WatchRevoked, NotStreamable(""), TtlTooLarge, TooManyLeases, TooManyEmptyLeases, TooManyLeasedKeys,

@@ -18,7 +18,7 @@ use mokv::proto::etcdserverpb::response_op::Response;
 use mokv::proto::etcdserverpb::{
     self as pb, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use mokv::service::{Error, Outcome, Request};
+use mokv::service::{Error, Outcome, QuotaRefusal, Request};
 use mokv::store::{Applied, Effect, StoreError, is_read_only};
 use mokv::types::{Command, Entry, Index, Revision};
 
@@ -101,7 +101,7 @@ impl Answers {
             Ok(messages) => Ok(messages),
             Err(error @ Error::Store(StoreError::Auth(_))) => return self.refuses(request, &error),
             Err(Error::Store(error)) => Err(error),
-            Err(Error::PrefixQuotaExceeded(quota)) => Err(StoreError::PrefixQuotaExceeded(quota)),
+            Err(Error::PrefixQuotaExceeded(refusal)) => Err(self.quota_error(request, *refusal)?),
             Err(Error::KeyNotFound) => return Ok(Return::Read(None)),
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(Return::Unknown),
             Err(error) => return self.refuses(request, &error),
@@ -128,6 +128,24 @@ impl Answers {
                 )),
                 answer => Ok(answer),
             },
+        }
+    }
+
+    /// Returns the store's error behind a refusal by a quota. If that hides the figures, only its prefix can be checked.
+    fn quota_error(&self, request: &Request, refusal: QuotaRefusal) -> Result<StoreError, String> {
+        let prefix = match refusal {
+            QuotaRefusal::Shown(quota) => return Ok(StoreError::PrefixQuotaExceeded(quota.into())),
+            QuotaRefusal::Hidden(prefix) => prefix,
+        };
+        let expected = match request {
+            Request::Txn(txn) => self.txns.get(&txn.encode_to_vec()).map(|it| &it.result),
+            _ => None,
+        };
+        match expected {
+            Some(Err(error @ StoreError::PrefixQuotaExceeded(quota))) if quota.prefix == prefix => {
+                Ok(error.clone())
+            }
+            _ => Err(format!("the quota of {prefix:?} refuses {request:?}; expected {expected:?}")),
         }
     }
 

@@ -10,7 +10,8 @@ use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
-use crate::store::{INDEX_BYTES, Item, QuotaUse, Scan, Use, Version};
+use crate::service::quota_refusal;
+use crate::store::{INDEX_BYTES, Item, QuotaUse, Scan, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The entries of a response without a limit.
@@ -204,10 +205,7 @@ pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<Brow
     }
 
     let overlaps = |it: &&QuotaUse| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix);
-    let is_readable = |quota: &&QuotaUse| {
-        let [key, end] = bounds(&BrowseRequest { prefix: quota.prefix.clone(), ..<_>::default() });
-        rights.check(Use::Read, &key, &end).is_ok()
-    };
+    let is_readable = |quota: &&QuotaUse| quota_refusal::may_see(rights, quota);
     let describe = |quota: &QuotaUse| BrowseQuota {
         prefix: quota.prefix.clone(),
         size_bytes: quota.used_bytes,

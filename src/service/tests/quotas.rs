@@ -10,6 +10,7 @@ use crate::proto::mokv::v1::{
 };
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
+use crate::service::QuotaRefusal;
 use crate::store::{AuthError, QuotaUse};
 use crate::types::KEY_CHARGE_BYTES;
 
@@ -47,7 +48,10 @@ impl Solo {
     fn refusing_prefix(&mut self, request: Request) -> Option<String> {
         match self.call::<()>(request) {
             Ok(()) => None,
-            Err(Error::PrefixQuotaExceeded(quota)) => Some(quota.prefix.escape_ascii().to_string()),
+            Err(Error::PrefixQuotaExceeded(refusal)) => match *refusal {
+                QuotaRefusal::Shown(quota) => Some(quota.prefix.escape_ascii().to_string()),
+                QuotaRefusal::Hidden(_) => panic!("without access control, nothing is hidden"),
+            },
             Err(error) => panic!("{error}"),
         }
     }
@@ -185,10 +189,49 @@ fn a_refused_write_of_a_group_fails_alone() {
 #[test]
 fn the_refusal_names_the_prefix_in_both_apis_and_asks_for_no_retry() {
     let quota = QuotaUse { prefix: "a\"\n/".into(), limit_bytes: 7, used_bytes: 0 };
-    let error = Error::PrefixQuotaExceeded(Box::new(quota));
+    let error = Error::PrefixQuotaExceeded(Box::new(QuotaRefusal::Shown(quota)));
     for status in [Api::Native, Api::Etcd].map(|api| error.status(api)) {
         assert!(status.message.contains(r#"the prefix "a\"\n/" take 0 of 7 bytes"#), "{status:?}");
         assert_eq!((status.code, status.retry_after_ms), (Code::ResourceExhausted, None));
+    }
+}
+
+#[test]
+fn a_refusal_has_the_usage_only_if_the_caller_may_read_the_whole_prefix() {
+    use crate::proto::authpb::permission::Type;
+
+    let (mut solo, alice) = guard(limited(&[("k/", 100)], 1));
+    let root = solo.login("root", "secret").unwrap();
+    let refusal = |quota| Err(Error::PrefixQuotaExceeded(Box::new(quota)));
+    let usage = QuotaUse { prefix: "k/".into(), limit_bytes: 100, used_bytes: 0 };
+    let shown = refusal(QuotaRefusal::Shown(usage));
+    let hidden = refusal(QuotaRefusal::Hidden("k/".into()));
+    let writes = [
+        Request::Set(api::SetRequest { key: "k/a/1".into(), value: Bytes::new() }),
+        Request::Put(sized("k/a/1", 150)),
+        txn(Operation::RequestPut(sized("k/a/1", 150))),
+        plain(KeyVerb::Put, "k/a/1"),
+        plain(KeyVerb::Put, "k/a/1?ttl=60"),
+        Request::Lock(LockRequest { name: "k/a/lock".into(), lease: 0 }),
+    ];
+
+    solo.call_as(super::auth::ROOT, super::auth::revoke("k", "l")).unwrap();
+    for (grant, expected) in [
+        (super::auth::grant(Type::Readwrite, "k/a/", "k/a0"), &hidden),
+        (super::auth::grant(Type::Write, "k", "l"), &hidden),
+        (super::auth::grant(Type::Read, "k/", "k0"), &shown),
+    ] {
+        solo.call_as(super::auth::ROOT, grant).unwrap();
+        for write in &writes {
+            assert_eq!(&solo.call_as(alice.clone(), write.clone()), expected, "{write:?}");
+            assert_eq!(solo.call_as(root.clone(), write.clone()), shown, "{write:?}");
+        }
+    }
+
+    for status in [Api::Native, Api::Etcd].map(|api| hidden.as_ref().unwrap_err().status(api)) {
+        let (_, detail) = status.metadata.unwrap();
+        assert_eq!(status.message, format!("prefix quota exceeded: {detail}"));
+        assert!(detail.contains(r#""k/""#) && !detail.contains(char::is_numeric), "{detail}");
     }
 }
 
