@@ -166,6 +166,11 @@ impl Capacity {
             || self.memory.stuck_ms >= EXHAUSTED_MS
     }
 
+    /// Returns whether keys and leases leave less than 1/8 of the limit before new values are refused.
+    pub(crate) fn is_nearly_exhausted(&self, store: &Store) -> bool {
+        self.memory.key_bytes(store) > self.memory.sixteenths(12)
+    }
+
     /// Returns whether new values are refused in this moment, while writes of [`Usage::pending_bytes`]
     /// are admitted and not applied.
     pub(crate) fn lacks_memory(

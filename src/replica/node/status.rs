@@ -311,6 +311,12 @@ impl<R> Replica<R> {
         self.persistence.disk_use().lacks_inodes
     }
 
+    /// Returns whether keys and leases take over 3/4 of the memory limit. At 7/8, new values are refused.
+    #[must_use]
+    pub fn is_store_nearly_full(&self) -> bool {
+        self.capacity.is_nearly_exhausted(self.store())
+    }
+
     /// Returns the quota, or the memory limit if that is lower.
     #[must_use]
     pub fn quota_bytes(&self) -> usize {

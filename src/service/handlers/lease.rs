@@ -10,7 +10,7 @@ use crate::service::admission::limits::Limits;
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::{Error, Overload};
 use crate::service::response::Several;
-use crate::store::{AuthError, Effect, LeasedKeys, Store, Use};
+use crate::store::{AuthError, Effect, LeasedKeys, Use};
 use crate::types::{Command, LeaseCommand, UserId};
 
 /// The most responses of one turn. Together they are small.
@@ -35,7 +35,7 @@ pub(crate) fn grant(
         if ttl > Limits::MAX_TTL_S {
             return Err(Error::TtlTooLarge.into());
         }
-        check_share(cx.replica.store(), cx.progress.caller.user?, cx.replica.max_memory_bytes())?;
+        check_share(cx.progress.caller.user?, cx)?;
         let id = if request.id == 0 { cx.replica.choose_id() } else { request.id };
         Ok(Command::Lease(LeaseCommand::Grant { id, ttl_s: ttl.cast_unsigned() }))
     });
@@ -48,7 +48,8 @@ pub(crate) fn grant(
 /// Checks that a user may take another lease. No quota counts leases, so these limits keep them from stopping the puts
 /// and locks of others. They need not be exact, so the client's own member checks them before the log. Grants in
 /// flight are not counted, which the headroom covers.
-fn check_share(store: &Store, user: UserId, max_memory_bytes: usize) -> Result<(), Error> {
+fn check_share(user: UserId, cx: &Context<'_>) -> Result<(), Error> {
+    let store = cx.replica.store();
     let count = store.leases().len();
     let holds_few = store.leases_held_by(user) * SMALL_SHARE_PARTS < count;
     let keeps_last_tenth = store.auth().is_enabled() && !holds_few;
@@ -56,8 +57,13 @@ fn check_share(store: &Store, user: UserId, max_memory_bytes: usize) -> Result<(
         return Err(Error::TooManyLeases);
     }
 
+    // Without users, a refusal stops the locks of all clients. Only a threat to their puts justifies that.
+    if !store.auth().is_enabled() && !cx.replica.is_store_nearly_full() {
+        return Ok(());
+    }
+
     // Over a hundred users could all hold few.
-    let max_bytes = max_memory_bytes / if holds_few { 2 } else { 4 };
+    let max_bytes = cx.replica.max_memory_bytes() / if holds_few { 2 } else { 4 };
     (store.empty_lease_bytes() < max_bytes).ok_or(Error::TooManyEmptyLeases)
 }
 

@@ -5,6 +5,7 @@ use std::assert_matches;
 use super::*;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use crate::proto::v3lockpb::{LockRequest, LockResponse};
+use crate::store::LEASE_BYTES;
 use crate::types::{Command, LeaseCommand};
 
 impl Solo {
@@ -222,4 +223,36 @@ fn leases_without_keys_stop_neither_the_puts_nor_the_locks_of_others() {
     let owned_by =
         |name| store.lease_ids().filter(|id| store.lease_owner(*id) == Some(name)).count();
     assert_eq!((owned_by("root"), owned_by("alice")), (1, store.leases().len() - 1));
+}
+
+#[test]
+fn without_access_control_leases_are_refused_only_before_they_would_stop_puts() {
+    const LIMIT_BYTES: usize = 4 << 20;
+    let lock = || Request::Lock(LockRequest { name: "l".into(), lease: 0 });
+
+    for (key_percent, lease_percent, expected) in [
+        (0, 70, Ok(())),
+        (0, 76, Err(Error::TooManyEmptyLeases)),
+        (50, 28, Err(Error::TooManyEmptyLeases)),
+        (60, 18, Ok(())),
+    ] {
+        let mut solo = Solo::new(Limits::default(), LIMIT_BYTES).ready();
+        let store = solo.service.replica.tamper_with_store();
+        for key in 0.. {
+            if store.present_bytes() >= LIMIT_BYTES * key_percent / 100 {
+                break;
+            }
+            let pb::PutRequest { key, value, .. } = put(key, 10_000);
+            store.replay(Command::Set { key, value });
+        }
+        for id in 1..=LIMIT_BYTES * lease_percent / 100 / LEASE_BYTES {
+            // The server chooses only positive ids.
+            let id = -(id as i64);
+            store.replay(Command::Lease(LeaseCommand::Grant { id, ttl_s: 3_600 }));
+        }
+
+        let case = format!("{key_percent}% keys, {lease_percent}% leases");
+        assert_eq!(solo.call::<()>(lock()), expected, "{case}");
+        assert_eq!(solo.call::<()>(Request::Put(put(999, 100))), Ok(()), "{case}");
+    }
 }
