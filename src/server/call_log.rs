@@ -117,6 +117,11 @@ impl CallLog {
                 suppressed,
                 "slow call"
             ),
+            Occasion::CompactedWatch(suppressed) => log!(
+                warn in module_path!(),
+                suppressed,
+                "a watch has ended as compacted; restart its client unless it lists its keys again"
+            ),
             Occasion::FailedLogin => log!(warn in CHANGES_TARGET, "a login has failed"),
             Occasion::Change | Occasion::Audit | Occasion::Expiry => {
                 log!(info in CHANGES_TARGET, "administrative change")

@@ -166,6 +166,8 @@ pub(super) struct Shared {
     pub(super) renewals: RefCell<DeferredRenewals>,
     /// The watches that the running stream has refused for lack of a right or of memory.
     pub(super) refused_watches: RefCell<Vec<(Filter, Error)>>,
+    /// The watches that it has ended as compacted.
+    pub(super) compacted_watches: RefCell<Vec<Filter>>,
 }
 
 /// The result of the last check of a call's credential.
@@ -252,6 +254,7 @@ impl Shared {
             loans: RefCell::default(),
             renewals: RefCell::default(),
             refused_watches: RefCell::default(),
+            compacted_watches: RefCell::default(),
         }
     }
 

@@ -431,6 +431,7 @@ impl Service {
             self.output(id, Output::Receive);
         }
         self.record_refused_watches(id);
+        self.record_compacted_watches(id, now_ms);
         match next {
             Ok(Next::More(response)) => {
                 self.recorder.sent(self.calls.open(id), response.len_bytes());

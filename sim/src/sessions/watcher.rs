@@ -4,7 +4,7 @@
 //! from there up to its last revision. So events are ordered, complete, unique and in whole
 //! revisions, and a progress notification is a response without any.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::Model;
 use crate::rpc::Reply;
@@ -35,6 +35,8 @@ pub(super) struct Watcher {
     /// The machine and the call.
     stream: Option<(usize, RequestId)>,
     watches: BTreeMap<i64, Watched>,
+    /// The watches that have ended as compacted while their cancellation was on its way. It still needs a response.
+    cancelling: BTreeSet<i64>,
     last_id: i64,
 }
 
@@ -72,6 +74,7 @@ impl Session for Watcher {
     fn receive(&mut self, _: RequestId, reply: Reply, world: &mut World) {
         let Reply::Message(message) = reply else {
             self.stream = None;
+            self.cancelling.clear();
             return;
         };
         if let Err(detail) = decode(&message).and_then(|response| self.check(&response, world)) {
@@ -80,6 +83,11 @@ impl Session for Watcher {
     }
 
     fn is_served(&self, world: &World) -> Result<(), Violation> {
+        if let Some(id) = self.cancelling.first() {
+            let detail = format!("the cancellation of the compacted watch {id} gets no response");
+            return Err(Violation { property: Property::Watches, detail });
+        }
+
         let model = world.watch.model();
         for (id, watched) in self.watches.iter().filter(|_| model.is_upgraded()) {
             let missing = model.events(&watched.request, model.revision());
@@ -97,7 +105,14 @@ impl Session for Watcher {
 
 impl Watcher {
     pub(super) fn new(number: usize, prng: Prng) -> Watcher {
-        Watcher { number, prng, stream: None, watches: BTreeMap::new(), last_id: 0 }
+        Watcher {
+            number,
+            prng,
+            stream: None,
+            watches: BTreeMap::new(),
+            cancelling: BTreeSet::new(),
+            last_id: 0,
+        }
     }
 
     fn connect(&mut self, world: &mut World) {
@@ -164,6 +179,9 @@ impl Watcher {
             let mut confirmed = self.watches.values_mut().filter(|it| it.created.is_some());
             return confirmed.try_for_each(|watched| watched.advance(&[], at, model));
         }
+        if canceled && compact_revision == 0 && self.cancelling.remove(&watch_id) {
+            return Ok(());
+        }
         let watched = self.watches.get_mut(&watch_id).filter(|it| it.created.is_none() == created);
         let watched = watched.ok_or_else(|| format!("no watch expects {response:?}"))?;
         if created {
@@ -175,6 +193,7 @@ impl Watcher {
             watched.advance(events, events.last().map_or(at, revision_of), model)?;
         } else if watched.is_cancelled {
             self.watches.remove(&watch_id);
+            self.cancelling.extend((compact_revision > 0).then_some(watch_id));
         } else {
             watched.is_compacted(compact_revision, model)?;
             let request =

@@ -1,5 +1,7 @@
 //! Follows each call for its [record](crate::service::record), and passes that to those who want it.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -12,12 +14,12 @@ use crate::service::call_id::CallId;
 use crate::service::error::Error;
 use crate::service::methods::{Method, Mode, Request, Response};
 use crate::service::record::{
-    Occasion, Operation, Record, Sample, SlowCalls, Span, Subject, Tally, Times, Usage, Verdict,
-    is_administrative, is_change, is_write,
+    CompactedWatches, Occasion, Operation, Record, Sample, SlowCalls, Span, Subject, Tally, Times,
+    Usage, Verdict, is_administrative, is_change, is_write,
 };
 use crate::service::response::Encode;
 use crate::service::watchers::{Survey, Watcher};
-use crate::store::{Applied, Auth, AuthError, StoreError};
+use crate::store::{Applied, Auth, AuthError, Filter, StoreError};
 use crate::types::UserId;
 
 /// The most failed logins of a second that are logged. bcrypt allows fewer, at its default cost.
@@ -30,6 +32,7 @@ pub(super) struct Recorder {
     tally: Option<Box<Tally>>,
     survey: Survey,
     slow: SlowCalls,
+    compacted: CompactedWatches,
     /// The time for which the store has been behind the log, up to `behind_since_ms`.
     behind_ms: u64,
     behind_since_ms: Option<u64>,
@@ -160,12 +163,22 @@ impl Service {
                 self.actions.extend(call.envelope.head.source.clone().map(Action::RefusedWatch));
             }
             if self.shared.limits.audits {
-                let mut record = draft(call, self.replica.store().auth());
-                record.verdict = Verdict::of(&error);
-                record
-                    .subject
-                    .add_unless(false, Span::new(Operation::Read, &filter.key, &filter.range_end));
+                let record = watch_record(call, &filter, &error, self.replica.store().auth());
                 self.actions.push_back(Action::Log(Occasion::Audit, record.into()));
+            }
+        }
+    }
+
+    /// Logs the watches that a stream has just ended as compacted.
+    pub(super) fn record_compacted_watches(&mut self, id: CallId, now_ms: u64) {
+        for filter in std::mem::take(self.shared.compacted_watches.get_mut()) {
+            let call = self.calls.open(id);
+            let client = SocketAddr::new(call.progress.client, call.progress.port);
+            let auth = self.replica.store().auth();
+            let record = || watch_record(call, &filter, &StoreError::Compacted.into(), auth);
+
+            if let Some((occasion, record)) = self.recorder.compacted.add(client, now_ms, record) {
+                self.actions.push_back(Action::Log(occasion, record.into()));
             }
         }
     }
@@ -249,11 +262,14 @@ impl Service {
         }
     }
 
-    /// Logs slow calls, begins and ends the count, and gives the replica this member's report.
+    /// Logs slow calls and suppressed watches, begins and ends the count, and gives the replica this member's report.
     pub(super) fn tick_records(&mut self, now_ms: u64) {
         if self.recorder.slow.is_due(now_ms) {
             let lines = self.recorder.slow.take(now_ms).into_iter();
             self.actions.extend(lines.map(|(occasion, it)| Action::Log(occasion, it.into())));
+        }
+        if let Some((occasion, record)) = self.recorder.compacted.tick(now_ms) {
+            self.actions.push_back(Action::Log(occasion, record.into()));
         }
         if !self.replica.is_usage_wanted(now_ms) {
             self.recorder.tally = None;
@@ -316,6 +332,13 @@ fn draft(Call { envelope, progress, .. }: &Call, auth: &Auth) -> Record {
         response_bytes: 0,
         times: <_>::default(),
     }
+}
+
+/// Returns the record of one watch of a stream, which `error` has refused or ended.
+fn watch_record(call: &Call, filter: &Filter, error: &Error, auth: &Auth) -> Record {
+    let mut record = Record { verdict: Verdict::of(error), ..draft(call, auth) };
+    record.subject.add_unless(false, Span::new(Operation::Read, &filter.key, &filter.range_end));
+    record
 }
 
 /// Returns the result of a call. A write counts as executed whether or not its client has waited.

@@ -7,6 +7,7 @@
 //! The events of a revision are one message, whose length comes first. So a large revision is read
 //! twice: to measure it, and to send it as fast as the client reads.
 
+mod compacted;
 mod parting;
 mod resuming;
 mod rights;
@@ -25,6 +26,7 @@ use crate::service::response::{Encode, Several, WatchPart};
 use crate::service::watchers::{Options, Slot};
 use crate::store::{Allowance, Cursor, Events, Filter, Resumption, Store, StoreError};
 use crate::types::{Format, Revision};
+use compacted::ID_BYTES;
 use parting::Parting;
 use rights::check_rights;
 
@@ -57,6 +59,8 @@ pub(crate) fn watch(
         requests: VecDeque::new(),
         slots: BTreeMap::new(),
         next_id: 0,
+        compacted_ids: BTreeSet::new(),
+        most_watches: 0,
         future_starts: BTreeSet::new(),
         resuming: BTreeMap::new(),
         overtaken: BTreeSet::new(),
@@ -85,6 +89,10 @@ struct Watches {
     /// By their id.
     slots: BTreeMap<i64, Slot>,
     next_id: i64,
+    /// The ids of the watches that have ended as compacted, and that the client has not cancelled.
+    compacted_ids: BTreeSet<i64>,
+    /// The highest number of watches that the stream has had at once.
+    most_watches: usize,
     /// The start revisions that were beyond the horizon at the creation, with the ids of their watches.
     future_starts: BTreeSet<(Revision, i64)>,
     /// The watchers from a compacted revision that may have missed nothing. Each is ready or woken.
@@ -296,7 +304,7 @@ impl Watches {
                     }
                 }
                 Some(RequestUnion::CancelRequest(request)) => {
-                    self.cancel(request.watch_id, Revision(0), String::new(), cx)
+                    self.cancel(request.watch_id, String::new(), cx)
                 }
                 Some(RequestUnion::ProgressRequest(_)) => self.progress_asked = Some(revision),
                 None => return self.requests.shrink_to_fit(),
@@ -327,7 +335,7 @@ impl Watches {
             id if !self.slots.contains_key(&id) => id,
             _ => return Err("mvcc: duplicate watch ID provided on the WatchStream".into()),
         };
-        if !self.memory.resize(self.memory.amount() + memory_bytes(&filter)) {
+        if !self.reserve_memory(memory_bytes(&filter)) {
             cx.shared.refused_watches.borrow_mut().push((filter, Overload::Watches.into()));
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
@@ -351,6 +359,11 @@ impl Watches {
             ..Options::default()
         };
         self.slots.insert(id, slot);
+        self.most_watches = self.most_watches.max(self.slots.len());
+        // Unlike in etcd, a client may reuse the id of a compacted watch without cancelling that.
+        if self.compacted_ids.remove(&id) {
+            self.free_memory(ID_BYTES);
+        }
         self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
 
@@ -362,9 +375,14 @@ impl Watches {
         Ok(())
     }
 
+    /// Returns the next id that no cancellation of an earlier watch can name.
     fn choose_id(&mut self) -> i64 {
-        let taken = (self.next_id..).zip(self.slots.range(self.next_id..));
-        let id = self.next_id + taken.take_while(|(id, (taken, _))| id == *taken).count() as i64;
+        let mut id = self.next_id;
+        let mut open = self.slots.range(id..).map(|(id, _)| *id).peekable();
+        let mut compacted = self.compacted_ids.range(id..).copied().peekable();
+        while open.next_if_eq(&id).or_else(|| compacted.next_if_eq(&id)).is_some() {
+            id += 1;
+        }
         self.next_id = id + 1;
         id
     }
@@ -377,30 +395,25 @@ impl Watches {
         (page, rest.next().map(|(id, _)| id))
     }
 
-    /// Ends a watch, which is removed in its next turn. `compacted` is 0 unless that is the cause.
-    fn cancel(
-        &mut self,
-        id: i64,
-        compacted: Revision,
-        cancel_reason: String,
-        cx: &mut Context<'_>,
-    ) {
-        let Some(slot) = self.slots.remove(&id) else { return };
+    /// Ends a watch, and frees its id. As in etcd, an unknown id gets no response.
+    fn cancel(&mut self, id: i64, cancel_reason: String, cx: &mut Context<'_>) {
+        if self.remove(id, cx).is_none() && !self.compacted_ids.remove(&id) {
+            return;
+        }
+        self.free_memory(ID_BYTES);
+
+        let head = response(id, cx.replica.store().revision(), cx);
+        self.send(WatchResponse { canceled: true, cancel_reason, ..head });
+    }
+
+    /// Removes a watch from the stream. Returns its watcher, which is freed in its next turn.
+    fn remove(&mut self, id: i64, cx: &mut Context<'_>) -> Option<Slot> {
+        let slot = self.slots.remove(&id)?;
         self.future_starts.remove(&(cx.watchers[slot].options.start, id));
         self.overtaken.remove(&id);
         cx.watchers[slot].options.is_cancelled = true;
         cx.watchers.wake(slot);
-        // As in etcd, the response to a compacted watch has no revision.
-        let revision =
-            if compacted == Revision(0) { cx.replica.store().revision() } else { Revision(0) };
-        cx.watchers.compacted += u64::from(compacted > Revision(0));
-        let compact_revision = compacted.0.cast_signed();
-        self.send(WatchResponse {
-            canceled: true,
-            compact_revision,
-            cancel_reason,
-            ..response(id, revision, cx)
-        });
+        Some(slot)
     }
 
     /// Gives a ready watcher its turn.
@@ -412,9 +425,7 @@ impl Watches {
         let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
         if is_cancelled {
             self.resuming.remove(&slot);
-            let freed_bytes = memory_bytes(&cx.watchers.remove(slot));
-            let _fits = self.memory.resize(self.memory.amount() - freed_bytes);
-            return;
+            return self.free_memory(memory_bytes(&cx.watchers.remove(slot)) - ID_BYTES);
         }
         if self.resuming.contains_key(&slot) {
             return self.continue_resuming(slot, allowance, cx);
@@ -427,7 +438,7 @@ impl Watches {
             // The client was slow, or a snapshot has replaced the store.
             self.ready.push_front(slot);
             if !self.begin_resuming(slot, cursor.revision, cx) {
-                self.cancel(id, cx.replica.store().first_event(), String::new(), cx);
+                self.end_as_compacted(id, cx.replica.store().first_event(), cx);
             }
             return;
         };

@@ -49,6 +49,8 @@ pub struct Record {
 pub enum Occasion {
     /// The call was slow. So were this many others, which are not logged.
     Slow(u64),
+    /// One watch of its stream has ended as compacted. So have this many others, which are not logged.
+    CompactedWatch(u64),
     /// It may have changed users, roles, members or the leader.
     Change,
     /// It had a wrong name or password.

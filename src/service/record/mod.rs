@@ -3,7 +3,7 @@
 //! ```text
 //!                     +── while somebody asks ──────────> tally ──> Admin/Top
 //!   a call ends ──────+── if it was slow ── slow ───────> the log
-//!                     +── a change of users or members ─> the log
+//!                     +── a change of users or members ─> the log <── compacted ── a watch ends as compacted
 //!                     +── a write, or a refusal ────────> the audit log <── a lease expires
 //! ```
 //!
@@ -13,12 +13,14 @@
 //! removal of a cancelled lock's key has no line. A request that is too large or cannot be decoded
 //! has a line without its user and keys.
 
+mod compacted;
 mod ended;
 mod slow;
 mod subject;
 mod table;
 mod tally;
 
+pub(super) use compacted::CompactedWatches;
 pub(super) use ended::Trace;
 pub use ended::{Occasion, Record, Source, Times, Verdict};
 pub(super) use slow::SlowCalls;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::auth::{ROOT, guard, revoke};
+use super::watches::{cancel, create};
 use super::*;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::service;
@@ -268,4 +269,38 @@ fn a_quiet_stream_stops_waking_its_worker_and_still_gets_its_next_event() {
     assert!((0..100).all(|_| events_of_put(2) == 0));
     assert_eq!(events_of_put(1), 1);
     assert_eq!((server.count("Lend"), server.count("Events")), (1, 9));
+}
+
+#[test]
+fn a_lent_stream_answers_the_cancellation_of_a_compacted_watch() {
+    let mut server = filled(Limits::default(), 3, 1);
+    let compact = pb::CompactionRequest { revision: 4, physical: false };
+    server.solo.input(0, Input::open(HEAD, Request::Compact(compact)));
+    server.run(1);
+
+    let watch = |start_revision| {
+        let key = put(1, 0).key;
+        create(pb::WatchCreateRequest { key, start_revision, ..Default::default() })
+    };
+    let open = Input::open(HEAD, Request::Watch(Default::default()));
+    for input in [open, Input::Messages(vec![watch(2), watch(0)])] {
+        server.input(0, input);
+        server.run(1);
+    }
+    for _ in 0..2 {
+        server.input(0, Input::Credit);
+        server.run(100);
+    }
+    assert_eq!((server.solo.service.watch_counts().open, server.count("Lend")), (1, 1));
+
+    server.outputs.clear();
+    server.input(0, Input::Messages(vec![cancel(0)]));
+    server.run(1);
+    let Some((_, Output::More(Response::Watch(parts)))) = server.outputs.pop() else {
+        panic!("the cancellation has no response")
+    };
+    let mut bytes = BytesMut::new();
+    parts.0[0].put(&mut bytes, |_, _| {});
+    let response = pb::WatchResponse::decode(bytes).unwrap();
+    assert_eq!((response.watch_id, response.canceled, response.compact_revision), (0, true, 0));
 }

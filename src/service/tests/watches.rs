@@ -16,6 +16,15 @@ fn all_from(start_revision: i64) -> WatchCreateRequest {
     }
 }
 
+pub(super) fn create(request: WatchCreateRequest) -> Request {
+    Request::Watch(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) })
+}
+
+pub(super) fn cancel(watch_id: i64) -> Request {
+    let request = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
+    Request::Watch(pb::WatchRequest { request_union: Some(request) })
+}
+
 impl Solo {
     fn watch(
         &mut self,
@@ -28,12 +37,15 @@ impl Solo {
     fn watch_in(&mut self, slot: usize, requests: impl IntoIterator<Item = WatchCreateRequest>) {
         self.input(slot, Input::open(HEAD, Request::Watch(Default::default())));
         self.run(0);
-        let message = |it| {
-            Request::Watch(pb::WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(it)),
-            })
-        };
-        self.input(slot, Input::Messages(requests.into_iter().map(message).collect()));
+        self.input(slot, Input::Messages(requests.into_iter().map(create).collect()));
+    }
+
+    /// Sends requests on the stream. Returns the responses, up to those that end compacted watches.
+    fn request(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<WatchResponse> {
+        self.input(STREAM, Input::Messages(requests.into_iter().collect()));
+        let mut responses = self.read(0);
+        responses.extend(self.read::<WatchResponse>(100));
+        responses
     }
 
     fn write(&mut self, request: Request) -> Vec<WatchResponse> {
@@ -132,6 +144,134 @@ fn a_watch_from_a_compacted_revision_ends_before_progress_is_reported() {
     solo.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
     let responses = solo.read::<WatchResponse>(0);
     assert!(responses.iter().map(|it| (it.watch_id, it.compact_revision)).eq([(0, 4), (-1, 0)]));
+}
+
+/// Returns a server that is compacted at revision 4.
+fn compacted(mut solo: Solo) -> Solo {
+    solo.fill(3, 1);
+    solo.call::<()>(Request::Compact(pb::CompactionRequest { revision: 4, physical: false }))
+        .unwrap();
+    solo
+}
+
+/// Returns such a server, with a stream without watches.
+fn compacted_with_stream(limits: Limits) -> Solo {
+    let mut solo = compacted(ready(limits));
+    solo.input(STREAM, Input::open(HEAD, Request::Watch(Default::default())));
+    solo.run(0);
+    solo
+}
+
+fn ids(responses: &[WatchResponse]) -> Vec<i64> {
+    responses.iter().map(|response| response.watch_id).collect()
+}
+
+#[test]
+fn watches_that_resume_one_by_one_end_as_compacted_together() {
+    for offset_ms in [0, 30, 60, 90] {
+        let mut solo = compacted_with_stream(Limits::default());
+        solo.run(offset_ms);
+        for _ in 0..2 {
+            solo.input(STREAM, Input::Messages(vec![create(all_from(2))]));
+            assert_eq!(solo.read::<WatchResponse>(0).len(), 1);
+            assert_eq!(solo.read::<WatchResponse>(40), []);
+        }
+        assert_eq!(ids(&solo.read(20)), [0, 1]);
+    }
+}
+
+#[test]
+fn the_cancellation_of_a_compacted_watch_is_answered_once() {
+    let mut solo = compacted_with_stream(Limits::default());
+    assert_eq!(solo.request([create(all_from(2))])[1].compact_revision, 4);
+
+    let responses = solo.request([cancel(0), cancel(0), cancel(7)]);
+    let header = Some(solo.service.replica().header());
+    assert_eq!(responses, [WatchResponse { header, canceled: true, ..Default::default() }]);
+
+    // A watch that is cancelled first does not end as compacted.
+    let responses = solo.request([create(all_from(2)), cancel(1), cancel(1)]);
+    let ends = responses.iter().map(|it| (it.canceled, it.compact_revision));
+    assert_eq!(Vec::from_iter(ends), [(false, 0), (true, 0)]);
+}
+
+#[test]
+fn only_the_client_reuses_the_id_of_a_compacted_watch() {
+    let mut solo = compacted_with_stream(Limits::default());
+    let with_id = |watch_id, start| create(WatchCreateRequest { watch_id, ..all_from(start) });
+    solo.request([with_id(1, 2), with_id(2, 0), with_id(3, 2)]);
+
+    assert_eq!(ids(&solo.request([with_id(0, 0), with_id(0, 0), with_id(3, 0)])), [0, 4, 3]);
+    assert_eq!(ids(&solo.request([cancel(3), cancel(3), cancel(1)])), [3, 1]);
+    assert_eq!(solo.service.watch_counts().open, 3);
+}
+
+#[test]
+fn a_stream_remembers_as_many_compacted_watches_as_it_has_had_at_once() {
+    let mut solo = compacted_with_stream(Limits::default());
+    solo.request(vec![create(all_from(2)); 100]);
+    for _ in 0..10 {
+        solo.request([create(all_from(2))]);
+    }
+
+    assert_eq!(ids(&solo.request((0..110).map(cancel))), Vec::from_iter(10..110));
+}
+
+#[test]
+fn compacted_watches_that_are_never_cancelled_leave_room_for_new_ones() {
+    let mut solo = compacted_with_stream(Limits { watcher_bytes: 2000, ..Limits::default() });
+    for id in 0..80 {
+        assert_eq!(ids(&solo.request([create(all_from(2))])), [id, id]);
+    }
+    assert_eq!(ids(&solo.request([cancel(79)])), [79]);
+
+    // The ids have returned all their memory.
+    solo.request((0..80).map(cancel));
+    assert_eq!(ids(&solo.request(vec![create(all_from(0)); 6])), [80, 81, 82, 83, 84, -1]);
+}
+
+#[test]
+fn the_log_names_compacted_watches_and_no_client_hides_those_of_another() {
+    let (mut solo, alice) =
+        super::auth::guard(compacted(ready(Limits { bcrypt_cost: 4, ..Limits::default() })));
+    solo.logged.clear();
+
+    let mut slots = 0..;
+    let mut lines_for = |solo: &mut Solo, host: u8, port: u16, watches: usize| {
+        let addr = std::net::SocketAddr::from(([10, 0, 0, host], port));
+        let source = Some(Source { addr: Some(addr), ..Source::default() }.into());
+        let head = Head { client: addr.ip(), source, credential: alice.clone(), ..HEAD };
+        let slot = slots.next().unwrap();
+        solo.input(slot, Input::open(head, Request::Watch(Default::default())));
+        solo.run(0);
+
+        let mut requests = vec![create(all_from(2)); watches];
+        requests.extend([create(all_from(0)), cancel(watches as i64)]);
+        requests.push(Request::Watch(pb::WatchRequest {
+            request_union: Some(RequestUnion::ProgressRequest(Default::default())),
+        }));
+        solo.input(slot, Input::Messages(requests));
+        solo.run(1);
+        std::mem::take(&mut solo.logged)
+    };
+
+    let [(Occasion::CompactedWatch(0), record)] = &lines_for(&mut solo, 1, 1, 1)[..] else {
+        panic!("only the compacted watch has a line")
+    };
+    assert_eq!(record.user.as_deref(), Some("alice"));
+    assert_eq!(record.source.as_ref().unwrap().address(), "10.0.0.1:1");
+    let spans = record.subject.spans.iter().map(|span| (&*span.key, &*span.range_end));
+    assert_eq!(Vec::from_iter(spans), [(&b"k"[..], &b"l"[..])]);
+
+    assert_eq!(lines_for(&mut solo, 2, 1, 10).len(), 3);
+    let of_address: usize = (1..=10).map(|port| lines_for(&mut solo, 3, port, 3).len()).sum();
+    assert_eq!(of_address, 20);
+    let of_crowd: usize = (4..74).map(|host| lines_for(&mut solo, host, 1, 3).len()).sum();
+    assert_eq!(of_crowd, 200 - 24);
+
+    // Of 251 watches, 200 had a line at once, and one has the last line.
+    solo.run(60_000);
+    assert_matches!(solo.logged[..], [(Occasion::CompactedWatch(50), _)]);
 }
 
 #[test]

@@ -5,7 +5,6 @@ use crate::service::context::Context;
 use crate::service::error::{Api, Error};
 use crate::service::watchers::{Slot, Watcher};
 use crate::store::{Filter, Use};
-use crate::types::Revision;
 
 impl Watches {
     /// Ends further watches whose permission is gone.
@@ -25,7 +24,7 @@ impl Watches {
             && let Err(reason) = check_rights(filter, cx)
         {
             self.has_revoked = true;
-            self.cancel(options.id, Revision(0), reason, cx);
+            self.cancel(options.id, reason, cx);
         }
     }
 }

@@ -1,0 +1,62 @@
+//! Ends watches as compacted, and remembers their ids until the client cancels them.
+//!
+//! In etcd, such a watch exists until its cancellation, which gets a response. Node's etcd3 waits for that response.
+//!
+//! Some clients never cancel, so the ids are bounded. A stream keeps as many as it has ever had watches at once, since a
+//! restore ends all of them together. Each id keeps [`ID_BYTES`] of its watch's budget, and gives way to a new watch
+//! that would not fit otherwise. The lowest id is forgotten first, which for nearly all clients is the oldest.
+
+use super::{Watches, response};
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::service::context::Context;
+use crate::types::Revision;
+
+/// The part of a watcher's memory that is returned with its id.
+pub(super) const ID_BYTES: usize = 32;
+/// The number of ids that a stream with fewer watches keeps.
+const MIN_KEPT_IDS: usize = 64;
+
+impl Watches {
+    /// Ends a watch that needs events from before revision `first`.
+    pub(super) fn end_as_compacted(&mut self, id: i64, first: Revision, cx: &mut Context<'_>) {
+        let Some(slot) = self.remove(id, cx) else { return };
+        cx.watchers.compacted += 1;
+        cx.shared.compacted_watches.borrow_mut().push(cx.watchers[slot].filter.clone());
+
+        if self.compacted_ids.len() >= self.most_watches.max(MIN_KEPT_IDS) {
+            self.compacted_ids.pop_first();
+            self.free_memory(ID_BYTES);
+        }
+        self.compacted_ids.insert(id);
+
+        // As in etcd, this response has no revision.
+        let compact_revision = first.0.cast_signed();
+        self.send(WatchResponse {
+            canceled: true,
+            compact_revision,
+            ..response(id, Revision(0), cx)
+        });
+    }
+
+    /// Takes `bytes` for a new watch, from the budget or else from remembered ids. Returns false if both lack them.
+    pub(super) fn reserve_memory(&mut self, bytes: usize) -> bool {
+        let wanted_bytes = self.memory.amount() + bytes;
+        if self.memory.resize(wanted_bytes) {
+            return true;
+        }
+
+        let ids = bytes.div_ceil(ID_BYTES);
+        if ids > self.compacted_ids.len() {
+            return false;
+        }
+        for _ in 0..ids {
+            self.compacted_ids.pop_first();
+        }
+        self.memory.resize(wanted_bytes - ids * ID_BYTES)
+    }
+
+    pub(super) fn free_memory(&mut self, bytes: usize) {
+        let fits = self.memory.resize(self.memory.amount() - bytes);
+        assert!(fits, "a permit can always shrink");
+    }
+}
