@@ -8,6 +8,9 @@
 //! that of an empty cluster, a drill or a neighbour, and the ended one the only backup. So pruning only
 //! reports such a timeline, as [`Outlived`].
 //!
+//! The operator deletes a drill early by naming its timeline with a short retention. With a wrong number, that
+//! would erase the past of production. So such a pruning deletes a whole timeline that has ended, or nothing.
+//!
 //! On a volume that has been full for a whole retention, an archiver may have to delete the log to
 //! fit a new base. Until that is stored, only the old bases can be restored.
 
@@ -16,9 +19,13 @@ use std::sync::Arc;
 
 use super::catalog::{self, Catalog};
 use super::clock::is_before;
+use super::follower::PROBE_INTERVAL_MS;
 use super::layout::{Base, Bucket, Error, Link, Timeline, fence, gzipped};
 use super::moment::Moment;
 use super::segment::{Head, Position};
+
+/// The silence that shows that no archiver writes a timeline, even if its source is idle.
+const ENDED_AFTER_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
 /// Some bases of a timeline, and a part of its log.
 type Objects = (Vec<Base>, Vec<Link>);
@@ -51,7 +58,7 @@ pub struct Policy {
 
 impl Policy {
     fn retention_of(&self, catalog: &Catalog) -> Option<u64> {
-        let stored = catalog.tip.and_then(|tip| tip.retention_ms);
+        let stored = stored_retention_ms(catalog);
         match self.by {
             Pruner::Archiver { own: None, .. } => stored.and(stored.max(self.retention_ms)),
             Pruner::Archiver { own: Some(own), .. } if own != catalog.timeline.number => stored,
@@ -77,6 +84,9 @@ pub struct Pruned {
     pub damage: Option<Error>,
     /// The rest of the timeline, if it awaits the operator.
     pub outlived: Option<Outlived>,
+    /// The stored retention, if the timeline was named with a shorter one, and cannot be deleted whole.
+    /// Nothing is deleted then.
+    pub spared_by_ms: Option<u64>,
 }
 
 /// An ended timeline that has outlived its stored retention. A pruning that names it deletes it whole.
@@ -98,7 +108,7 @@ impl Outlived {
     /// Judges a timeline by its whole listing. `all` has at least the ends of the other timelines.
     #[must_use]
     pub fn of(whole: &Catalog, all: &[Catalog]) -> Option<Outlived> {
-        let retention_ms = whole.tip?.retention_ms?;
+        let retention_ms = stored_retention_ms(whole)?;
 
         has_outlived(whole, all, retention_ms).then(|| Outlived {
             timeline: whole.timeline.number,
@@ -176,6 +186,12 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
                 && let Some(objects) = removable(timeline, &all, retention_ms, &mut pruned)?
             {
                 objects
+            } else if named == Some(timeline.number)
+                && let Some(stored_ms) = stored_retention_ms(catalog)
+                && retention_ms < stored_ms
+            {
+                pruned.spared_by_ms = Some(stored_ms);
+                Objects::default()
             } else {
                 expired(timeline, horizon, &mut pruned)?
             };
@@ -196,6 +212,10 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
     }
 
     Ok(results)
+}
+
+fn stored_retention_ms(catalog: &Catalog) -> Option<u64> {
+    catalog.tip?.retention_ms
 }
 
 /// Returns the last time in a timeline.
@@ -242,7 +262,14 @@ fn removable(
     let whole = Catalog::read(timeline, None)?;
     let Some(heir) = heir(&whole, all) else { return Ok(None) };
     let newest = heir.bases.last().expect("an heir is restorable");
-    if !has_outlived(&whole, all, retention_ms) || !is_intact(&heir.timeline, newest, pruned)? {
+
+    // Beside a drill that began later, an idle production cluster seems to have ended between two probes.
+    let min_silence_ms = match stored_retention_ms(&whole) {
+        Some(stored_ms) if whole.overlaps(heir) => stored_ms.min(ENDED_AFTER_MS),
+        _ => 0,
+    };
+    let silence_ms = retention_ms.max(min_silence_ms);
+    if !has_outlived(&whole, all, silence_ms) || !is_intact(&heir.timeline, newest, pruned)? {
         return Ok(None);
     }
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::watch::json_pair;
 use crate::backup::archive::{
-    Catalog, Change, Error, KeyValue, Mark, Moment, Outlived, Part, Policy, Pruner, Reader,
+    Catalog, Change, Error, KeyValue, Mark, Moment, Outlived, Part, Policy, Pruned, Pruner, Reader,
     Verified,
 };
 use crate::cli::archive::run::{self, RunArgs};
@@ -53,7 +53,8 @@ Exits with 1 if changes are missing, because of a gap or a lost object.";
 const PRUNE_HELP: &str = "\
 The retention counts back from the last time in the archive. An archiver prunes by itself, and may run \
 meanwhile. Both keep the last state of each timeline. Only --timeline deletes one, once it has expired and \
-another timeline has a later state.";
+another timeline has a later state. With --timeline and less than the stored retention, the command deletes the \
+whole timeline, or deletes nothing and exits with 1.";
 
 /// The commands for archives.
 #[derive(Debug, Subcommand)]
@@ -297,6 +298,19 @@ fn prune(args: &PruneArgs) -> Result<(), CliError> {
     let policy = Policy { by, retention_ms: args.retention, is_dry: args.dry_run };
     let all =
         crate::backup::archive::prune(&archive.bucket, policy).map_err(|it| archive.failed(it))?;
+
+    if let [Pruned { timeline, spared_by_ms: Some(stored_ms), damage, .. }] = &all[..] {
+        let problem = match damage {
+            Some(damage) => format!("{damage}; timeline {timeline} was kept"),
+            None => format!(
+                "nothing was deleted: timeline {timeline} stores a retention of {}, and is the latest or was written \
+                 too recently; check the number with `mokv archive status`, or omit --timeline to apply a shorter \
+                 retention to all timelines",
+                messages::duration(*stored_ms)
+            ),
+        };
+        return Err(archive.failed(problem));
+    }
 
     let (done, skipped): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.retention_ms.is_some());
     let printed = print_lines(done.iter().map(|pruned| messages::pruned(pruned, args.dry_run)));

@@ -42,6 +42,9 @@ async fn an_archive_of_format_2_is_restored_and_pruned() {
         "{idle:?}"
     );
 
+    let wrong_number = archive.run("archive prune URL --timeline 1 --retention 2s").await;
+    wrong_number.says(1, "nothing was deleted: timeline 1 stores a retention of 90d");
+
     for (flags, text, first) in [
         ("--timeline 1", "deleted 0 objects (0 B) beyond the retention of 90d", 3),
         ("--retention 2s --dry-run", "would delete 7 objects", 3),

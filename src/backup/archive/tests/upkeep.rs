@@ -127,6 +127,52 @@ fn only_the_operator_deletes_a_last_state_and_exactly_when_it_is_reported() {
     }
 }
 
+/// Prunes once with a retention in the flag. Returns the result for the first pruned timeline.
+fn prune_with(timeline: &Timeline, named: Option<u32>, retention_s: u64) -> Pruned {
+    let retention_ms = Some(retention_s * 1000);
+    let policy = Policy { by: Pruner::Operator(named), retention_ms, is_dry: false };
+    prune(&timeline.bucket, policy).expect("it is up").remove(0)
+}
+
+#[test]
+fn a_short_retention_deletes_a_named_timeline_whole_or_not_at_all() {
+    let (_, [production, drill]) = locked();
+    extend(&production, 10, 10..=60, 3600);
+    extend(&drill, 20, 20..=45, 3600);
+
+    for (timeline, retention_s) in [(&production, 5), (&drill, 20)] {
+        let size = read(timeline).size();
+        let pruned = prune_with(timeline, Some(timeline.number), retention_s);
+        assert_eq!((pruned.spared_by_ms, read(timeline).size()), (Some(3_600_000), size));
+    }
+
+    assert_eq!(prune_with(&drill, Some(2), 5).spared_by_ms, None);
+    assert_eq!(read(&drill).size(), (0, 0));
+}
+
+#[test]
+fn a_live_timeline_is_trimmed_by_its_stored_retention_or_without_its_number() {
+    for (named, retention_s, first) in [(Some(1), 35, 20), (Some(1), 25, 30), (None, 5, 50)] {
+        let (_, [live, _]) = locked();
+        extend(&live, 10, 10..=60, 25);
+
+        assert_eq!(prune_with(&live, named, retention_s).spared_by_ms, None);
+        assert_eq!(spans(&live), [(first, 60)]);
+    }
+}
+
+#[test]
+fn a_timeline_that_was_written_beside_a_later_one_has_not_ended_between_two_probes() {
+    for (other_seconds, is_deleted) in [(20..=55, false), (20..=95, true), (40..=55, true)] {
+        let (_, [first, other]) = locked();
+        extend(&first, 10, 10..=31, 3600);
+        extend(&other, *other_seconds.start(), other_seconds, 3600);
+
+        prune_with(&first, Some(1), 5);
+        assert_eq!(spans(&first), if is_deleted { vec![] } else { vec![(10, 31)] });
+    }
+}
+
 #[test]
 fn an_ended_timeline_stays_while_the_base_of_its_heir_is_damaged() {
     let (bucket, [lost, heir]) = locked();
