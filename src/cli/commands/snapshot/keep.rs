@@ -1,6 +1,7 @@
 //! Removes the oldest backups of a series: `mokv snapshot save --keep`.
 //!
-//! A series is the backups of one cluster in one directory whose names differ only in their runs of digits. A
+//! A series is the backups of one cluster in one directory whose names differ only in their runs of digits. Long
+//! runs are dates, so they must be equally long: `202701` and `2027010913` come from different schedules. A
 //! cluster that has come back empty has a new id, so its schedule removes no backup of the earlier one.
 //!
 //! Several hosts may save into one directory at once, and they share no lock. All rank the backups in the same
@@ -16,6 +17,9 @@ use crate::backup::Label;
 use crate::cli::exit::{CliError, note, warning};
 use crate::cli::file::{self, about, directory_of};
 use crate::cli::quoting::shown;
+
+/// The least length at which a run of digits counts as a date. A shorter one may be a counter that gains a digit.
+const MIN_DATE_DIGITS: usize = 6;
 
 /// A backup in the directory. The order of the fields gives its rank, in which a wrong clock decides little.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +74,9 @@ fn plan<'a>(backups: &'a [Saved], new: &Saved, keep: usize) -> Plan<'a> {
         let reason = match (backup.cluster == new.cluster, is_named_alike) {
             (false, false) => continue,
             (false, true) => "which is of another cluster",
-            (true, false) => "whose name differs in more than its digits",
+            (true, false) => {
+                "whose name differs in more than its digits, or has a date of another length"
+            }
             // The store has gone back. If these counted, they would leave no room for its new backups.
             (true, true) if backup.revision > new.revision && backup.modified < new.modified => {
                 "which has a higher revision"
@@ -89,10 +95,15 @@ fn plan<'a>(backups: &'a [Saved], new: &Saved, keep: usize) -> Plan<'a> {
     Plan { removed: series, ..plan }
 }
 
-/// Returns a name with a `0` in place of each run of digits.
+/// Returns a name with one `0` in place of each counter, and a `0` in place of each digit of a date.
 fn pattern(name: &OsStr) -> Vec<u8> {
     let runs = name.as_encoded_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
-    runs.map(|run| if run[0].is_ascii_digit() { b'0' } else { run[0] }).collect()
+    let pattern_of = |run: &[u8]| {
+        let byte = if run[0].is_ascii_digit() { b'0' } else { run[0] };
+        let len = if run.len() >= MIN_DATE_DIGITS { run.len() } else { 1 };
+        std::iter::repeat_n(byte, len)
+    };
+    runs.flat_map(pattern_of).collect()
 }
 
 fn list(dir: &Path) -> io::Result<Vec<Saved>> {
@@ -139,6 +150,12 @@ mod tests {
             ("9.mokv", "10.mokv", true),
             ("2026-12-31T23:59", "2027-01-01T00:00", true),
             ("k8s-mokv-backup-29989620.mokv", "k8s-mokv-backup-29991060.mokv", true),
+            ("build-9.mokv", "build-99999.mokv", true),
+            ("shop-2026123123.mokv", "shop-2027010100.mokv", true),
+            ("20270108-host9", "20270109-host10", true),
+            ("shop-2027.mokv", "shop-202701.mokv", false),
+            ("shop-202701.mokv", "shop-20270108.mokv", false),
+            ("shop-20270108.mokv", "shop-2027010913.mokv", false),
             ("daily-1.mokv", "hourly-1.mokv", false),
             ("2027-01-08.mokv", "2027-01-08-13.mokv", false),
             ("1.mokv", "1-before-upgrade.mokv", false),
