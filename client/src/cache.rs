@@ -27,6 +27,7 @@ pub struct Cache {
 struct State {
     pairs: BTreeMap<Bytes, KeyValue>,
     revision: u64,
+    cluster_id: u64,
     error: Option<Error>,
 }
 
@@ -40,7 +41,8 @@ impl Client {
     pub async fn cache(&self, prefix: impl AsRef<[u8]>) -> Result<Cache, Error> {
         let mut mirror = self.mirror(Keys::prefix(prefix));
         let mut first = State::default();
-        first.apply(mirror.next().await?);
+        let update = mirror.next().await?;
+        first.apply(update, mirror.cluster_id());
         Ok(Cache::spawn(mirror, first))
     }
 }
@@ -87,6 +89,12 @@ impl Cache {
         self.state.borrow().revision
     }
 
+    /// Returns the id of the cluster from which the keys came, for [`Mirror::of_cluster`].
+    #[must_use]
+    pub fn cluster_id(&self) -> u64 {
+        self.state.borrow().cluster_id
+    }
+
     /// Returns the reason why the cache does not follow the cluster now, if there is one. An outage shows
     /// here after [`Options::timeout`](crate::Options::timeout) and a few seconds.
     #[must_use]
@@ -115,8 +123,9 @@ impl Cache {
 }
 
 impl State {
-    fn apply(&mut self, update: MirrorUpdate) {
+    fn apply(&mut self, update: MirrorUpdate, cluster_id: u64) {
         self.revision = update.revision;
+        self.cluster_id = cluster_id;
         self.error = None;
         for event in update.events {
             if event.is_delete() {
@@ -137,7 +146,7 @@ impl State {
 async fn follow(mut mirror: Mirror, sender: &Sender<State>) {
     loop {
         match mirror.next().await {
-            Ok(update) => sender.send_modify(|state| state.apply(update)),
+            Ok(update) => sender.send_modify(|state| state.apply(update, mirror.cluster_id())),
             Err(error) => {
                 // The error must end with its cause, even if no key changes then.
                 mirror.relist();

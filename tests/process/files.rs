@@ -236,7 +236,7 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
     assert_eq!(ran.stderr.matches("skipping the key").count(), skipped.len(), "{ran:?}");
     assert_eq!(
         ["", ".out.mokv", "out", "out/a"].map(|name| desk.list(name)),
-        [".out.mokv out", "1 last", "a a.b", "b"]
+        [".out.mokv out", "1 cluster last", "a a.b", "b"]
     );
 
     let modes = || {
@@ -254,7 +254,7 @@ async fn a_pull_writes_private_files_and_none_outside_its_directory() {
     desk.run("pull app out --mode 640 --allow-skipped").await.says(0, "switched");
     assert_eq!(
         [desk.list(".out.mokv"), desk.list("out"), desk.read("out/a/b")],
-        ["2 3 last", "a a.b", "1"]
+        ["2 3 cluster last", "a a.b", "1"]
     );
 }
 
@@ -338,7 +338,9 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
         poll::until(names, READY_LIMIT, async || ensure(list() == names, list())).await;
     };
 
-    for (value, names) in [("1", "1 2 3 3.done last old"), ("2", "2 3 4 4.done last old")] {
+    for (value, names) in
+        [("1", "1 2 3 3.done cluster last old"), ("2", "2 3 4 4.done cluster last old")]
+    {
         client.set("app/a", value).await.unwrap();
         desk.until_has("loaded", value).await;
         until_home_has(names).await;
@@ -348,7 +350,7 @@ async fn a_leftover_that_cannot_be_removed_gets_one_warning_and_stops_nothing() 
 
     set_modes(0o700);
     client.set("app/a", "3").await.unwrap();
-    until_home_has("4 5 5.done last").await;
+    until_home_has("4 5 5.done cluster last").await;
 }
 
 #[tokio::test]
@@ -367,7 +369,7 @@ async fn a_pull_removes_the_state_that_an_image_has_brought() {
 
     let pulls = "for value in 1 2 3; do mokv set app/a $value >&2; mokv pull app root/out -- cat root/out/a; done";
     let ran = desk.run_shell(&in_container(&format!("{pulls}; echo; ls root/.out.mokv"))).await;
-    assert_eq!(ran.ok(), "123\n3\n4\n4.done\nlast\n");
+    assert_eq!(ran.ok(), "123\n3\n4\n4.done\ncluster\nlast\n");
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ mod known;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Lineage, Watch, WatchError};
@@ -45,6 +46,8 @@ pub struct Mirror {
     /// `None` while a list is due.
     watch: Option<Watch>,
     list_at: Instant,
+    /// The id of the cluster in the last list that was returned, or 0 before the first.
+    listed_cluster_id: u64,
 }
 
 /// The changes that lead a copy to the state at one revision.
@@ -75,6 +78,7 @@ impl Client {
             held: None,
             watch: None,
             list_at: Instant::now(),
+            listed_cluster_id: 0,
         }
     }
 }
@@ -105,8 +109,22 @@ impl Mirror {
         self
     }
 
+    /// Sets the [cluster id](Mirror::cluster_id) that was stored with the copy. Call it after [`Mirror::after`].
+    /// Without it, an emptied cluster goes unnoticed if it has already passed and compacted the copy's revision.
+    #[must_use]
+    pub fn of_cluster(mut self, cluster_id: u64) -> Mirror {
+        self.known.cluster_id = cluster_id;
+        self
+    }
+
+    /// Returns the id of the cluster from which the last update or list came, or 0 before the first.
+    #[must_use]
+    pub fn cluster_id(&self) -> u64 {
+        self.listed_cluster_id
+    }
+
     /// Continues an [`Error::GoneBack`] that was stored with the copy. Call it after [`Mirror::after`].
-    /// Without it, the cluster replaces the copy once it has passed and compacted the copy's revision.
+    /// Without it, a compaction or a restore of the emptied cluster can let that replace the copy.
     #[must_use]
     pub fn gone_back(mut self, has_gone_back: bool) -> Mirror {
         self.known.has_gone_back = has_gone_back;
@@ -176,17 +194,32 @@ impl Mirror {
         let list = self.read(request).await?;
         match self.known.judge(&list, &self.client, &self.keys).await? {
             Some(gone_back) => Err(gone_back),
-            None => Ok((list.revision, list.pairs)),
+            None => {
+                self.listed_cluster_id = list.cluster_id;
+                Ok((list.revision, list.pairs))
+            }
         }
     }
 
     async fn read(&self, request: RangeRequest) -> Result<List, Error> {
         let mut pages = self.client.pages(request);
-        let mut pairs = Vec::new();
-        while let Some(page) = pages.next().await? {
-            pairs.extend(page);
-        }
-        Ok(List { revision: pages.revision(), pairs })
+        let read_pairs = async {
+            let mut pairs = Vec::new();
+            while let Some(page) = pages.next().await? {
+                pairs.extend(page);
+            }
+            Ok(pairs)
+        };
+
+        let (pairs, cluster_id) = try_join(read_pairs, self.read_cluster_id()).await?;
+        Ok(List { revision: pages.revision(), cluster_id, pairs })
+    }
+
+    /// Takes the id from the header of a count of one key, which needs no permission beyond that for the list.
+    async fn read_cluster_id(&self) -> Result<u64, Error> {
+        let request = RangeRequest::new(&self.keys.key).count_only();
+        let response = self.client.without_pipelining().range(request).await?;
+        Ok(response.header.map_or(0, |header| header.cluster_id))
     }
 
     async fn list_and_watch(&mut self) -> Result<MirrorUpdate, Error> {
@@ -221,6 +254,8 @@ impl Mirror {
         self.watch = Some(watch);
         self.known.reached = reached;
         self.known.has_gone_back = false;
+        self.known.cluster_id = list.cluster_id;
+        self.listed_cluster_id = list.cluster_id;
 
         let update = self.report(revision, self.known.difference(list));
         let gone_back = new_verdict.or(old_verdict).filter(|_| self.held.is_some());

@@ -15,12 +15,12 @@ async fn wipe(cluster: &mut Cluster) -> Client {
     cluster.client()
 }
 
-/// Replaces the only member by a restore of the file `backup`, at a higher revision.
+/// Replaces the only member by a restore of the file `backup`, at a higher revision unless `bump` is 0.
 async fn restore(cluster: &mut Cluster, desk: &Desk, bump: u64) {
     cluster.kill_all();
     fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
     let config = cluster.nodes[0].config.display();
-    let flags = format!("--config-file={config} --bump-revision={bump} --mark-compacted");
+    let flags = format!("--config-file={config} --bump-revision={bump}");
     cli::within(desk.dir.path(), &format!("snapshot restore backup {flags}")).await.ok();
     cluster.start_node(0);
     cluster.wait_until_ready().await;
@@ -237,6 +237,54 @@ async fn a_restarted_pull_keeps_its_files_until_half_are_back_or_it_is_forced() 
     watch_until(&desk, " --force", "switched").await;
     watch_until(&desk, "", "up to date").await;
     assert_eq!(desk.list("out"), "e");
+}
+
+#[tokio::test]
+async fn followers_that_were_away_notice_an_emptied_cluster_that_has_compacted_their_revision() {
+    let mut cluster = Cluster::start(1).await;
+    let (desk, client) = (Desk::new(&cluster), cluster.client());
+    set_all(&client, "a b c", "old").await;
+    desk.run("pull app once").await.ok();
+    watch_until(&desk, "", "switched").await;
+
+    // Caches and `watch --initial` are such mirrors. They list only when they are asked.
+    let mut mirror = client.mirror(Keys::prefix("app/"));
+    mirror.next().await.unwrap();
+
+    let client = wipe(&mut cluster).await;
+    set_all(&client, "a a a a", "new").await;
+    compact(&client).await;
+
+    desk.run("pull app once").await.says(FAILED, "lacks 2 of the 3 keys");
+    watch_until(&desk, "", "lacks 2 of the 3 keys").await;
+    assert_eq!([desk.list("once"), desk.list("out")], ["a b c", "a b c"]);
+    poll::until("the mirror refuses the list", 2 * READY_LIMIT, async || {
+        let listed = mirror.list().await;
+        ensure(listed.as_ref().is_err_and(Error::is_gone_back), listed)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_pull_records_the_id_of_a_new_cluster_that_has_the_same_keys() {
+    let mut cluster = Cluster::start(1).await;
+    let desk = Desk::new(&cluster);
+    set_all(&cluster.client(), "a b c", "old").await;
+    desk.run("snapshot save backup").await.ok();
+    let mut pull = desk.spawn("pull app out --watch");
+    desk.until_has("log", "switched").await;
+
+    restore(&mut cluster, &desk, 0).await;
+    desk.until_has("log", "up to date").await;
+    pull.kill();
+
+    let client = cluster.client();
+    for key in ["app/b", "app/c"] {
+        client.delete(key).await.unwrap();
+    }
+    compact(&client).await;
+    desk.run("pull app out").await.ok();
+    assert_eq!(desk.list("out"), "a");
 }
 
 #[tokio::test]

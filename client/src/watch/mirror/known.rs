@@ -6,12 +6,13 @@
 //!
 //! - its revision is lower than the copy's, or
 //! - it lacked one of the keys at the copy's revision, or
+//! - it has compacted that revision, has another id, and was never bumped, or
 //! - one of these was found earlier. New writes, a compaction, or a restore of the emptied cluster's own backup can
-//!   erase both signs, and bring no key back.
+//!   erase the signs, and bring no key back.
 //!
 //! Deletes never take a cluster back, and neither does a restore that raises the revision. Keys with a lease do
-//! not count as missing, since they end with their owners. The cluster's id plays no part: a rebuilt etcd keeps it,
-//! and each restore of mökv changes it.
+//! not count as missing, since they end with their owners. The cluster's id counts only where the history cannot
+//! tell: a rebuilt etcd keeps it, and each migration or restore of mökv changes it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,10 +28,16 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
+/// A cluster at this revision or above counts as bumped. Each bump of mökv leads there, and so does the one that etcd's
+/// manual advises. An emptied cluster would need a day at 11,000 writes a second.
+const MIN_BUMPED_REVISION: u64 = 1_000_000_000;
+
 /// The keys that have a value at one revision.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Known {
     pub(super) revision: u64,
+    /// The id of the cluster that had these keys, or 0 if it is unknown.
+    pub(super) cluster_id: u64,
     /// The highest revision that the cluster had before the next list. The watch raises it.
     pub(super) reached: Arc<AtomicI64>,
     /// The cluster was found to have gone back behind this copy.
@@ -48,6 +55,7 @@ struct Version {
 /// All keys of a range at the present revision.
 pub(super) struct List {
     pub(super) revision: u64,
+    pub(super) cluster_id: u64,
     /// Sorted by key.
     pub(super) pairs: Vec<KeyValue>,
 }
@@ -73,6 +81,7 @@ impl Known {
     pub(super) fn of_names(revision: u64, keys: impl IntoIterator<Item = Bytes>) -> Known {
         Known {
             revision,
+            cluster_id: 0,
             reached: Arc::new(revision.cast_signed().into()),
             has_gone_back: false,
             keys: keys.into_iter().map(|key| (key, Version::default())).collect(),
@@ -108,7 +117,7 @@ impl Known {
 
         self.has_gone_back = self.has_gone_back
             || list.revision.cast_signed() < self.reached.load(Relaxed)
-            || self.contradicts_history(client, range).await?;
+            || self.contradicts_history(client, range).await?.unwrap_or(self.is_replaced_by(list));
         Ok(self.has_gone_back.then_some(Error::GoneBack {
             revision: list.revision,
             missing_keys: loss.missing,
@@ -118,8 +127,12 @@ impl Known {
     }
 
     /// Returns true if the cluster lacked a key at the revision of this copy. A count would not show that,
-    /// since an emptied cluster may have had as many other keys by then.
-    async fn contradicts_history(&self, client: &Client, range: &Keys) -> Result<bool, Error> {
+    /// since an emptied cluster may have had as many other keys by then. Returns `None` if that revision is compacted.
+    async fn contradicts_history(
+        &self,
+        client: &Client,
+        range: &Keys,
+    ) -> Result<Option<bool>, Error> {
         let request = RangeRequest::new(range.clone()).at_revision(self.revision);
         let mut pages = client.pages(RangeRequest { keys_only: true, ..request });
 
@@ -129,11 +142,17 @@ impl Known {
                 Ok(Some(page)) => {
                     found += page.iter().filter(|pair| self.keys.contains_key(&pair.key)).count();
                 }
-                Ok(None) => return Ok(found < self.keys.len()),
-                Err(error) if error.is_compacted() => return Ok(false),
+                Ok(None) => return Ok(Some(found < self.keys.len())),
+                Err(error) if error.is_compacted() => return Ok(None),
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Returns true if `list` is from another cluster than this copy, and no bump shows that an operator restored it.
+    fn is_replaced_by(&self, list: &List) -> bool {
+        let is_other = self.cluster_id != 0 && self.cluster_id != list.cluster_id;
+        is_other && list.revision < MIN_BUMPED_REVISION
     }
 
     fn loss(&self, is_present: impl Fn(&Bytes) -> bool) -> Loss {
@@ -237,7 +256,7 @@ mod tests {
     }
 
     fn list(revision: u64, pairs: impl Into<Vec<KeyValue>>) -> List {
-        List { revision, pairs: pairs.into() }
+        List { revision, cluster_id: 7, pairs: pairs.into() }
     }
 
     #[test]
@@ -258,6 +277,21 @@ mod tests {
             known.difference(list(9, present)),
             [put(added), put(rewritten), put(rolled_back), delete("gone".into(), 9)]
         );
+    }
+
+    #[test]
+    fn only_another_cluster_without_a_bump_has_replaced_the_known_one() {
+        for (cluster_id, revision, is_replaced) in [
+            (6, 50, true),
+            (6, 999_999_999, true),
+            (6, 1_000_000_009, false),
+            (7, 50, false),
+            (0, 50, false),
+        ] {
+            let known = Known { cluster_id, ..Known::of_names(9, []) };
+            let found = known.is_replaced_by(&list(revision, []));
+            assert_eq!(found, is_replaced, "{cluster_id} {revision}");
+        }
     }
 
     #[test]

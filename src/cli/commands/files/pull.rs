@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Level;
 
 use super::paths::{Files, MAX_ATTEMPTS, Prefix, check_path, is_folder};
-use super::record::Record;
+use super::record::{Origin, Record};
 use super::target::{self, Target};
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::watch::check_command;
@@ -98,7 +98,8 @@ impl PullArgs {
         let mirror = client.mirror(Keys::prefix(&self.prefix.0));
         let Some(last) = last.filter(|last| last.prefix.0 == self.prefix.0) else { return mirror };
 
-        mirror.after(last.revision, last.keys).gone_back(last.has_gone_back)
+        let Origin { cluster_id, revision } = last.origin;
+        mirror.after(revision, last.keys).of_cluster(cluster_id).gone_back(last.has_gone_back)
     }
 
     /// Returns this pull with a further flag, for a message. It omits the command, whose arguments may have a secret.
@@ -228,7 +229,7 @@ pub(crate) fn run(args: &PullArgs) -> Result<(), CliError> {
 
 impl Pull<'_> {
     async fn once(mut self, mirror: Mirror) -> Result<(), Failure> {
-        let (revision, pairs) = match self.wait(read(mirror)).await? {
+        let (origin, pairs) = match self.wait(read(mirror)).await? {
             Err(error) if error.is_gone_back() => {
                 self.target.set_gone_back();
                 let error = failed!("{error}; {} stays as it is", shown(&self.args.dir));
@@ -242,7 +243,7 @@ impl Pull<'_> {
         if files.is_empty() {
             return Err(CliError::Failed(self.no_files()).into());
         }
-        self.deliver(revision, &files).await?;
+        self.deliver(origin, &files).await?;
 
         let skipped = self.skipped.values().filter(|fault| *fault != LEASED).count();
         if skipped > 0 && !self.args.allow_skipped {
@@ -258,16 +259,19 @@ impl Pull<'_> {
         self.told.clear();
 
         let mut last_files = None;
-        let mut last_revision = 0;
+        let mut last_origin = Origin::default();
         let mut retry = Retry::NONE;
 
         loop {
             // The record must describe the present history, even if that has the same files.
             let has_resumed = cache.error().is_none() && self.told.iter().any(Error::is_gone_back);
-            if has_resumed || cache.revision() < last_revision {
+            let origin = Origin { cluster_id: cache.cluster_id(), revision: cache.revision() };
+            let is_continued = origin.cluster_id == last_origin.cluster_id
+                && origin.revision >= last_origin.revision;
+            if has_resumed || !is_continued {
                 last_files = None;
             }
-            last_revision = cache.revision();
+            last_origin = origin;
 
             if let Some(error) = cache.error() {
                 self.tell_error(&error);
@@ -279,9 +283,9 @@ impl Pull<'_> {
             // Locks and expiring keys wake the cache too, and must not hasten a retry.
             let files = self.select(cache.pairs());
             if last_files.as_ref() != Some(&files) {
-                retry = Retry::NONE.after(self.deliver(last_revision, &files).await)?;
+                retry = Retry::NONE.after(self.deliver(origin, &files).await)?;
             } else if retry.is_due() {
-                retry = retry.after(self.deliver(last_revision, &files).await)?;
+                retry = retry.after(self.deliver(origin, &files).await)?;
             }
             last_files = Some(files);
 
@@ -353,7 +357,7 @@ impl Pull<'_> {
 
     /// Switches to the files, and runs the command. An empty cluster at the same address must not take the
     /// settings from every program, so no switch leads to an empty state.
-    async fn deliver(&mut self, revision: u64, files: &Files) -> Result<(), Failure> {
+    async fn deliver(&mut self, origin: Origin, files: &Files) -> Result<(), Failure> {
         let dir = shown(&self.args.dir);
         if files.is_empty() {
             warning!("{}", self.no_files());
@@ -361,16 +365,16 @@ impl Pull<'_> {
         }
 
         let has_switched = self.target.update(files)?;
-        self.target.set_record(revision, &self.args.prefix, files);
+        self.target.set_record(origin, &self.args.prefix, files);
         if !has_switched {
             note!("{dir} is up to date");
         } else if self.args.client.output == Some(Format::Json) {
             // The command must run also if the reader of this line is gone.
-            let line = json!({"revision": revision, "files": files.len()});
+            let line = json!({"revision": origin.revision, "files": files.len()});
             let printed = Exit::report(print_with(|out| out.json(&line)));
             self.has_lost_output = printed != Exit::Success;
         } else {
-            note!("switched {dir} to revision {revision}");
+            note!("switched {dir} to revision {}", origin.revision);
         }
 
         // The removal of a large state must not delay the reload.
@@ -444,15 +448,16 @@ impl Pull<'_> {
     }
 }
 
-/// Returns the present revision and the keys at it.
-async fn read(mut mirror: Mirror) -> Result<(u64, Vec<KeyValue>), Error> {
-    for _ in 1..MAX_ATTEMPTS {
+/// Returns the present keys, and their origin.
+async fn read(mut mirror: Mirror) -> Result<(Origin, Vec<KeyValue>), Error> {
+    let mut attempts = 1;
+    let (revision, pairs) = loop {
         match mirror.list().await {
-            Err(error) if error.is_compacted() => {}
-            listed => return listed,
+            Err(error) if error.is_compacted() && attempts < MAX_ATTEMPTS => attempts += 1,
+            listed => break listed?,
         }
-    }
-    mirror.list().await
+    };
+    Ok((Origin { cluster_id: mirror.cluster_id(), revision }, pairs))
 }
 
 /// Returns whether an error needs a report, and then adds it to `told`. Members that fail in different ways

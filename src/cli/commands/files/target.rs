@@ -7,6 +7,7 @@
 //!       8/               the present state
 //!       8.done           the command has succeeded for it
 //!       last             the revision and the keys of the last pull
+//!       cluster          the id of its cluster
 //!       gone-back        the cluster has lost most of these keys
 //!       9/, link, old/   a switch in progress, or the remains of a kill
 //! ```
@@ -30,7 +31,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx, syncfs};
 use rustix::process::geteuid;
 
 use super::paths::{Files, Prefix, check_path, folders, is_folder};
-use super::record::Record;
+use super::record::{Origin, Record};
 use crate::cli::exit::{CliError, warning};
 use crate::cli::file::{about, directory_of};
 use crate::cli::quoting::shown;
@@ -130,8 +131,8 @@ impl Target {
     }
 
     /// Notes the origin of the present state.
-    pub(super) fn set_record(&self, revision: u64, prefix: &Prefix, files: &Files) {
-        self.check_record(Record::write(&self.home, revision, prefix, files));
+    pub(super) fn set_record(&self, origin: Origin, prefix: &Prefix, files: &Files) {
+        self.check_record(Record::write(&self.home, origin, prefix, files));
     }
 
     /// Notes that a cluster has gone back behind the present state, until the next [`Target::set_record`].
