@@ -13,6 +13,7 @@
 //! A file is any `Read + Seek`. `server::backup` and `cli` have the paths, buckets and clocks.
 
 pub mod archive;
+mod count;
 mod error;
 pub(crate) mod etcd;
 mod label;
@@ -31,6 +32,7 @@ mod verified;
 mod writer;
 
 pub use crate::types::{Bump, BumpError, MAX_BUMPED_REVISION};
+pub use count::count_unleased_keys;
 pub use error::Error;
 pub use etcd::{
     ETCD_STORAGE_VERSION, ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember,

@@ -317,3 +317,16 @@ fn a_listed_lease_has_the_time_that_a_restore_gives_it() {
         assert_eq!(Vec::from_iter(keys.iter().map(|key| key.1)), [Some(seconds), Some(0)]);
     }
 }
+
+#[test]
+fn the_count_of_unleased_keys_follows_the_last_version_of_each() {
+    let writes = [("a", 1), ("a", 2), ("deleted", 1), ("deleted", 0), ("leased", 1), ("leased", 1)];
+    let mut items = history(&[&writes[..], &[("released", 1), ("released", 1)]].concat());
+    items[5].lease = LEASE.id;
+    items[6].lease = LEASE.id;
+
+    for kind in [Kind::Mokv, Kind::Etcd] {
+        let file = file(kind, 3, SnapshotPart::Leases(vec![LEASE]), &items);
+        assert_eq!(count_unleased_keys(file, usize::MAX, &quiet).expect("it is intact"), 2);
+    }
+}

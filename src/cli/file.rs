@@ -1,18 +1,23 @@
 //! Writes the large files of commands, so that a failure leaves the old ones intact, and others can use the disk.
 
+mod verdict;
+
 use std::borrow::Borrow;
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use rustix::fs::{PROC_SUPER_MAGIC, statfs};
 use tempfile::NamedTempFile;
 
 use super::exit::{CliError, failed, warning};
 use super::quoting::shown;
+pub(super) use verdict::{Shortfall, Verdict};
 
 /// The bytes between two flushes of a [`Paced`] file.
 const FLUSH_BYTES: usize = 8 << 20;
@@ -20,7 +25,9 @@ const FLUSH_BYTES: usize = 8 << 20;
 const PART: (&str, &str) = ("mokv-", ".part");
 /// Stands between the name of a file that was set aside and its number. A job that deletes `*.mokv` spares it.
 const KEPT: &str = ".kept-";
-/// The most bytes of a name that remain before [`KEPT`]. File systems allow 255 in all.
+/// Ends the name of the one file that was last set aside without a proven loss.
+const PREVIOUS: &str = ".previous";
+/// The most bytes of a name that remain before [`KEPT`] or [`PREVIOUS`]. File systems allow 255 in all.
 const MAX_KEPT_NAME_BYTES: usize = 235;
 
 /// A file that is flushed in steps. The flush of a gigabyte holds up all other writes to the disk for seconds.
@@ -70,17 +77,15 @@ pub(super) fn replace<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    replace_or_keep(path, write, |_, _| None)
+    replace_or_keep(path, write, |_, _, _| Verdict::Overwrite)
 }
 
-/// Does what [`replace`] does, but first renames the old file and warns, if `reason_to_keep` returns a text.
-/// That function gets the paths of the old file and of the complete new one.
-///
-/// A save cannot know whether its cluster has lost data. So it always writes, and keeps what it does not continue.
+/// Does what [`replace`] does, but first renames the old file and warns, if the [`Verdict`] of `judge` says so.
+/// That function gets the paths of the old file and of the complete new one, and the result of `write`.
 pub(super) fn replace_or_keep<T>(
     path: &Path,
     write: impl FnOnce(&NamedTempFile) -> Result<T, CliError>,
-    reason_to_keep: impl FnOnce(&Path, &Path) -> Option<String>,
+    judge: impl Fn(&Path, &Path, &T) -> Verdict,
 ) -> Result<T, CliError> {
     let (dir, failed) = (directory_of(path), |error: io::Error| about(path, error));
     let part =
@@ -88,30 +93,70 @@ pub(super) fn replace_or_keep<T>(
     let result = write(&part)?;
     part.as_file().sync_all().map_err(failed)?;
 
-    // Replacing a link leaves its target as it is.
-    if path.symlink_metadata().is_ok_and(|old| old.is_file())
-        && let Some(reason) = reason_to_keep(path, part.path())
-        && let Some(kept) = set_aside(path).map_err(failed)?
-    {
-        warning!("renamed the old {} to {}: {reason}", shown(path), shown(kept));
-    }
-
+    set_aside(path, || judge(path, part.path(), &result)).map_err(failed)?;
     part.persist(path).map_err(|error| failed(error.error))?;
     // A directory may be writable and not readable.
     File::open(dir).map_or(Ok(()), |dir| dir.sync_all()).map_err(failed)?;
     Ok(result)
 }
 
-/// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just renamed it.
-fn set_aside(path: &Path) -> io::Result<Option<PathBuf>> {
+/// Returns what changes when a regular file is replaced. Returns `None` for a link: replacing that leaves its
+/// target as it is.
+pub(super) fn version_of(path: &Path) -> Option<(u64, Option<SystemTime>)> {
+    let metadata = path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
+    Some((metadata.ino(), metadata.modified().ok()))
+}
+
+/// Renames the file at `path` and warns, unless it is missing or may be overwritten.
+fn set_aside(path: &Path, judge: impl Fn() -> Verdict) -> io::Result<()> {
+    while let Some(judged) = version_of(path) {
+        let (reason, is_permanent) = match judge() {
+            Verdict::Overwrite => break,
+            Verdict::Previous(reason) => (reason, false),
+            Verdict::Keep(reason) => (reason, true),
+        };
+
+        // Another command may have set the judged file aside meanwhile. Its new file must not replace that one.
+        if version_of(path) != Some(judged) {
+            continue;
+        }
+
+        let renamed = if is_permanent { rename_to_kept(path) } else { rename_to_previous(path) };
+        if let Some(renamed) = renamed? {
+            warning!("renamed the old {} to {}: {reason}", shown(path), shown(renamed));
+        }
+        break;
+    }
+    Ok(())
+}
+
+/// Appends `suffix` to the name of a file, which is shortened if it leaves no room for that.
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let name = OsStr::from_bytes(&name[..name.len().min(MAX_KEPT_NAME_BYTES)]);
 
+    let mut path = path.with_file_name(name);
+    path.as_mut_os_string().push(suffix);
+    path
+}
+
+/// Renames a file to `NAME.previous`. Returns `None` if another command has just renamed it.
+fn rename_to_previous(path: &Path) -> io::Result<Option<PathBuf>> {
+    let previous = with_suffix(path, PREVIOUS);
+    match fs::rename(path, &previous) {
+        Ok(()) => Ok(Some(previous)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        // A directory, or a file of another user, has that name. That must not stop the schedule.
+        Err(_) => rename_to_kept(path),
+    }
+}
+
+/// Renames a file to the first free `NAME.kept-N`. Returns `None` if another command has just renamed it.
+fn rename_to_kept(path: &Path) -> io::Result<Option<PathBuf>> {
     // An empty file reserves the name. Not all file systems have links, or a rename that replaces nothing.
     let mut number = 1u64;
     let kept = loop {
-        let mut kept = path.with_file_name(name);
-        kept.as_mut_os_string().push(format!("{KEPT}{number}"));
+        let kept = with_suffix(path, &format!("{KEPT}{number}"));
         match File::create_new(&kept) {
             Ok(_) => break kept,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
@@ -132,7 +177,7 @@ fn set_aside(path: &Path) -> io::Result<Option<PathBuf>> {
 pub(super) fn is_part_or_kept(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     let is_kept = name.trim_end_matches(|it: char| it.is_ascii_digit()).ends_with(KEPT);
-    is_kept || name.starts_with(PART.0) && name.ends_with(PART.1)
+    is_kept || name.ends_with(PREVIOUS) || name.starts_with(PART.0) && name.ends_with(PART.1)
 }
 
 pub(super) fn directory_of(path: &Path) -> &Path {
@@ -152,4 +197,74 @@ pub(super) fn absolute(path: &Path) -> PathBuf {
 /// Returns an error that names a file.
 pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
     failed!("{}: {problem}", shown(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(path: &Path, text: &str, judge: impl Fn(&Path) -> Verdict) {
+        let fill = |part: &NamedTempFile| fs::write(part, text).map_err(|error| about(path, error));
+        replace_or_keep(path, fill, |old, _, ()| judge(old)).unwrap();
+    }
+
+    /// Returns the name and the text of each entry of a directory.
+    fn contents(dir: &Path) -> String {
+        let describe = |entry: fs::DirEntry| {
+            let text = fs::read_to_string(entry.path()).unwrap_or_default();
+            format!("{}={text}", entry.file_name().display())
+        };
+        let mut entries = Vec::from_iter(fs::read_dir(dir).unwrap().flatten().map(describe));
+        entries.sort();
+        entries.join(" ")
+    }
+
+    fn doubt(_: &Path) -> Verdict {
+        Verdict::Previous("doubt".to_owned())
+    }
+
+    #[test]
+    fn only_the_previous_file_is_replaced_by_a_later_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        let loss = |_: &Path| Verdict::Keep("loss".to_owned());
+
+        write(&path, "1", loss);
+        write(&path, "2", loss);
+        write(&path, "3", doubt);
+        write(&path, "4", doubt);
+        write(&path, "5", loss);
+        write(&path, "6", |_| Verdict::Overwrite);
+
+        assert_eq!(contents(dir.path()), "f.kept-1=1 f.kept-2=4 f.previous=3 f=6");
+    }
+
+    #[test]
+    fn a_file_that_another_command_has_just_written_is_judged_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        fs::write(&path, "good").unwrap();
+
+        write(&path, "second", |old| {
+            if fs::read_to_string(old).unwrap() != "good" {
+                return Verdict::Overwrite;
+            }
+            write(old, "first", doubt);
+            doubt(old)
+        });
+
+        assert_eq!(contents(dir.path()), "f.previous=good f=second");
+    }
+
+    #[test]
+    fn a_directory_with_the_name_of_the_previous_file_stops_no_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        fs::write(&path, "old").unwrap();
+        fs::create_dir(dir.path().join("f.previous")).unwrap();
+
+        write(&path, "new", doubt);
+
+        assert_eq!(contents(dir.path()), "f.kept-1=old f.previous= f=new");
+    }
 }

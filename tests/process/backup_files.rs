@@ -119,7 +119,7 @@ async fn an_earlier_state_of_the_same_cluster_replaces_and_rotates_no_later_one(
         schedule.run(&format!("snapshot save {name} --data-dir ../old")).await.says(0, reason);
     }
     schedule.run("snapshot save 2 --data-dir ../old --keep 1").await.ok();
-    assert_eq!(schedule.names().join(" "), "1 2 latest latest.kept-1 packed packed.kept-1");
+    assert_eq!(schedule.names().join(" "), "1 2 latest latest.previous packed packed.kept-1");
 }
 
 #[tokio::test]
@@ -143,9 +143,77 @@ async fn an_export_of_only_locks_replaces_no_lasting_keys() {
     schedule.write("keys", br#"{"key":"lock/setting","value":"v"}"#);
 
     let export = async || schedule.run("export keys --prefix lock").await;
-    export().await.says(0, "the new export has no keys without a lease");
+    export().await.says(0, "the new export lacks 1 of its 1 keys");
     export().await.ok();
-    assert_eq!(schedule.names().join(" "), "keys keys.kept-1");
+    assert_eq!(schedule.names().join(" "), "keys keys.previous");
+}
+
+#[tokio::test]
+async fn a_few_new_keys_do_not_hide_that_the_cluster_was_emptied() {
+    let mut schedule = Schedule::start().await;
+    for line in
+        ["set app/l v", "set app/m v", "snapshot save backup", "export lower", "export passed"]
+    {
+        schedule.run(line).await.ok();
+    }
+    let good = ["backup", "lower", "passed"].map(|name| (name, schedule.read(name)));
+
+    schedule.come_back_empty().await;
+    let client = schedule.cluster.client();
+    client.set("app/k", "again").await.expect("it serves");
+    schedule.run("export lower").await.says(0, "the cluster has gone back");
+
+    // The cluster passes the old revision, and its leased keys outnumber the lost ones.
+    for key in ["a", "b", "c", "d"] {
+        schedule.run(&format!("set {key} v --ttl 1h")).await.ok();
+    }
+    schedule.run("export passed").await.says(0, "the cluster has gone back");
+    schedule.run("snapshot save backup").await.says(0, "has fallen from 3 to 1");
+
+    for (name, contents) in good {
+        assert!(schedule.read(&format!("{name}.kept-1")) == contents, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn deletes_and_exports_of_the_past_leave_one_previous_file() {
+    let schedule = Schedule::start().await;
+    let client = schedule.cluster.client();
+    for (job, compacts) in [("jobs/1", false), ("jobs/2", true)] {
+        client.set(job, "v").await.expect("it serves");
+        schedule.run("export queue --prefix jobs/").await.ok();
+        let filled = schedule.read("queue");
+
+        client.delete(job).await.expect("it serves");
+        if compacts {
+            let revision = client.set("app/k", "v").await.expect("it serves");
+            client.compact(revision).await.expect("it serves");
+        }
+        schedule.run("export queue --prefix jobs/").await.says(0, "to queue.previous");
+        assert_eq!(schedule.read("queue.previous"), filled);
+    }
+
+    let revision = client.set("jobs/3", "v").await.expect("it serves");
+    schedule.run("export queue --prefix jobs/").await.ok();
+    let past = format!("export queue --prefix jobs/ --revision {}", revision - 1);
+    schedule.run(&past).await.says(0, "to queue.previous");
+    assert_eq!(schedule.names().join(" "), "queue queue.previous");
+}
+
+#[tokio::test]
+async fn backups_of_clusters_with_half_as_many_keys_leave_one_previous_file() {
+    let mut schedule = Schedule::start().await;
+    schedule.run("set app/l v").await.ok();
+    schedule.run("snapshot save latest").await.ok();
+
+    for _ in 0..2 {
+        let old = schedule.read("latest");
+        schedule.come_back_empty().await;
+        schedule.run("set app/k v").await.ok();
+        schedule.run("snapshot save latest --keep 1").await.says(0, "to latest.previous");
+        assert!(schedule.read("latest.previous") == old);
+    }
+    assert_eq!(schedule.names().join(" "), "latest latest.previous");
 }
 
 #[tokio::test]
@@ -235,12 +303,13 @@ async fn keep_removes_and_names_only_older_backups_of_its_series() {
     }
     schedule.write("db-backup-1.mokv", &schedule.read("daily-01.mokv")[..4096]);
     schedule.write("db-backup-2.mokv.kept-1", schedule.read("daily-01.mokv"));
+    schedule.write("db-backup-2.mokv.previous", schedule.read("daily-01.mokv"));
 
     let ran = schedule.run("snapshot save db-backup-101.mokv --keep 2").await;
     let [warning, removed] = *ran.stderr.lines().collect::<Vec<_>>() else { panic!("{ran:?}") };
     assert!(warning.starts_with("mokv: warning: --keep has not counted 2 other"), "{warning}");
     assert_eq!(removed, "mokv: removed db-backup-99.mokv");
-    assert_eq!(schedule.names().len(), 6);
+    assert_eq!(schedule.names().len(), 7);
 }
 
 #[tokio::test]

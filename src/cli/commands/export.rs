@@ -25,6 +25,7 @@ use crate::cli::output::{self, write_json};
 use format::{Expiry, Line};
 pub(crate) use import::{ImportArgs, import};
 pub(super) use leases::{TimesLeft, seconds_left};
+use replaced::{NewKeys, Origin};
 
 const EXPORT_HELP: &str = "\
 Writes the keys of one revision, a line each, whatever --output says:
@@ -34,7 +35,8 @@ Writes the keys of one revision, a line each, whatever --output says:
 A non-UTF-8 value has the encoding base64; such a key has \"key_encoding\":\"base64\". \
 A key with a lease also has \"lease\", its id, and \"ttl\", the seconds that it has left; 0 if it has ended since. \
 The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
-An export without keys, or with only leased ones, first renames a FILE that has others to FILE.kept-N, and warns. \
+If it lacks over half of the keys in FILE, it first renames FILE, and warns. The new name is FILE.kept-N if the \
+cluster has gone back or --prefix excludes those keys, and otherwise FILE.previous, which is replaced each time. \
 `mokv snapshot save` also keeps history and revisions.
 
 With --from, reads no cluster, and writes the same lines. A lease then has the time that a restore would give it:
@@ -88,28 +90,50 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
         return Err(about(path, "the export would replace its own backup; give another file"));
     }
 
-    let (keys, skipped) = if path == Path::new("-") || path == Path::new("/dev/stdout") {
-        write_lines(args, io::stdout().lock(), CliError::stdout)?
+    let exported = if path == Path::new("-") || path == Path::new("/dev/stdout") {
+        write_lines(args, io::stdout().lock(), CliError::stdout, |_| {})?
     } else if let Some(target) = file::regular_target(path).map_err(failed)? {
-        let write = |part: &tempfile::NamedTempFile| write_lines(args, part.as_file(), failed);
-        file::replace_or_keep(&target, write, replaced::reason_to_keep)?
+        replace_file(args, &target)?
     } else {
-        write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed)?
+        let out = File::options().append(true).open(path).map_err(failed)?;
+        write_lines(args, out, failed, |_| {})?
     };
 
-    note!("exported {keys} keys");
-    if skipped > 0 {
-        note!("skipped {skipped} keys that have a lease");
+    note!("exported {} keys", exported.written);
+    if exported.skipped > 0 {
+        note!("skipped {} keys that have a lease", exported.skipped);
     }
     Ok(())
 }
 
-/// Returns the number of written keys, and of skipped ones.
+/// The numbers of written and skipped keys, and their source.
+struct Exported {
+    written: u64,
+    skipped: u64,
+    origin: Origin,
+}
+
+/// Writes the export to the regular file `target`, and sets the old one aside if keys may have been lost.
+fn replace_file(args: &ExportArgs, target: &Path) -> Result<Exported, CliError> {
+    let write = |part: &tempfile::NamedTempFile| {
+        let mut keys = NewKeys::default();
+        let failed = |error| about(&args.file, error);
+        let exported = write_lines(args, part.as_file(), failed, |pair| keys.add(pair))?;
+        Ok((exported, keys.sorted()))
+    };
+    let (exported, _) = file::replace_or_keep(target, write, |old, _, (exported, keys)| {
+        replaced::judge(old, keys, &args.prefix, &exported.origin)
+    })?;
+    Ok(exported)
+}
+
+/// Writes the lines to `out`, and passes each written key to `on_written`.
 fn write_lines(
     args: &ExportArgs,
     out: impl Write,
     failed: impl Fn(io::Error) -> CliError,
-) -> Result<(u64, u64), CliError> {
+    mut on_written: impl FnMut(&KeyValue),
+) -> Result<Exported, CliError> {
     let mut out = BufWriter::new(out);
     let (mut written, mut skipped) = (0, 0);
     let mut write = |pair: &KeyValue, expiry| {
@@ -118,18 +142,25 @@ fn write_lines(
             return Ok(());
         }
         written += 1;
+        on_written(pair);
         write_json(&mut out, &Line::new(pair, expiry)).map_err(&failed)
     };
 
     let at = args.at.or(args.revision.map(Moment::Revision));
-    match args.state.source.open()? {
+    let origin = match args.state.source.open()? {
         Source::Cluster => {
             let revision = at.map(revision_of).transpose()?.unwrap_or(0);
-            args.client.run(async |client| of_cluster(&client, revision, args, write).await)?;
+            let mut origin = None;
+            args.client.run_with_connector(async |client, connector| {
+                origin = Some(Origin::Cluster(Box::new(connector)));
+                of_cluster(&client, revision, args, write).await
+            })?;
+            origin.expect("the export has run")
         }
         Source::Backup(mut saved) => {
             let revision = at.map(revision_of).transpose()?.unwrap_or(saved.revision());
             of_saved(&mut saved, revision, args, &mut write)?;
+            Origin::Saved(saved.revision())
         }
         Source::Archive(archive) => {
             let StateArgs { source, cross_seams } = &args.state;
@@ -137,11 +168,12 @@ fn write_lines(
             let mut saved = Saved::at(&listing, &listing.locate(at)?)?;
             let revision = saved.revision();
             of_saved(&mut saved, revision, args, &mut write)?;
+            if at.is_some() { Origin::Past } else { Origin::Saved(revision) }
         }
-    }
+    };
 
     out.flush().map_err(failed)?;
-    Ok((written, skipped))
+    Ok(Exported { written, skipped, origin })
 }
 
 /// Passes on the keys of a revision, or of the present if that is 0.

@@ -5,6 +5,7 @@
 
 mod consul;
 mod etcdctl;
+mod keys;
 mod scanner;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use crate::cli::input::values;
 use crate::cli::quoting::{quote, shown};
 use crate::server::MAX_KEY_BYTES;
 use consul::Consul;
+pub(super) use keys::{ExportedKey, each_key};
 use scanner::Scanner;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
@@ -54,11 +56,11 @@ pub(in crate::cli::commands) struct Expiry {
 /// One line. Unknown fields are refused: etcdctl's JSON has `key` and `value` too, but in base64.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(in crate::cli::commands) struct Line<Revision> {
+pub(in crate::cli::commands) struct Line<Revision, Value = String> {
     key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_encoding: Option<Encoding>,
-    value: String,
+    value: Value,
     encoding: Option<Encoding>,
     /// An import skips it, in whatever form other tools have left it.
     revision: Option<Revision>,
@@ -225,13 +227,17 @@ fn not_consul(cause: String) -> String {
     format!("{cause}; give an array as `consul kv export` writes it, or {GOOD_LINE}")
 }
 
-/// Returns the key and value of a line, or `None` if it is empty or a comment.
-fn parse(line: &str) -> Result<Option<Entry>, String> {
+/// Returns the text of a line, or `None` if it is empty or a comment.
+fn content_of(line: &str) -> Option<&str> {
     // Joined files have a byte order mark each.
     let line = line.trim_start_matches('\u{feff}').trim().trim_end_matches(',');
-    if line.is_empty() || line.starts_with('#') || line.starts_with("//") {
-        return Ok(None);
-    }
+    let is_blank = line.is_empty() || line.starts_with('#') || line.starts_with("//");
+    if is_blank { None } else { Some(line) }
+}
+
+/// Returns the key and value of a line, or `None` if it is empty or a comment.
+fn parse(line: &str) -> Result<Option<Entry>, String> {
+    let Some(line) = content_of(line) else { return Ok(None) };
     if !line.starts_with('{') {
         return Err(format!(
             "it is not a JSON object, and YAML, .env or CSV are not read; {GOOD_LINE}"

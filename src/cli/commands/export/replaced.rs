@@ -1,49 +1,256 @@
-//! Decides whether an export may replace a file.
+//! Compares an export with the file that it replaces, and finds the signs from which a [`Verdict`] follows.
+//!
+//! The old file is read once, a line at a time. The comparison holds eight bytes for each new key, and a few of
+//! the missing keys.
 
+use std::collections::BTreeSet;
 use std::fs::File;
+use std::hash::BuildHasher;
+use std::io::{self, Read};
 use std::path::Path;
 
-use super::format::Pairs;
+use bytes::Bytes;
+use foldhash::quality::FixedState;
+use futures_util::future::join_all;
+use mokv_client::{Client, KeyValue};
+
+use super::format::{ExportedKey, each_key};
 use crate::backup::Label;
+use crate::cli::client::Connector;
+use crate::cli::file::{Shortfall, Verdict};
 use crate::cli::packing;
 
-/// The most lasting kind of key in an export.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Contents {
-    Nothing,
-    /// Programs take their locks again at once, so an emptied cluster soon has such keys.
-    LeasedKeys,
-    LastingKeys,
+/// The most missing keys that are looked up in the cluster's history. A list of all could take as long as the export.
+const MAX_SAMPLE_KEYS: usize = 16;
+
+/// The source of an export, which may show that it has lost the old keys.
+pub(super) enum Origin {
+    Cluster(Box<Connector>),
+    /// A backup or an archive that ends at this revision.
+    Saved(u64),
+    /// An earlier point of an archive, which says nothing about later ones.
+    Past,
 }
 
-/// Returns the reason to keep the file `old`, which the export in `new` is about to replace.
-pub(super) fn reason_to_keep(old: &Path, new: &Path) -> Option<String> {
-    if is_backup(old) {
-        return Some("it is a backup, and not an export".to_owned());
-    }
-    if let Some(reason) = packing::reason_to_keep(old) {
-        return Some(reason);
+/// The keys of the new export.
+#[derive(Default)]
+pub(super) struct NewKeys {
+    hashes: Vec<u64>,
+    has_unleased: bool,
+}
+
+/// The facts about the old file.
+#[derive(Default)]
+struct Comparison {
+    all: Shortfall,
+    unleased: Shortfall,
+    /// The number of keys without a lease that the prefix excludes.
+    outside: u64,
+    /// The highest revision in the file. The cluster had all of its keys then.
+    revision: u64,
+    /// The newest missing keys that have the prefix and no lease, with their revisions. A rollback loses these first.
+    sample: BTreeSet<(u64, Bytes)>,
+}
+
+impl NewKeys {
+    pub(super) fn add(&mut self, pair: &KeyValue) {
+        self.hashes.push(hash(&pair.key));
+        self.has_unleased |= pair.lease == 0;
     }
 
-    let contents = contents_of(new);
-    let which = if contents == Contents::Nothing { "" } else { " without a lease" };
-    (contents < contents_of(old))
-        .then(|| format!("the new export has no keys{which}; check the prefix and the cluster"))
+    /// Prepares the lookups, after the last key.
+    pub(super) fn sorted(mut self) -> NewKeys {
+        self.hashes.sort_unstable();
+        self
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.hashes.binary_search(&hash(key)).is_ok()
+    }
+}
+
+fn hash(key: &[u8]) -> u64 {
+    FixedState::default().hash_one(key)
+}
+
+/// Decides what happens to the file `old`, which an export of `prefix` is about to replace.
+pub(super) fn judge(old: &Path, new: &NewKeys, prefix: &str, origin: &Origin) -> Verdict {
+    if is_backup(old) {
+        return Verdict::Keep("it is a backup, and not an export".to_owned());
+    }
+    if let Some(reason) = packing::reason_to_keep(old) {
+        return Verdict::Keep(reason);
+    }
+
+    match File::open(old).and_then(|file| judge_lines(file, new, prefix, origin)) {
+        Ok(verdict) => verdict,
+        // Another export has just renamed it.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Verdict::Overwrite,
+        Err(error) => Verdict::Keep(format!("it may be an export, but cannot be read: {error}")),
+    }
 }
 
 pub(super) fn is_backup(path: &Path) -> bool {
     File::open(path).is_ok_and(|file| Label::read(file).is_ok())
 }
 
-/// Reads a file up to its first key without a lease. One that cannot be read, or has a mistake, may have such keys.
-fn contents_of(path: &Path) -> Contents {
-    let Ok(file) = File::open(path) else { return Contents::LastingKeys };
-    let mut contents = Contents::Nothing;
-    for entry in Pairs::new(file) {
-        if !entry.is_ok_and(|entry| entry.expiry.is_some()) {
-            return Contents::LastingKeys;
-        }
-        contents = Contents::LeasedKeys;
+fn judge_lines(
+    old: impl Read,
+    new: &NewKeys,
+    prefix: &str,
+    origin: &Origin,
+) -> io::Result<Verdict> {
+    let mut comparison = Comparison::default();
+    let other_lines = each_key(old, |line| comparison.add(line, new, prefix))?;
+
+    // The file may have keys in another format, such as Consul's.
+    if other_lines > 0 && !new.has_unleased {
+        let which = if new.hashes.is_empty() { "" } else { " without a lease" };
+        let reason = format!("the new export has no keys{which}; check the prefix and the cluster");
+        return Ok(Verdict::Keep(reason));
     }
-    contents
+    Ok(Verdict::of(comparison.doubt(), || comparison.proof_of_loss(origin)))
+}
+
+impl Comparison {
+    fn add(&mut self, line: ExportedKey, new: &NewKeys, prefix: &str) {
+        let is_missing = !new.has(&line.key);
+        self.revision = self.revision.max(line.revision);
+        self.all.add(is_missing);
+        if line.is_leased {
+            return;
+        }
+
+        self.unleased.add(is_missing);
+        if !line.key.starts_with(prefix.as_bytes()) {
+            self.outside += 1;
+        } else if is_missing && line.revision > 0 {
+            self.sample.insert((line.revision, line.key));
+            if self.sample.len() > MAX_SAMPLE_KEYS {
+                self.sample.pop_first();
+            }
+        }
+    }
+
+    fn doubt(&self) -> Option<String> {
+        // Many locks that have come back must not hide the loss of a few settings.
+        let (Shortfall { missing, all }, which) = if self.all.is_most() {
+            (self.all, "")
+        } else if self.unleased.is_most() {
+            (self.unleased, " without a lease")
+        } else {
+            return None;
+        };
+        Some(format!("the new export lacks {missing} of its {all} keys{which}"))
+    }
+
+    fn proof_of_loss(&self, origin: &Origin) -> Option<String> {
+        if !self.unleased.is_most() {
+            return None;
+        }
+        let excluded = Shortfall { missing: self.outside, ..self.unleased };
+        if excluded.is_most() {
+            return Some("most of them have another prefix; check --prefix".to_owned());
+        }
+
+        match origin {
+            Origin::Cluster(connector) if self.finds_rollback(connector) => {
+                Some("the cluster has gone back; check that it has its data".to_owned())
+            }
+            Origin::Saved(last) if *last < self.revision => {
+                Some(format!("it has revision {}, and the source ends at {last}", self.revision))
+            }
+            _ => None,
+        }
+    }
+
+    /// Applies the rule of the client's mirrors to each key of the sample. An error proves nothing.
+    fn finds_rollback(&self, connector: &Connector) -> bool {
+        let is_lost = async |client: &Client, key: &Bytes| {
+            let mut mirror = client.mirror(key).after(self.revision, [key.clone()]);
+            mirror.list_keys().await.is_err_and(|error| error.is_gone_back())
+        };
+        let found = connector.clone().run(async |client| {
+            Ok(join_all(self.sample.iter().map(|(_, key)| is_lost(&client, key))).await)
+        });
+        found.is_ok_and(|lost| lost.contains(&true))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::format::Line;
+    use super::*;
+
+    /// Returns a key for each word. Those that begin with `lock` have a lease.
+    fn pairs(keys: &str) -> impl Iterator<Item = KeyValue> {
+        keys.split_whitespace().map(|key| KeyValue {
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            mod_revision: 5,
+            lease: key.starts_with("lock").into(),
+            ..KeyValue::default()
+        })
+    }
+
+    fn export(keys: &str) -> String {
+        let line = |pair| serde_json::to_string(&Line::new(&pair, None)).unwrap() + "\n";
+        pairs(keys).map(line).collect()
+    }
+
+    fn verdict(old: &str, new: &str, prefix: &str, origin: &Origin) -> &'static str {
+        let mut keys = NewKeys::default();
+        pairs(new).for_each(|pair| keys.add(&pair));
+        match judge_lines(old.as_bytes(), &keys.sorted(), prefix, origin).unwrap() {
+            Verdict::Keep(_) => "kept",
+            Verdict::Previous(_) => "previous",
+            Verdict::Overwrite => "overwritten",
+        }
+    }
+
+    #[test]
+    fn a_loss_needs_a_rollback_and_over_half_of_the_keys_without_a_lease() {
+        for (old, new, without_rollback, with_rollback) in [
+            ("", "", "overwritten", "overwritten"),
+            ("a b c d", "a d", "overwritten", "overwritten"),
+            ("d a c b", "a b c d", "overwritten", "overwritten"),
+            ("a b c", "a", "previous", "kept"),
+            ("a b c", "w x y z", "previous", "kept"),
+            ("a", "", "previous", "kept"),
+            ("lock1 lock2", "lock3", "previous", "previous"),
+            ("a lock1 lock2", "a", "previous", "previous"),
+            ("a lock1 lock2", "lock1 lock2", "previous", "kept"),
+        ] {
+            let found = [5, 4].map(|last| verdict(&export(old), new, "", &Origin::Saved(last)));
+            assert_eq!(found, [without_rollback, with_rollback], "{old} -> {new}");
+        }
+    }
+
+    #[test]
+    fn a_prefix_proves_a_loss_only_if_it_excludes_most_keys_without_a_lease() {
+        for (old, new, expected) in [
+            ("a1 b1 b2", "a1", "kept"),
+            ("a1 b1", "a1", "overwritten"),
+            ("a1 a2 b1", "a1", "previous"),
+            ("a1 lock1 lock2", "a1", "previous"),
+        ] {
+            assert_eq!(verdict(&export(old), new, "a", &Origin::Past), expected, "{old}");
+        }
+    }
+
+    #[test]
+    fn a_file_of_another_kind_is_kept_unless_the_export_has_a_key_without_a_lease() {
+        let consul = r#"[{"key":"k","flags":0,"value":"dg=="}]"#;
+        for (new, expected) in [("", "kept"), ("lock", "kept"), ("a", "overwritten")] {
+            assert_eq!(verdict(consul, new, "", &Origin::Past), expected, "{new}");
+        }
+        assert_eq!(verdict("# no keys\n\n", "", "", &Origin::Past), "overwritten");
+    }
+
+    #[test]
+    fn an_edited_export_is_compared_by_its_intact_lines() {
+        let encoded = r#"{"value":"","key":"YQ==","key_encoding":"base64"},"#;
+        let old = format!("\u{feff}{encoded}\r\n{{\"key\":\n{}", export("b c"));
+        assert_eq!(verdict(&old, "a b", "", &Origin::Past), "overwritten");
+        assert_eq!(verdict(&old, "a", "", &Origin::Past), "previous");
+    }
 }

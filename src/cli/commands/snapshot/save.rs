@@ -2,24 +2,24 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use super::keep::remove_older;
 use super::{check_target, print};
 use crate::backup::{self, Label, Summary};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, note, usage, warning};
-use crate::cli::file::{self, about};
+use crate::cli::file::{self, Shortfall, Verdict, about, version_of};
 use crate::cli::output::{Printer, progress};
 use crate::cli::packing;
 use crate::cli::quoting::shown;
 use crate::server::backup::{self as files, Verifier};
+use crate::server::memory_limit_bytes;
 
 pub(super) const SAVE_HELP: &str = "\
-If FILE is a backup of another cluster, or has a higher revision, the command first renames it to FILE.kept-N, and \
-warns. --keep never removes such a file, and prints the names of those that it removes.";
+If FILE is a backup of another cluster, or has a higher revision, the command first renames it, and warns. \
+It becomes FILE.kept-N if the new backup has under half as many keys without a lease, and otherwise replaces \
+FILE.previous. --keep never removes such a file, and prints the names of those that it removes.";
 
 // The origin of a backup, if it is not a member that reaches a quorum.
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ pub(super) fn save(
     let (caveat, summary) = file::replace_or_keep(
         file,
         |part| copy_verified(source, client, Verifier::of_file(part), file),
-        |old, new| reason_to_keep(old, new, is_current && version_of(old) != before),
+        |old, new, _| judge(old, new, is_current && version_of(old) != before),
     )?;
     print(Printer::stdout(), &summary, client.output)?;
     if let Some(Caveat::Stopped { term, index }) = caveat {
@@ -93,45 +93,64 @@ pub(super) fn save(
     Ok(())
 }
 
-/// Returns what changes when a file is replaced.
-fn version_of(path: &Path) -> Option<(u64, SystemTime)> {
-    let metadata = path.metadata().ok()?;
-    Some((metadata.ino(), metadata.modified().ok()?))
+/// Decides what happens to the file `old`, which the backup in `new` is about to replace.
+fn judge(old: &Path, new: &Path, is_overtaken: bool) -> Verdict {
+    match discontinuity(old, new, is_overtaken) {
+        Ok(doubt) => Verdict::of(doubt, || proof_of_loss(old, new)),
+        Err(error) if error.is_damage() => {
+            packing::reason_to_keep(old).map_or(Verdict::Overwrite, Verdict::Keep)
+        }
+        // Another save has just renamed it, and may write a new one at once.
+        Err(backup::Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
+            Verdict::Overwrite
+        }
+        Err(error) => Verdict::Keep(format!("it may be a backup, but cannot be read: {error}")),
+    }
 }
 
-/// Returns the reason to keep the file `old`, which the backup in `new` is about to replace.
+/// Returns the reason why the backup in `new` does not continue that in `old`, if there is one.
 ///
 /// With `is_overtaken`, another save has written `old` during this one. Its revision may then be higher although
-/// nothing was lost, and hosts with the same schedule would pile up renamed files.
-fn reason_to_keep(old: &Path, new: &Path, is_overtaken: bool) -> Option<String> {
-    let compare = || -> Result<Option<String>, backup::Error> {
-        let (was, is) = (Label::read(File::open(old)?)?, Label::read(File::open(new)?)?);
-        if was.is_continued_by(File::open(new)?)?
-            || is_overtaken && is.is_continued_by(File::open(old)?)?
-        {
-            return Ok(None);
-        }
+/// nothing was lost, and hosts with the same schedule would rename each other's files.
+fn discontinuity(
+    old: &Path,
+    new: &Path,
+    is_overtaken: bool,
+) -> Result<Option<String>, backup::Error> {
+    let was = Label::read(File::open(old)?)?;
+    let is = Label::read(File::open(new)?)?;
+    if was.is_continued_by(File::open(new)?)?
+        || is_overtaken && is.is_continued_by(File::open(old)?)?
+    {
+        return Ok(None);
+    }
 
-        let cause = if was.cluster != is.cluster {
-            format!(
-                "it is a backup of the cluster {}, and the new one of {}",
-                was.cluster, is.cluster
-            )
-        } else if was.revision > is.revision {
-            format!("it has revision {}, and the new backup only {}", was.revision, is.revision)
-        } else {
-            format!("the new backup has another history at revision {}", was.revision)
-        };
-        Ok(Some(format!("{cause}; check that the cluster has its data")))
+    Ok(Some(if was.cluster != is.cluster {
+        format!("it is a backup of the cluster {}, and the new one of {}", was.cluster, is.cluster)
+    } else if was.revision > is.revision {
+        format!("it has revision {}, and the new backup only {}", was.revision, is.revision)
+    } else {
+        format!("the new backup has another history at revision {}", was.revision)
+    }))
+}
+
+/// Describes the loss if `new` has under half as many keys as `old`, or if that cannot be ruled out.
+fn proof_of_loss(old: &Path, new: &Path) -> Option<String> {
+    let count = |path: &Path| {
+        backup::count_unleased_keys(File::open(path)?, memory_limit_bytes(0), &progress())
+    };
+    let (old_keys, new_keys) = match count(old).and_then(|keys| Ok((keys, count(new)?))) {
+        Ok(counts) => counts,
+        Err(error) => return Some(format!("the keys cannot be counted: {error}")),
     };
 
-    match compare() {
-        Ok(reason) => reason,
-        Err(error) if error.is_damage() => packing::reason_to_keep(old),
-        // Another save has just renamed it, and may write a new one at once.
-        Err(backup::Error::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => Some(format!("it may be a backup, but cannot be read: {error}")),
-    }
+    let shortfall = Shortfall { missing: old_keys.saturating_sub(new_keys), all: old_keys };
+    shortfall.is_most().then(|| {
+        format!(
+            "the number of keys without a lease has fallen from {old_keys} to {new_keys}; \
+             check that the cluster has its data"
+        )
+    })
 }
 
 pub(super) fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {

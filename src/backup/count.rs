@@ -1,0 +1,46 @@
+//! Counts the keys of a backup, so that a save can tell whether the file that it replaces has many more.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Seek};
+
+use super::error::Error;
+use super::limits::hash;
+use super::source::{Kind, PartReader, Progress};
+use super::verified::kind_of;
+use super::{etcd, native};
+use crate::storage::SnapshotPart;
+
+/// Returns the number of keys without a lease at the last revision of a backup, which needs no SHA-256.
+///
+/// It holds only a 64-bit hash of each key, since a scheduled save may have far less memory than its cluster.
+/// `max_memory_bytes` limits the leases and users in a file of etcd.
+///
+/// # Errors
+/// When the file is damaged, incomplete or no backup.
+pub fn count_unleased_keys(
+    mut file: impl Read + Seek,
+    max_memory_bytes: usize,
+    progress: &impl Progress,
+) -> Result<u64, Error> {
+    match kind_of(&mut file) {
+        Kind::Mokv => count(native::Reader::open(file)?),
+        Kind::Etcd => count(etcd::Reader::open(file, true, max_memory_bytes, progress)?.0),
+    }
+}
+
+fn count(mut source: impl PartReader) -> Result<u64, Error> {
+    let mut keys = BTreeSet::new();
+    source.rewind()?;
+    while let Some(part) = source.next_part()? {
+        let SnapshotPart::Items(versions) = part else { continue };
+        for version in versions {
+            let is_delete = version.version == 0;
+            if is_delete || version.lease != 0 {
+                keys.remove(&hash(&version.key));
+            } else {
+                keys.insert(hash(&version.key));
+            }
+        }
+    }
+    Ok(keys.len() as u64)
+}

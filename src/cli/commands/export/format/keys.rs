@@ -1,0 +1,47 @@
+//! Reads the keys of an export. It skips the values, because each export reads the whole file that it replaces.
+
+use std::io::{self, BufRead, BufReader, Read};
+
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+
+use super::{Line, MAX_LINE_BYTES, content_of, decode};
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A line of an export, without its value.
+pub(in crate::cli::commands) struct ExportedKey {
+    pub(in crate::cli::commands) key: Bytes,
+    /// The revision of its last write, or 0 if the line has none.
+    pub(in crate::cli::commands) revision: u64,
+    pub(in crate::cli::commands) is_leased: bool,
+}
+
+/// Passes on each key of `input`. Returns the number of lines that are neither those of an export nor comments.
+pub(in crate::cli::commands) fn each_key(
+    input: impl Read,
+    mut each: impl FnMut(ExportedKey),
+) -> io::Result<u64> {
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, crate::text::decoded(input));
+    let mut line = Vec::new();
+    let mut other_lines = 0;
+
+    while input.by_ref().take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut line)? > 0 {
+        match str::from_utf8(&line).map(content_of) {
+            Ok(None) => {}
+            Ok(Some(text)) if let Some(key) = parse(text) => each(key),
+            _ => other_lines += 1,
+        }
+        line.clear();
+    }
+    Ok(other_lines)
+}
+
+fn parse(text: &str) -> Option<ExportedKey> {
+    let line: Line<serde_json::Value, IgnoredAny> = serde_json::from_str(text).ok()?;
+    Some(ExportedKey {
+        key: decode(line.key, line.key_encoding).ok()?,
+        revision: line.revision.and_then(|revision| revision.as_u64()).unwrap_or(0),
+        is_leased: line.lease.is_some(),
+    })
+}
