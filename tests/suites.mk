@@ -278,10 +278,10 @@ proxies: server process-tests ## Run the Rust client, etcd's Go client and curl 
 	tests/interop/etcd/proxies $(TOOLS) $(BUILT)/long
 
 MINIO_VERSION := 2025.01.20.14.49.07
-archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source; also undo, encryption and object lock
+archive: server process-tests ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source; also undo, encryption, object lock, and the commands for keys on etcd
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
-		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --skip azurite:: --ignored
+		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: on_etcd:: --skip archive::released --skip azurite:: --ignored
 
 azurite: server process-tests ## Archive to Azure's emulator with each kind of credentials, in a namespace that reaches nothing else
 	$(call step,$@)
