@@ -10,14 +10,20 @@
 //!
 //! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
 //!
+//! Old releases of etcd can skip events. [`release`] lists their bugs, and the remedy for each.
+//!
 //! A compaction ends a watch. The task of a history reports it and waits, and [`History::next_kept`] tells it
 //! where to continue.
 
+#[cfg(test)]
+mod etcd_tests;
 pub(crate) mod feed;
+mod history;
+mod lag;
 mod lineage;
 pub(crate) mod mirror;
-mod old_etcd;
 mod parts;
+mod release;
 mod sentinel;
 mod session;
 #[cfg(test)]
@@ -39,8 +45,10 @@ use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
 use crate::request::{Try, connect_etcd};
 use crate::tries::LONGEST_PAUSE;
+use lag::Lag;
 use lineage::Lineage;
 use parts::{Overlap, Part};
+use release::Release;
 use session::{Ending, PATIENCE, Session};
 
 /// A message from the task of a watch.
@@ -128,6 +136,9 @@ impl Client {
     /// Watches keys from `start_revision` on, or from now on if that is 0. [`WatchCreateRequest::new`] builds the
     /// request. Its `fragment` is ignored: [`Watch::next_part`] reads a large revision in parts.
     ///
+    /// etcd before 3.4.36 and 3.5.18 omits the deletes of the compacted revision, so a watch that starts
+    /// there ends with [`WatchError::Compacted`].
+    ///
     /// # Errors
     /// When no member created the watch in time, or the request is invalid.
     pub async fn watch(&self, request: WatchCreateRequest) -> Result<Watch, Error> {
@@ -142,7 +153,9 @@ impl Client {
     ) -> Result<Watch, Error> {
         let mut reader = Reader { lineage, ..Reader::new(self, request) };
         let stream = reader.open().await?;
-        reader.request.start_revision = stream.start_revision;
+        if reader.request.start_revision == 0 {
+            reader.request.start_revision = stream.start_revision;
+        }
         Ok(reader.spawn(stream))
     }
 
@@ -160,7 +173,7 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the history of more than one key needs
-    /// a user who may read all keys.
+    /// a user who may read all keys. So does any history behind `etcd grpc-proxy`, except that of one key with a value.
     pub async fn history(&self, mut request: WatchCreateRequest) -> Result<History, Error> {
         let seeks_oldest = request.start_revision == 0;
         request.start_revision += i64::from(seeks_oldest);
@@ -210,6 +223,8 @@ impl Watch {
     /// Returns a revision up to which the keys have had no change since the last returned events, if a member has
     /// reported one. Members do that every few seconds while a call waits for events. Another watch can start
     /// after it, also when the revisions of the last events are compacted.
+    ///
+    /// etcd before 3.4.25 and 3.5.8 reports one only every ten minutes by default. Behind `etcd grpc-proxy`, there may be none.
     #[must_use]
     pub fn progress(&self) -> Option<u64> {
         self.progress.filter(|_| self.gathered.is_empty())
@@ -272,7 +287,7 @@ impl History {
     }
 
     /// Does the same, but reports a compaction and continues after it. To learn how far back the history
-    /// reaches, start it at revision 1. One that starts exactly at the compacted revision may lack its deletes.
+    /// reaches, start it at revision 1.
     ///
     /// # Errors
     /// Those of [`Watch::next_part`]. [`WatchError::Compacted`] only says that the cluster has gone back.
@@ -350,19 +365,31 @@ impl Reader {
 
     async fn open(&self) -> Result<Session, Error> {
         let open = |member: Try| async move {
-            let header = probe(&member, self.request.key.clone()).await?;
+            let (header, release) =
+                tokio::try_join!(probe(&member, self.request.key.clone()), Release::of(&member))?;
             let has_gone_back = !self.lineage.is_continued_by(&member, header.revision).await?;
+
+            let mut request = self.request.clone();
+            if self.needs_revision_before(release) && request.start_revision > 1 {
+                request.start_revision -= 1;
+            }
             let mut stream = match self.last {
                 Some(last) => {
                     let last = last.min(header.revision);
-                    old_etcd::open_history(member, header, &self.request, last).await?
+                    history::open(member, release, header, request, last).await?
                 }
-                None => Session::create(member, header, self.request.clone()).await?,
+                None => Session::create(member, release, header, request).await?,
             };
             stream.has_gone_back = has_gone_back;
             Ok(stream)
         };
         self.client.call(Intent::Read, open).await
+    }
+
+    /// Returns whether a stream must start one revision early. The member then refuses the stream if the first
+    /// needed revision is the compacted one, instead of omitting its deletes.
+    fn needs_revision_before(&self, release: Release) -> bool {
+        release.omits_compacted_deletes() && !self.seeks_oldest
     }
 
     /// Passes on the events of one stream after another. Succeeds at the end of a history.
@@ -422,17 +449,27 @@ impl Reader {
         }
         self.overlap.restart(self.request.start_revision.cast_unsigned());
 
+        let mut lag = stream.release.skips_compactions().then(Lag::default);
+
         while !self.is_complete() {
-            let Some(response) = stream.next(&self.request.key, limit, &mut self.patience).await?
-            else {
+            if let (Ending::LastPut(put), Some(last)) = (&stream.ending, self.last)
+                && self.request.start_revision > *put
+            {
+                self.request.start_revision = last + 1;
+                break;
+            }
+
+            let response = stream.next(&self.request.key, limit, &mut self.patience).await?;
+            let Some(response) = response.filter(|it| !stream.ending.is_skipped_by(it)) else {
                 self.client.pool.cool(&stream.member.addr);
                 break;
             };
             self.patience = PATIENCE;
             if response.compact_revision > 0 {
+                let first = response.compact_revision
+                    + i64::from(self.needs_revision_before(stream.release));
                 let least = if is_unfiltered { self.request.start_revision + 1 } else { 0 };
-                let revision = response.compact_revision.max(least).cast_unsigned();
-                return Err(WatchError::Compacted { revision });
+                return Err(WatchError::Compacted { revision: first.max(least).cast_unsigned() });
             }
             if response.canceled {
                 let refusal = refusal(&response.cancel_reason);
@@ -446,11 +483,20 @@ impl Reader {
             }
 
             let start = self.request.start_revision;
+            let whole_revision =
+                response.events.last().filter(|_| !response.fragment).map(Event::revision);
             if let Some(part) = self.advance(response, is_unfiltered)? {
                 let _ = sender.send(Ok(Batch::Part(part))).await;
             } else if self.last.is_none() && self.request.start_revision > start {
                 let revision = self.request.start_revision.cast_unsigned() - 1;
                 let _ = sender.try_send(Ok(Batch::Progress(revision)));
+            }
+
+            if let (Some(lag), Some(revision)) = (&mut lag, whole_revision) {
+                let limit = self.client.pool.options().timeout;
+                if !lag.is_safe(&stream.member, &self.request.key, revision, limit).await {
+                    break;
+                }
             }
         }
         Ok(())
@@ -466,16 +512,16 @@ impl Reader {
         let (start, progress) = (self.request.start_revision, header.unwrap_or_default().revision);
         let has_events = !events.is_empty();
         let seen = match events.last() {
-            // This also takes back a progress that an old etcd has sent too early.
+            // The stream has started early.
+            Some(last) if last.revision().cast_signed() < start => return Ok(None),
             Some(last) => last.revision().cast_signed() - i64::from(fragment),
             None if is_unfiltered || fragment || progress < start => return Ok(None),
             None => progress,
         };
-        if let Some(last) = self.last {
-            events.retain(|event| (start..=last).contains(&event.revision().cast_signed()));
-        }
+        let wanted = start..=self.last.unwrap_or(i64::MAX);
+        events.retain(|event| wanted.contains(&event.revision().cast_signed()));
         if is_unfiltered {
-            events.retain(|event| old_etcd::matches(&self.request, event));
+            events.retain(|event| history::matches(&self.request, event));
         }
 
         let is_whole = !fragment || self.last.is_some_and(|last| seen >= last);

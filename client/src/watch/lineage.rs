@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::mvccpb::{Event, KeyValue};
+use crate::reason::Reason;
 use crate::request::{Try, connect_etcd};
 
 /// The longest value that is compared. Of a longer one, only the revisions are.
@@ -69,8 +70,13 @@ async fn may_have(member: &Try, change: Option<&KeyValue>, is_put: bool) -> Resu
         Ok(found) => {
             Ok(found.get_ref().kvs.first().map(excerpt).as_ref() == is_put.then_some(change))
         }
-        // The revision is compacted.
-        Err(status) if status.code() == Code::OutOfRange => Ok(true),
+        // The revision is compacted. `etcd grpc-proxy` keeps only the text of that error.
+        Err(status)
+            if status.code() == Code::OutOfRange
+                || Reason::of(&status) == Some(Reason::Compacted) =>
+        {
+            Ok(true)
+        }
         Err(status) => Err(status),
     }
 }

@@ -10,9 +10,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::parts::{self, Undecoded};
+use super::release::Release;
 use super::sentinel::Sentinel;
 use super::{WatchError, probe, refusal};
 use crate::failure::{Failure, Intent};
+use crate::keys::Keys;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -34,6 +36,7 @@ const PROGRESS_REQUEST: WatchRequest =
 /// A watch on one member.
 pub(super) struct Session {
     pub(super) member: Try,
+    pub(super) release: Release,
     /// The id of the member that has created the watch.
     member_id: u64,
     /// The id of the watch in its stream.
@@ -55,14 +58,42 @@ pub(super) enum Ending {
     Never,
     /// The answer to a progress request.
     Progress,
-    /// An event of the last revision. The session has the events of all keys: see [`old_etcd`](super::old_etcd).
+    /// An event of the last revision. The session has the events of all keys: see [`history`](super::history).
     LastEvent,
+    /// The event of this revision, which has put the present value of the only key.
+    LastPut(i64),
     Sentinel(Sentinel),
+}
+
+impl Ending {
+    /// Returns the request that makes a quiet stream respond. `is_unconfirmed` says that another member has
+    /// answered its probe.
+    fn prompt(&self, release: Release, is_unconfirmed: bool) -> Option<WatchRequest> {
+        match self {
+            Ending::Never | Ending::Progress if !release.sends_progress_early() => {
+                Some(PROGRESS_REQUEST)
+            }
+            // The refusal of an empty range shows that the stream is alive, and claims no progress.
+            Ending::Never if is_unconfirmed => {
+                let empty = WatchCreateRequest::new(Keys::between([1], [1]));
+                Some(WatchRequest { request_union: Some(RequestUnion::CreateRequest(empty)) })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether a stream that still owes its last put has moved past it. `etcd grpc-proxy` does that
+    /// when it merges a watch that is catching up into another client's.
+    pub(super) fn is_skipped_by(&self, response: &WatchResponse) -> bool {
+        let Ending::LastPut(put) = self else { return false };
+        response.events.first().is_some_and(|event| event.revision().cast_signed() > *put)
+    }
 }
 
 impl Session {
     pub(super) async fn create(
         member: Try,
+        release: Release,
         header: ResponseHeader,
         mut request: WatchCreateRequest,
     ) -> Result<Session, Status> {
@@ -74,6 +105,8 @@ impl Session {
         // etcd measures a fragment again after each event that it adds, which takes 20 s for 2 MB of deletes.
         // For one key, it sends at most 1,000 events at a time.
         request.fragment = member.is_mokv() || request.range_end.is_empty();
+        // A periodic notification keeps its place among the events on every release.
+        request.progress_notify |= release.sends_progress_early();
 
         let (requests, receiver) = mpsc::channel(1);
         let request_union = Some(RequestUnion::CreateRequest(request));
@@ -83,6 +116,7 @@ impl Session {
             Some(response) if response.canceled => Err(refusal(&response.cancel_reason)),
             Some(created) => Ok(Session {
                 member,
+                release,
                 member_id: created.header.unwrap_or_default().member_id,
                 watch_id: created.watch_id,
                 header,
@@ -100,16 +134,13 @@ impl Session {
     /// Makes this the session of a history.
     pub(super) fn ending_with(self, ending: Ending) -> Session {
         let session = Session { ending, ..self };
-        session.ask_for_progress();
-        session
-    }
-
-    fn ask_for_progress(&self) {
-        let request = match &self.ending {
+        let first_request = match &session.ending {
+            Ending::Progress => PROGRESS_REQUEST,
             Ending::Sentinel(sentinel) => sentinel.request(),
-            Ending::Never | Ending::Progress | Ending::LastEvent => PROGRESS_REQUEST,
+            Ending::Never | Ending::LastEvent | Ending::LastPut(_) => return session,
         };
-        let _ = self.requests.try_send(request);
+        let _ = session.requests.try_send(first_request);
+        session
     }
 
     /// Returns the next response or a part of it, or `None` if the stream ends or hangs, or a probe fails
@@ -129,9 +160,14 @@ impl Session {
             }
             let Ok(response) = self.undecoded.take() else { return Ok(None) };
 
-            let Ending::Sentinel(sentinel) = &mut self.ending else { return Ok(Some(response)) };
-            if let Some(response) = sentinel.translate(response, &self.requests) {
-                return Ok(Some(response));
+            let response = match &mut self.ending {
+                Ending::Sentinel(sentinel) => sentinel.translate(response, &self.requests),
+                // This is the refusal of the empty range.
+                _ if response.created => Some(WatchResponse::default()),
+                _ => Some(response),
+            };
+            if response.is_some() {
+                return Ok(response);
             }
         }
     }
@@ -148,10 +184,16 @@ impl Session {
                 sleep(PROBE_INTERVAL).await;
                 let answer = timeout(limit, probe(&self.member, key.clone())).await;
                 let Ok(Ok(header)) = answer else { return };
-                let _ = self.requests.try_send(PROGRESS_REQUEST);
+                let is_unconfirmed = header.member_id != self.member_id;
+                if let Some(request) = self.ending.prompt(self.release, is_unconfirmed) {
+                    let _ = self.requests.try_send(request);
+                }
+
                 // A watch of a future revision reports no progress.
                 let is_owed = header.revision >= self.start_revision;
-                unanswered += u32::from(is_owed && header.member_id != self.member_id);
+                // `etcd grpc-proxy` can lose a watch of one key, while the member is healthy.
+                let may_be_lost = matches!(self.ending, Ending::LastPut(_));
+                unanswered += u32::from(is_owed && (is_unconfirmed || may_be_lost));
             }
             *patience = patience.saturating_mul(2);
         };

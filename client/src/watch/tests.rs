@@ -39,8 +39,10 @@ async fn a_silent_stream_is_left_only_if_other_members_show_that_it_owes_progres
             let hang = hang.clone();
             async move {
                 let range = |()| RangeResponse { header: header(probed_member), ..<_>::default() };
+                let status = |()| StatusResponse { version: "3.6.0".into(), ..<_>::default() };
                 match call.uri().path() {
                     "/etcdserverpb.KV/Range" => fake::unary(call, range).await,
+                    "/etcdserverpb.Maintenance/Status" => fake::unary(call, status).await,
                     "/etcdserverpb.Watch/Watch" => {
                         Grpc::new(ProstCodec::<WatchResponse, WatchRequest>::default())
                             .streaming(hang, call)
@@ -101,7 +103,9 @@ async fn scripted(streams: &[(i64, &str)]) -> Client {
             assert_eq!(request.start_revision, start);
             assert!(!request.fragment, "the fragments of a range cost etcd too much");
 
-            let created = WatchResponse { header: header(1), created: true, ..<_>::default() };
+            let watch_id = request.watch_id;
+            let created =
+                WatchResponse { header: header(1), created: true, watch_id, ..<_>::default() };
             let responses = stream::iter([created].into_iter().chain(responses)).map(Ok);
             let end = if is_last { stream::pending().boxed() } else { stream::empty().boxed() };
             Ok::<_, Status>(Response::new(responses.chain(end).boxed()))

@@ -1,76 +1,86 @@
-//! Reads a history from an etcd whose progress responses cannot end it.
+//! Chooses how a history learns that it has all events.
 //!
-//! Old releases send a requested progress before the past events (etcd's issue 15220). The first fix never
-//! sends it to a watch without events (17507). But each revision has an event. So on these releases the
-//! client watches all keys up to the last revision, and filters the events itself.
+//! A requested progress tells that, but not everywhere. Old releases of etcd send it before the past events
+//! (etcd's issue 15220), and the first fix never sends it to a watch without events (17507). `etcd grpc-proxy`
+//! drops the request, whichever server is behind it.
 //!
-//! That would be slow for one key, and its user may not read the others. Such a history ends with a [`Sentinel`].
+//! But each revision has an event. So in these cases the client watches all keys up to the last revision, and
+//! filters the events itself. That would be slow for one key, and its user may not read the others. Such a
+//! history ends with a [`Sentinel`] on an old etcd. Behind the proxy it ends with the key's last put, if the
+//! key has a value.
+
+use std::hash::{BuildHasher, RandomState};
 
 use tonic::{Code, Status};
 
+use super::release::Release;
 use super::sentinel::Sentinel;
 use super::session::{Ending, Session};
 use crate::keys::Keys;
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest, WatchCreateRequest};
+use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader, WatchCreateRequest};
 use crate::proto::mvccpb::Event;
 use crate::reason::Reason;
-use crate::request::Try;
+use crate::request::{Try, connect_etcd};
 
-/// The release of a member, as far as a history depends on it.
-enum Release {
-    Fixed,
-    Old,
-    /// A proxy hides the version.
-    Unknown,
-}
+/// The id that a history chooses for its watch. The proxy shows itself by assigning another one.
+const WATCH_ID: i64 = 1;
+/// One more than the bytes of mökv's longest key.
+const END_BYTES: usize = 4097;
 
-async fn release_of(member: &Try) -> Result<Release, Status> {
-    if member.is_mokv() {
-        return Ok(Release::Fixed);
-    }
-    let request = member.request(StatusRequest {});
-    match MaintenanceClient::new(member.channel.clone()).status(request).await {
-        Ok(status) if has_both_fixes(&status.get_ref().version) => Ok(Release::Fixed),
-        Ok(_) => Ok(Release::Old),
-        // The affected releases of 3.4 and 3.5 give their status to any user.
-        Err(status) if Reason::of(&status) == Some(Reason::PermissionDenied) => Ok(Release::Fixed),
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            Ok(Release::Unknown)
-        }
-        Err(status) => Err(status),
-    }
-}
-
-fn has_both_fixes(version: &str) -> bool {
-    let numbers = Vec::from_iter(version.split(['.', '-']).map_while(|it| it.parse::<u32>().ok()));
-    matches!(numbers[..], [3, 4, (31..), ..] | [3, 5, (13..), ..] | [3, (6..), ..] | [(4..), ..])
-}
-
-/// Opens the session of a history that ends at revision `last`, on any release.
-pub(super) async fn open_history(
+/// Opens the session of a history that ends at revision `last`.
+pub(super) async fn open(
     member: Try,
+    release: Release,
     header: ResponseHeader,
-    request: &WatchCreateRequest,
+    request: WatchCreateRequest,
     last: i64,
 ) -> Result<Session, Status> {
-    match release_of(&member).await? {
-        Release::Fixed => {
-            let session = Session::create(member, header, request.clone()).await?;
-            Ok(session.ending_with(Ending::Progress))
-        }
-        Release::Old if request.range_end.is_empty() => {
-            let session = Session::create(member, header, request.clone()).await?;
-            let sentinel = Sentinel::new(request.key.clone(), session.watch_id, header);
-            Ok(session.ending_with(Ending::Sentinel(sentinel)))
-        }
-        Release::Old | Release::Unknown => watch_all(member, header, request, last).await,
+    let is_one_key = request.range_end.is_empty();
+    // Later releases refuse a sentinel.
+    let suits_sentinel = is_one_key && release != Release::Unknown;
+    if release.withholds_progress() && !suits_sentinel {
+        return watch_all(member, release, header, &request, last).await;
+    }
+
+    let request = WatchCreateRequest { watch_id: WATCH_ID, ..request };
+    let session = Session::create(member.clone(), release, header, request.clone()).await?;
+    let is_proxied = session.watch_id != WATCH_ID;
+    if !is_proxied && release.withholds_progress() {
+        let sentinel = Sentinel::new(request.key, session.watch_id, header);
+        return Ok(session.ending_with(Ending::Sentinel(sentinel)));
+    }
+    if !is_proxied {
+        return Ok(session.ending_with(Ending::Progress));
+    }
+
+    if is_one_key && let Some(revision) = last_put(&member, &request, last).await? {
+        return Ok(session.ending_with(Ending::LastPut(revision)));
+    }
+    drop(session);
+    watch_all(member, release, header, &request, last).await
+}
+
+/// Returns the revision of the value that the key had at `last`, if the watch reports that put.
+async fn last_put(
+    member: &Try,
+    request: &WatchCreateRequest,
+    last: i64,
+) -> Result<Option<i64>, Status> {
+    if request.filters.contains(&FilterType::Noput.into()) {
+        return Ok(None);
+    }
+    let read = RangeRequest::new(request.key.clone()).at_revision(last.cast_unsigned()).keys_only();
+    match connect_etcd(member.channel.clone()).range(member.request(read)).await {
+        Ok(found) => Ok(found.get_ref().kvs.first().map(|pair| pair.mod_revision)),
+        Err(status) if Reason::of(&status) == Some(Reason::Compacted) => Ok(None),
+        Err(status) => Err(status),
     }
 }
 
 async fn watch_all(
     member: Try,
+    release: Release,
     header: ResponseHeader,
     request: &WatchCreateRequest,
     last: i64,
@@ -80,14 +90,25 @@ async fn watch_all(
     let all = WatchCreateRequest {
         start_revision,
         prev_kv: request.prev_kv,
-        ..WatchCreateRequest::new(Keys::all())
+        ..WatchCreateRequest::new(all_keys())
     };
-    match Session::create(member, header, all).await {
+    match Session::create(member, release, header, all).await {
         Err(status) if status.code() == Code::PermissionDenied => Err(Status::permission_denied(
-            "a history on this etcd needs permission to read all keys; use such a user, or upgrade to etcd 3.4.31 or 3.5.13",
+            "behind etcd's gRPC proxy, and on etcd before 3.4.31 and 3.5.13, this history needs permission to read \
+             all keys; use such a user, or connect directly to a later release",
         )),
         session => Ok(session?.ending_with(Ending::LastEvent)),
     }
+}
+
+/// Returns a range with all keys, and with an end that no other watch has.
+///
+/// The proxy merges the watches of one range, and a watch that is still catching up can then skip events. Its
+/// old releases also refuse a range without an end.
+fn all_keys() -> Keys {
+    let mut end = vec![0xff; END_BYTES];
+    end.extend(RandomState::new().hash_one(()).to_be_bytes());
+    Keys::between("", end)
 }
 
 /// Returns whether a server would send the event to this watch.
@@ -132,7 +153,8 @@ mod tests {
         let mut requests = call.into_inner();
         let first = requests.message().await?.and_then(|it| it.request_union);
         let Some(RequestUnion::CreateRequest(request)) = first else { panic!("{first:?}") };
-        let progress = WatchResponse { header: header(), ..<_>::default() };
+        let progress =
+            WatchResponse { header: header(), watch_id: request.watch_id, ..<_>::default() };
         let first = [WatchResponse { created: true, ..progress.clone() }, progress.clone()];
         let mut responses = Vec::new();
         for ((key, is_delete), mod_revision) in CHANGES.into_iter().zip(2..) {
@@ -148,18 +170,19 @@ mod tests {
         }
 
         let mut events = responses.into_iter();
-        let rounds = requests.zip(stream::iter(1..)).flat_map(move |(request, watch_id)| {
-            let mut round = vec![progress.clone()];
-            if let Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(_)) }) =
-                request
-            {
-                let other = WatchResponse { watch_id, ..progress.clone() };
-                round.push(WatchResponse { created: true, ..other.clone() });
-                round.push(WatchResponse { canceled: true, compact_revision: -1, ..other });
-                round.extend(events.next());
-            }
-            stream::iter(round)
-        });
+        let rounds =
+            requests.zip(stream::iter(WATCH_ID + 1..)).flat_map(move |(request, watch_id)| {
+                let mut round = vec![progress.clone()];
+                if let Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(_)) }) =
+                    request
+                {
+                    let other = WatchResponse { watch_id, ..progress.clone() };
+                    round.push(WatchResponse { created: true, ..other.clone() });
+                    round.push(WatchResponse { canceled: true, compact_revision: -1, ..other });
+                    round.extend(events.next());
+                }
+                stream::iter(round)
+            });
         Ok(Response::new(stream::iter(first).chain(rounds).map(Ok).boxed()))
     }
 
@@ -205,15 +228,5 @@ mod tests {
             }
             assert_eq!(found, expected);
         }
-    }
-
-    #[test]
-    fn only_releases_with_both_fixes_are_trusted() {
-        assert!(
-            ["3.4.31", "3.5.13", "3.6.0-rc.1", "3.10.0", "4.0.0"].into_iter().all(has_both_fixes)
-        );
-        assert!(
-            !["3.3.27", "3.4.30", "3.5.0", "3.5.12", "3.5", ""].into_iter().any(has_both_fixes)
-        );
     }
 }
