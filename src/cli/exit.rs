@@ -202,6 +202,9 @@ fn hint(error: &ClientError) -> &'static str {
         _ if is_denied_to_user(error) => {
             "; give a --user whose role allows this: keys need `mokv role grant-permission`, and other calls the role root"
         }
+        _ if error.is_unimplemented() => {
+            "; this command does not work on etcd or behind its gRPC proxy"
+        }
         ClientError::Unavailable { .. } | ClientError::DeadlineExceeded { .. } => {
             "; `mokv status` shows who answers"
         }

@@ -294,7 +294,13 @@ fn parse(mut syntax: Syntax, words: Vec<OsString>) -> Result<Cli, clap::Error> {
     let verb = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
     let matches = matches.map_err(|error| help::with_synonym(error, verb));
     let matches = matches.map_err(|error| help::with_tip_for_etcdctl(error, &words));
-    Cli::from_arg_matches(&matches.map_err(|error| arguments::with_safe_words(error, &words))?)
+    let matches = matches.map_err(|error| arguments::with_safe_words(error, &words))?;
+
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    if let Some(Command::Set(args)) = &mut cli.command {
+        args.is_value_literal = arguments::ends_with_literal(&words);
+    }
+    Ok(cli)
 }
 
 fn syntax() -> Syntax {

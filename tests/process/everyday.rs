@@ -40,6 +40,22 @@ async fn twenty_concurrent_increments_lose_no_count() {
 }
 
 #[tokio::test]
+async fn a_dash_is_a_value_after_two_dashes_and_else_stands_for_stdin() {
+    let cluster = Cluster::start(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    for (operands, input, stored) in [
+        ("-- k -", "", "-"),
+        ("k -", "piped", "piped"),
+        ("k -- -", "", "-"),
+        ("-- k", "omitted", "omitted"),
+    ] {
+        let mut set = command(&format!("--endpoints {addr} set {operands}"));
+        cli::run(&mut set, input.as_bytes()).await.ok();
+        assert_eq!(at(addr, "get k").await.ok(), stored, "{operands}");
+    }
+}
+
+#[tokio::test]
 async fn a_key_keeps_its_time_to_live_through_incr_and_edit() {
     let cluster = Cluster::start(1).await;
     let run = async |line: &str| at(&cluster.nodes[0].rpc_addr, line).await;

@@ -49,7 +49,7 @@ pub(crate) struct GetArgs {
 const SET_HELP: &str = "\
 The value is stored byte for byte: `echo` adds a newline, `printf %s` does not. \
 An empty stdin is refused; `mokv set KEY ''` writes an empty value. \
-For a leading dash: mokv set KEY -- --VALUE
+After `--`, each word is taken as it is, also a lone dash: mokv set -- \"$key\" \"$value\"
 
 Output:
   plain  OK (the default)
@@ -64,9 +64,12 @@ Exits with 4 without a quorum, or if the outcome is unknown; stderr says which."
 pub(crate) struct SetArgs {
     /// The key
     key: String,
-    /// The value; stdin if omitted or -
+    /// The value; stdin if omitted, or if it is - and no -- precedes it
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
+    /// The value follows `--`.
+    #[arg(skip)]
+    pub(crate) is_value_literal: bool,
     /// Write only if the key was last written at this revision; 0: only if absent
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
@@ -155,11 +158,16 @@ fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
     args.client.run_at_each(|mut clients| async move {
         loop {
             let (endpoint, client) = clients.remove(0);
-            if clients.is_empty() || client.status(&endpoint).await.is_ok() {
+            if clients.is_empty() || answers(&client, &endpoint).await {
                 return print(client).await;
             }
         }
     })
+}
+
+/// Returns whether a server answers at `endpoint`. etcd does so by refusing the call.
+async fn answers(client: &Client, endpoint: &str) -> bool {
+    client.status(endpoint).await.err().is_none_or(|error| error.is_unimplemented())
 }
 
 pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
@@ -191,7 +199,9 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
 impl SetArgs {
     /// Returns the given value, or else stdin. An empty stdin is what an unset variable or a failed filter leaves.
     fn read_value(&self) -> Result<Vec<u8>, CliError> {
-        if let Some(given) = self.value.as_ref().filter(|text| *text != "-") {
+        if let Some(given) =
+            self.value.as_ref().filter(|text| self.is_value_literal || *text != "-")
+        {
             return Ok(given.clone().into_bytes());
         }
 

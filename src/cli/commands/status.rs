@@ -396,6 +396,11 @@ fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Resu
     let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
     if let Some(first) = silent.first() {
         let (count, total) = (silent.len(), answers.len());
+        if count == total && first.is_unimplemented() {
+            return Err(CliError::Unreachable(format!(
+                "{first}; this command does not work on etcd or behind its gRPC proxy; use `etcdctl endpoint status`"
+            )));
+        }
         if count == total {
             return Err(CliError::Unreachable(format!(
                 "no member answered ({first}); --endpoints names the members, and `mokv dev` starts a cluster on this machine"

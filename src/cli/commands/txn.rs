@@ -21,6 +21,7 @@ use crate::cli::quoting::quote;
 const MAX_TEXT_BYTES: usize = 8 << 20;
 /// The flag of a put, which its lease follows.
 const LEASE: &str = "--lease=";
+const RANGE_FORMS: &str = "after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END";
 
 const HELP: &str = "\
 As in etcdctl, empty lines divide stdin into comparisons, operations if all are true, and operations \
@@ -217,9 +218,8 @@ fn operation(line: &str) -> Result<RequestOp, String> {
         // As in etcdctl, the end "" means one key, and a zero byte means no end. Servers refuse the key "".
         ([key, []] | [key @ [], _], []) => Ok(Keys::from(key)),
         ([key], ["--from-key"]) | ([key, [0]], []) => Ok(Keys::starting_at(key)),
-        // An unknown flag must not become the end of a range.
-        ([key, end], []) if !end.starts_with(b"-") => Ok(Keys::between(key, end)),
-        _ => Err("after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END"),
+        ([key, end], []) => Ok(Keys::between(key, end)),
+        _ => Err(RANGE_FORMS),
     };
     Ok(match (&words[..], &flags[..]) {
         ([b"put", key, value], []) => PutRequest::new(key, value.to_vec()).lease(lease).into(),
@@ -257,12 +257,16 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
             "--" if takes_flags => takes_flags = false,
             _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
-            // A flag in any language must not become the end of a range.
-            _ if words.len() == 2
-                && required == 2
-                && let Some(mark) = marks::leading_dash(word) =>
-            {
-                return Err(marks::refusal(word, mark));
+            // An unknown flag, in any language, must not become the end of a range.
+            _ if takes_flags && words.len() == 2 && required == 2 => {
+                if let Some(mark) = marks::leading_dash(word) {
+                    return Err(marks::refusal(word, mark));
+                }
+                let end = bytes_of(word)?;
+                if end.starts_with(b"-") {
+                    return Err(RANGE_FORMS.to_owned());
+                }
+                words.push(end);
             }
             _ => words.push(bytes_of(word)?),
         }
@@ -357,6 +361,8 @@ mod tests {
             ("del a c", "c"),
             ("del a --from-key", "\0"),
             ("del a # c", ""),
+            ("del -- a --prefix", "--prefix"),
+            ("del a -- -", "-"),
         ] {
             let delete =
                 DeleteRangeRequest { key: "a".into(), range_end: end.into(), prev_kv: false };

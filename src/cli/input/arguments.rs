@@ -61,6 +61,12 @@ pub(crate) fn check_passwords(syntax: &Syntax, words: &[OsString]) -> Result<(),
     Ok(())
 }
 
+/// Returns whether the last word follows the `--` that ends the flags. clap does not tell.
+pub(crate) fn ends_with_literal(words: &[OsString]) -> bool {
+    let takes_any_value = |word: &OsString| SECRET_FLAGS.iter().any(|flag| word == flag);
+    words.array_windows().any(|[previous, word, _]| word == "--" && !takes_any_value(previous))
+}
+
 /// Escapes and cuts the arguments that an error of clap quotes, and hides those that may have a password.
 pub(crate) fn with_safe_words(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let is_surplus =
@@ -199,6 +205,20 @@ mod tests {
             ("mokv --timeout", "mokv --timeout"),
         ] {
             assert_eq!(command_first(&syntax(), words(typed)), words(moved));
+        }
+    }
+
+    #[test]
+    fn only_a_word_after_the_end_of_the_flags_is_literal() {
+        let is_literal =
+            |line: &str| ends_with_literal(&Vec::from_iter(line.split(' ').map(OsString::from)));
+        for line in
+            ["mokv set -- k -", "mokv set k -- -", "mokv set -- --password -", "mokv set -- -- -"]
+        {
+            assert!(is_literal(line), "{line}");
+        }
+        for line in ["mokv set k -", "mokv set k - --", "mokv set --password -- k -"] {
+            assert!(!is_literal(line), "{line}");
         }
     }
 
