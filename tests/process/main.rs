@@ -121,6 +121,7 @@ mod namespaces;
 mod neighbours;
 mod networks;
 mod on_call;
+mod on_etcd;
 mod own_name;
 mod pause;
 mod pipelines;
