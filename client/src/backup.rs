@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::Client;
@@ -20,6 +20,7 @@ use crate::list::Messages;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
 use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
+use crate::transfer::TimeLimits;
 use crate::tries::LONGEST_PAUSE;
 
 /// The latest store format of the backups that this release restores.
@@ -94,7 +95,7 @@ impl Client {
                 sleep(HEAD_START * position).await;
                 loop {
                     let open = |this| client.open_if_current(this, Arc::clone(&turn));
-                    match client.try_at(&addr, deadline, open).await {
+                    match client.try_at(&addr, TimeLimits::until(deadline), open).await {
                         Err(Error::Unavailable { message, .. }) => {
                             refusals.send_replace(format!(": {message}"));
                         }
@@ -130,8 +131,10 @@ impl Client {
         let read = this.request(RangeRequest { key, count_only: true, ..RangeRequest::default() });
         let read = connect_etcd(this.channel.clone()).range(read).await?.into_inner();
         let turn = turn.lock_owned().await;
-        let opened = timeout(self.pool.options().try_timeout, self.open_backup(this)).await;
-        let messages = opened.map_err(|_| tonic::Status::unavailable("no backup began"))??;
+        let transfer = this.channel.transfer.clone();
+        let opened = transfer.unless_silent(self.try_limit(Intent::Read), self.open_backup(this));
+        let messages =
+            opened.await.ok_or_else(|| tonic::Status::unavailable("no backup began"))??;
         // A proxy may have sent the two calls to different members. etcd sends no header here.
         let sent = messages.first.as_ref().and_then(|message| message.header);
         if sent.zip(read.header).is_some_and(|(sent, read)| sent.revision < read.revision) {
@@ -142,9 +145,12 @@ impl Client {
 
     /// Returns the backup of the given endpoint that has applied the most.
     async fn newest_backup(&self) -> Result<Messages<SnapshotResponse>, Error> {
-        let deadline = || Instant::now() + self.pool.options().try_timeout;
+        let limits = || TimeLimits {
+            silence: self.try_limit(Intent::Read),
+            deadline: Instant::now() + self.pool.options().timeout,
+        };
         let ask = |addr: String| async move {
-            let status = self.try_at(&addr, deadline(), |this| async move {
+            let status = self.try_at(&addr, limits(), |this| async move {
                 let request = this.request(StatusRequest {});
                 Ok(MaintenanceClient::new(this.channel).status(request).await?.into_inner())
             });
@@ -156,7 +162,7 @@ impl Client {
 
         let mut first_error = None;
         for (_, addr) in members.iter().rev() {
-            match self.try_at(addr, deadline(), |this| self.open_backup(this)).await {
+            match self.try_at(addr, limits(), |this| self.open_backup(this)).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => _ = first_error.get_or_insert(error),
             }
@@ -172,8 +178,8 @@ impl Client {
         let metadata = request.metadata_mut();
         metadata.insert("mokv-backup-format", AsciiMetadataValue::from_static("mokv"));
         metadata.insert("mokv-store-format", STORE_FORMAT.into());
-        let client = MaintenanceClient::new(this.channel);
+        let client = MaintenanceClient::new(this.channel.clone());
         let stream = client.max_decoding_message_size(MAX_RESPONSE_BYTES).snapshot(request).await?;
-        Messages::start(this.addr, self.pool.options().clone(), stream.into_inner()).await
+        Messages::start(this, self.pool.options(), stream.into_inner()).await
     }
 }

@@ -25,6 +25,7 @@ use crate::proto::v1::{
 };
 use crate::request::{Try, connect_api};
 use crate::send::KeyRequest;
+use crate::transfer::TimeLimits;
 
 /// The longest value that can be written, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
@@ -265,8 +266,8 @@ impl Client {
     pub async fn list(&self) -> Result<List, Error> {
         let open = |this: Try| async move {
             let request = this.stream_request(());
-            let stream = connect_api(this.channel).list(request).await?.into_inner();
-            Messages::start(this.addr, self.pool.options().clone(), stream).await
+            let stream = connect_api(this.channel.clone()).list(request).await?.into_inner();
+            Messages::start(this, self.pool.options(), stream).await
         };
         Ok(List(self.call(Intent::Read, open).await?))
     }
@@ -292,7 +293,8 @@ impl Client {
         let mut others = self.pool.addresses().into_iter();
         while let Some(addr) = found.servers.is_empty().then(|| others.next()).flatten() {
             let deadline = tokio::time::Instant::now() + self.pool.options().try_timeout;
-            found = client.try_at(&addr, deadline, learn).await.unwrap_or_default();
+            found =
+                client.try_at(&addr, TimeLimits::until(deadline), learn).await.unwrap_or_default();
         }
 
         found.servers.retain(|server| !found.non_voters.contains(server));

@@ -23,6 +23,11 @@ use crate::pipeline::Pipelines;
 use crate::proto::v1::StatusRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
+/// The most bytes that wait unsent in the kernel. Keepalive PINGs and small requests wait behind them, and by
+/// default they can be the transfer of many seconds on a slow link.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_BYTES: u32 = 64 << 10;
+
 /// Checks the certificates of servers.
 pub(crate) type Verifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
 
@@ -83,7 +88,12 @@ impl Connection {
                     state.is_closed.store(true, Ordering::Release);
                     return Err(BoxError::from("the connection was closed"));
                 }
-                Ok(tcp.oneshot(uri).await?)
+                let socket = tcp.oneshot(uri).await?;
+                // A sandbox may lack the option, and the connection works without it.
+                #[cfg(target_os = "linux")]
+                let _ =
+                    socket2::SockRef::from(socket.inner()).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
+                Ok(socket)
             }
         });
         let channel = endpoint.connect_with_connector_lazy(dial);

@@ -10,6 +10,7 @@ use crate::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
+use crate::proto::mvccpb::KeyValue;
 use crate::request::connect_etcd;
 
 impl Client {
@@ -20,6 +21,27 @@ impl Client {
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
         self.send(Intent::Read, &request).await
+    }
+
+    /// Reads several ranges at one revision, in one request, and returns their keys in the order of the requests.
+    /// Unlike a transaction, it is retried as a read. By default, servers allow 128 ranges.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when there are too many ranges, or the response exceeds `max_response_bytes`. The client
+    /// notices that at the start of the response, and receives no more of it.
+    pub async fn range_many(
+        &self,
+        requests: impl IntoIterator<Item = RangeRequest>,
+        max_response_bytes: usize,
+    ) -> Result<Vec<KeyValue>, Error> {
+        let request = requests.into_iter().fold(TxnRequest::new(), TxnRequest::then);
+        let response = self.call(Intent::Read, |this| {
+            let request = this.request(request.clone());
+            let mut client =
+                connect_etcd(this.channel).max_decoding_message_size(max_response_bytes);
+            async move { client.txn(request).await }
+        });
+        Ok(response.await?.get_ref().pairs().cloned().collect())
     }
 
     /// Writes one key. Unlike [`Client::set`], it takes any bytes as the key, and etcd's options.

@@ -358,6 +358,16 @@ impl Failure {
         }
     }
 
+    /// Returns whether the client or the server has ended the try for its time.
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.code == Code::DeadlineExceeded
+    }
+
+    /// Replaces the message by one that names the cause.
+    pub(crate) fn with_message(self, message: String) -> Failure {
+        Failure { message, ..self }
+    }
+
     /// Returns whether a call with this intent may be sent again.
     pub(crate) fn allows_retry(&self, intent: Intent) -> bool {
         match intent {

@@ -10,6 +10,7 @@ use crate::failure::{Error, Intent, Missing};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::request::{MAX_RESPONSE_BYTES, Try};
+use crate::transfer::Channel;
 use crate::tries::LONGEST_PAUSE;
 
 /// The number of renewals within one time to live.
@@ -192,6 +193,6 @@ impl KeepAlive {
     }
 }
 
-fn connect(this: Try) -> LeaseClient<tonic::transport::Channel> {
+fn connect(this: Try) -> LeaseClient<Channel> {
     LeaseClient::new(this.channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }

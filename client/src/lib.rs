@@ -37,7 +37,8 @@
 //!
 //! An [`Error`] shows whether the data may have changed:
 //!
-//! - A read is retried on other members until one answers or [`Options::timeout`] has passed.
+//! - A read is retried on other members until one answers or [`Options::timeout`] has passed. It leaves a
+//!   member that is silent, but not one whose response is still arriving.
 //! - A write is retried only if the last try certainly had no effect: the connection was refused,
 //!   or the server said so. Otherwise the client returns [`Error::OutcomeUnknown`], because a retry
 //!   could apply the write twice, the second time after a write of another client.
@@ -54,6 +55,7 @@
 //! # }
 //! ```
 
+mod adaptive;
 mod auth;
 mod backup;
 mod builders;
@@ -80,6 +82,7 @@ mod request;
 mod send;
 mod shares;
 mod space;
+mod transfer;
 mod tries;
 mod update;
 mod watch;
@@ -87,6 +90,7 @@ mod watch;
 #[cfg(test)]
 mod fake;
 
+pub use adaptive::AdaptiveLimit;
 pub use backup::Backup;
 pub use builders::Operand;
 pub use cache::Cache;

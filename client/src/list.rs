@@ -1,11 +1,15 @@
 //! Streamed responses, read message by message.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use tonic::Streaming;
 
 use crate::failure::{Error, Failure, Intent};
 use crate::options::Options;
 use crate::proto::api::GetResponse;
+use crate::request::Try;
+use crate::transfer::Transfer;
 
 /// One key of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +47,9 @@ impl List {
 #[derive(Debug)]
 pub(crate) struct Messages<M> {
     pub(crate) addr: String,
-    options: Options,
+    /// The longest time in which nothing arrives.
+    timeout: Duration,
+    transfer: Transfer,
     pub(crate) first: Option<M>,
     stream: Option<Streaming<M>>,
 }
@@ -51,13 +57,14 @@ pub(crate) struct Messages<M> {
 impl<M> Messages<M> {
     /// Waits for the first message, so that a failure before it can be retried on another member.
     pub(crate) async fn start(
-        addr: String,
-        options: Options,
+        this: Try,
+        options: &Options,
         mut stream: Streaming<M>,
     ) -> Result<Messages<M>, tonic::Status> {
         let first = stream.message().await?;
         let stream = first.is_some().then_some(stream);
-        Ok(Messages { addr, options, first, stream })
+        let transfer = this.channel.transfer;
+        Ok(Messages { addr: this.addr, timeout: options.timeout, transfer, first, stream })
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<M>, Error> {
@@ -65,14 +72,14 @@ impl<M> Messages<M> {
             return Ok(Some(first));
         }
         let Some(stream) = &mut self.stream else { return Ok(None) };
-        let failure = match tokio::time::timeout(self.options.timeout, stream.message()).await {
-            Ok(Ok(Some(message))) => return Ok(Some(message)),
-            Ok(Ok(None)) => {
+        let failure = match self.transfer.unless_silent(self.timeout, stream.message()).await {
+            Some(Ok(Some(message))) => return Ok(Some(message)),
+            Some(Ok(None)) => {
                 self.stream = None;
                 return Ok(None);
             }
-            Ok(Err(status)) => Failure::judge(&self.addr, &status),
-            Err(_elapsed) => Failure::timed_out(&self.addr),
+            Some(Err(status)) => Failure::judge(&self.addr, &status),
+            None => Failure::timed_out(&self.addr),
         };
         self.stream = None;
         Err(failure.into_error(Intent::Read))

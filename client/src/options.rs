@@ -8,7 +8,7 @@ use tonic::transport::ClientTlsConfig;
 use crate::failure::Error;
 
 /// The longest time limit, a century. The deadline of a much longer one would overflow the clock.
-const MAX_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
+pub(crate) const MAX_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The options of a [`Client`](crate::Client). No time may be zero; [`Duration::MAX`] means no limit.
 /// `Debug` omits the certificates and the key.
@@ -16,10 +16,12 @@ const MAX_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 /// A release may add options, so end a literal with `..Options::default()`.
 #[derive(Clone)]
 pub struct Options {
-    /// The time limit of a call, over all its tries; for a list, the time to the next item.
+    /// The time limit of a call, over all its tries. For a list or a backup, it limits the time in which nothing
+    /// arrives.
     pub timeout: Duration,
-    /// The time limit of one try of a read; then the client tries the next member. A write has no
-    /// such limit, because it is not retried while its outcome is unknown.
+    /// The time for which one try of a read waits while nothing of its response arrives. Then the client tries the
+    /// next member, with twice the limit. A write has no such limit, because it is not retried while its outcome
+    /// is unknown.
     pub try_timeout: Duration,
     /// The time limit for opening a connection.
     pub connect_timeout: Duration,

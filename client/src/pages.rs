@@ -2,14 +2,17 @@
 
 mod plan;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::failure::{Error, Intent};
 use crate::keys::Keys;
+use crate::options::MAX_LIMIT;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
@@ -27,13 +30,21 @@ pub struct Pages {
     total: u64,
 }
 
+/// The response to the request of a plan.
+struct Fetched {
+    response: RangeResponse,
+    /// The time of the successful try, without that of a connection or a login.
+    elapsed: Duration,
+    is_mokv: bool,
+}
+
 impl Client {
     /// Reads a range of any size, a page at a time. The request's limit applies to all pages together.
-    /// Does no I/O.
+    /// The size of the pages adapts to the link. Does no I/O.
     #[must_use]
     pub fn pages(&self, request: RangeRequest) -> Pages {
         let left = request.limit.try_into().ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let plan = Plan::new(&request.key, &request.range_end);
+        let plan = Plan::new(&request.key, &request.range_end, self.pool.options().timeout);
         Pages { client: self.clone(), request, plan, left, total: 0 }
     }
 
@@ -48,6 +59,8 @@ impl Client {
 
 impl Pages {
     /// Returns the next keys, or `None` after the last. A failed or cancelled call can be repeated.
+    ///
+    /// While a page is arriving, [`Options::timeout`](crate::Options::timeout) applies to each two of its keys.
     ///
     /// # Errors
     /// [`Error::Invalid`] when the request has another order, or its revision
@@ -71,8 +84,13 @@ impl Pages {
             return Err(Error::Invalid { message });
         }
 
-        let began = Instant::now();
-        let (response, is_mokv) = self.fetch().await?;
+        let fetched = self.fetch().await;
+        self.client.refresh_in_background();
+        let Fetched { response, elapsed, is_mokv } = fetched?;
+        if response.more && response.kvs.is_empty() && !self.request.count_only {
+            let message = "the server has more keys, but has returned none".to_owned();
+            return Err(Error::Other { code: "INTERNAL".to_owned(), message });
+        }
         if self.request.revision <= 0 {
             self.request.revision = response.revision().cast_signed();
         }
@@ -86,7 +104,7 @@ impl Pages {
             bytes: pairs.iter().map(Message::encoded_len).sum(),
             count: response.count.try_into().unwrap_or(0),
             has_more: response.more,
-            is_quick: began.elapsed() < self.client.pool.options().try_timeout / 4,
+            elapsed,
             is_count_costly: !is_mokv,
         });
 
@@ -97,39 +115,47 @@ impl Pages {
         Ok(pairs)
     }
 
-    /// Sends the next request, or the smallest one if that fails. Also returns whether mökv has answered.
-    async fn fetch(&mut self) -> Result<(RangeResponse, bool), Error> {
-        let answer = match self.plan.limit {
-            ..=MIN_PAGE_KEYS => return self.send(MAX_RESPONSE_BYTES).await,
-            limit if limit <= SAFE_PAGE_KEYS => self.send(MAX_RESPONSE_BYTES).await.ok(),
-            _ => {
-                // Each further try of a page that is too large would make a server read all of it again.
-                let limit = self.client.try_limit(Intent::Read);
-                timeout(limit, self.send(MAX_PAGE_BYTES)).await.ok().and_then(Result::ok)
+    /// Sends the planned request once. After a failure, it retries with the smallest request, because each further
+    /// try of a page that is too large would make a server read all of it again.
+    async fn fetch(&mut self) -> Result<Fetched, Error> {
+        let timeout = self.client.pool.options().timeout;
+        let began = Instant::now();
+        let mut failed_try = None;
+        if self.plan.limit > MIN_PAGE_KEYS {
+            // The values may be much larger than those of the last page. Abandoning a response that is still
+            // arriving would only waste its bytes, so it gets the time of the smallest pages that it replaces.
+            let pages = (self.plan.limit / MIN_PAGE_KEYS) as u32;
+            let deadline = began + (timeout * pages).min(MAX_LIMIT);
+            let is_safe = self.plan.limit <= SAFE_PAGE_KEYS;
+            let max_bytes = if is_safe { MAX_RESPONSE_BYTES } else { MAX_PAGE_BYTES };
+            match self.client.try_first(deadline, |member| self.send(member, max_bytes)).await? {
+                Ok(fetched) => return Ok(fetched),
+                Err(failed) => failed_try = Some(failed),
             }
-        };
-        if let Some(answer) = answer {
-            return Ok(answer);
+            self.plan.retreat();
         }
 
-        self.plan.retreat();
-        self.send(MAX_RESPONSE_BYTES).await
+        // The time in which the failed page was arriving does not count.
+        let spent = began.elapsed().min(self.client.try_limit(Intent::Read));
+        let deadline = Instant::now() + (timeout - spent);
+        let send = |member| self.send(member, MAX_RESPONSE_BYTES);
+        self.client.try_from(failed_try, Intent::Read, deadline, send).await
     }
 
     /// Fails at the start of a response above `max_bytes`.
-    async fn send(&self, max_bytes: usize) -> Result<(RangeResponse, bool), Error> {
-        let request = RangeRequest {
+    async fn send(&self, member: Try, max_bytes: usize) -> Result<Fetched, tonic::Status> {
+        let request = member.request(RangeRequest {
             key: Bytes::copy_from_slice(&self.plan.start),
             range_end: Bytes::copy_from_slice(self.plan.end()),
             limit: self.plan.limit as i64,
             ..self.request.clone()
-        };
-        let send = |member: Try| {
-            let (request, is_mokv) = (member.request(request.clone()), member.is_mokv());
-            let mut client = connect_etcd(member.channel).max_decoding_message_size(max_bytes);
-            async move { Ok((client.range(request).await?.into_inner(), is_mokv)) }
-        };
-        self.client.call(Intent::Read, send).await
+        });
+        let is_mokv = member.is_mokv();
+        let mut client = connect_etcd(member.channel).max_decoding_message_size(max_bytes);
+
+        let began = Instant::now();
+        let response = client.range(request).await?.into_inner();
+        Ok(Fetched { response, elapsed: began.elapsed(), is_mokv })
     }
 
     /// Returns the revision of the keys, once [`Pages::next`] has succeeded.

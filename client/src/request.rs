@@ -3,10 +3,10 @@
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::Channel;
 
 use crate::proto::api::kv_client::KvClient as ApiClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::transfer::Channel;
 
 /// The longest response that a server sends.
 pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;

@@ -38,7 +38,10 @@ impl Client {
     ) -> Result<R::Response, Error> {
         let (now, bytes) = (Instant::now(), request.encoded_len());
         let suits = self.pipelines && bytes <= MAX_CALL_BYTES && request.suits_pipeline();
-        let unary = |this| request.send_unary(this);
+        let unary = |this: Try| {
+            this.channel.transfer.set_request_bytes(bytes);
+            request.send_unary(this)
+        };
         let Some((pipelines, is_upkeep_due)) =
             suits.then(|| self.pool.choose_pipelines(intent, now)).flatten()
         else {

@@ -16,6 +16,7 @@ use crate::pool::MEMBERS_FRESH_FOR;
 use crate::proto::api::GetServersResponse;
 use crate::proto::api::kv_client::KvClient;
 use crate::request::Try;
+use crate::transfer::{Channel, TimeLimits};
 
 /// The pause before the second try of a call. It doubles with each try.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -28,7 +29,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most logins of one try. Each change of users or roles outdates a JWT, and scripts make several.
 pub(crate) const MAX_LOGINS: u32 = 8;
 
-/// The first try of a call that suits a pipeline.
+/// The first try of a call, if that differs from its other tries.
 pub(crate) struct FirstTry {
     pub(crate) addr: String,
     /// `None` if the try is still to be made, as a unary call.
@@ -83,7 +84,8 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let (options, limit) = (self.pool.options(), self.try_limit(intent));
+        let options = self.pool.options();
+        let mut limits = TimeLimits { silence: self.try_limit(intent), deadline };
         let mut pause = FIRST_PAUSE;
         let (mut failed_at, mut previous) = (None::<String>, None);
         loop {
@@ -94,7 +96,7 @@ impl Client {
             });
             let tried = match failure {
                 Some(failure) => Err(failure),
-                None => self.try_as_user(&addr, Target::Chosen, limit, deadline, &send).await?,
+                None => self.try_as_user(&addr, Target::Chosen, limits, &send).await?,
             };
             let failure = match tried {
                 Ok(answer) => return Ok(answer),
@@ -103,6 +105,11 @@ impl Client {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if !failure.allows_retry(intent) || remaining <= pause {
                 return Err(failure.into_error(intent));
+            }
+
+            // The member may have been slow, and the others may be as slow.
+            if failure.is_timeout() {
+                limits.silence = (limits.silence * 2).min(options.timeout);
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -117,7 +124,27 @@ impl Client {
         }
     }
 
-    /// Returns the time limit of one try.
+    /// Makes the first try of a read. If it fails, [`Client::try_from`] can continue with another request.
+    pub(crate) async fn try_first<T, F, Fut>(
+        &self,
+        deadline: Instant,
+        send: F,
+    ) -> Result<Result<T, FirstTry>, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        self.verify_in_background();
+        let addr = self.pool.choose(Intent::Read, None);
+        let limits = TimeLimits { silence: self.try_limit(Intent::Read), deadline };
+        let tried = self.try_as_user(&addr, Target::Chosen, limits, send).await?;
+
+        // The member may accept the other request, even if it has rejected this one.
+        let retriable = |failure: Failure| failure.allows_retry(Intent::Read).then_some(failure);
+        Ok(tried.map_err(|failure| FirstTry { addr, failure: retriable(failure) }))
+    }
+
+    /// Returns the time for which the first try of a call may be silent.
     pub(crate) fn try_limit(&self, intent: Intent) -> Duration {
         let Options { timeout, try_timeout, .. } = *self.pool.options();
         if intent == Intent::Write { timeout } else { try_timeout.min(timeout) }
@@ -134,8 +161,8 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let limit = self.pool.options().timeout;
-        let tried = self.try_as_user(endpoint, Target::Named, limit, Instant::now() + limit, send);
+        let limits = TimeLimits::until(Instant::now() + self.pool.options().timeout);
+        let tried = self.try_as_user(endpoint, Target::Named, limits, send);
         tried.await?.map_err(|failure| failure.into_error(intent))
     }
 
@@ -143,25 +170,24 @@ impl Client {
     pub(crate) async fn try_at<T, F, Fut>(
         &self,
         addr: &str,
-        deadline: Instant,
+        limits: TimeLimits,
         send: F,
     ) -> Result<T, Error>
     where
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let tried = self.try_as_user(addr, Target::Chosen, Duration::MAX, deadline, send);
+        let tried = self.try_as_user(addr, Target::Chosen, limits, send);
         tried.await?.map_err(|failure| failure.into_error(Intent::Read))
     }
 
-    /// Makes one try of at most `limit`, and another whenever the member refuses the token. Logins
-    /// count only towards `deadline`. The outer error means that `addr` is not a valid address.
+    /// Makes one try, and another whenever the member refuses the token. Logins
+    /// count only towards the deadline. The outer error means that `addr` is not a valid address.
     async fn try_as_user<T, F, Fut>(
         &self,
         addr: &str,
         target: Target,
-        limit: Duration,
-        deadline: Instant,
+        limits: TimeLimits,
         send: F,
     ) -> Result<Result<T, Failure>, Error>
     where
@@ -172,7 +198,7 @@ impl Client {
         loop {
             let session = match &self.login {
                 Some(login) => {
-                    match self.session(login, ended.as_ref(), addr, target, deadline).await {
+                    match self.session(login, ended.as_ref(), addr, target, limits.deadline).await {
                         Ok(session) => Some(session),
                         Err(failure) => return Ok(Err(failure.not_done())),
                     }
@@ -181,8 +207,7 @@ impl Client {
             };
             let token = session.as_ref().and_then(|session| session.token.clone());
             let as_user = |this| send(Try { token: token.clone(), ..this });
-            let budget = limit.min(deadline.saturating_duration_since(Instant::now()));
-            match (self.try_once(addr, target, budget, as_user).await?, session) {
+            match (self.try_once(addr, target, limits, as_user).await?, session) {
                 (Err(failure), Some(it))
                     if it.is_ended_by(&failure)
                         && (logins == 0 || failure.is_outdated_token() && logins < MAX_LOGINS) =>
@@ -203,14 +228,17 @@ impl Client {
         target: Target,
         deadline: Instant,
     ) -> Result<Arc<Session>, Failure> {
+        // Only the transfer of a page may take longer than the timeout.
+        let deadline = deadline.min(Instant::now() + self.pool.options().timeout);
         // The box keeps this rare step out of the future of every call.
         let log_in = || {
             Box::pin(async {
                 // A password hash is slow by design. Half of the time is left for other members.
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 let budget = (remaining / 2).max(self.pool.options().try_timeout).min(remaining);
+                let limits = TimeLimits::until(Instant::now() + budget);
                 let exchange = |this| login.credentials.exchange(this);
-                let answer = self.try_once(addr, target, budget, exchange).await;
+                let answer = self.try_once(addr, target, limits, exchange).await;
                 answer.unwrap_or_else(|error| Err(Failure::invalid(&error)))
             })
         };
@@ -223,37 +251,45 @@ impl Client {
         &self,
         addr: &str,
         target: Target,
-        budget: Duration,
+        limits: TimeLimits,
         send: F,
     ) -> Result<Result<T, Failure>, Error>
     where
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let deadline = Instant::now() + budget;
         let failure = loop {
             let connection = self.pool.connection(addr)?;
-            if let Err(failure) = self.identify(addr, &connection, deadline).await {
+            if let Err(failure) = self.identify(addr, &connection, limits).await {
                 break failure;
             }
             if target == Target::Chosen && !self.pool.admit(addr, &connection) {
                 self.survey_in_background();
                 break Failure::foreign(addr);
             }
+
+            let channel = Channel::new(connection.channel.clone());
+            let transfer = channel.transfer.clone();
             let this = Try {
                 addr: addr.to_owned(),
-                channel: connection.channel.clone(),
+                channel,
                 cluster: connection.cluster().map(str::to_owned),
-                deadline,
+                deadline: limits.deadline,
                 token: None,
             };
-            match timeout_at(deadline, send(this)).await {
-                Ok(Ok(answer)) => return Ok(Ok(answer)),
+            let failure = match transfer.within(limits, send(this)).await {
+                Some(Ok(answer)) => return Ok(Ok(answer)),
                 // The pool makes a new connection.
-                Ok(Err(status)) if connection.is_closed() && never_sent(&status) => {}
-                Ok(Err(status)) => break Failure::judge(addr, &status),
-                Err(_elapsed) => break Failure::timed_out(addr),
-            }
+                Some(Err(status)) if connection.is_closed() && never_sent(&status) => continue,
+                Some(Err(status)) if !is_expiry(&status, limits.deadline) => {
+                    Failure::judge(addr, &status)
+                }
+                Some(Err(_)) | None => Failure::timed_out(addr),
+            };
+            break match transfer.explain_timeout(addr, self.try_limit(Intent::Read)) {
+                Some(message) if failure.is_timeout() => failure.with_message(message),
+                _ => failure,
+            };
         };
         if failure.connection_lost {
             self.pool.cool(addr);
@@ -266,14 +302,14 @@ impl Client {
         &self,
         addr: &str,
         connection: &Connection,
-        deadline: Instant,
+        limits: TimeLimits,
     ) -> Result<(), Failure> {
         if connection.cluster().is_some() {
             return Ok(());
         }
         let has_tls = self.pool.options().tls.is_some();
         // The box keeps this rare step out of the future of every call.
-        match timeout_at(deadline, Box::pin(connection.identify())).await {
+        match timeout_at(limits.end(Instant::now()), Box::pin(connection.identify())).await {
             Ok(answer) => answer.map_err(|status| Failure::cannot_connect(addr, &status, has_tls)),
             Err(_elapsed) => Err(Failure::timed_out(addr).not_done()),
         }
@@ -290,7 +326,7 @@ impl Client {
         let options = self.pool.options();
         let limit =
             options.connect_timeout.saturating_add(options.try_timeout).min(options.timeout);
-        self.identify(addr, &connection, Instant::now() + limit).await.ok()?;
+        self.identify(addr, &connection, TimeLimits::until(Instant::now() + limit)).await.ok()?;
         connection.lineage().cloned()
     }
 
@@ -346,7 +382,8 @@ impl Client {
     /// the list continues with the known members and reports its own error.
     async fn refresh(&self, failed: Option<&str>, budget: Duration) {
         let addr = self.pool.peek(Intent::Read, failed);
-        let _ = self.try_once(&addr, Target::Chosen, budget, |this| self.learn_members(this)).await;
+        let limits = TimeLimits::until(Instant::now() + budget);
+        let _ = self.try_once(&addr, Target::Chosen, limits, |this| self.learn_members(this)).await;
     }
 
     /// Keeps the list of members current for a stream, which may outlast all of them. Never returns.
@@ -366,4 +403,10 @@ impl Client {
             tokio::spawn(async move { client.refresh(None, try_timeout.min(timeout)).await });
         }
     }
+}
+
+/// Returns whether the transport has cancelled a request at its deadline. Both tonic and servers have a timer for
+/// that, which races with the client's.
+fn is_expiry(status: &tonic::Status, deadline: Instant) -> bool {
+    status.code() == tonic::Code::Cancelled && Instant::now() >= deadline
 }

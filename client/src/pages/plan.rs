@@ -9,17 +9,25 @@
 //! each branch above it. A wrong guess costs one more request, and never misses a key.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
-/// The keys of the first page, and of a page of the largest values.
-pub(super) const MIN_PAGE_KEYS: usize = 4;
+use crate::adaptive::AdaptiveLimit;
+
+/// The keys of the smallest page. One of them may repeat the last key of the page before.
+pub(super) const MIN_PAGE_KEYS: usize = 2;
+/// The keys of the first page, whose values may have any size.
+const FIRST_PAGE_KEYS: usize = 4;
 /// The keys of the second page of small values. The largest values would still fit into one response.
 pub(super) const SAFE_PAGE_KEYS: usize = 128;
 /// The size above which a page of more keys is refused, and read in smaller ones.
 pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
-/// The keys up to which further pages double, while they arrive quickly.
+/// The keys up to which further pages double.
 const MAX_PAGE_KEYS: usize = 8192;
-/// The intended size of a page. A try of a read has one second by default.
-const PAGE_BYTES: usize = 2 << 20;
+/// The intended size of a page, on the slowest and on the fastest link.
+const PAGE_BYTES: RangeInclusive<usize> = 32 << 10..=2 << 20;
+/// The longest key that mökv accepts, also as the start of a range.
+const MAX_KEY_BYTES: usize = 4 << 10;
 /// The keys that etcd counts in the time that a further request would cost it.
 const COUNTED_PER_REQUEST: usize = 2048;
 /// The keys that a page may let etcd count for each one that it returns. Reading one costs as much as counting ten.
@@ -28,10 +36,10 @@ const COUNTED_PER_KEY: usize = 4;
 /// The next request of a range.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// The first key. It is the last one of the previous page if that was full, because the key after it may
-    /// be longer than a server accepts.
+    /// The first key.
     pub(super) start: Vec<u8>,
     pub(super) limit: usize,
+    page_bytes: AdaptiveLimit,
     /// The end of the range, as in a request.
     range_end: Vec<u8>,
     /// The ends of the windows, all between the start and the end of the range.
@@ -55,16 +63,17 @@ pub(super) struct Page<'a> {
     pub(super) count: usize,
     /// The limit has left out keys of the window.
     pub(super) has_more: bool,
-    pub(super) is_quick: bool,
+    pub(super) elapsed: Duration,
     /// The server visits each key that it counts.
     pub(super) is_count_costly: bool,
 }
 
 impl Plan {
-    pub(super) fn new(key: &[u8], range_end: &[u8]) -> Plan {
+    pub(super) fn new(key: &[u8], range_end: &[u8], timeout: Duration) -> Plan {
         Plan {
             start: key.to_vec(),
-            limit: MIN_PAGE_KEYS,
+            limit: FIRST_PAGE_KEYS,
+            page_bytes: AdaptiveLimit::new(PAGE_BYTES, timeout),
             range_end: range_end.to_vec(),
             window_ends: BTreeSet::new(),
             last: None,
@@ -87,6 +96,7 @@ impl Plan {
     pub(super) fn retreat(&mut self) {
         self.suspect = self.suspect.max(self.limit);
         self.limit = MIN_PAGE_KEYS;
+        self.page_bytes.reset();
     }
 
     /// Moves behind the response to the request. Returns false at the end of the range.
@@ -103,8 +113,11 @@ impl Plan {
         let cheap_count = COUNTED_PER_REQUEST + COUNTED_PER_KEY * self.limit;
 
         match page.bounds {
-            Some((first, last)) if page.has_more && new_keys > 0 => {
-                self.start = last.to_vec();
+            Some((first, last)) if page.has_more => {
+                // The successor of a longest key is no valid start, so the next page repeats that key. If a page has
+                // only repeated it, the server's error is better than a list that never ends or lacks keys.
+                let must_repeat = last.len() >= MAX_KEY_BYTES && new_keys > 0;
+                self.start = if must_repeat { last.to_vec() } else { [last, &[0]].concat() };
                 if page.is_count_costly && page.count > cheap_count {
                     self.add_window(subtree_end(last, common_bits(first, last)));
                 }
@@ -138,9 +151,11 @@ impl Plan {
     /// Sizes the next page by the mean value. The largest would let one value shrink it to a few keys.
     fn resize(&mut self, page: &Page<'_>) {
         let Some(mean_bytes) = page.bytes.checked_div(page.keys) else { return };
-        let grown = self.limit * if page.is_quick && page.has_more { 2 } else { 1 };
+        self.page_bytes.observe(self.page_bytes.get(), page.bytes, page.elapsed);
+
+        let grown = self.limit * if page.has_more { 2 } else { 1 };
         let most = if self.suspect > 0 { SAFE_PAGE_KEYS } else { MAX_PAGE_KEYS };
-        let wanted = PAGE_BYTES / (mean_bytes + 1);
+        let wanted = self.page_bytes.get() / (mean_bytes + 1);
         self.limit = wanted.clamp(MIN_PAGE_KEYS, grown.clamp(SAFE_PAGE_KEYS, most));
     }
 
@@ -179,11 +194,12 @@ mod tests {
     /// The nanoseconds that etcd spends on a request, on counting a key, on reading one, and on a byte.
     const COSTS: [usize; 4] = [300_000, 150, 1900, 2];
     const KEYS: usize = 200_000;
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// Reads sorted keys from a model of etcd. Returns its cost as a multiple of that of one read.
     fn relative_cost(keys: &[Vec<u8>], size_of: fn(usize) -> usize) -> f64 {
         let [per_request, per_count, per_key, per_byte] = COSTS;
-        let (mut plan, mut read, mut cost) = (Plan::new(&[0], &[0]), 0, 0);
+        let (mut plan, mut read, mut cost) = (Plan::new(&[0], &[0], TIMEOUT), 0, 0);
         loop {
             let position = |bound: &[u8]| keys.partition_point(|key| key[..] < *bound);
             let from = position(&plan.start);
@@ -206,7 +222,7 @@ mod tests {
                 bytes,
                 count: end - from,
                 has_more: to < end,
-                is_quick: true,
+                elapsed: Duration::from_millis(10),
                 is_count_costly: true,
             };
             if !plan.advance(&page) {
@@ -253,6 +269,48 @@ mod tests {
         }
     }
 
+    /// Returns a page of the given keys, after which the server has more.
+    fn partial_page<'a>(keys: &[&'a [u8]], bytes: usize, elapsed_ms: u64) -> Page<'a> {
+        Page {
+            bounds: Some((keys[0], keys[keys.len() - 1])),
+            keys: keys.len(),
+            bytes,
+            count: 1000,
+            has_more: true,
+            elapsed: Duration::from_millis(elapsed_ms),
+            is_count_costly: false,
+        }
+    }
+
+    #[test]
+    fn only_a_longest_key_is_repeated_and_a_response_with_more_never_ends_the_range() {
+        let longest = &[b'z'; MAX_KEY_BYTES][..];
+        let after_longest = &[longest, &[0]].concat()[..];
+        let mut plan = Plan::new(&[0], &[0], TIMEOUT);
+        for (keys, start) in [
+            (&[&b"a"[..]][..], &b"a\0"[..]),
+            (&[b"b", longest], longest),
+            (&[longest], after_longest),
+        ] {
+            assert!(plan.advance(&partial_page(keys, 100, 1)));
+            assert_eq!(plan.start, start);
+        }
+    }
+
+    #[test]
+    fn pages_of_large_values_grow_only_on_a_fast_link() {
+        for (elapsed_ms, keys) in [(2, 7), (1800, MIN_PAGE_KEYS)] {
+            let mut plan = Plan::new(&[0], &[0], TIMEOUT);
+            plan.advance(&partial_page(&[b"a", b"b"], 200_000, elapsed_ms));
+            assert_eq!(plan.limit, keys);
+
+            // After a failure, one quick page of small values does not restore the size.
+            plan.retreat();
+            plan.advance(&partial_page(&[b"c", b"d"], 2000, 2));
+            assert_eq!(plan.limit, 32);
+        }
+    }
+
     #[test]
     fn a_window_ends_with_a_subtree_and_within_the_range() {
         assert_eq!(common_bits(b"a/1", b"a/2"), 22);
@@ -262,7 +320,7 @@ mod tests {
         assert_eq!([subtree_end(b"\xff\xf0", 12), subtree_end(b"a", 0)], [None, None]);
         assert_eq!(sibling_end(b"a/4"), Some(b"a/8".into()));
 
-        let mut plan = Plan::new(b"a/", b"a0");
+        let mut plan = Plan::new(b"a/", b"a0", TIMEOUT);
         for (end, expected) in [("a/", "a0"), ("b", "a0"), ("a/4", "a/4")] {
             plan.add_window(Some(end.into()));
             assert_eq!(plan.end(), expected.as_bytes());

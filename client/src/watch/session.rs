@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
@@ -24,7 +24,7 @@ use crate::request::Try;
 /// The time without a response after which a member is probed.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of probes that other members may answer while a stream owes its progress. It doubles with each
-/// stream that is left so, because a large response on a slow link looks the same.
+/// stream that is left so, because a member that is busy with a large revision looks the same.
 pub(super) const PATIENCE: u32 = 2;
 /// The time without a response after which a history asks for its progress again. etcd drops such a request
 /// while a watch is behind, and serves those watches at this interval.
@@ -179,11 +179,14 @@ impl Session {
         patience: &mut u32,
     ) -> Result<Option<Bytes>, WatchError> {
         let failed_probe = async {
+            // A large response may take long on a slow link, and the answer to a probe would wait behind it.
+            let transfer = &self.member.channel.transfer;
             let mut unanswered = 0;
             while unanswered <= *patience {
-                sleep(PROBE_INTERVAL).await;
-                let answer = timeout(limit, probe(&self.member, key.clone())).await;
-                let Ok(Ok(header)) = answer else { return };
+                transfer.unless_silent(PROBE_INTERVAL, pending::<()>()).await;
+                let prober = Try { channel: self.member.channel.separate(), ..self.member.clone() };
+                let answer = transfer.unless_silent(limit, probe(&prober, key.clone())).await;
+                let Some(Ok(header)) = answer else { return };
                 let is_unconfirmed = header.member_id != self.member_id;
                 if let Some(request) = self.ending.prompt(self.release, is_unconfirmed) {
                     let _ = self.requests.try_send(request);

@@ -1,0 +1,157 @@
+//! Sizes pages, batches and the requests in flight by the speed of the link.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// The time beyond the shortest round trip that a quick response may take, however near the server is.
+const MIN_TRANSFER_TIME: Duration = Duration::from_millis(250);
+/// The most time beyond the shortest round trip that a quick response may take. Other requests wait behind it.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
+/// The largest step of growth. A rate limiter lets a first burst pass at once, so one response proves little.
+const MAX_GROWTH: f64 = 4.0;
+
+/// A limit on the size of a transfer, in any unit, that adapts to the time that responses take.
+///
+/// It begins at the smallest size, grows while responses are quick, and halves after a slow one. A response is
+/// quick if it takes about three times the shortest round trip, so a distant server is kept busy too. The limit
+/// never grows to a size that would need more than a third of the timeout at the observed rate.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// let mut limit = mokv_client::AdaptiveLimit::new(100..=10_000, Duration::from_secs(5));
+/// limit.observe(100, 100, Duration::from_millis(2));
+/// assert_eq!(limit.get(), 400);
+/// limit.observe(400, 400, Duration::from_secs(2));
+/// assert_eq!(limit.get(), 200);
+/// ```
+#[derive(Clone, Debug)]
+pub struct AdaptiveLimit {
+    limit: usize,
+    range: RangeInclusive<usize>,
+    timeout: Duration,
+    shortest_round_trip: Duration,
+}
+
+impl AdaptiveLimit {
+    /// Creates a limit within `range`, for requests that fail after `timeout`.
+    #[must_use]
+    pub fn new(range: RangeInclusive<usize>, timeout: Duration) -> AdaptiveLimit {
+        AdaptiveLimit { limit: *range.start(), range, timeout, shortest_round_trip: Duration::MAX }
+    }
+
+    /// Returns the present limit.
+    #[must_use]
+    pub fn get(&self) -> usize {
+        self.limit
+    }
+
+    /// Adapts the limit to a response that took `elapsed`.
+    ///
+    /// `limit` is the limit at the time of the request, and `size` is what was transferred, including the earlier
+    /// requests that were then in flight. The responses to one window of requests thus change the limit only once.
+    pub fn observe(&mut self, limit: usize, size: usize, elapsed: Duration) {
+        self.shortest_round_trip = self.shortest_round_trip.min(elapsed);
+        let round_trip = self.shortest_round_trip;
+        let transfer_time = (2 * round_trip + MIN_TRANSFER_TIME).min(MAX_TRANSFER_TIME);
+        let quick = (round_trip + transfer_time).min(self.timeout / 3);
+
+        if elapsed <= quick {
+            // This assumes that the size has caused all of the time, which errs on the small side.
+            let growth = quick.div_duration_f64(elapsed).min(MAX_GROWTH);
+            let grown = (size as f64 * growth) as usize;
+            self.limit = self.limit.max(grown).min(*self.range.end());
+        } else if limit <= *self.range.start() {
+            // Nothing smaller can be tried, so the round trip has grown, as after a failover to a distant member.
+            self.shortest_round_trip = elapsed;
+        } else if elapsed > quick * 3 / 2 {
+            self.limit = self.limit.min(limit / 2).max(*self.range.start());
+        }
+    }
+
+    /// Returns to the smallest size, after a request has failed.
+    pub fn reset(&mut self) {
+        self.limit = *self.range.start();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SMALLEST: usize = 32 << 10;
+    const LARGEST: usize = 2 << 20;
+    const TIMEOUT: Duration = Duration::from_secs(5);
+
+    fn new_limit() -> AdaptiveLimit {
+        AdaptiveLimit::new(SMALLEST..=LARGEST, TIMEOUT)
+    }
+
+    /// Makes requests one after the other. Returns the longest time of one, and the share of the time in which
+    /// the link was busy.
+    fn transfer(limit: &mut AdaptiveLimit, kbits: f64, round_trip_ms: u64) -> (Duration, f64) {
+        let mut longest = Duration::ZERO;
+        let (mut busy, mut total) = (Duration::ZERO, Duration::ZERO);
+        for _ in 0..30 {
+            let bytes = limit.get();
+            let sending = Duration::from_secs_f64(bytes as f64 * 8.0 / kbits / 1000.0);
+            let elapsed = Duration::from_millis(round_trip_ms) + sending;
+            limit.observe(bytes, bytes, elapsed);
+
+            longest = longest.max(elapsed);
+            busy += sending;
+            total += elapsed;
+        }
+        (longest, busy.div_duration_f64(total))
+    }
+
+    #[test]
+    fn a_slow_link_is_kept_busy_and_no_request_comes_near_the_timeout() {
+        for kbits in [200.0, 600.0, 1000.0, 10_000.0] {
+            for round_trip_ms in [0, 30, 200, 500] {
+                let (longest, busy) = transfer(&mut new_limit(), kbits, round_trip_ms);
+                let link = format!("{kbits} kbit/s, {round_trip_ms} ms: {longest:?}, {busy}");
+                assert!(longest < TIMEOUT / 2 && busy > 0.6, "{link}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_fast_link_reaches_the_largest_size_whatever_its_round_trip() {
+        for round_trip_ms in [0, 30, 300, 1000] {
+            let mut limit = new_limit();
+            transfer(&mut limit, 1e6, round_trip_ms);
+            assert_eq!(limit.get(), LARGEST, "{round_trip_ms} ms");
+        }
+    }
+
+    #[test]
+    fn the_limit_recovers_when_the_round_trip_grows() {
+        let mut limit = new_limit();
+        transfer(&mut limit, 1e6, 1);
+        transfer(&mut limit, 1e6, 450);
+        assert_eq!(limit.get(), LARGEST);
+    }
+
+    #[test]
+    fn the_slow_responses_of_one_window_halve_the_limit_once_and_a_failure_resets_it() {
+        let mut limit = new_limit();
+        transfer(&mut limit, 1e6, 1);
+        for _ in 0..16 {
+            limit.observe(LARGEST, LARGEST, Duration::from_secs(1));
+        }
+        assert_eq!(limit.get(), LARGEST / 2);
+
+        limit.reset();
+        assert_eq!(limit.get(), SMALLEST);
+    }
+
+    #[test]
+    fn quick_small_responses_prove_nothing_about_large_ones() {
+        let mut limit = new_limit();
+        for _ in 0..10 {
+            limit.observe(limit.get(), 100, Duration::ZERO);
+        }
+        assert_eq!(limit.get(), SMALLEST);
+    }
+}
