@@ -37,6 +37,7 @@ use user::UserArgs;
 pub(crate) const HEADING: &str = "Client options";
 const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8400);
 const DEFAULT_TIMEOUT: &str = "5s";
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit of the requests that explain a failure.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The commands to which the errors of servers and of the client refer for a look at the cluster.
@@ -237,6 +238,15 @@ impl ClientArgs {
         })
     }
 
+    /// Lets a long `--timeout` reach a distant member too. A machine that is down costs a write the whole
+    /// limit of a connection, so that stays short.
+    fn options(&self) -> Options {
+        let defaults = Options::default();
+        let connect_timeout =
+            (self.timeout / 10).clamp(defaults.connect_timeout, MAX_CONNECT_TIMEOUT);
+        Options { timeout: self.timeout, connect_timeout, ..defaults }
+    }
+
     fn connector(&self) -> Result<Connector, CliError> {
         for problem in environment::misspelled(config::env_names()) {
             tell_at(Level::WARN, &format!("mokv: {problem}"));
@@ -265,7 +275,7 @@ impl ClientArgs {
         let load = |cacert| TlsFiles::load(cacert, pair, self.tls_server_name.clone());
         Ok(Connector {
             endpoints: self.endpoints(),
-            options: Options { timeout: self.timeout, ..Options::default() },
+            options: self.options(),
             tls: self.cacert.as_deref().map(load).transpose()?,
             credentials: self.user.credentials(&self.endpoints().join(","))?,
         })

@@ -1,10 +1,13 @@
 //! Fits many writes into transactions, for `mokv push`, `undo`, `import` and `mirror`.
 //!
 //! Servers do not state their limits, but refuse a transaction before any write. So a command tries the forms
-//! of a transaction in turn, and only then writes in batches, which `flight` sends.
+//! of a transaction in turn, and only then writes in batches, which `flight` sends. A slow link might not carry a large
+//! attempt in time, so [`send_whole`] first asks with a small one whether the number of its operations is allowed.
 
+use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
-use mokv_client::{Compare, Error, Keys, TxnRequest};
+use mokv_client::{Client, Compare, Error, Keys, TxnRequest};
+use prost::Message;
 
 /// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
 pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
@@ -22,6 +25,10 @@ pub(super) const MAX_CHAINED_KEYS: usize = 500;
 /// The most keys in the range of [`unwritten_since`]. A server visits them all while other writes wait, and
 /// mökv refuses about 65,000.
 pub(super) const MAX_GUARDED_KEYS: usize = 50_000;
+/// The most operations of an [`outline`]. That exceeds the default limits of mökv and etcd, and takes 32 KiB.
+const MAX_OUTLINE_OPERATIONS: usize = 8192;
+/// The size up to which sending a transaction costs little more than sending its [`outline`].
+const SMALL_TXN_BYTES: usize = 64 << 10;
 /// The starts of the texts of `TOO_MANY_OPERATIONS` and `LARGE_TXN` in etcd's API, which never change.
 const TOO_MANY: [&str; 2] =
     ["etcdserver: too many operations in txn request", "etcdserver: a transaction may read about"];
@@ -63,6 +70,36 @@ pub(super) fn chained(guards: &[Compare], writes: &[RequestOp]) -> TxnRequest {
 /// Returns whether a [`chained`] transaction has made its writes.
 pub(super) fn has_passed_chain(response: &TxnResponse) -> bool {
     response.succeeded && response.inner().all(has_passed_chain)
+}
+
+/// Sends a transaction that may exceed the servers' limits.
+pub(super) async fn send_whole(client: &Client, request: TxnRequest) -> Result<TxnResponse, Error> {
+    let mut left = MAX_OUTLINE_OPERATIONS;
+    let outline = outline(&request, &mut left);
+    let operations = MAX_OUTLINE_OPERATIONS - left;
+    if operations > BATCH_KEYS && request.encoded_len() > SMALL_TXN_BYTES {
+        match client.txn(outline).await {
+            Err(error) if exceeds_limits(&error) => return Err(error),
+            // The transaction reports any other error itself.
+            _ => {}
+        }
+    }
+    client.txn(request).await
+}
+
+/// Returns a transaction without any effect, which has the shape of the first `left` operations of `request`.
+/// If a server finds too many operations in it, it would also find too many in `request`.
+fn outline(request: &TxnRequest, left: &mut usize) -> TxnRequest {
+    let mut shape = TxnRequest::new();
+    for operation in &request.success {
+        let Some(rest) = left.checked_sub(1) else { break };
+        *left = rest;
+        shape = shape.then(match &operation.request {
+            Some(Request::RequestTxn(inner)) => outline(inner, left),
+            _ => TxnRequest::new(),
+        });
+    }
+    shape
 }
 
 /// Returns whether a server has refused a transaction for its size, its number of operations, or the keys
@@ -118,6 +155,20 @@ mod tests {
         for refusal in [StoreError::TooManyOperations, StoreError::LargeTxn] {
             let text = Refusal::from(refusal).status(Api::Etcd).message;
             assert!(exceeds_limits(&Error::Invalid { message: format!("a:1: {text}") }), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_outline_has_the_shape_of_its_transaction_and_is_small() {
+        let put = RequestOp::from(mokv_client::PutRequest::new("key", "value"));
+        let empty = RequestOp::from(TxnRequest::new());
+        let outline_of = |request| outline(&request, &mut MAX_OUTLINE_OPERATIONS.clone());
+        for form in [flat, nested] {
+            let request = form(&[Compare::absent("key")], &vec![put.clone(); 1000]);
+            assert_eq!(outline_of(request), form(&[], &vec![empty.clone(); 1000]));
+
+            let huge = form(&[], &vec![put.clone(); 100_000]);
+            assert!(outline_of(huge).encoded_len() < SMALL_TXN_BYTES);
         }
     }
 

@@ -1,10 +1,13 @@
 //! Shows which keys take the memory of a cluster: `mokv du`.
 
 use std::cmp::Reverse;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
 use mokv_client::{
-    BrowseEntry, BrowseQuota, BrowseRequest, Client, Error, Grouping, KeyValue, Keys, RangeRequest,
+    AdaptiveLimit, BrowseEntry, BrowseQuota, BrowseRequest, Client, Error, Grouping, KeyValue,
+    Keys, RangeRequest,
 };
 use serde_json::{Value, json};
 
@@ -13,6 +16,11 @@ use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, escape, json_value, print_rows};
 use crate::server::{KEY_CHARGE_BYTES, LEASE_BYTES, key_memory_bytes};
+
+/// The entries of a page, on the slowest and on the fastest link. A member returns no more than that.
+const PAGE_ENTRIES: RangeInclusive<usize> = 256..=8192;
+/// A member also ends a page once its names have this many bytes for each requested entry.
+const NAME_BYTES_PER_ENTRY: usize = 128;
 
 const HELP: &str = "\
 Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
@@ -75,7 +83,7 @@ pub(crate) fn run(mut args: DuArgs) -> Result<(), CliError> {
 
         let folder = loop {
             let folder = match quotas {
-                Some(_) => measure(&client, request.clone(), limit).await?,
+                Some(_) => measure(&client, request.clone(), limit, args.client.timeout).await?,
                 None => measure_etcd(&client, &request, limit).await?,
             };
             match &folder.entries[..] {
@@ -111,12 +119,18 @@ async fn measure(
     client: &Client,
     mut request: BrowseRequest,
     limit: usize,
+    timeout: Duration,
 ) -> Result<Folder, CliError> {
     let (mut folder, spinner) = (Folder::default(), ProgressBar::new_spinner());
-    // A member returns as many entries as it allows.
-    request.limit = u32::MAX;
+    let mut page_entries = AdaptiveLimit::new(PAGE_ENTRIES, timeout);
     loop {
+        request.limit = page_entries.get() as u32;
+        let began = Instant::now();
         let page = client.browse(request.clone()).await?;
+        let name_bytes: usize = page.entries.iter().map(|entry| entry.name.len()).sum();
+        let size = page.entries.len().max(name_bytes / NAME_BYTES_PER_ENTRY);
+        page_entries.observe(page_entries.get(), size, began.elapsed());
+
         page.entries.into_iter().for_each(|entry| folder.add(entry, limit));
         spinner.set_message(format!("{} keys", folder.total.keys));
         (request.from, folder.history_bytes) = (page.next, page.history_bytes);

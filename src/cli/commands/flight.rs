@@ -4,31 +4,32 @@
 //!   writes ── batches ──> write_all: up to 16 batches, of which no two share a key ──> the command's transaction
 //!   leases ─────────────> Calls: 64 to 512 small calls
 //! ```
+//!
+//! All requests in flight share the link, and a write that times out cannot be repeated. So both windows begin
+//! small, and adapt to the time that responses take.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
+use std::ops::RangeInclusive;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use mokv_client::Error;
+use mokv_client::{AdaptiveLimit, Error, Options};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::batch::{BATCH_BYTES, BATCH_KEYS, exceeds_limits};
 use crate::cli::exit::CliError;
 
 /// The most batches in flight. More would gain little, and the writes of other clients would wait behind them.
 const MAX_BATCHES: usize = 16;
-/// The most bytes in flight, unless a single batch is larger.
-const MAX_BYTES: usize = 512 << 10;
-/// The small calls that may always be in flight. Proxies allow about 100 streams.
-const MIN_CALLS: usize = 64;
-/// The most small calls in flight. A member allows 1,024 streams.
-const MAX_CALLS: usize = 512;
-/// The duration up to which a call allows a further one. A try of a read has one second.
-const QUICK_CALL: Duration = Duration::from_millis(250);
+/// The bytes in flight from which a further batch waits, on the slowest and on the fastest link.
+const WINDOW_BYTES: RangeInclusive<usize> = 32 << 10..=512 << 10;
+/// The limit on small calls in flight. Proxies allow about 100 streams, and a member allows 1,024.
+const CALLS: RangeInclusive<usize> = 64..=512;
 
 /// A put or a delete of one key.
 pub(super) trait Write {
@@ -74,29 +75,38 @@ pub(super) fn batches<W: Write>(
 /// Does what [`write_batches`] does, for writes that are all at hand.
 pub(super) async fn write_all<W: Write>(
     writes: impl IntoIterator<Item = W>,
+    timeout: Duration,
     write: impl AsyncFn(&mut [W]) -> Result<(), Failure>,
 ) -> Result<(), CliError> {
-    write_batches(stream::iter(batches(writes).map(Ok)), write).await
+    write_batches(stream::iter(batches(writes).map(Ok)), timeout, write).await
 }
 
 /// Calls `write` for several batches at once. A batch waits for any earlier one that has one of its keys, so the
-/// last value of a key wins.
+/// last value of a key wins. On a slow link, batches are split, so that each request ends well within `timeout`.
 ///
 /// After a failure, it begins no further batch, and awaits those in flight. The caller thus knows all that was
 /// written. An unknown outcome takes precedence over other errors, which say that nothing was changed.
 pub(super) async fn write_batches<W: Write>(
     batches: impl Stream<Item = Result<Vec<W>, CliError>>,
+    timeout: Duration,
     write: impl AsyncFn(&mut [W]) -> Result<(), Failure>,
 ) -> Result<(), CliError> {
-    let (write, most_keys) = (&write, &Cell::new(BATCH_KEYS));
-    let (mut batches, mut running) = (pin!(batches.fuse()), FuturesUnordered::new());
-    let (mut window, mut waiting) = (Window::default(), None::<Vec<W>>);
-    let mut result = Ok(());
+    let most_keys = Cell::new(BATCH_KEYS);
+    let send = async |mut batch: Admitted<W>| {
+        let written = write_in_parts(&mut batch.writes, &most_keys, &write).await;
+        (written, batch)
+    };
 
+    let mut batches = pin!(batches.fuse());
+    let mut waiting = Vec::new();
+    let mut running = FuturesUnordered::new();
+    let mut window = Window::new(timeout);
+    let mut result = Ok(());
     loop {
-        if let Some(mut batch) = waiting.take_if(|it| result.is_ok() && window.admit(it)) {
-            running
-                .push(async move { (write_in_parts(&mut batch, most_keys, write).await, batch) });
+        while result.is_ok()
+            && let Some(batch) = window.admit(&mut waiting)
+        {
+            running.push(send(batch));
         }
         tokio::select! {
             biased;
@@ -105,8 +115,8 @@ pub(super) async fn write_batches<W: Write>(
                 let is_unknown = matches!(written, Err(CliError::Client(Error::OutcomeUnknown { .. })));
                 result = if is_unknown { written } else { result.and(written) };
             }
-            Some(next) = batches.next(), if result.is_ok() && waiting.is_none() => match next {
-                Ok(batch) => waiting = Some(batch),
+            Some(next) = batches.next(), if result.is_ok() && waiting.is_empty() => match next {
+                Ok(batch) => waiting = batch,
                 Err(error) => result = Err(error),
             },
             else => return result,
@@ -132,33 +142,62 @@ async fn write_in_parts<W>(
 }
 
 /// The batches in flight.
-#[derive(Default)]
 struct Window {
+    limit: AdaptiveLimit,
     batches: usize,
     bytes: usize,
     keys: HashSet<Bytes>,
 }
 
-impl Window {
-    /// Adds a batch and returns true, unless it must wait.
-    fn admit(&mut self, batch: &[impl Write]) -> bool {
-        let bytes: usize = batch.iter().map(Write::bytes).sum();
-        let is_full =
-            self.batches == MAX_BATCHES || self.batches > 0 && self.bytes + bytes > MAX_BYTES;
-        if is_full || batch.iter().any(|write| self.keys.contains(write.key())) {
-            return false;
-        }
+/// A batch in flight, and the state of the window when it was sent.
+struct Admitted<W> {
+    writes: Vec<W>,
+    bytes: usize,
+    sent_at: Instant,
+    window_limit: usize,
+    /// The size of this batch and of those that were ahead of it.
+    window_bytes: usize,
+}
 
-        self.batches += 1;
-        self.bytes += bytes;
-        self.keys.extend(batch.iter().map(|write| write.key().clone()));
-        true
+impl Window {
+    fn new(timeout: Duration) -> Window {
+        let limit = AdaptiveLimit::new(WINDOW_BYTES, timeout);
+        Window { limit, batches: 0, bytes: 0, keys: HashSet::new() }
     }
 
-    fn release(&mut self, batch: &[impl Write]) {
+    /// Takes the next batch from the start of `waiting`, unless it must wait. A batch of several writes takes at most
+    /// half of the window, so that the link carries one while the other is committed.
+    fn admit<W: Write>(&mut self, waiting: &mut Vec<W>) -> Option<Admitted<W>> {
+        let limit = self.limit.get();
+        if self.batches == MAX_BATCHES || self.bytes >= limit {
+            return None;
+        }
+
+        let mut bytes = waiting.first()?.bytes();
+        let mut count = 1;
+        while let Some(next) = waiting.get(count)
+            && bytes + next.bytes() <= limit / 2
+        {
+            bytes += next.bytes();
+            count += 1;
+        }
+        if waiting[..count].iter().any(|write| self.keys.contains(write.key())) {
+            return None;
+        }
+
+        let writes = Vec::from_iter(waiting.drain(..count));
+        self.batches += 1;
+        self.bytes += bytes;
+        self.keys.extend(writes.iter().map(|write| write.key().clone()));
+        let sent_at = Instant::now();
+        Some(Admitted { writes, bytes, sent_at, window_limit: limit, window_bytes: self.bytes })
+    }
+
+    fn release(&mut self, batch: &Admitted<impl Write>) {
+        self.limit.observe(batch.window_limit, batch.window_bytes, batch.sent_at.elapsed());
         self.batches -= 1;
-        for write in batch {
-            self.bytes -= write.bytes();
+        self.bytes -= batch.bytes;
+        for write in &batch.writes {
             self.keys.remove(write.key());
         }
     }
@@ -166,16 +205,24 @@ impl Window {
 
 /// A limit on small calls in flight, such as those for leases.
 ///
-/// Calls beyond a proxy's limit on streams queue in the client, and that time counts towards their deadline.
-/// So the limit grows only while calls are quick, and then doubles with each round trip.
+/// Calls beyond a proxy's limit on streams queue in the client, and that time counts towards their time limit.
 pub(super) struct Calls {
+    limit: RefCell<AdaptiveLimit>,
     permits: Semaphore,
-    limit: Cell<usize>,
+    /// The number of free and taken permits. It follows the limit as calls end.
+    total_permits: Cell<usize>,
 }
 
 impl Default for Calls {
     fn default() -> Calls {
-        Calls { permits: Semaphore::new(MIN_CALLS), limit: Cell::new(MIN_CALLS) }
+        // A response is slow from half of this time on, which is the limit of a first try.
+        let limit = AdaptiveLimit::new(CALLS, 2 * Options::default().try_timeout);
+        let permits = limit.get();
+        Calls {
+            limit: limit.into(),
+            permits: Semaphore::new(permits),
+            total_permits: permits.into(),
+        }
     }
 }
 
@@ -187,21 +234,24 @@ impl Calls {
         call: impl AsyncFn(T) -> Result<R, E>,
     ) -> Result<Vec<R>, E> {
         let calls = stream::iter(items).map(|item| self.limited(call(item)));
-        calls.buffer_unordered(MAX_CALLS).try_collect().await
+        calls.buffer_unordered(*CALLS.end()).try_collect().await
     }
 
     async fn limited<R>(&self, call: impl Future<Output = R>) -> R {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        let limit_at_start = self.limit.borrow().get();
+        let in_flight = self.total_permits.get() - self.permits.available_permits();
         let began = Instant::now();
         let result = call.await;
 
-        let (is_quick, limit) = (began.elapsed() < QUICK_CALL, self.limit.get());
-        if is_quick && limit < MAX_CALLS {
-            self.limit.set(limit + 1);
-            self.permits.add_permits(1);
-        } else if !is_quick && limit > MIN_CALLS {
-            self.limit.set(limit - 1);
+        let mut limit = self.limit.borrow_mut();
+        limit.observe(limit_at_start, in_flight, began.elapsed());
+        if let Some(missing) = limit.get().checked_sub(self.total_permits.get()) {
+            self.permits.add_permits(missing);
+            self.total_permits.set(limit.get());
+        } else {
             permit.forget();
+            self.total_permits.update(|total| total - 1);
         }
         result
     }
@@ -210,11 +260,13 @@ impl Calls {
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
-    use std::cell::RefCell;
 
-    use futures_lite::future::{block_on, yield_now};
+    use tokio::time::{sleep, sleep_until};
 
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    const MAX_BYTES: usize = *WINDOW_BYTES.end();
 
     /// A key, and the size of its value.
     struct Put(Bytes, usize);
@@ -233,16 +285,20 @@ mod tests {
         (0..count).map(move |number| Put(number.to_string().into(), bytes))
     }
 
-    async fn pause(turns: usize) {
-        for _ in 0..turns {
-            yield_now().await;
-        }
+    /// Runs a future on a simulated clock.
+    fn block_on<F: Future>(future: F) -> F::Output {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).build().unwrap().block_on(future)
+    }
+
+    async fn pause(millis: usize) {
+        sleep(Duration::from_millis(millis as u64)).await;
     }
 
     /// Returns the most batches that were in flight.
     fn most_in_flight(puts: impl Iterator<Item = Put>) -> usize {
         let (running, most) = (Cell::new(0), Cell::new(0));
-        let written = write_all(puts, async |_| {
+        let written = write_all(puts, TIMEOUT, async |_| {
             running.update(|it| it + 1);
             most.update(|it| it.max(running.get()));
             pause(200).await;
@@ -261,11 +317,62 @@ mod tests {
     }
 
     #[test]
+    fn writes_keep_a_slow_link_busy_and_stay_far_from_the_timeout() {
+        let round_trip = Duration::from_millis(200);
+        for kbits in [400, 1000, 10_000] {
+            for value_bytes in [100, 3000, 100_000] {
+                let sending = |bytes: usize| Duration::from_micros((bytes * 8000 / kbits) as u64);
+                let count = 5_000_000 / value_bytes;
+                let longest = Cell::new(Duration::ZERO);
+                let total = block_on(async {
+                    let began = Instant::now();
+                    let idle_at = Cell::new(began);
+                    let send = async |batch: &mut [Put]| {
+                        let sent_at = Instant::now();
+                        idle_at.update(|at| at.max(sent_at) + sending(batch.len() * value_bytes));
+                        sleep_until(idle_at.get() + round_trip).await;
+                        longest.update(|longest| longest.max(sent_at.elapsed()));
+                        Ok(())
+                    };
+                    write_all(puts(count, value_bytes), TIMEOUT, send).await.unwrap();
+                    began.elapsed()
+                });
+
+                let case = format!("{kbits} kbit/s, {value_bytes} B: {longest:?}, {total:?}");
+                assert!(longest.get() < TIMEOUT * 2 / 3, "{case}");
+                assert!(total < sending(count * value_bytes) * 3 / 2, "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn small_calls_fill_a_long_link_but_do_not_queue_for_a_second_behind_a_proxy() {
+        for (streams, least_in_flight) in [(1024, *CALLS.end()), (100, 100)] {
+            let proxy = Semaphore::new(streams);
+            let running = Cell::new(0);
+            let most = Cell::new(0);
+            let times = block_on(Calls::default().each(0..10_000, async |_| {
+                let began = Instant::now();
+                running.update(|count| count + 1);
+                most.update(|most| most.max(running.get()));
+                let _stream = proxy.acquire().await;
+                pause(300).await;
+                running.update(|count| count - 1);
+                Ok::<_, !>(began.elapsed())
+            }));
+
+            let Ok(times) = times;
+            assert!(most.get() >= least_in_flight, "{streams} streams: {most:?}");
+            assert!(times.iter().all(|time| *time < Options::default().try_timeout));
+        }
+    }
+
+    #[test]
     fn a_batch_waits_for_an_earlier_one_with_the_same_key() {
         let order = RefCell::new(Vec::new());
         let batches =
             [("a", 30), ("b", 1), ("a", 2)].map(|(key, turns)| Ok(vec![Put(key.into(), turns)]));
-        let written = write_batches(stream::iter(batches), async |batch| {
+        let written = write_batches(stream::iter(batches), TIMEOUT, async |batch| {
             pause(batch[0].1).await;
             order.borrow_mut().push(batch[0].1);
             Ok(())
@@ -277,7 +384,7 @@ mod tests {
     #[test]
     fn a_failure_awaits_the_batches_in_flight_and_begins_no_other() {
         let (begun, ended) = (Cell::new(0), Cell::new(0));
-        let written = write_all(puts(40 * BATCH_KEYS, 10), async |_| {
+        let written = write_all(puts(40 * BATCH_KEYS, 10), TIMEOUT, async |_| {
             let number = begun.replace(begun.get() + 1);
             pause(if number == 0 { 100 } else { 300 }).await;
             ended.update(|it| it + 1);
@@ -295,7 +402,7 @@ mod tests {
     fn a_batch_is_halved_until_it_fits_or_has_one_key() {
         for (limit, expected) in [(10, 300), (0, 0)] {
             let count = Cell::new(0);
-            let written = write_all(puts(300, 10), async |batch| {
+            let written = write_all(puts(300, 10), TIMEOUT, async |batch| {
                 if batch.len() > limit {
                     return Err(Failure::TooLarge(Error::NotFound.into()));
                 }

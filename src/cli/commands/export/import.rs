@@ -1,5 +1,7 @@
 //! Writes the keys of an export: `mokv import`.
 
+mod present;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,7 +13,7 @@ use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use mokv_client::etcdserverpb::RequestOp;
-use mokv_client::{Client, Compare, Error, KeyValue, PutRequest, RangeRequest, TxnRequest};
+use mokv_client::{Client, Compare, Error, PutRequest, RangeRequest, TxnRequest};
 use rustix::fs::{FileType, fstat};
 use tokio::sync::{mpsc, watch};
 
@@ -27,6 +29,7 @@ use crate::cli::file::about;
 use crate::cli::output::{Format, print_rows};
 use crate::cli::packing;
 use crate::cli::quoting::{Advice, shown};
+use present::Lookup;
 
 const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Skips \
@@ -78,6 +81,7 @@ struct Import<'a> {
     args: &'a ImportArgs,
     bar: ProgressBar,
     leases: Successors,
+    lookup: Lookup,
     /// The sum of the batches that are done.
     done: Cell<Counts>,
     has_told_denial: Cell<bool>,
@@ -144,13 +148,14 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         Box::new(file)
     };
 
-    let (leases, done, has_told_denial) = Default::default();
-    let import = Import { args, bar: progress(count), leases, done, has_told_denial };
+    let (leases, lookup, done, has_told_denial) = Default::default();
+    let import = Import { args, bar: progress(count), leases, lookup, done, has_told_denial };
     let (dropping, dropped) = watch::channel(Vec::new());
     let stored = args.client.run(async |client| {
         check_size(&client, largest, args.if_absent).await?;
         let batches = read_batches(input, dropping).map_err(wrong);
-        write_batches(batches, async |entries| Ok(import.store(&client, entries).await?)).await
+        let store = async |entries: &mut [Entry]| Ok(import.store(&client, entries).await?);
+        write_batches(batches, args.client.timeout, store).await
     });
 
     import.bar.finish_and_clear();
@@ -218,7 +223,7 @@ impl Import<'_> {
         // Without leases, the compares of `--if-absent` decide alone.
         let mut present = Vec::new();
         if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
-            match read_present(client, &batch).await? {
+            match self.lookup.find(client, &batch).await? {
                 Some(pairs) => present = pairs,
                 None if self.args.if_absent => {}
                 None => counts.unreadable = self.drop_unreadable(client, &mut batch).await?,
@@ -229,8 +234,8 @@ impl Import<'_> {
         // must not leave a lease without keys.
         for pair in &present {
             let Some(entry) = batch.get(&pair.key) else { continue };
-            if entry.value == pair.value && !self.args.if_absent {
-                counts.kept_leases += u64::from(pair.lease != 0);
+            if pair.is_equal && !self.args.if_absent {
+                counts.kept_leases += u64::from(pair.has_lease);
             } else if !overwrites(entry, self.args.if_absent) {
                 counts.skipped += 1;
             } else {
@@ -242,7 +247,7 @@ impl Import<'_> {
         self.done.update(|done| done.plus(counts));
         self.bar.inc(counts.entries);
 
-        for pair in present.iter().filter(|pair| pair.lease != 0 && batch.contains_key(&pair.key)) {
+        for pair in present.iter().filter(|pair| pair.has_lease && batch.contains_key(&pair.key)) {
             self.warn(&format!("{} has lost its lease, and no longer expires", shown(&pair.key)));
         }
         Ok(())
@@ -327,29 +332,6 @@ impl Import<'_> {
 
         let format = self.args.client.output.unwrap_or(Format::Plain);
         print_rows(format, &["KEYS"], [[done.keys().to_string()]], &json)
-    }
-}
-
-/// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
-async fn read_present(client: &Client, batch: &Batch<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
-    let reads = || batch.keys().map(RangeRequest::new);
-    let one_by_one = async {
-        let mut present = Vec::new();
-        for read in reads() {
-            present.extend(client.range(read).await?.kvs);
-        }
-        Ok(present)
-    };
-
-    let result = match client.txn(reads().fold(TxnRequest::new(), TxnRequest::then)).await {
-        Ok(response) => Ok(response.pairs().cloned().collect()),
-        // The old values may be too large for one response, and the client repeats no transaction.
-        Err(Error::Invalid { .. } | Error::OutcomeUnknown { .. }) => one_by_one.await,
-        Err(error) => Err(error),
-    };
-    match result {
-        Err(error) if error.is_permission_denied() => Ok(None),
-        result => result.map(Some),
     }
 }
 

@@ -37,7 +37,8 @@ use super::source::{self, Source};
 use crate::backup::undo::Mistake;
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::batch::{
-    BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
+    BATCH_BYTES, BATCH_KEYS, MAX_GUARDED_KEYS, exceeds_limits, flat, nested, send_whole,
+    unwritten_since,
 };
 use crate::cli::commands::flight::{Failure, Write, write_all};
 use crate::cli::commands::undo;
@@ -107,6 +108,8 @@ struct Push<'a> {
     done: RefCell<BTreeMap<Bytes, &'static str>>,
     /// The changes whose outcome is unknown.
     in_doubt: RefCell<Vec<Change>>,
+    /// The error of the last write with an unknown outcome.
+    doubt_cause: RefCell<String>,
     /// The revision of the read before the first write with an unknown outcome.
     doubt_base: Option<u64>,
     /// The revisions that contain all applied changes.
@@ -131,6 +134,7 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             client,
             done,
             in_doubt,
+            doubt_cause: RefCell::default(),
             doubt_base: None,
             written,
             is_full: false,
@@ -151,7 +155,8 @@ pub(crate) fn run(args: &PushArgs) -> Result<(), CliError> {
             return Err(error);
         }
         note!("while checking an unanswered write: {error}");
-        Err(Error::OutcomeUnknown { message: "repeat the push".to_owned() }.into())
+        let message = format!("{}; repeat the push", push.doubt_cause.borrow());
+        Err(Error::OutcomeUnknown { message }.into())
     })
 }
 
@@ -208,7 +213,15 @@ impl Push<'_> {
             } else {
                 self.guards_of_prefix(&plan, revision)
             };
-            let is_done = match self.write(changes, &guards).await {
+
+            // If a large transaction was not answered, the link may be too slow for it.
+            let is_large = total_bytes(changes) > BATCH_BYTES;
+            let sent = if self.args.split && is_large && self.doubt_base.is_some() {
+                Ok(Sent::TooLarge)
+            } else {
+                self.write(changes, &guards).await
+            };
+            let is_done = match sent {
                 Ok(Sent::Accepted) => self.has_left_no_difference(revision).await?,
                 Ok(Sent::Outdated) => false,
                 Ok(Sent::TooLarge) => self.split(changes).await?,
@@ -227,6 +240,10 @@ impl Push<'_> {
             } else {
                 self.doubt_base.get_or_insert(revision);
             }
+        }
+
+        if !self.in_doubt.borrow().is_empty() {
+            return Err(failed!("the changes were still missing after {MAX_ATTEMPTS} attempts"));
         }
         Err(failed!(
             "other clients changed the same keys during {MAX_ATTEMPTS} attempts; repeat the push"
@@ -354,7 +371,7 @@ impl Push<'_> {
     async fn write_in_batches(&self, changes: Vec<Change>) -> Result<Sent, CliError> {
         let is_outdated = Cell::new(false);
         let changes = changes.into_iter().take_while(|_| !is_outdated.get());
-        write_all(changes, async |batch| {
+        write_all(changes, self.args.client.timeout, async |batch| {
             match self.write(batch, &[]).await? {
                 Sent::Accepted => {}
                 Sent::Outdated => is_outdated.set(true),
@@ -381,7 +398,8 @@ impl Push<'_> {
                 self.record(changes);
                 result
             }
-            Err(Error::OutcomeUnknown { .. }) => {
+            Err(Error::OutcomeUnknown { message }) => {
+                self.doubt_cause.replace(message);
                 self.in_doubt.borrow_mut().extend_from_slice(changes);
                 Ok(Sent::Outdated)
             }
@@ -410,7 +428,7 @@ impl Push<'_> {
                 request.compare[0] = Compare::revision(&changes[0].key).less_than(0);
             }
 
-            return match self.client.txn(request).await {
+            return match send_whole(&self.client, request).await {
                 Ok(_) if is_probe => Ok(Sent::Accepted),
                 Ok(response) if response.succeeded => {
                     self.record_revisions(response.revision() - 1, response.revision());

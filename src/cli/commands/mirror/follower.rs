@@ -15,6 +15,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use mokv_client::Options;
 
 use super::backlog::Backlog;
 use super::ledger::Change;
@@ -127,7 +128,8 @@ impl<'a, S: Sides> Follower<'a, S> {
             page.retain(|put| ledger.borrow_mut().list(put));
             stream::iter(batches(page).map(Ok))
         });
-        write_batches(puts, async |batch| self.writer.write(batch).await)
+        let timeout = Options::default().timeout;
+        write_batches(puts, timeout, async |batch| self.writer.write(batch).await)
             .await
             .map_err(Fault::Other)?;
         if let Some(fault) = fault.take() {
@@ -136,7 +138,9 @@ impl<'a, S: Sides> Follower<'a, S> {
 
         let gone = ledger.borrow().unlisted();
         let deletes = gone.into_iter().map(|key| Change { key, value: None, lease: 0 });
-        write_all(deletes, async |batch| self.writer.write(batch).await).await.map_err(Fault::Other)
+        write_all(deletes, timeout, async |batch| self.writer.write(batch).await)
+            .await
+            .map_err(Fault::Other)
     }
 
     /// Writes all changes up to the present. Returns whether another round would gain little.

@@ -83,7 +83,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     }
 
     let done = Done::default();
-    let result = writes::write(client, &mut steps, &done, args.policy()).await;
+    let result = writes::write(client, &mut steps, &done, args.policy(), args.client.timeout).await;
 
     // Any step that is no write now has changed since the plan.
     steps.retain(|step| !step.action.is_write());

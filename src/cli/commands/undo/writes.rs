@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
@@ -16,7 +17,7 @@ use mokv_client::{
 
 use crate::backup::undo::{Action, Policy, Step};
 use crate::cli::commands::batch::{
-    MAX_GUARDED_KEYS, exceeds_limits, flat, nested, unwritten_since,
+    MAX_GUARDED_KEYS, exceeds_limits, flat, nested, send_whole, unwritten_since,
 };
 use crate::cli::commands::export::{progress, seconds_left};
 use crate::cli::commands::flight::{Calls, Failure, Write, write_all};
@@ -67,6 +68,7 @@ pub(super) async fn write(
     steps: &mut [Step],
     done: &Done,
     policy: Policy,
+    timeout: Duration,
 ) -> Result<(), CliError> {
     let is_refused = match write_at_once(client, steps).await {
         Ok(Some(revision)) => {
@@ -82,7 +84,7 @@ pub(super) async fn write(
     let mut pending = Vec::from_iter(steps.iter_mut().map(|step| Pending { step, is_done: false }));
     let mut write_those = async |is_wanted: fn(&Step) -> bool| {
         let wanted = pending.iter_mut().filter(|it| !it.is_done && is_wanted(it.step));
-        write_all(wanted, async |batch| {
+        write_all(wanted, timeout, async |batch| {
             write_batch(client, &calls, batch, done, policy).await?;
             batch.iter_mut().for_each(|it| it.is_done = true);
             bar.inc(batch.len() as u64);
@@ -142,7 +144,7 @@ fn parts(steps: &[Step]) -> (Vec<Compare>, Vec<RequestOp>) {
 
 /// Sends a transaction. Returns `None` for a refusal that batches can avoid.
 async fn send(client: &Client, request: TxnRequest) -> Result<Option<TxnResponse>, Error> {
-    match client.txn(request).await {
+    match send_whole(client, request).await {
         Err(error) if exceeds_limits(&error) || error.is_not_found() => Ok(None),
         response => response.map(Some),
     }
