@@ -53,7 +53,7 @@ clear-skipped:
 FULL := interop package lower-bounds sim scenarios process-long process-matrix monitoring install-test upgrade x509 chart-units \
 	control-plane-slice kubernetes-storage envtest import-kubernetes import-keys import-histories \
 	migrate move undo-kubernetes mixin-alerts patroni traefik events curl recipes examples tutorial proxies console console-firefox archive azurite large-puts
-FULL += $(if $(filter 0,$(shell id -u)),production publish-test)
+FULL += $(if $(filter 0,$(shell id -u)),production publish-test slow-links)
 interop-full release-check: export SEEDS = 500
 interop-full release-check: export OTHER_HELM = v4.3.3
 interop-full release-check: export SUITES = .|e2e
@@ -272,6 +272,11 @@ control-plane-slice migrate move import-kubernetes undo-kubernetes import-keys \
 events: server ## Keep real programs running through crashes, an upgrade, a migration and a restore, beside etcd; ONLY selects
 	$(call step,$@)
 	$(if $(RELEASED_BINARY),,tests/interop/upgrade $(TOOLS)) tests/interop/events/run $(TOOLS) $(SERVER) $(ONLY)
+
+SLOW_LINKS_ARGS ?=
+slow-links: server ## Time the commands that move data over links of 1 and 10 Mbit/s; SLOW_LINKS_ARGS=--help explains; needs root
+	$(call step,$@)
+	tests/faults/slow-links/run $(TOOLS) $(SERVER) $(SLOW_LINKS_ARGS)
 
 proxies: server process-tests ## Run the Rust client, etcd's Go client and curl behind nginx and HAProxy
 	$(call step,$@)
