@@ -247,14 +247,8 @@ impl Failure {
         let details = Details::decode(status.details());
         let reason = Reason::find(&details.reason, status.message());
 
-        // The code of these refusals depends on the release of etcd.
+        let code = reason.and_then(Reason::code).unwrap_or(status.code());
         let is_learner = reason == Some(Reason::Learner);
-        let is_unauthenticated = reason.is_some_and(Reason::is_unauthenticated);
-        let code = match status.code() {
-            _ if is_unauthenticated => Code::Unauthenticated,
-            _ if is_learner => Code::Unavailable,
-            code => code,
-        };
 
         let outcome = match details.outcome.as_deref() {
             _ if refused => Outcome::NotDone,

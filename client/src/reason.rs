@@ -3,7 +3,7 @@
 //! A reason code decides wherever there is one. etcd sends none, nor does a cancelled watch. There
 //! the whole text must be in [`REASONS`], so that a key or a name in a message decides nothing.
 
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::details::Details;
 use crate::proto::v1::StatusResponse;
@@ -86,6 +86,18 @@ impl Reason {
             .find_map(|it| Reason::find("", it))
     }
 
+    /// Returns the code by which the client treats this reason, if the server's may be another. That depends on the
+    /// release of etcd, and `etcd grpc-proxy` makes each code `UNKNOWN`.
+    pub(crate) fn code(self) -> Option<Code> {
+        match self {
+            _ if self.is_unauthenticated() => Some(Code::Unauthenticated),
+            Reason::Compacted => Some(Code::OutOfRange),
+            Reason::Learner => Some(Code::Unavailable),
+            Reason::PermissionDenied => Some(Code::PermissionDenied),
+            _ => None,
+        }
+    }
+
     /// Returns whether the server refuses the caller's identity. Most of these come as `INVALID_ARGUMENT`.
     pub(crate) fn is_unauthenticated(self) -> bool {
         use Reason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
@@ -103,8 +115,6 @@ impl StatusResponse {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
-
     use super::*;
     use crate::failure::{Error, Failure, Intent};
     use crate::fake::detailed;
@@ -127,6 +137,14 @@ mod tests {
         );
         assert!(!refused(Code::ResourceExhausted, "MEMORY_FULL").is_prefix_quota_exceeded());
         assert!(refused(Code::InvalidArgument, "USER_EMPTY").is_unauthenticated());
+    }
+
+    #[test]
+    fn a_text_of_etcd_reaches_the_caller_although_a_proxy_has_dropped_its_code() {
+        let proxied = |text| error(&Status::unknown(text));
+        assert!(proxied("etcdserver: mvcc: required revision has been compacted").is_compacted());
+        assert!(proxied("etcdserver: permission denied").is_permission_denied());
+        assert!(proxied("etcdserver: user name is empty").is_unauthenticated());
     }
 
     #[test]
