@@ -3,10 +3,10 @@
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::fmt::strtime::BrokenDownTime;
-use jiff::tz::{self, Offset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{self, AmbiguousOffset, Offset, TimeZone, TimeZoneDatabase};
+use jiff::{SignedDuration, Timestamp};
 
 pub(crate) use crate::backup::archive::Moment;
 use crate::cli::quoting::quote;
@@ -94,14 +94,14 @@ fn parse_at(typed: &str, now: Timestamp, local: &LocalZone) -> Result<Moment, St
         };
 
         let today = zone.to_datetime(now).date();
-        let time = zone.to_ambiguous_timestamp(written.resolve(today).ok_or_else(invalid)?);
-        if time.is_ambiguous() {
+        let time = written.resolve(today).ok_or_else(invalid)?;
+        let Some(offset) = only_offset(&zone, time) else {
             return Err(format!(
                 "the clocks changed at {}; add the zone, such as +01:00 or UTC",
                 quote(typed)
             ));
-        }
-        time.unambiguous().map_err(|_| invalid())?.as_millisecond() + written.extra_ms
+        };
+        offset.to_timestamp(time).map_err(|_| invalid())?.as_millisecond() + written.extra_ms
     };
 
     let unix_ms = u64::try_from(unix_ms).map_err(|_| invalid())?;
@@ -110,6 +110,18 @@ fn parse_at(typed: &str, now: Timestamp, local: &LocalZone) -> Result<Moment, St
         return Err(format!("{time} is in the future, since it is {now} now; check the zone"));
     }
     Ok(Moment::Time(unix_ms))
+}
+
+/// Returns the offset of a local time, unless the clocks have skipped or repeated that time.
+fn only_offset(zone: &TimeZone, time: DateTime) -> Option<Offset> {
+    let offset_at = |time| zone.to_ambiguous_timestamp(time).offset();
+    let previous = time.checked_sub(SignedDuration::from_secs(1)).ok()?;
+    match (offset_at(previous), offset_at(time)) {
+        // The start of a gap is the instant of the change. In some zones it is midnight, which a plain date means.
+        (_, AmbiguousOffset::Unambiguous { offset })
+        | (AmbiguousOffset::Unambiguous { offset }, AmbiguousOffset::Gap { .. }) => Some(offset),
+        _ => None,
+    }
 }
 
 /// Splits `z`, `utc` or an offset off the end of a time.
@@ -156,10 +168,12 @@ impl CivilTime {
     /// Parses a date, a time of today, or both.
     fn parse(text: &str) -> Option<CivilTime> {
         let text = text.trim_prefix("today ");
+        // ISO 8601 allows a year such as `+002026`.
+        let dated = text.strip_prefix('+').map_or(text, |year| year.trim_start_matches('0'));
         let (day, clock) = if let Some(clock) = text.strip_prefix("yesterday ") {
             (Day::Yesterday, clock)
-        } else if let Ok((date, len)) = BrokenDownTime::parse_prefix("%Y-%m-%d", text) {
-            let rest = &text[len..];
+        } else if let Ok((date, len)) = BrokenDownTime::parse_prefix("%Y-%m-%d", dated) {
+            let rest = &dated[len..];
             let clock = if rest.is_empty() { "00:00" } else { rest.strip_prefix([' ', 't'])? };
             (Day::Date(date.to_date().ok()?), clock)
         } else {
@@ -230,6 +244,8 @@ mod tests {
             ("2026-12-27", "2026-12-26T23:00:00Z"),
             ("2026-12-27 UTC", "2026-12-27T00:00:00Z"),
             ("2026-7-1 4:5:6", "2026-07-01T02:05:06Z"),
+            ("+002026-07-01", "2026-06-30T22:00:00Z"),
+            ("2026-03-29 02:00", "2026-03-29T01:00:00Z"),
             ("0:10", "2026-12-27T23:10:00Z"),
             ("today 0:10", "2026-12-27T23:10:00Z"),
             ("23:10 utc", "2026-12-27T23:10:00Z"),
@@ -264,7 +280,7 @@ mod tests {
         }
         assert!(parse("14:05").is_err_and(|it| it.contains("in the future")));
 
-        for skipped_or_repeated in ["2026-03-29 02:30", "2026-10-25 02:30"] {
+        for skipped_or_repeated in ["2026-03-29 02:00:01", "2026-10-25 02:00"] {
             assert!(parse(skipped_or_repeated).is_err_and(|it| it.contains("clocks changed")));
         }
         assert_eq!(parse("2026-10-25 02:30 +02:00"), moment("2026-10-25T00:30:00Z"));
