@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use rustls::CipherSuite;
-use rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES;
 use rustls::server::Acceptor;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +26,14 @@ const HEADERS: u8 = 1;
 const PEEK_BYTES: usize = 4 << 10;
 /// The first and the longest pause between two looks. The kernel reports unread bytes, and not always new ones.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(1));
+
+/// The extensions in every hello of rustls: `status_request`, `supported_groups`, `signature_algorithms`, ALPN,
+/// `extended_master_secret` and `supported_versions`.
+const RUSTLS_ALWAYS: [u16; 6] = [5, 10, 13, 16, 23, 43];
+/// The extensions that depend on the server's name, a resumed session, the verifier or the provider: `server_name`,
+/// `ec_point_formats`, `server_certificate_type`, `compress_certificate`, `session_ticket`, `pre_shared_key`,
+/// `psk_key_exchange_modes`, `certificate_authorities` and `key_share`.
+const RUSTLS_OPTIONAL: [u16; 9] = [0, 11, 20, 27, 35, 41, 45, 47, 51];
 
 /// Tells whether the server is still starting. Clones share it, also between threads. The default holds nobody.
 #[derive(Clone, Debug, Default)]
@@ -94,25 +101,61 @@ fn has_request(mut frames: &[u8]) -> bool {
 
 /// Returns whether these bytes are the hello of such a client, or the beginning of some hello.
 ///
-/// Browsers and probes also offer HTTP/1.1. mökv's own client does not, and its library lets it add no mark. But like all
-/// of tonic's, it waits for no greeting, and has the cipher suites of rustls: no others, and the signal that Go omits.
-fn is_hello_of_grpc(mut first: &[u8]) -> bool {
-    const SIGNAL: CipherSuite = CipherSuite::TLS_EMPTY_RENEGOTIATION_INFO_SCSV;
+/// Browsers and probes also offer HTTP/1.1. Clients on tonic, such as mökv's own, do not, but they wait for no greeting.
+fn is_hello_of_grpc(first: &[u8]) -> bool {
     let mut acceptor = Acceptor::default();
-    let accepted = match acceptor.read_tls(&mut first).ok().and_then(|_| acceptor.accept().ok()) {
+    let accepted = match acceptor.read_tls(&mut &*first).ok().and_then(|_| acceptor.accept().ok()) {
         Some(Some(accepted)) => accepted,
         incomplete => return incomplete.is_some(),
     };
     let hello = accepted.client_hello();
     let offers = |name: &[u8]| hello.alpn().is_some_and(|mut all| all.any(|it| it == name));
-    let is_known = |suite: &CipherSuite| ALL_CIPHER_SUITES.iter().any(|it| it.suite() == *suite);
-    let is_rustls = hello.cipher_suites().iter().filter(|it| !is_known(it)).eq([&SIGNAL]);
 
-    offers(b"h2") && !offers(b"http/1.1") && !is_rustls
+    offers(b"h2") && !offers(b"http/1.1") && !is_hello_of_tonic(first, hello.cipher_suites())
+}
+
+/// Returns whether rustls has written this hello with the settings of tonic.
+///
+/// tonic lets a client add no mark to its hello, and the list of cipher suites cannot identify a library, since users
+/// configure it. So this compares what the code of rustls fixes: the set of extensions, and the signalling suite with which
+/// it offers TLS 1.2. OpenSSL, BoringSSL, Go and Java each send extensions that rustls does not implement.
+fn is_hello_of_tonic(record: &[u8], suites: &[CipherSuite]) -> bool {
+    let Some(sent) = extensions(record) else { return false };
+
+    suites.last() == Some(&CipherSuite::TLS_EMPTY_RENEGOTIATION_INFO_SCSV)
+        && RUSTLS_ALWAYS.iter().all(|kind| sent.contains(kind))
+        && sent.iter().all(|kind| RUSTLS_ALWAYS.contains(kind) || RUSTLS_OPTIONAL.contains(kind))
+}
+
+/// Returns the types of the extensions of a hello that is in one record (RFC 8446, section 4.1.2).
+fn extensions(record: &[u8]) -> Option<Vec<u16>> {
+    // The headers of the record and of the message, the version, and the random bytes.
+    let rest = record.get(5 + 4 + 2 + 32..)?;
+    let (_session_id, rest) = split_vector::<1>(rest)?;
+    let (_suites, rest) = split_vector::<2>(rest)?;
+    let (_compression_methods, rest) = split_vector::<1>(rest)?;
+    let (mut list, _) = split_vector::<2>(rest)?;
+
+    let mut kinds = Vec::new();
+    while let Some((kind, rest)) = list.split_first_chunk() {
+        kinds.push(u16::from_be_bytes(*kind));
+        list = split_vector::<2>(rest)?.1;
+    }
+    Some(kinds)
+}
+
+/// Splits off a field that begins with its length in `N` bytes.
+fn split_vector<const N: usize>(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (prefix, rest) = bytes.split_first_chunk::<N>()?;
+    let len = prefix.iter().fold(0, |len, byte| (len << 8) | usize::from(*byte));
+    rest.split_at_checked(len)
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+    use rustls::crypto::CryptoProvider;
+    use rustls::crypto::aws_lc_rs::{DEFAULT_CIPHER_SUITES, default_provider};
     use rustls::pki_types::ServerName;
     use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
@@ -120,20 +163,35 @@ mod tests {
 
     const SETTINGS: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x04\0\x01\0\0";
     const REQUEST: &[u8] = b"\0\0\x01\x01\x04\0\0\0\x01\x82";
+    /// A hello of Debian's grpcio 1.51 on OpenSSL 3.0. rustls has all of its suites, and the same signal.
+    const OPENSSL_HELLO: &str = "\
+        FgMBARsBAAEXAwMn2hV4ue0DRcRyRXrod0TRGY8XL6deXLHHXs1VuNfRdCDDYRlSj1Gvl2zt2bR94NmN\
+        wzlOLVHawQsVV63C+wM5bwAQEwITAxMBwCvALMAvwDAA/wEAAL4AAAAOAAwAAAkxMjcuMC4wLjEACwAE\
+        AwABAgAKAAQAAgAXACMAADN0AAAAEAAOAAwIZ3JwYy1leHACaDIAFgAAABcAAAANABwAGgQDBQMGAwgH\
+        CAkICggLCAQIBQgGBAEFAQYBACsABQQDBAMDAC0AAgEBADMARwBFABcAQQQy04fGX9n0Jy+HrVqCS546\
+        ZQp+PiA/Ie7Q7U7kBwu2iu3baJCJ7FVrChKEj7k7392Zn9JLTOdjKzlxQikWXzDy";
 
     /// Returns a hello of rustls. That of TLS 1.3 alone has no signal, like Go's.
     fn hello(
         protocols: &[&str],
         versions: &[&'static rustls::SupportedProtocolVersion],
     ) -> Vec<u8> {
-        let provider = rustls::crypto::aws_lc_rs::default_provider().into();
+        hello_with(default_provider(), "localhost", protocols, versions)
+    }
+
+    fn hello_with(
+        provider: CryptoProvider,
+        host: &'static str,
+        protocols: &[&str],
+        versions: &[&'static rustls::SupportedProtocolVersion],
+    ) -> Vec<u8> {
         let builder =
-            ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+            ClientConfig::builder_with_provider(provider.into()).with_protocol_versions(versions);
         let mut config =
             builder.unwrap().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
 
-        let name = ServerName::try_from("localhost").unwrap();
+        let name = ServerName::try_from(host).unwrap();
         let mut hello = Vec::new();
         ClientConnection::new(config.into(), name).unwrap().write_tls(&mut hello).unwrap();
         hello
@@ -160,6 +218,28 @@ mod tests {
         assert!(!waits(hello(&["h2"], all)), "mökv's client");
         assert!(!waits(hello(&["h2", "http/1.1"], modern)));
         assert!(!waits(hello(&[], modern)));
+    }
+
+    #[test]
+    fn openssl_waits_although_it_has_the_suites_of_rustls() {
+        let hello = BASE64_STANDARD.decode(OPENSSL_HELLO).unwrap();
+        for len in 1..=hello.len() {
+            assert!(awaits_greeting(&hello[..len], Scheme::Tls), "{len}");
+        }
+    }
+
+    #[test]
+    fn tonic_is_served_with_any_suites_and_host() {
+        let reversed = Vec::from_iter(DEFAULT_CIPHER_SUITES.iter().rev().copied());
+        let only_tls_12 = reversed[..1].to_vec();
+        for cipher_suites in [DEFAULT_CIPHER_SUITES.to_vec(), reversed, only_tls_12] {
+            for host in ["localhost", "127.0.0.1"] {
+                let provider =
+                    CryptoProvider { cipher_suites: cipher_suites.clone(), ..default_provider() };
+                let hello = hello_with(provider, host, &["h2"], rustls::DEFAULT_VERSIONS);
+                assert!(!awaits_greeting(&hello, Scheme::Tls), "{host} {cipher_suites:?}");
+            }
+        }
     }
 
     #[test]
