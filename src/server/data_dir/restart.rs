@@ -26,7 +26,7 @@ const REJOIN_ENV: &str = "_MOKV_REJOIN";
 const QUARANTINES_ENV: &str = "_MOKV_ARCHIVES";
 /// The variable with the process id and the order of `mokv recover`, in JSON.
 const RECOVERY_ENV: &str = "_MOKV_RECOVERY";
-/// The variable with the process id and the descriptors of the clients that wait for a first leader.
+/// The variable with the process id and the descriptor of a file, which lists the clients that wait for a first leader.
 const CONNECTIONS_ENV: &str = "_MOKV_CONNECTIONS";
 
 /// Damage that a server has found after its recovery.
@@ -88,8 +88,9 @@ pub(in crate::server) fn inherited_recovery() -> Option<RecoveryOrder> {
 pub(in crate::server) fn inherited_connections() -> Vec<Detached> {
     static IS_TAKEN: AtomicBool = AtomicBool::new(false);
     let list = inherited(CONNECTIONS_ENV).filter(|_| !IS_TAKEN.swap(true, Ordering::Relaxed));
-    // SAFETY: only `exec` sets the variable, with the id of this process, and it does so at each restart.
-    unsafe { runtime::inherited::inherit(&list.unwrap_or_default()) }
+    let Some(list) = list.and_then(|fd| fd.parse().ok()) else { return Vec::new() };
+    // SAFETY: only `exec` sets the variable, with the id of this process, and it sets or removes it at each restart.
+    unsafe { runtime::inherited::inherit(list) }
 }
 
 /// Returns a variable that this process has set before it started again.
@@ -136,7 +137,10 @@ fn exec(variables: impl IntoIterator<Item = (&'static str, String)>) {
         .env_remove(REJOIN_ENV)
         .env_remove(QUARANTINES_ENV)
         .env_remove(RECOVERY_ENV)
+        .env_remove(CONNECTIONS_ENV)
         .envs(variables.into_iter().map(|(name, text)| (name, own(text))));
-    let error = runtime::inherited::bequeath(|list| command.env(CONNECTIONS_ENV, own(list)).exec());
+    let error = runtime::inherited::bequeath(|list| {
+        command.envs(list.map(|fd| (CONNECTIONS_ENV, own(fd.to_string())))).exec()
+    });
     tracing::error!(%error, "cannot restart");
 }
