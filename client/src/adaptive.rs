@@ -14,7 +14,7 @@ const MAX_GROWTH: f64 = 4.0;
 ///
 /// It begins at the smallest size, grows while responses are quick, and halves after a slow one. A response is
 /// quick if it takes about three times the shortest round trip, so a distant server is kept busy too. The limit
-/// never grows to a size that would need more than a third of the timeout at the observed rate.
+/// never grows to a size that would need more than 40% of the timeout at the observed rate.
 ///
 /// ```
 /// use std::time::Duration;
@@ -54,7 +54,7 @@ impl AdaptiveLimit {
         self.shortest_round_trip = self.shortest_round_trip.min(elapsed);
         let round_trip = self.shortest_round_trip;
         let transfer_time = (2 * round_trip + MIN_TRANSFER_TIME).min(MAX_TRANSFER_TIME);
-        let quick = (round_trip + transfer_time).min(self.timeout / 3);
+        let quick = (round_trip + transfer_time).min(self.timeout / 5 * 2);
 
         if elapsed <= quick {
             // This assumes that the size has caused all of the time, which errs on the small side.

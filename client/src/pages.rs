@@ -17,6 +17,7 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::request::{MAX_RESPONSE_BYTES, Try, connect_etcd};
+use crate::tries::FirstTry;
 use plan::{MAX_PAGE_BYTES, MIN_PAGE_KEYS, Page, Plan, SAFE_PAGE_KEYS};
 
 /// A range that is being read in the order of its keys. All pages have the same revision.
@@ -25,6 +26,9 @@ pub struct Pages {
     client: Client,
     request: RangeRequest,
     plan: Plan,
+    /// The member that has sent the last page. It sends the next one too, because TCP would slow down a connection
+    /// that is idle while another member sends.
+    member: Option<String>,
     /// The number of keys that may still be returned.
     left: usize,
     total: u64,
@@ -35,6 +39,7 @@ struct Fetched {
     response: RangeResponse,
     /// The time of the successful try, without that of a connection or a login.
     elapsed: Duration,
+    member: String,
     is_mokv: bool,
 }
 
@@ -45,7 +50,7 @@ impl Client {
     pub fn pages(&self, request: RangeRequest) -> Pages {
         let left = request.limit.try_into().ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let plan = Plan::new(&request.key, &request.range_end, self.pool.options().timeout);
-        Pages { client: self.clone(), request, plan, left, total: 0 }
+        Pages { client: self.clone(), request, plan, member: None, left, total: 0 }
     }
 
     /// Reads all keys that begin with `prefix` linearizably, in their order and at one revision.
@@ -86,7 +91,8 @@ impl Pages {
 
         let fetched = self.fetch().await;
         self.client.refresh_in_background();
-        let Fetched { response, elapsed, is_mokv } = fetched?;
+        let Fetched { response, elapsed, member, is_mokv } = fetched?;
+        self.member = Some(member);
         if response.more && response.kvs.is_empty() && !self.request.count_only {
             let message = "the server has more keys, but has returned none".to_owned();
             return Err(Error::Other { code: "INTERNAL".to_owned(), message });
@@ -120,7 +126,9 @@ impl Pages {
     async fn fetch(&mut self) -> Result<Fetched, Error> {
         let timeout = self.client.pool.options().timeout;
         let began = Instant::now();
-        let mut failed_try = None;
+        let addr =
+            self.member.take().unwrap_or_else(|| self.client.pool.choose(Intent::Read, None));
+        let mut first = FirstTry { addr, failure: None };
         if self.plan.limit > MIN_PAGE_KEYS {
             // The values may be much larger than those of the last page. Abandoning a response that is still
             // arriving would only waste its bytes, so it gets the time of the smallest pages that it replaces.
@@ -128,9 +136,10 @@ impl Pages {
             let deadline = began + (timeout * pages).min(MAX_LIMIT);
             let is_safe = self.plan.limit <= SAFE_PAGE_KEYS;
             let max_bytes = if is_safe { MAX_RESPONSE_BYTES } else { MAX_PAGE_BYTES };
-            match self.client.try_first(deadline, |member| self.send(member, max_bytes)).await? {
+            let send = |member| self.send(member, max_bytes);
+            match self.client.try_first(first.addr, deadline, send).await? {
                 Ok(fetched) => return Ok(fetched),
-                Err(failed) => failed_try = Some(failed),
+                Err(failed) => first = failed,
             }
             self.plan.retreat();
         }
@@ -139,7 +148,7 @@ impl Pages {
         let spent = began.elapsed().min(self.client.try_limit(Intent::Read));
         let deadline = Instant::now() + (timeout - spent);
         let send = |member| self.send(member, MAX_RESPONSE_BYTES);
-        self.client.try_from(failed_try, Intent::Read, deadline, send).await
+        self.client.try_from(Some(first), Intent::Read, deadline, send).await
     }
 
     /// Fails at the start of a response above `max_bytes`.
@@ -155,7 +164,7 @@ impl Pages {
 
         let began = Instant::now();
         let response = client.range(request).await?.into_inner();
-        Ok(Fetched { response, elapsed: began.elapsed(), is_mokv })
+        Ok(Fetched { response, elapsed: began.elapsed(), member: member.addr, is_mokv })
     }
 
     /// Returns the revision of the keys, once [`Pages::next`] has succeeded.

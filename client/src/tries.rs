@@ -124,9 +124,10 @@ impl Client {
         }
     }
 
-    /// Makes the first try of a read. If it fails, [`Client::try_from`] can continue with another request.
+    /// Makes the first try of a read, at `addr`. If it fails, [`Client::try_from`] can continue with another request.
     pub(crate) async fn try_first<T, F, Fut>(
         &self,
+        addr: String,
         deadline: Instant,
         send: F,
     ) -> Result<Result<T, FirstTry>, Error>
@@ -135,7 +136,6 @@ impl Client {
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
         self.verify_in_background();
-        let addr = self.pool.choose(Intent::Read, None);
         let limits = TimeLimits { silence: self.try_limit(Intent::Read), deadline };
         let tried = self.try_as_user(&addr, Target::Chosen, limits, send).await?;
 

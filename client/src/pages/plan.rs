@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn pages_of_large_values_grow_only_on_a_fast_link() {
-        for (elapsed_ms, keys) in [(2, 7), (1800, MIN_PAGE_KEYS)] {
+        for (elapsed_ms, keys) in [(2, 7), (2200, MIN_PAGE_KEYS)] {
             let mut plan = Plan::new(&[0], &[0], TIMEOUT);
             plan.advance(&partial_page(&[b"a", b"b"], 200_000, elapsed_ms));
             assert_eq!(plan.limit, keys);

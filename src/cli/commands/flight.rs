@@ -78,7 +78,8 @@ pub(super) async fn write_all<W: Write>(
     timeout: Duration,
     write: impl AsyncFn(&mut [W]) -> Result<(), Failure>,
 ) -> Result<(), CliError> {
-    write_batches(stream::iter(batches(writes).map(Ok)), timeout, write).await
+    let batches = stream::iter(batches(writes).map(Ok));
+    write_batches(batches, timeout, async |batch, _| write(batch).await).await
 }
 
 /// Calls `write` for several batches at once. A batch waits for any earlier one that has one of its keys, so the
@@ -89,11 +90,12 @@ pub(super) async fn write_all<W: Write>(
 pub(super) async fn write_batches<W: Write>(
     batches: impl Stream<Item = Result<Vec<W>, CliError>>,
     timeout: Duration,
-    write: impl AsyncFn(&mut [W]) -> Result<(), Failure>,
+    write: impl AsyncFn(&mut [W], &mut Stopwatch) -> Result<(), Failure>,
 ) -> Result<(), CliError> {
     let most_keys = Cell::new(BATCH_KEYS);
     let send = async |mut batch: Admitted<W>| {
-        let written = write_in_parts(&mut batch.writes, &most_keys, &write).await;
+        let written =
+            write_in_parts(&mut batch.writes, &mut batch.stopwatch, &most_keys, &write).await;
         (written, batch)
     };
 
@@ -127,18 +129,35 @@ pub(super) async fn write_batches<W: Write>(
 /// Writes a batch in as many transactions as the servers' limits need. `most_keys` remembers them.
 async fn write_in_parts<W>(
     mut rest: &mut [W],
+    stopwatch: &mut Stopwatch,
     most_keys: &Cell<usize>,
-    write: &impl AsyncFn(&mut [W]) -> Result<(), Failure>,
+    write: &impl AsyncFn(&mut [W], &mut Stopwatch) -> Result<(), Failure>,
 ) -> Result<(), CliError> {
     while !rest.is_empty() {
         let count = most_keys.get().min(rest.len());
-        match write(&mut rest[..count]).await {
+        let written = write(&mut rest[..count], stopwatch).await;
+        stopwatch.lap();
+        match written {
             Ok(()) => rest = &mut rest[count..],
             Err(Failure::TooLarge(_)) if count > 1 => most_keys.update(|most| most.min(count / 2)),
             Err(Failure::TooLarge(error) | Failure::Other(error)) => return Err(error),
         }
     }
     Ok(())
+}
+
+/// Measures the longest request of a batch. Each request has a timeout of its own, so their sum does not matter.
+pub(super) struct Stopwatch {
+    lap_began: Instant,
+    longest_lap: Duration,
+}
+
+impl Stopwatch {
+    /// Marks the end of a request that another one follows.
+    pub(super) fn lap(&mut self) {
+        self.longest_lap = self.longest_lap.max(self.lap_began.elapsed());
+        self.lap_began = Instant::now();
+    }
 }
 
 /// The batches in flight.
@@ -153,7 +172,7 @@ struct Window {
 struct Admitted<W> {
     writes: Vec<W>,
     bytes: usize,
-    sent_at: Instant,
+    stopwatch: Stopwatch,
     window_limit: usize,
     /// The size of this batch and of those that were ahead of it.
     window_bytes: usize,
@@ -189,12 +208,12 @@ impl Window {
         self.batches += 1;
         self.bytes += bytes;
         self.keys.extend(writes.iter().map(|write| write.key().clone()));
-        let sent_at = Instant::now();
-        Some(Admitted { writes, bytes, sent_at, window_limit: limit, window_bytes: self.bytes })
+        let stopwatch = Stopwatch { lap_began: Instant::now(), longest_lap: Duration::ZERO };
+        Some(Admitted { writes, bytes, stopwatch, window_limit: limit, window_bytes: self.bytes })
     }
 
     fn release(&mut self, batch: &Admitted<impl Write>) {
-        self.limit.observe(batch.window_limit, batch.window_bytes, batch.sent_at.elapsed());
+        self.limit.observe(batch.window_limit, batch.window_bytes, batch.stopwatch.longest_lap);
         self.batches -= 1;
         self.bytes -= batch.bytes;
         for write in &batch.writes {
@@ -215,8 +234,8 @@ pub(super) struct Calls {
 
 impl Default for Calls {
     fn default() -> Calls {
-        // A response is slow from half of this time on, which is the limit of a first try.
-        let limit = AdaptiveLimit::new(CALLS, 2 * Options::default().try_timeout);
+        // A response is slow from 60% of this time on, which is the limit of a first try.
+        let limit = AdaptiveLimit::new(CALLS, Options::default().try_timeout * 5 / 3);
         let permits = limit.get();
         Calls {
             limit: limit.into(),
@@ -372,7 +391,7 @@ mod tests {
         let order = RefCell::new(Vec::new());
         let batches =
             [("a", 30), ("b", 1), ("a", 2)].map(|(key, turns)| Ok(vec![Put(key.into(), turns)]));
-        let written = write_batches(stream::iter(batches), TIMEOUT, async |batch| {
+        let written = write_batches(stream::iter(batches), TIMEOUT, async |batch, _| {
             pause(batch[0].1).await;
             order.borrow_mut().push(batch[0].1);
             Ok(())

@@ -62,7 +62,7 @@ class Run:
         self.name = f"{kbits} kbit/s, values {values}"
         self.link = Link(box, kbits, ROUND_TRIP_S)
         self.cluster = Cluster(box).launch()
-        self.mokv = [os.environ["MOKV"], f"--endpoints={self.cluster.addresses[0]}"]
+        self.mokv = ["env", f"MOKV_ENDPOINTS={self.cluster.addresses[0]}", os.environ["MOKV"]]
         self.size = SIZES[values]
         self.random = random.Random(values)
 
@@ -124,7 +124,7 @@ def backups(run: Run) -> None:
     """Runs first, while the store has no history that would add to the bytes."""
     data_bytes = size_of(run.fill(run.pairs("saved/")))
     run.far(data_bytes, "snapshot", "save", "backup")
-    run.near("snapshot", "status", "backup")
+    expect("the exit code of the backup's check", run.call([], "snapshot", "status", "backup").returncode, 0)
 
     began = time.monotonic()
     run.box.start("archiver", [*run.link.prefix, *run.mokv, "archive", "run", "archive"])

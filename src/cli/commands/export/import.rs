@@ -23,7 +23,7 @@ use super::progress;
 use super::replaced::is_backup;
 use crate::cli::client::ClientArgs;
 use crate::cli::commands::batch::{BATCH_BYTES, is_too_large};
-use crate::cli::commands::flight::{Write, batches, write_batches};
+use crate::cli::commands::flight::{Stopwatch, Write, batches, write_batches};
 use crate::cli::exit::{CliError, note, usage, warning};
 use crate::cli::file::about;
 use crate::cli::output::{Format, print_rows};
@@ -154,8 +154,10 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
     let stored = args.client.run(async |client| {
         check_size(&client, largest, args.if_absent).await?;
         let batches = read_batches(input, dropping).map_err(wrong);
-        let store = async |entries: &mut [Entry]| Ok(import.store(&client, entries).await?);
-        write_batches(batches, args.client.timeout, store).await
+        write_batches(batches, args.client.timeout, async |entries, stopwatch| {
+            Ok(import.store(&client, entries, stopwatch).await?)
+        })
+        .await
     });
 
     import.bar.finish_and_clear();
@@ -209,7 +211,12 @@ fn check_stdin() -> Result<(), CliError> {
 
 impl Import<'_> {
     /// Writes some entries in one transaction, and counts them if that succeeds.
-    async fn store(&self, client: &Client, entries: &[Entry]) -> Result<(), Error> {
+    async fn store(
+        &self,
+        client: &Client,
+        entries: &[Entry],
+        stopwatch: &mut Stopwatch,
+    ) -> Result<(), Error> {
         let mut counts = Counts { entries: entries.len() as u64, ..Counts::default() };
         let mut batch = Batch::new();
         for entry in entries {
@@ -229,6 +236,7 @@ impl Import<'_> {
                 None => counts.unreadable = self.drop_unreadable(client, &mut batch).await?,
             }
         }
+        stopwatch.lap();
 
         // A put of an equal value would take a lock from its holder's lease. A line that its compare would skip
         // must not leave a lease without keys.
@@ -243,7 +251,7 @@ impl Import<'_> {
             }
             batch.remove(&pair.key);
         }
-        self.write(client, &mut batch, &mut counts).await?;
+        self.write(client, &mut batch, &mut counts, stopwatch).await?;
         self.done.update(|done| done.plus(counts));
         self.bar.inc(counts.entries);
 
@@ -276,9 +284,12 @@ impl Import<'_> {
         client: &Client,
         batch: &mut Batch<'_>,
         counts: &mut Counts,
+        stopwatch: &mut Stopwatch,
     ) -> Result<(), Error> {
         loop {
             self.leases.grant(client, batch.values().copied()).await?;
+            stopwatch.lap();
+
             let count = batch.len();
             batch.retain(|_, entry| self.leases.of(entry).is_some());
             counts.expired += (count - batch.len()) as u64;

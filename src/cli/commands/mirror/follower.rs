@@ -129,7 +129,7 @@ impl<'a, S: Sides> Follower<'a, S> {
             stream::iter(batches(page).map(Ok))
         });
         let timeout = Options::default().timeout;
-        write_batches(puts, timeout, async |batch| self.writer.write(batch).await)
+        write_batches(puts, timeout, async |batch, _| self.writer.write(batch).await)
             .await
             .map_err(Fault::Other)?;
         if let Some(fault) = fault.take() {
