@@ -47,6 +47,13 @@ fn a_copy_that_suspects_another_dials_no_original_at_its_listed_address() {
     assert_eq!(silently(Plan::draw(1_799_172_000_438, 60_000)).violation, None);
 }
 
+/// A voter moves during a forced recovery, and emptied machines must join. The order of these events shifts with
+/// the code, so `scenarios/supervised.rs` fixes the one in which a list is outdated.
+#[test]
+fn emptied_servers_join_after_a_voter_has_moved() {
+    assert_eq!(silently(Plan::draw(411_432, 60_000)).violation, None);
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run_and_others_differ() {
     let hashes = |duration_ms| {

@@ -257,8 +257,8 @@ impl Operator<'_> {
     }
 
     /// Restarts the empty servers that wait with a list from before a machine moved. A server reads its list once,
-    /// and joins only if that has every voter, so whoever moves a member must give it the new address.
-    pub(super) fn update_lists(&mut self) {
+    /// and joins only if that has the addresses of most voters.
+    fn update_lists(&mut self) {
         for at in 0..self.world.hosts.len() {
             let hosts = &self.world.hosts;
             let waiting = hosts[at].server().and_then(|it| it.service.replica().waiting());

@@ -1,5 +1,5 @@
 //! Procedures that the operator begins and does not watch. Only a supervisor acts afterwards: it restarts
-//! what has exited, with unchanged flags. After a machine has moved, the others get its new address.
+//! what has exited, with unchanged flags.
 //!
 //! Each machine gets one step. The steps come in any order, seconds or minutes apart, and machines reboot
 //! between them. In some runs the last steps never come.
@@ -13,6 +13,9 @@
 //! | once all machines reach each other, one restore gives at most one cluster, and clusters that serve side by side report each other | `OneCluster` |
 //! | a copy of a directory has no link to an original member (`world/copies.rs`) | `Membership` |
 //! | after all steps, a cluster serves, and every server without other data is in it | `Completion` |
+//!
+//! The last check exempts an empty server that cannot identify the cluster: two clusters answer it, or half of the voters
+//! have moved since it read its list. The manual leaves both cases to the operator.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +25,7 @@ use crate::invariants::Seen;
 use crate::plan::Procedure;
 use crate::violation::{Property, Violation};
 use crate::world::{Restore, World};
-use mokv::types::{ClusterId, NodeId};
+use mokv::types::{ClusterId, Configuration, NodeId, Seat};
 
 /// The longest pauses between two steps, in µs. Each is equally likely.
 const GAPS_US: [u64; 8] =
@@ -196,7 +199,6 @@ impl Operator<'_> {
             if self.world.now_us >= end_us {
                 return Err(violation);
             }
-            self.update_lists();
             self.wait(2 * LOOK_US, |_| false)?;
         }
         self.world.watch.counts.add(Seen::Unattended);
@@ -239,9 +241,11 @@ impl Operator<'_> {
         let has_other = |host: &Host| host.holding().is_some_and(|it| it.cluster != cluster);
         // An empty server cannot choose between two clusters that answer it.
         let is_ambiguous = hosts.iter().any(|host| has_other(host) && host.server().is_some());
+        let member = hosts.iter().find(|host| served(host).is_some()).and_then(Host::server);
+        let configuration = member.expect("it serves").service.replica().raft().configuration();
         let is_due = |host: &&Host| match host.holding() {
             Some(held) => held.cluster == cluster && host.refusal.is_none(),
-            None => !is_ambiguous,
+            None => !is_ambiguous && !has_outdated_list(host, configuration, hosts),
         };
         let due = Vec::from_iter(hosts.iter().filter(is_due).map(|host| host.number));
         Ok(self.unserved(&due)?.and_then(blocked))
@@ -266,6 +270,17 @@ impl Operator<'_> {
         self.world.watch.counts.add(Seen::Unattended);
         Ok(())
     }
+}
+
+/// Returns whether at least half of the voters have left the addresses that a server's list has for them.
+fn has_outdated_list(host: &Host, configuration: &Configuration, hosts: &[Host]) -> bool {
+    let is_voter = |seat: &&Seat| {
+        configuration.voters.iter().any(|id| configuration.members[id].name == seat.name)
+    };
+    let has_moved =
+        |seat: &&Seat| !seat.addrs().any(|addr| hosts.iter().any(|host| host.is_called(&addr)));
+    let moved = host.list.iter().filter(is_voter).filter(has_moved).count();
+    moved > 0 && 2 * moved >= configuration.voters.len()
 }
 
 /// Returns the cluster and the id of a server that serves.

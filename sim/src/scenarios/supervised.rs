@@ -313,6 +313,52 @@ fn a_newcomer_stays_unknown_until_its_list_has_every_voter() {
     assert_eq!(cluster.served(added), SAVED);
 }
 
+/// Returns the cluster and an empty server, which has read its list before the first `count` voters moved.
+fn with_moved_voters(count: usize) -> (Cluster, usize) {
+    let mut cluster = supervised();
+    let added = cluster.add();
+    cluster.stop(added);
+    cluster.world.wipe(added);
+    cluster.cut_off(added, true);
+    cluster.world.hosts[added].listed = 3;
+    cluster.world.hosts[added].seeded = Some(Vec::from_iter(count..3));
+    cluster.restart(added);
+
+    for moved in 0..count {
+        let id = cluster.id(moved);
+        cluster.stop(moved);
+        // Every other move changes the host name.
+        (0..2).for_each(|_| cluster.world.hosts[moved].move_away());
+        cluster.switch_on(moved);
+        let addr = cluster.world.hosts[moved].peer_addr();
+        cluster.run_until("all know the new address", |it| {
+            let members = |at| &it.replica(at).raft().configuration().members;
+            ALL.into_iter().all(|at| it.runs(at) && members(at)[&id].peer_addr == addr)
+        });
+    }
+    cluster.cut_off(added, false);
+    (cluster, added)
+}
+
+#[test]
+fn an_empty_server_finds_a_voter_that_has_moved_since_it_read_its_list() {
+    let (mut cluster, added) = with_moved_voters(1);
+    assert_eq!(cluster.served(added), SAVED);
+    cluster.run_until("it has a link to that voter", |it| {
+        it.replica(added).links().any(|link| link == (it.id(0), true))
+    });
+}
+
+#[test]
+fn an_empty_server_needs_a_new_list_once_most_voters_have_moved() {
+    let (mut cluster, added) = with_moved_voters(2);
+    cluster.run_for(12_000);
+    assert_matches!(cluster.replica(added).waiting(), Some(Waiting::Unlisted(_)));
+
+    cluster.restart(added);
+    assert_eq!(cluster.served(added), SAVED);
+}
+
 #[test]
 fn an_emptied_first_member_without_seeds_waits_for_its_cluster_until_it_is_restarted() {
     for returns in [true, false] {

@@ -6,12 +6,17 @@
 //! |---|---|
 //! | has a member or a reservation at the server's address | may join |
 //! | has no member with its name, and only voters that the server lists, as when a chart scales | may join |
+//! | the same, but a minority of the voters has another address than the list has for their names | may join |
 //! | states no list, since that member has no entry yet | may join |
 //! | has a majority of voters that the server lists, or may list once all names are resolved | waits for `MemberAdd` |
 //! | is any other | treats that seed as silent |
 //!
 //! A voter is listed if the list has its name with its address, in any spelling, or with an address at which it
 //! has answered. A server with another `cluster-name` always counts as silent.
+//!
+//! A server reads its list once, and a voter may move afterwards. The voters that have stayed then identify the cluster,
+//! and gossip brings the new address. They must be a majority: names such as `etcd-1` are common, so one match may be a
+//! member of another cluster that has taken over an address.
 //!
 //! An initial member that has never started has only a reservation. Its name counts as free, so that it can
 //! still join from another address.
@@ -236,8 +241,10 @@ impl Newcomer {
         // The leader gives a reservation to the server with its name.
         let is_name_free =
             members.iter().all(|member| member.is_reservation || member.name != self.own.name);
-        let lists_all = voters.iter().all(|voter| self.lists(voter, *cluster, book));
-        if members.iter().any(|member| self.is_at(member, book)) || is_name_free && lists_all {
+        let names_all = voters.iter().all(|voter| self.addrs_of(&voter.name).next().is_some());
+        let listed = voters.iter().filter(|voter| self.lists(voter, *cluster, book)).count();
+        let knows_voters = voters.is_empty() || names_all && listed > voters.len() / 2;
+        if members.iter().any(|member| self.is_at(member, book)) || is_name_free && knows_voters {
             return None;
         }
 
@@ -342,6 +349,10 @@ mod tests {
             ("one with an outdated list", "c=w a=x b=y", "a=x b=y d=v C?=z", unlisted),
             ("a stranger with a reserved name", "c=w t=v u=x", "a=x b=y C?=z", stranger),
             ("an outdated list", "d=w a=x b=y", "a=x b=y c=z", unlisted),
+            ("a voter that has moved", "d=w a=x b=y c=z", "a=x b=y c=v", None),
+            ("a namesake beside it", "d=w a=x b=y c=z", "a=x b=y c=v D=z", unlisted),
+            ("half of the voters elsewhere", "d=w a=x b=y c=z", "a=x b=v", stranger),
+            ("most of them elsewhere", "d=w a=x b=y c=z", "a=x b=v c=y", stranger),
             ("a leftover address", "a=v b=w c=z", "a=x b=y c=z", stranger),
             ("that of a sole member", "s=v t=w u=x", "a=x", stranger),
             ("voters by IP address", "d=w a=x b=y", "a=10.0.0.3 b=10.0.0.4", None),
