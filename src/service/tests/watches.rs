@@ -167,20 +167,6 @@ fn ids(responses: &[WatchResponse]) -> Vec<i64> {
 }
 
 #[test]
-fn watches_that_resume_one_by_one_end_as_compacted_together() {
-    for offset_ms in [0, 30, 60, 90] {
-        let mut solo = compacted_with_stream(Limits::default());
-        solo.run(offset_ms);
-        for _ in 0..2 {
-            solo.input(STREAM, Input::Messages(vec![create(all_from(2))]));
-            assert_eq!(solo.read::<WatchResponse>(0).len(), 1);
-            assert_eq!(solo.read::<WatchResponse>(40), []);
-        }
-        assert_eq!(ids(&solo.read(20)), [0, 1]);
-    }
-}
-
-#[test]
 fn the_cancellation_of_a_compacted_watch_is_answered_once() {
     let mut solo = compacted_with_stream(Limits::default());
     assert_eq!(solo.request([create(all_from(2))])[1].compact_revision, 4);

@@ -11,9 +11,7 @@ use crate::service::watchers::Slot;
 use crate::store::{Allowance, Event, Events, Resumed};
 use crate::types::Revision;
 
-/// Watches from a compacted revision end this long after the first of them began. As in etcd, that paces clients which
-/// retry at once. It also ends together the watches that a client resumes one by one after a restore: Node's etcd3 crashes
-/// if it cancels one of them while another is still open.
+/// As in etcd, watches from a compacted revision end at this interval. That paces clients which retry at once.
 const OVERTAKEN_INTERVAL_MS: u64 = 100;
 
 impl Watches {
@@ -56,10 +54,10 @@ impl Watches {
         }
     }
 
-    /// Lets a watcher end as compacted after a pause. Its next revision must be [`NEVER`].
+    /// Lets a watcher end as compacted at the next interval. Its next revision must be [`NEVER`].
     pub(super) fn overtake(&mut self, slot: Slot, cx: &mut Context<'_>) {
         if self.overtaken.is_empty() {
-            self.overtaken_end_ms = cx.now_ms + OVERTAKEN_INTERVAL_MS;
+            self.overtaken_end_ms = (cx.now_ms + 1).next_multiple_of(OVERTAKEN_INTERVAL_MS);
         }
         let options = &mut cx.watchers[slot].options;
         options.takes_progress = false;
