@@ -17,9 +17,6 @@ from sandbox import Failed, Sandbox, sandbox
 # The programs and their checks mostly wait. But on a starved machine, clients miss their own deadlines.
 CLUSTERS = int(os.environ.get("CLUSTERS", "4"))
 PROBLEM_COLUMNS = 160
-# These survive their event only by chance, on etcd too, so they need only work after a restart. Node's etcd3 cancels a
-# watch that has ended as compacted. If another is still open, etcd's answer crashes it, and without an answer it waits.
-RACY = {("node-elections", "restore")}
 
 
 class Outcome(IntEnum):
@@ -110,14 +107,13 @@ def run_event(work: Path, names: Sequence[str], event: str, on_etcd: bool) -> di
     return results
 
 
-def is_passed(cell: tuple[str, str], on_mokv: Result, on_etcd: Result) -> bool:
+def is_passed(on_mokv: Result, on_etcd: Result) -> bool:
     """A program that does not work on etcd, even after a restart, would prove nothing."""
-    wanted = min(on_etcd.outcome, Outcome.RESTART) if cell in RACY else on_etcd.outcome
-    return Outcome.FAILS < wanted <= on_mokv.outcome
+    return Outcome.FAILS < on_etcd.outcome <= on_mokv.outcome
 
 
-def describe(cell: tuple[str, str], on_mokv: Result, on_etcd: Result) -> str:
-    text = on_mokv.outcome.name.lower() if is_passed(cell, on_mokv, on_etcd) else on_mokv.outcome.name
+def describe(on_mokv: Result, on_etcd: Result) -> str:
+    text = on_mokv.outcome.name.lower() if is_passed(on_mokv, on_etcd) else on_mokv.outcome.name
     return text if on_etcd.outcome == on_mokv.outcome else f"{text} (etcd: {on_etcd.outcome.name.lower()})"
 
 
@@ -142,7 +138,7 @@ def main(selected: Sequence[str]) -> None:
         results = dict(zip(runs, finished, strict=True))
         pairs = {(name, event): (results[event, False][name], results[event, True][name]) for name in names for event in events}
 
-        failed = {cell: pair for cell, pair in pairs.items() if not is_passed(cell, *pair)}
+        failed = {cell: pair for cell, pair in pairs.items() if not is_passed(*pair)}
         for (name, event), (on_mokv, on_etcd) in failed.items():
             store, result = ("etcd", on_etcd) if on_etcd.outcome == Outcome.FAILS else ("mokv", on_mokv)
             print(f"\n{name} after {event} on {store}:")
@@ -150,8 +146,7 @@ def main(selected: Sequence[str]) -> None:
                 print(f"  {line[:PROBLEM_COLUMNS]}")
 
         print("\nThe programs on mökv, and on etcd where that differs. Capitals mark a failure.")
-        texts = {cell: describe(cell, *pair) for cell, pair in pairs.items()}
-        print_table([["", *events], *([name, *(texts[name, event] for event in events)] for name in names)])
+        print_table([["", *events], *([name, *(describe(*pairs[name, event]) for event in events)] for name in names)])
         print(f"{len(pairs) - len(failed)} passed, {len(failed)} failed")
         if failed:
             raise Failed(", ".join(f"{name} after {event}" for name, event in failed))
