@@ -9,6 +9,22 @@ use mokv_test_support::cluster::Cluster;
 use mokv_test_support::tls::{Files, trusting};
 
 #[tokio::test]
+async fn a_zone_needs_no_file_and_a_misspelt_one_fails_only_a_local_time() {
+    // This directory takes the place of the machine's zone files, and lacks the zone.
+    let zones = tempfile::tempdir().expect("a directory");
+    fs::write(zones.path().join("Other"), "TZif").expect("writable");
+    let status = async |zone: &str, time: &str| {
+        let mut status = command(&format!("snapshot status archive --at {time}"));
+        run(status.env("TZDIR", zones.path()).env("TZ", zone), b"").await
+    };
+
+    // The error about a future time shows how the time was read.
+    status("America/Bogota", "2999-01-01").await.says(2, "2999-01-01 00:00:00.000 -05:00 is in");
+    status("America/Bogata", "2999-01-01").await.says(2, "not a known time zone");
+    status("America/Bogata", "2999-01-01Z").await.says(2, "2999-01-01 00:00:00.000 +00:00 is in");
+}
+
+#[tokio::test]
 async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it_holds_data() {
     let dir = tempfile::tempdir().expect("a directory");
     fs::write(dir.path().join("x.yaml"), "\u{feff}data-dir: ~/mokv # here\r\n").expect("writable");
