@@ -25,8 +25,8 @@ const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 #[derive(Clone)]
 pub(super) struct CallLog {
     member: String,
-    /// The log may have keys.
-    has_keys: bool,
+    /// See [`Settings::log_keys`].
+    has_keys: Option<bool>,
 }
 
 /// A line of the audit log. Fields may be added, but never renamed or removed.
@@ -85,7 +85,9 @@ impl CallLog {
             .filter(|it| !it.is_empty());
         let facts = subject.facts.iter().map(|(name, value)| format!("{name} {}", text(value)));
         let about = Some(Vec::from_iter(facts).join(", ")).filter(|it| !it.is_empty());
-        let span = subject.spans.first().filter(|_| self.has_keys);
+        // The range of a lost watch tells the operator which program must list again.
+        let has_keys = self.has_keys.unwrap_or(matches!(occasion, Occasion::CompactedWatch(_)));
+        let span = subject.spans.first().filter(|_| has_keys);
         let cut = |key: &[u8]| escape(&key[..key.len().min(MAX_KEY_BYTES)]).into_owned();
         let key = span.map(|it| cut(&it.key));
         let range_end = span.map(|it| cut(&it.range_end)).filter(|it| !it.is_empty());
@@ -191,7 +193,7 @@ mod tests {
 
     #[test]
     fn an_audit_line_is_bounded_and_counts_the_keys_that_it_omits() {
-        let log = CallLog { member: "node".to_owned(), has_keys: false };
+        let log = CallLog { member: "node".to_owned(), has_keys: None };
         let controls = |len_bytes| "\x01".repeat(len_bytes);
         for (verdict, key, max_bytes, listed) in [
             (Verdict::Ok, "k".repeat(80), 256 << 10, 1024),

@@ -89,8 +89,8 @@ pub struct Settings {
     pub log_level: Level,
     /// The format of the log.
     pub log_format: LogFormat,
-    /// The log may have the keys of slow calls and of permissions.
-    pub log_keys: bool,
+    /// The log may have keys. `None` allows only those of compacted watches.
+    pub log_keys: Option<bool>,
     /// A call that takes longer is logged, in milliseconds; 0 means never.
     pub slow_call_ms: u64,
     /// The same for its time in the store.
@@ -144,7 +144,7 @@ impl Default for Settings {
             io: Io::Auto,
             log_level: Level::INFO,
             log_format: LogFormat::Text,
-            log_keys: false,
+            log_keys: None,
             slow_call_ms: crate::service::Limits::default().slow_call_ms,
             slow_store_ms: crate::service::Limits::default().slow_store_ms,
             audit_log: PathBuf::new(),

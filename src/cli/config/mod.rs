@@ -195,7 +195,7 @@ mod tests {
             io: Io::Epoll,
             log_level: tracing::Level::DEBUG,
             log_format: LogFormat::Json,
-            log_keys: true,
+            log_keys: Some(true),
             slow_call_ms: 1_000,
             slow_store_ms: 0,
             audit_log: "/l".into(),

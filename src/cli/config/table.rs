@@ -154,7 +154,9 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "io" [Etcd] => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
-    "log-keys" [Etcd] => server.log_keys: SWITCH, "Let the log have the keys of slow calls and of permissions";
+    "log-keys" [Etcd] => server.log_keys: OPTIONAL_SWITCH,
+        "Let the log have the keys of slow calls, of permissions and of compacted watches",
+        default "only those of compacted watches";
     "warning-unary-request-duration" => server.slow_call_ms: TIME_WITH_UNIT,
         "Log calls that take longer; 0 is never";
     "warning-apply-duration" => server.slow_store_ms: TIME_WITH_UNIT,
@@ -239,6 +241,12 @@ const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
     show: |size| size.map_or_default(|size| size.to_string()),
 };
 const SWITCH: Kind<bool> = Kind { shape: Shape::Switch, ..scalar("BOOL", boolean) };
+const OPTIONAL_SWITCH: Kind<Option<bool>> = Kind {
+    value_name: "BOOL",
+    shape: Shape::Switch,
+    parse: |text| boolean(text).map(Some),
+    show: |switch| switch.map_or_default(|switch| switch.to_string()),
+};
 const SWITCH_OR_OPTIONAL: Kind<ClientCertAuth> = Kind {
     shape: Shape::Switch,
     ..scalar("BOOL|optional", |text| match boolean(text) {

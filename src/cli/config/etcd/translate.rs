@@ -92,7 +92,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         listed,
         etcd_monitoring: true,
         log_format: LogFormat::Json,
-        log_keys: true,
+        log_keys: Some(true),
         network: std::mem::take(&mut it.network),
         member: MemberSettings {
             has_data_in_member: true,
