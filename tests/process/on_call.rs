@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use mokv::proto::etcdserverpb::RangeRequest;
+use mokv::proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use mokv_client::{Client, Credentials, Options};
 use mokv_test_support::auth::{self, PASSWORD};
 use mokv_test_support::cli;
@@ -168,5 +168,38 @@ async fn slow_calls_have_keys_only_under_the_flags_of_etcd_and_changes_of_users_
             !log.contains(PASSWORD) && !log.contains("guess") && !log.contains("ignored"),
             "{log}"
         );
+    }
+}
+
+#[tokio::test]
+async fn the_log_names_the_client_of_a_compacted_watch_and_its_range_unless_keys_are_forbidden() {
+    for (settings, has_range) in [("", true), ("log-keys: false\n", false)] {
+        let (cluster, addr) = auth::start(1, &format!("log-format: json\n{settings}")).await;
+        let client = Client::new([&addr], Options::default()).expect("the address is well formed");
+        for value in ["1", "2"] {
+            client.set("app/1", value).await.expect("it is written");
+        }
+        let compaction = CompactionRequest { revision: 3, physical: false };
+        wire::call(&addr, "/etcdserverpb.KV/Compact", &compaction).await.expect("it answers");
+        auth::enable(&addr).await;
+
+        let watch = format!(
+            "watch --prefix app/\u{202e}/ --revision 2 --user alice:{PASSWORD} --endpoints {addr}"
+        );
+        cli::within(cluster.directory(), &watch).await.says(1, "were compacted");
+
+        let line = poll::until("the watch is logged", READY_LIMIT, async || {
+            let log = cluster.nodes[0].output();
+            let line = log.lines().find(|line| line.contains("ended as compacted"));
+            line.map(str::to_owned).ok_or(log.clone())
+        })
+        .await;
+        let fields: Value = line.parse().expect("it is JSON");
+        assert_eq!(fields["user"], "alice");
+        assert!(fields["client"].as_str().is_some_and(|client| client.starts_with("127.0.0.1:")));
+        for bound in ["key", "range_end"] {
+            let text = fields[bound].as_str();
+            assert_eq!(text.is_some_and(|text| text.starts_with("app/\\")), has_range, "{line}");
+        }
     }
 }
