@@ -267,7 +267,7 @@ pub enum Error {
     /// The client broke the gRPC protocol.
     #[error("{0}. Nothing was done")]
     ProtocolViolation(String),
-    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the server.
+    /// Ask for `""`, `liveness`, `readiness`, `startup`, `integrity` or a gRPC service of the server. Probe a starting member over HTTP, since it keeps gRPC probes waiting.
     #[error(
         "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\", \
          \"integrity\" or a service of this server"
