@@ -1,19 +1,44 @@
-//! Tells a caller which permission it lacks.
+//! Decides what a refusal tells its caller: the permission that it lacks, or the usage of a quota. The errors of all
+//! interfaces pass here.
 //!
-//! The text has only the caller's own name, and keys of its own request. The keys of a lease may be another user's, so
+//! The text of a denial has only the caller's own name, and keys of its own request. The keys of a lease may be another user's, so
 //! they are never named.
 
-use super::error::quoted;
+use super::error::{Error, QuotaRefusal, quoted};
 use super::guard;
+use super::handlers::browse::may_see_quota;
 use super::handlers::queue::Queue;
 use super::methods::Request;
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::{Auth, AuthError, Denied, Rights, Use};
+use crate::store::{Auth, AuthError, Denied, Rights, StoreError, Use};
 use crate::types::UserId;
 
+/// Gives the error of `request` the details that `user` may see.
+pub(super) fn adapt(
+    error: &mut Error,
+    request: &Request,
+    user: Result<UserId, AuthError>,
+    auth: &Auth,
+) {
+    match error {
+        Error::Store(StoreError::Auth(AuthError::PermissionDenied)) => {
+            *error = Error::Denied(describe(request, user, auth));
+        }
+        Error::PrefixQuotaExceeded(refusal) => {
+            let rights = user.and_then(|user| auth.rights(user));
+            if let QuotaRefusal::Shown(quota) = &**refusal
+                && !rights.is_ok_and(|rights| may_see_quota(rights, quota))
+            {
+                **refusal = QuotaRefusal::Hidden(quota.prefix.clone());
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Describes why `request` was refused with [`AuthError::PermissionDenied`].
-pub(super) fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &Auth) -> String {
+fn describe(request: &Request, user: Result<UserId, AuthError>, auth: &Auth) -> String {
     let known = user.ok().and_then(|user| Some((auth.name_of(user)?, auth.rights(user).ok()?)));
     let Some((name, rights)) = known else {
         return "the certificate or the token names no user".to_owned();

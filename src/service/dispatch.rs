@@ -40,7 +40,7 @@ use super::slots::Slots;
 use super::watchers::{WatchCounts, Watchers};
 use super::{denial, guard, handlers};
 use crate::replica::{Failure, Replica};
-use crate::store::{Applied, AuthError, PREFETCH_KEYS, StoreError};
+use crate::store::{Applied, PREFETCH_KEYS};
 use batches::Batches;
 use dismissals::Dismissals;
 use groups::Groups;
@@ -532,27 +532,12 @@ impl Service {
         self.record_end(id, &result, now_ms);
 
         if let Err(error) = &mut result {
-            self.adapt_to_caller(id, error);
+            let Call { envelope, progress, .. } = self.calls.open(id);
+            let auth = self.replica.store().auth();
+            denial::adapt(error, &envelope.request, progress.caller.user, auth);
         }
         self.calls.remove(id);
         self.output(id, Output::End(result));
-    }
-
-    /// Gives an error the details that the caller may see. The errors of all interfaces pass here.
-    fn adapt_to_caller(&mut self, id: CallId, error: &mut Error) {
-        let Call { envelope, progress, .. } = self.calls.open(id);
-        let user = progress.caller.user;
-        let auth = self.replica.store().auth();
-
-        match error {
-            Error::Store(StoreError::Auth(AuthError::PermissionDenied)) => {
-                *error = Error::Denied(denial::describe(&envelope.request, user, auth));
-            }
-            Error::PrefixQuotaExceeded(quota) => {
-                quota.restrict_to(user.and_then(|user| auth.rights(user)).ok());
-            }
-            _ => {}
-        }
     }
 
     fn output(&mut self, id: CallId, output: Output) {

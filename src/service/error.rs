@@ -4,14 +4,16 @@
 //! time to wait before a retry, and whether the call took effect (`outcome`). It may retry blindly
 //! only if the outcome is [`Outcome::NotDone`].
 
+mod quota;
+
 use strum::{IntoStaticStr, VariantArray};
 
 use super::admission::limits::Limits;
-use super::quota_refusal::QuotaRefusal;
 use crate::escape::escape;
 use crate::replica::{Failure, Unready};
 use crate::store::{AuthError, StoreError};
 use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+pub use quota::QuotaRefusal;
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
 const SOON: Option<u64> = Some(100);

@@ -40,7 +40,6 @@ mod loans;
 mod methods;
 mod pages;
 pub mod pipeline;
-mod quota_refusal;
 mod reasons;
 mod record;
 mod response;
@@ -59,7 +58,7 @@ pub use call::{Envelope, Head, Input, Output};
 pub use call_id::SERVICE_EXECUTOR;
 pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
-pub use error::{Api, Code, Error, Outcome, Overload, Status};
+pub use error::{Api, Code, Error, Outcome, Overload, QuotaRefusal, Status};
 pub use handlers::health::Probe;
 pub use handlers::key_list::KeyItems;
 pub use handlers::range::RangePart;
@@ -68,7 +67,6 @@ pub use key_query::KeyVerb;
 pub use loans::{Batch, Loan, Relayed, Returned};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
-pub use quota_refusal::QuotaRefusal;
 pub use record::{Occasion, Operation, Record, Source, Span, Subject, Times, Verdict};
 pub use response::{
     Encode, Fragment, KeyValues, Parted, Prefix, Several, SmallRange, Values, WatchPart,

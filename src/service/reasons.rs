@@ -38,7 +38,7 @@ impl Error {
 fn own_examples() -> [Error; Error::COUNT - 2] {
     use Error::*;
     let text = String::new;
-    let quota = Box::new(super::QuotaRefusal::Hidden(bytes::Bytes::new()));
+    let quota = Box::new(super::error::QuotaRefusal::Hidden(bytes::Bytes::new()));
     [
         Denied(text()), KeyNotFound, InvalidKey(0), ValueTooLarge(0), RequestTooLarge,
 

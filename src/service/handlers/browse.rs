@@ -10,8 +10,7 @@ use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseQuota, BrowseRequest, BrowseResponse};
 use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use crate::service::error::Error;
-use crate::service::quota_refusal;
-use crate::store::{INDEX_BYTES, Item, QuotaUse, Scan, Version};
+use crate::store::{INDEX_BYTES, Item, QuotaUse, Rights, Scan, Use, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The entries of a response without a limit.
@@ -205,11 +204,18 @@ pub(super) fn quotas_around(prefix: &[u8], cx: &Context<'_>) -> Handled<Vec<Brow
     }
 
     let overlaps = |it: &&QuotaUse| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix);
-    let is_readable = |quota: &&QuotaUse| quota_refusal::may_see(rights, quota);
+    let is_readable = |quota: &&QuotaUse| may_see_quota(rights, quota);
     let describe = |quota: &QuotaUse| BrowseQuota {
         prefix: quota.prefix.clone(),
         size_bytes: quota.used_bytes,
         quota_bytes: quota.limit_bytes,
     };
     Ok(quotas.iter().filter(overlaps).filter(is_readable).map(describe).collect())
+}
+
+/// Returns whether a caller may read all keys that a quota counts. Its usage reveals the sizes of their values.
+pub(in crate::service) fn may_see_quota(rights: Rights<'_>, quota: &QuotaUse) -> bool {
+    let request = BrowseRequest { prefix: quota.prefix.clone(), ..BrowseRequest::default() };
+    let [key, end] = bounds(&request);
+    rights.check(Use::Read, &key, &end).is_ok()
 }
