@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use mokv::proto::mokv::v1::SetQuotaRequest;
 use mokv::service::Method;
 use mokv::storage::snapshot_format;
 use mokv::types::Format;
@@ -15,6 +16,7 @@ use mokv_test_support::poll::{self, ensure};
 use prost::Message;
 
 use super::contents::unpack;
+use super::locks::call;
 use super::{PREVIOUS, V0_3, V0_11, executable};
 
 const NEVER: &str = "finish-upgrade-after: never\n";
@@ -54,13 +56,16 @@ async fn an_unfinalized_cluster_gets_quotas_with_its_first_new_leader_and_can_go
     cluster.wait_for_voters(&[0, new]).await;
 
     let (client, addr) = (cluster.client(), cluster.nodes[new].rpc_addr.clone());
-    let set_quota = async || at(&addr, "quota set a/ 1Mi --timeout=3s").await;
+    // The command would go on to the leader, and print the answer of the previous release.
+    let quota = SetQuotaRequest { prefix: "a/".into(), quota_bytes: 1 << 20 };
+    let set_quota = async || call::<()>(&addr, "", Method::SetQuota, quota.clone()).await;
     assert_eq!(backup_format(&cluster).await, Format(4));
-    set_quota().await.says(1, "until a leader upgrades it");
+    let refusal = set_quota().await.expect_err("format 4 has no quotas");
+    assert!(refusal.contains("until a leader upgrades it"), "{refusal}");
 
     let transfer = async || client.transfer_leadership(&cluster.nodes[new].name).await;
     poll::until("the new release leads", READY_LIMIT, transfer).await;
-    assert_eq!(set_quota().await.ok(), "OK\n");
+    assert_eq!(set_quota().await, Ok(()));
     at(&addr, "upgrade finish").await.says(1, "release");
 
     cluster.kill_all();
