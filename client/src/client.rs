@@ -1,7 +1,7 @@
 //! The calls of the client.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use tonic::transport::ClientTlsConfig;
@@ -24,7 +24,6 @@ use crate::proto::v1::{
     TransferLeadershipRequest,
 };
 use crate::request::{Try, connect_api};
-use crate::send::KeyRequest;
 use crate::transfer::TimeLimits;
 
 /// The longest value that can be written, in bytes.
@@ -38,7 +37,7 @@ pub struct Client {
     has_specific_errors: bool,
     pub(crate) pipelines: bool,
     /// A member has lacked `api.KV`, so the calls for one key use etcd's API.
-    lacks_native_api: Arc<AtomicBool>,
+    pub(crate) lacks_native_api: Arc<AtomicBool>,
 }
 
 /// The result of a delete.
@@ -457,27 +456,6 @@ impl Client {
         let range = RangeRequest { serializable: stale, ..RangeRequest::new(request.key) };
         let pair = Box::pin(self.range(range)).await?.kvs.pop().ok_or(Error::NotFound)?;
         Ok(Value { revision: pair.revision(), value: pair.value })
-    }
-
-    /// Makes a call of `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do.
-    /// The call has then had no effect.
-    ///
-    /// mökv serves etcd's API too, but with other limits and with etcd's error texts, which name no remedy.
-    async fn send_native<R: KeyRequest>(
-        &self,
-        intent: Intent,
-        request: &R,
-    ) -> Result<Option<R::Response>, Error> {
-        if self.lacks_native_api.load(Relaxed) {
-            return Ok(None);
-        }
-        match self.send(intent, request).await {
-            Err(error) if error.is_unimplemented() => {
-                self.lacks_native_api.store(true, Relaxed);
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
     }
 }
 

@@ -32,6 +32,7 @@ pub struct Pages {
     /// The number of keys that may still be returned.
     left: usize,
     total: u64,
+    cluster_id: u64,
 }
 
 /// The response to the request of a plan.
@@ -50,7 +51,7 @@ impl Client {
     pub fn pages(&self, request: RangeRequest) -> Pages {
         let left = request.limit.try_into().ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let plan = Plan::new(&request.key, &request.range_end, self.pool.options().timeout);
-        Pages { client: self.clone(), request, plan, member: None, left, total: 0 }
+        Pages { client: self.clone(), request, plan, member: None, left, total: 0, cluster_id: 0 }
     }
 
     /// Reads all keys that begin with `prefix` linearizably, in their order and at one revision.
@@ -100,6 +101,7 @@ impl Pages {
         if self.request.revision <= 0 {
             self.request.revision = response.revision().cast_signed();
         }
+        self.cluster_id = response.header.unwrap_or_default().cluster_id;
         self.total = self.total.max(response.count.cast_unsigned());
 
         let mut pairs = response.kvs;
@@ -171,6 +173,11 @@ impl Pages {
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.request.revision.max(0).cast_unsigned()
+    }
+
+    /// Returns the id of the cluster that has sent the last page.
+    pub(crate) fn cluster_id(&self) -> u64 {
+        self.cluster_id
     }
 
     /// Returns the number of keys in the range, whatever the limit, once [`Pages::next`] has succeeded.

@@ -3,6 +3,8 @@
 //! All other tries are unary, so a proxy chooses a member for each. They also connect and log in, which leaves
 //! a pipelined call one clock reading, one visit to the pool and a small future.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -58,6 +60,27 @@ impl Client {
         };
         let first = FirstTry { addr: call.pipelines.addr.clone(), failure };
         Box::pin(self.try_from(Some(first), intent, now + self.pool.options().timeout, unary)).await
+    }
+
+    /// Makes a call of `api.KV`. Returns `None` if the cluster lacks that service, as etcd and its gRPC proxy do.
+    /// The call has then had no effect.
+    ///
+    /// mökv serves etcd's API too, but with other limits and with etcd's error texts, which name no remedy.
+    pub(crate) async fn send_native<R: KeyRequest>(
+        &self,
+        intent: Intent,
+        request: &R,
+    ) -> Result<Option<R::Response>, Error> {
+        if self.lacks_native_api.load(Relaxed) {
+            return Ok(None);
+        }
+        match self.send(intent, request).await {
+            Err(error) if error.is_unimplemented() => {
+                self.lacks_native_api.store(true, Relaxed);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 
     /// Makes one try in a pipeline. Returns `None` if it had no effect, and must be made as a unary call.

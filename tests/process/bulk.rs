@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
+use std::time::Duration;
 
 use mokv_client::{Client, Keys, RangeRequest};
 use mokv_test_support::cli::{self, FAILED, Ran, command};
@@ -113,4 +114,38 @@ async fn du_shows_what_a_quota_would_charge_for_a_large_folder() {
     let charges = BTreeSet::from_iter(entries.iter().map(|it| it["charge_bytes"].as_u64()));
     assert_eq!((entries.len(), charges), (500, [Some(138)].into()));
     assert_eq!(run(&cluster, "du --limit 1 -o plain", "").await.ok().split('\t').count(), 4);
+}
+
+#[tokio::test]
+async fn an_import_over_much_larger_values_still_spares_equal_keys_and_reports_lost_leases() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    run(&cluster, "import", &lines("k", 100..120, 100_000)).await.ok();
+    let lease = client.grant(Duration::from_mins(10)).await.unwrap().id;
+    let equal_revision = client.set_with_lease("k120", "v", lease).await.unwrap();
+    client.set_with_lease("k121", "other", lease).await.unwrap();
+
+    let ran = run(&cluster, "import", &lines("k", 100..130, 1)).await;
+    ran.says(0, "1 keys had their value already, and still expire");
+    ran.says(0, "k121 has lost its lease");
+
+    let pairs = client.get_prefix("k").await.unwrap();
+    assert!(pairs.len() == 30 && pairs.iter().all(|pair| pair.value == "v"));
+    assert_eq!((pairs[20].revision(), pairs[20].lease), (equal_revision, lease));
+}
+
+#[tokio::test]
+async fn a_large_undo_is_one_revision_unless_it_has_too_many_operations() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for (keys, is_one_revision) in [(900, true), (1100, false)] {
+        let prefix = format!("{keys}/");
+        run(&cluster, "import", &lines(&prefix, 0..keys, 200)).await.ok();
+        client.delete_prefix(&prefix).await.unwrap();
+        let (_, deleted_at) = count(&client, &prefix).await;
+
+        run(&cluster, &format!("undo --revision {deleted_at} --yes"), "").await.ok();
+        let (count, revision) = count(&client, &prefix).await;
+        assert_eq!((count, revision == deleted_at + 1), (keys as i64, is_one_revision));
+    }
 }

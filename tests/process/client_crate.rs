@@ -366,7 +366,7 @@ async fn pages_grow_for_small_values_and_shrink_again_for_large_ones() -> Outcom
     while let Some(page) = pages.next().await? {
         sizes.push(page.len());
     }
-    assert_eq!(sizes[..6], [4, 127, 255, 511, 1023, 3]);
+    assert_eq!(sizes[..6], [4, 128, 256, 512, 1024, 2]);
     assert_eq!(sizes.iter().sum::<usize>(), 2017);
     Ok(())
 }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
@@ -152,9 +152,9 @@ impl FeedSource {
 
     /// Returns true if the member answers as mökv, and false for etcd or after a failure.
     pub async fn is_mokv(&self) -> bool {
-        let mut client = KvClient::new(self.member.channel.clone());
+        let mut client = KvClient::new(self.member.channel.separate());
         let call = client.get_servers(self.member.stream_request(()));
-        matches!(timeout(self.client.pool.options().timeout, call).await, Ok(Ok(_)))
+        matches!(self.unless_silent(call).await, Some(Ok(_)))
     }
 
     /// Returns the state of access control, or `None` if the server lacks this call, as etcd 3.4 does.
@@ -205,7 +205,9 @@ impl FeedSource {
     /// When the member does not begin in time, or refuses the user.
     pub async fn backup(&self) -> Result<Backup, Error> {
         self.revision().await?;
-        let messages = self.call(|member| self.client.open_backup(member)).await?;
+        let channel = &self.member.channel;
+        let open = |member| self.client.open_backup(Try { channel: channel.clone(), ..member });
+        let messages = self.call(open).await?;
         Ok(Backup { messages, is_current: true })
     }
 
@@ -213,14 +215,22 @@ impl FeedSource {
     where
         Fut: Future<Output = Result<T, Status>>,
     {
-        match timeout(self.client.pool.options().timeout, self.call_as_user(send)).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(failure)) => {
+        match self.unless_silent(self.call_as_user(send)).await {
+            Some(Ok(answer)) => Ok(answer),
+            Some(Err(failure)) => {
                 self.client.pool.cool(&self.member.addr);
                 Err(failure.into_error(Intent::Read))
             }
-            Err(_elapsed) => Err(self.failed(&Status::unavailable("no answer in time"))),
+            None => Err(self.failed(&Status::unavailable("no answer in time"))),
         }
+    }
+
+    /// Waits for a call until the feed and its backups have been silent for the timeout.
+    ///
+    /// On a slow link, an answer can wait for many seconds behind their bytes. A member that is cut off soon has none
+    /// left to send, so it is still noticed.
+    async fn unless_silent<F: Future>(&self, call: F) -> Option<F::Output> {
+        self.member.channel.transfer.unless_silent(self.client.pool.options().timeout, call).await
     }
 
     async fn call_as_user<T, Fut>(&self, send: impl Fn(Try) -> Fut) -> Result<T, Failure>
@@ -229,10 +239,11 @@ impl FeedSource {
     {
         let judge = |status: Status| Failure::judge(&self.member.addr, &status);
         let deadline = Instant::now() + self.client.pool.options().timeout;
-        let with_token = |token| {
-            let mut member = self.member.clone();
-            (member.token, member.deadline) = (token, deadline);
-            member
+        let with_token = |token| Try {
+            channel: self.member.channel.separate(),
+            token,
+            deadline,
+            ..self.member.clone()
         };
         let Some(login) = &self.client.login else {
             return send(with_token(None)).await.map_err(judge);

@@ -14,7 +14,6 @@ mod known;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Lineage, Watch, WatchError};
@@ -203,23 +202,11 @@ impl Mirror {
 
     async fn read(&self, request: RangeRequest) -> Result<List, Error> {
         let mut pages = self.client.pages(request);
-        let read_pairs = async {
-            let mut pairs = Vec::new();
-            while let Some(page) = pages.next().await? {
-                pairs.extend(page);
-            }
-            Ok(pairs)
-        };
-
-        let (pairs, cluster_id) = try_join(read_pairs, self.read_cluster_id()).await?;
-        Ok(List { revision: pages.revision(), cluster_id, pairs })
-    }
-
-    /// Takes the id from the header of a count of one key, which needs no permission beyond that for the list.
-    async fn read_cluster_id(&self) -> Result<u64, Error> {
-        let request = RangeRequest::new(&self.keys.key).count_only();
-        let response = self.client.without_pipelining().range(request).await?;
-        Ok(response.header.map_or(0, |header| header.cluster_id))
+        let mut pairs = Vec::new();
+        while let Some(page) = pages.next().await? {
+            pairs.extend(page);
+        }
+        Ok(List { revision: pages.revision(), cluster_id: pages.cluster_id(), pairs })
     }
 
     async fn list_and_watch(&mut self) -> Result<MirrorUpdate, Error> {

@@ -7,7 +7,6 @@
 use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{RequestOp, TxnResponse};
 use mokv_client::{Client, Compare, Error, Keys, TxnRequest};
-use prost::Message;
 
 /// More than any value that a server stores. Through etcd's API, `max-request-bytes` is the limit.
 pub(super) const MAX_STORED_BYTES: usize = 8 << 20;
@@ -27,8 +26,6 @@ pub(super) const MAX_CHAINED_KEYS: usize = 500;
 pub(super) const MAX_GUARDED_KEYS: usize = 50_000;
 /// The most operations of an [`outline`]. That exceeds the default limits of mökv and etcd, and takes 32 KiB.
 const MAX_OUTLINE_OPERATIONS: usize = 8192;
-/// The size up to which sending a transaction costs little more than sending its [`outline`].
-const SMALL_TXN_BYTES: usize = 64 << 10;
 /// The starts of the texts of `TOO_MANY_OPERATIONS` and `LARGE_TXN` in etcd's API, which never change.
 const TOO_MANY: [&str; 2] =
     ["etcdserver: too many operations in txn request", "etcdserver: a transaction may read about"];
@@ -77,7 +74,7 @@ pub(super) async fn send_whole(client: &Client, request: TxnRequest) -> Result<T
     let mut left = MAX_OUTLINE_OPERATIONS;
     let outline = outline(&request, &mut left);
     let operations = MAX_OUTLINE_OPERATIONS - left;
-    if operations > BATCH_KEYS && request.encoded_len() > SMALL_TXN_BYTES {
+    if operations > BATCH_KEYS {
         match client.txn(outline).await {
             Err(error) if exceeds_limits(&error) => return Err(error),
             // The transaction reports any other error itself.
@@ -159,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outline_has_the_shape_of_its_transaction_and_is_small() {
+    fn an_outline_has_the_shape_of_its_transaction_up_to_a_limit() {
         let put = RequestOp::from(mokv_client::PutRequest::new("key", "value"));
         let empty = RequestOp::from(TxnRequest::new());
         let outline_of = |request| outline(&request, &mut MAX_OUTLINE_OPERATIONS.clone());
@@ -168,7 +165,7 @@ mod tests {
             assert_eq!(outline_of(request), form(&[], &vec![empty.clone(); 1000]));
 
             let huge = form(&[], &vec![put.clone(); 100_000]);
-            assert!(outline_of(huge).encoded_len() < SMALL_TXN_BYTES);
+            assert!(outline_of(huge).success.len() <= MAX_OUTLINE_OPERATIONS);
         }
     }
 

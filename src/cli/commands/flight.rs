@@ -12,6 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -146,8 +147,9 @@ async fn write_in_parts<W>(
     Ok(())
 }
 
-/// Measures the longest request of a batch. Each request has a timeout of its own, so their sum does not matter.
+/// Measures a batch, and the longest of its requests. Each request has a timeout of its own.
 pub(super) struct Stopwatch {
+    began: Instant,
     lap_began: Instant,
     longest_lap: Duration,
 }
@@ -163,6 +165,9 @@ impl Stopwatch {
 /// The batches in flight.
 struct Window {
     limit: AdaptiveLimit,
+    timeout: Duration,
+    /// The size of a lone batch that a second one may join, whatever the limit.
+    pairable_bytes: usize,
     batches: usize,
     bytes: usize,
     keys: HashSet<Bytes>,
@@ -181,14 +186,15 @@ struct Admitted<W> {
 impl Window {
     fn new(timeout: Duration) -> Window {
         let limit = AdaptiveLimit::new(WINDOW_BYTES, timeout);
-        Window { limit, batches: 0, bytes: 0, keys: HashSet::new() }
+        Window { limit, timeout, pairable_bytes: 0, batches: 0, bytes: 0, keys: HashSet::new() }
     }
 
     /// Takes the next batch from the start of `waiting`, unless it must wait. A batch of several writes takes at most
     /// half of the window, so that the link carries one while the other is committed.
     fn admit<W: Write>(&mut self, waiting: &mut Vec<W>) -> Option<Admitted<W>> {
         let limit = self.limit.get();
-        if self.batches == MAX_BATCHES || self.bytes >= limit {
+        let may_pair = self.batches == 1 && self.bytes <= self.pairable_bytes;
+        if self.batches == MAX_BATCHES || self.bytes >= limit && !may_pair {
             return None;
         }
 
@@ -208,12 +214,20 @@ impl Window {
         self.batches += 1;
         self.bytes += bytes;
         self.keys.extend(writes.iter().map(|write| write.key().clone()));
-        let stopwatch = Stopwatch { lap_began: Instant::now(), longest_lap: Duration::ZERO };
+        let began = Instant::now();
+        let stopwatch = Stopwatch { began, lap_began: began, longest_lap: Duration::ZERO };
         Some(Admitted { writes, bytes, stopwatch, window_limit: limit, window_bytes: self.bytes })
     }
 
     fn release(&mut self, batch: &Admitted<impl Write>) {
-        self.limit.observe(batch.window_limit, batch.window_bytes, batch.stopwatch.longest_lap);
+        let Stopwatch { began, longest_lap, .. } = batch.stopwatch;
+        self.limit.observe(batch.window_limit, batch.window_bytes, began.elapsed());
+
+        // A large value that is first read and then written fills the limit alone, but leaves each direction of the
+        // link idle for half of the time. A second batch at most doubles the time of its requests.
+        let is_pairable = longest_lap <= self.timeout / 3;
+        self.pairable_bytes = if is_pairable { (batch.bytes * 5 / 4).min(BATCH_BYTES) } else { 0 };
+
         self.batches -= 1;
         self.bytes -= batch.bytes;
         for write in &batch.writes {
@@ -230,6 +244,8 @@ pub(super) struct Calls {
     permits: Semaphore,
     /// The number of free and taken permits. It follows the limit as calls end.
     total_permits: Cell<usize>,
+    /// Each call that has begun holds a clone. A taken permit may belong to a call that has not run yet.
+    running: Rc<()>,
 }
 
 impl Default for Calls {
@@ -241,6 +257,7 @@ impl Default for Calls {
             limit: limit.into(),
             permits: Semaphore::new(permits),
             total_permits: permits.into(),
+            running: Rc::default(),
         }
     }
 }
@@ -259,7 +276,8 @@ impl Calls {
     async fn limited<R>(&self, call: impl Future<Output = R>) -> R {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let limit_at_start = self.limit.borrow().get();
-        let in_flight = self.total_permits.get() - self.permits.available_permits();
+        let in_flight = Rc::strong_count(&self.running);
+        let _running = Rc::clone(&self.running);
         let began = Instant::now();
         let result = call.await;
 
@@ -332,7 +350,7 @@ mod tests {
     fn the_batches_in_flight_are_limited_by_number_and_by_size() {
         assert_eq!(most_in_flight(puts(40 * BATCH_KEYS, 10)), MAX_BATCHES);
         assert_eq!(most_in_flight(puts(40, MAX_BYTES / 4)), 4);
-        assert_eq!(most_in_flight(puts(3, 2 * MAX_BYTES)), 1);
+        assert_eq!(most_in_flight(puts(5, 2 * MAX_BYTES)), 1);
     }
 
     #[test]

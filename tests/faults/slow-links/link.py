@@ -12,6 +12,7 @@ import subprocess
 import threading
 import time
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 
 from sandbox import Sandbox
@@ -48,7 +49,12 @@ class Link:
         configure([], "near", "192.0.2.1", "192.0.2.2")
         configure(self.prefix, "far", "192.0.2.2", "127.0.0.1")
         for ends in (near, far), (far, near):
-            threading.Thread(target=self._relay, args=ends, daemon=True).start()
+            threading.Thread(target=self._relay_until_gone, args=ends, daemon=True).start()
+
+    def _relay_until_gone(self, source: int, target: int) -> None:
+        """The far device vanishes with its namespace, at the end of the run."""
+        with suppress(OSError):
+            self._relay(source, target)
 
     def _relay(self, source: int, target: int) -> None:
         packets: deque[tuple[float, bytes]] = deque()

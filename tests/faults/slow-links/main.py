@@ -98,7 +98,7 @@ class Run:
         report = f"`{command}` took {elapsed_s:.1f} s, and its bytes need {needed_s:.1f} s"
         if elapsed_s > 2 * needed_s + SLACK_S:
             raise Failed(report)
-        print(f"{self.name}: {report}")
+        print(f"{self.name}: {report}\n", end="")
 
     def file_of(self, pairs: Pairs, is_leased: bool = False) -> str:
         def line(number: int, key: str) -> str:
@@ -148,8 +148,9 @@ def imports(run: Run) -> None:
         run.far(size_of(pairs), "import", run.file_of(pairs))
         run.expect_stored("import/", pairs)
 
+    # An import reads old values to compare them, but not if they are much larger than the new ones.
     small = dict.fromkeys(pairs, "small")
-    run.far(size_of(small), "import", run.file_of(small))
+    run.far(size_of({key: value[:128] for key, value in pairs.items()}), "import", run.file_of(small))
     run.expect_stored("import/", small)
 
 
@@ -161,7 +162,9 @@ def reads(run: Run) -> None:
     for words in ["list"], ["watch", "--prefix", "--initial", limit], ["watch", "--prefix", f"--revision={first}", limit]:
         expect("the lines", run.far(data_bytes, *words, "read/").count("\n"), len(pairs))
 
-    usage = json.loads(run.far(size_of(dict.fromkeys(pairs, "")), "du", "read/", "-o", "json"))
+    # The entry of a key has the start of its value.
+    entries = {key: value[:128] for key, value in pairs.items()}
+    usage = json.loads(run.far(size_of(entries), "du", "read/", "-o", "json"))
     expect("the size", usage["size_bytes"], data_bytes)
 
 

@@ -82,6 +82,7 @@ struct Import<'a> {
     bar: ProgressBar,
     leases: Successors,
     lookup: Lookup,
+    batches_in_flight: Cell<usize>,
     /// The sum of the batches that are done.
     done: Cell<Counts>,
     has_told_denial: Cell<bool>,
@@ -148,14 +149,24 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         Box::new(file)
     };
 
-    let (leases, lookup, done, has_told_denial) = Default::default();
-    let import = Import { args, bar: progress(count), leases, lookup, done, has_told_denial };
+    let import = Import {
+        args,
+        bar: progress(count),
+        leases: Successors::default(),
+        lookup: Lookup::default(),
+        batches_in_flight: Cell::new(0),
+        done: Cell::default(),
+        has_told_denial: Cell::new(false),
+    };
     let (dropping, dropped) = watch::channel(Vec::new());
     let stored = args.client.run(async |client| {
         check_size(&client, largest, args.if_absent).await?;
         let batches = read_batches(input, dropping).map_err(wrong);
         write_batches(batches, args.client.timeout, async |entries, stopwatch| {
-            Ok(import.store(&client, entries, stopwatch).await?)
+            import.batches_in_flight.update(|count| count + 1);
+            let stored = import.store(&client, entries, stopwatch).await;
+            import.batches_in_flight.update(|count| count - 1);
+            Ok(stored?)
         })
         .await
     });
@@ -230,7 +241,7 @@ impl Import<'_> {
         // Without leases, the compares of `--if-absent` decide alone.
         let mut present = Vec::new();
         if !self.args.if_absent || batch.values().any(|entry| entry.expiry.is_some()) {
-            match self.lookup.find(client, &batch).await? {
+            match self.lookup.find(client, &batch, &self.batches_in_flight).await? {
                 Some(pairs) => present = pairs,
                 None if self.args.if_absent => {}
                 None => counts.unreadable = self.drop_unreadable(client, &mut batch).await?,

@@ -9,6 +9,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use mokv_client::{Client, Compare, Error, RangeRequest, TxnRequest};
+use tokio::sync::Notify;
 
 use super::Batch;
 use crate::cli::commands::flight::Write;
@@ -32,18 +33,38 @@ pub(super) struct Present {
 pub(super) struct Lookup {
     /// The number of next batches whose old values are not read.
     batches_to_compare: Cell<usize>,
+    /// The number of batches that are being looked up.
+    running: Cell<usize>,
+    has_ended: Notify,
 }
 
 impl Lookup {
     /// Returns the keys of a batch that have a value, or `None` if the user may not read them all.
+    ///
+    /// At most half of the batches `in_flight` are looked up at once. Otherwise they would all read at the same time
+    /// and then all write, and each direction of the link would be idle in turn.
     pub(super) async fn find(
         &self,
         client: &Client,
         batch: &Batch<'_>,
+        in_flight: &Cell<usize>,
     ) -> Result<Option<Vec<Present>>, Error> {
-        match self.read_or_compare(client, batch).await {
+        while 2 * self.running.get() >= in_flight.get() {
+            self.has_ended.notified().await;
+        }
+
+        self.running.update(|count| count + 1);
+        let found = match self.read_or_compare(client, batch).await {
+            // The client repeats no transaction, but these write nothing.
+            Err(Error::OutcomeUnknown { .. }) => self.read_or_compare(client, batch).await,
+            found => found,
+        };
+        self.running.update(|count| count - 1);
+        self.has_ended.notify_waiters();
+
+        match found {
             Err(error) if error.is_permission_denied() => Ok(None),
-            result => result.map(Some),
+            found => found.map(Some),
         }
     }
 
@@ -53,31 +74,46 @@ impl Lookup {
         batch: &Batch<'_>,
     ) -> Result<Vec<Present>, Error> {
         // A single value may be too large for a request that compares it.
-        if batch.len() == 1 {
-            return read(client, batch, usize::MAX).await;
-        }
-
-        if self.batches_to_compare.get() == 0 {
+        let is_single = batch.len() == 1;
+        if is_single || self.batches_to_compare.get() == 0 {
             let bytes: usize = batch.values().map(|entry| 2 * entry.bytes() + METADATA_BYTES).sum();
-            match read(client, batch, bytes + SLACK_BYTES).await {
-                Err(Error::Invalid { .. }) => self.batches_to_compare.set(COMPARED_BATCHES),
-                result => return result,
+            let max_bytes = if is_single { usize::MAX } else { bytes + SLACK_BYTES };
+            match read(client, batch, max_bytes).await {
+                Ok(Some(present)) => return Ok(present),
+                // The servers have a limit on responses too.
+                Ok(None) | Err(Error::Invalid { .. }) => {
+                    self.batches_to_compare.set(COMPARED_BATCHES)
+                }
+                Err(error) => return Err(error),
             }
         }
+
         self.batches_to_compare.update(|count| count - 1);
         compare(client, batch).await
     }
 }
 
-async fn read(client: &Client, batch: &Batch<'_>, max_bytes: usize) -> Result<Vec<Present>, Error> {
-    let pairs = client.range_many(batch.keys().map(RangeRequest::new), max_bytes).await?;
-    let present = pairs.iter().filter_map(|pair| {
+/// Returns `None` if the old values exceed `max_bytes`.
+///
+/// The reads are a transaction even for one key. A plain read would leave its member after a second, while it
+/// merely waits behind the other batches.
+async fn read(
+    client: &Client,
+    batch: &Batch<'_>,
+    max_bytes: usize,
+) -> Result<Option<Vec<Present>>, Error> {
+    let reads = batch.keys().map(RangeRequest::new).fold(TxnRequest::new(), TxnRequest::then);
+    let Some(response) = client.txn_with_response_limit(reads, max_bytes).await? else {
+        return Ok(None);
+    };
+
+    let present = response.pairs().filter_map(|pair| {
         // The key of the response would keep all of its values in memory.
         let entry = batch.get(&pair.key)?;
         let is_equal = entry.value == pair.value;
         Some(Present { key: entry.key.clone(), is_equal, has_lease: pair.lease != 0 })
     });
-    Ok(present.collect())
+    Ok(Some(present.collect()))
 }
 
 async fn compare(client: &Client, batch: &Batch<'_>) -> Result<Vec<Present>, Error> {
